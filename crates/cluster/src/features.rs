@@ -1,8 +1,7 @@
 //! Feature levels (KIP-584): their names, what this build supports, and what a finalized
 //! `metadata.version` allows to be written.
 //!
-//! The facts are those of Kafka 4.4.0. Deliberately absent: raising a level in a running
-//! cluster.
+//! The facts are those of Kafka 4.4.0.
 
 use std::ops::RangeInclusive;
 
@@ -20,6 +19,10 @@ pub const STREAMS_VERSION: &str = "streams.version";
 pub const TRANSACTION_VERSION: &str = "transaction.version";
 /// The quorum's own feature; it lives in control records, never in a `FeatureLevelRecord`.
 pub const KRAFT_VERSION: &str = "kraft.version";
+/// Never finalized: a controller that says it supports this is one of ours.
+pub const KLAMM_CONTROLLER: &str = "klamm.controller";
+/// Never finalized: a broker that registers with this was started with `klamm.durability=flushed`.
+pub const KLAMM_FLUSHED: &str = "klamm.flushed";
 
 /// The finalized level of [`METADATA_VERSION`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +70,12 @@ impl MetadataVersion {
     #[must_use]
     pub fn has_cordoned_directories(self) -> bool {
         self.0 >= 30
+    }
+
+    /// Whether this level's records may hold what `earlier` has no place for.
+    #[must_use]
+    pub fn has_more_than(self, earlier: Self) -> bool {
+        [8, 11, 13, 14, 15, 17, 23, 30, 32, 33].iter().any(|level| earlier.0 < *level && *level <= self.0)
     }
 
     /// Version of `RegisterBrokerRecord`.

@@ -4,7 +4,9 @@
 
 mod world;
 
+mod brokers;
 mod differences;
+mod feature_levels;
 mod formats;
 mod in_sync;
 mod invariants;

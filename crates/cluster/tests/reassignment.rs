@@ -12,12 +12,12 @@ use crate::world::{World, new_topic};
 
 const PARTITION: PartitionIndex = PartitionIndex(0);
 
-fn nodes(ids: &[i32]) -> Vec<NodeId> {
+pub fn nodes(ids: &[i32]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
 /// Five brokers, and a partition on the first three, which 1 leads.
-fn cluster() -> World {
+pub fn cluster() -> World {
     let mut world = World::running();
     for node in 2..=5 {
         world.start(NodeId(node), None);
@@ -28,7 +28,7 @@ fn cluster() -> World {
     world
 }
 
-fn partition(world: &World) -> PartitionImage {
+pub fn partition(world: &World) -> PartitionImage {
     let topic = world.image().topic_by_name("a").expect("created");
     PartitionImage::clone(&topic.partitions[&PARTITION])
 }
@@ -45,7 +45,7 @@ fn reassign(world: &mut World, replicas: Option<&[i32]>) -> Result<(), ErrorCode
 }
 
 /// The leader says who is in sync.
-fn alter(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
+pub fn alter(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
     let known = partition(world);
     let request = IsrRequest {
         topic: world.image().topic_by_name("a").expect("created").id,
@@ -63,7 +63,7 @@ fn alter(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
 }
 
 #[test]
-fn c7_replicas_are_added_first_and_go_once_the_new_ones_are_in_sync() {
+fn c2_c7_replicas_are_added_first_and_go_once_the_new_ones_are_in_sync() {
     let mut world = cluster();
     assert_eq!(reassign(&mut world, Some(&[4, 5, 3])), Ok(()));
     let moving = partition(&world);
@@ -84,7 +84,7 @@ fn c7_replicas_are_added_first_and_go_once_the_new_ones_are_in_sync() {
 }
 
 #[test]
-fn c7_a_reassignment_can_be_taken_back_and_fewer_replicas_are_there_at_once() {
+fn c3_c7_a_reassignment_can_be_taken_back_and_fewer_replicas_are_there_at_once() {
     let mut world = cluster();
     assert_eq!(reassign(&mut world, None), Err(ErrorCode::NoReassignmentInProgress));
     assert_eq!(reassign(&mut world, Some(&[1, 4])), Ok(()));

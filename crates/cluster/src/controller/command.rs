@@ -75,6 +75,10 @@ pub enum ControllerCommand {
     ElectLeaders(ElectLeaders),
     /// Leaders return to their preferred brokers.
     BalanceLeaders,
+    /// Partitions without a leader get one that may lack records, where their topic allows it.
+    ElectUncleanLeaders,
+    /// UpdateFeatures (KIP-584).
+    UpdateFeatures(UpdateFeatures),
     /// CreateTopics.
     CreateTopics(CreateTopics),
     /// DeleteTopics.
@@ -92,10 +96,7 @@ pub enum ControllerCommand {
 /// What a [`ControllerCommand`] leads to; the variants correspond.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ControllerReply {
-    /// Of [`ControllerCommand::AbortOpenTransaction`], [`ControllerCommand::Bootstrap`],
-    /// [`ControllerCommand::RegisterController`],
-    /// [`ControllerCommand::UnfenceBroker`], [`ControllerCommand::BeginControlledShutdown`],
-    /// [`ControllerCommand::FenceBroker`], [`ControllerCommand::UnregisterBroker`], [`ControllerCommand::BalanceLeaders`] and of those about log directories.
+    /// Of every command that has nothing to tell but whether it was done.
     Done(Result<(), ApiError>),
     /// The broker's epoch.
     RegisterBroker(Result<BrokerEpoch, ApiError>),
@@ -230,6 +231,26 @@ pub struct ElectLeaders {
     pub is_unclean: bool,
     /// Which; `None` for all.
     pub partitions: Option<Vec<NamedPartition>>,
+}
+
+/// UpdateFeatures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpdateFeatures {
+    /// The features.
+    pub updates: Vec<FeatureUpdate>,
+    /// Only say what would happen.
+    pub validate_only: bool,
+}
+
+/// A feature's next level.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeatureUpdate {
+    /// The feature.
+    pub name: String,
+    /// The level; 0 is "off".
+    pub level: i16,
+    /// It may be lower than the present one.
+    pub may_downgrade: bool,
 }
 
 /// CreateTopics.

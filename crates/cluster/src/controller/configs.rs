@@ -25,7 +25,7 @@ type Values = BTreeMap<String, String>;
 /// The longest string of Kafka's formats.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
-const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+pub(super) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
 impl Controller {
     pub(super) fn incremental_alter_configs(&self, command: AlterConfigs<Vec<ConfigChange>>) -> Decision {
@@ -173,14 +173,8 @@ impl Controller {
         resource: &ConfigResource,
         written: &BTreeMap<String, Option<String>>,
     ) -> Vec<MetadataRecord> {
-        let record = |(name, value): (&String, &Option<String>)| {
-            MetadataRecord::from(ConfigRecord {
-                resource_type: resource.resource_type.code(),
-                resource_name: resource.name.to_string().into(),
-                name: name.clone().into(),
-                value: value.clone().map(Into::into),
-            })
-        };
+        let record =
+            |(name, value): (&String, &Option<String>)| config_record(resource, name, value.as_deref());
         let mut records: Vec<MetadataRecord> = written.iter().map(record).collect();
         // Another minimum makes the eligible replicas wrong; an empty name is "of every topic".
         let is_minimum_changed =
@@ -196,6 +190,12 @@ impl Controller {
         records
     }
 
+    /// The record by which the `min.insync.replicas` of this controller's file is the cluster's.
+    pub(super) fn cluster_minimum(&self) -> MetadataRecord {
+        let given = self.settings.given.get(MIN_INSYNC_REPLICAS).map_or("1", |value| value.trim());
+        config_record(&ConfigResource::broker_default(), MIN_INSYNC_REPLICAS, Some(given))
+    }
+
     fn stored(&self, resource: &ConfigResource) -> Values {
         let values = self.image().config(resource).into_iter().flatten();
         values.map(|(name, value)| (name.to_string(), value.to_string())).collect()
@@ -208,6 +208,16 @@ impl Controller {
             broker: Arc::new(self.stored(&ConfigResource::broker(self.settings.node))),
         }
     }
+}
+
+/// Sets a value, or takes it away.
+pub(super) fn config_record(resource: &ConfigResource, name: &str, value: Option<&str>) -> MetadataRecord {
+    MetadataRecord::from(ConfigRecord {
+        resource_type: resource.resource_type.code(),
+        resource_name: resource.name.to_string().into(),
+        name: name.to_owned().into(),
+        value: value.map(|value| value.to_owned().into()),
+    })
 }
 
 /// What is appended to comes in pieces that fit a request, and must fit a record as a whole.

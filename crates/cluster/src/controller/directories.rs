@@ -7,7 +7,7 @@ use klamm_protocol::ids::DirectoryId;
 use klamm_protocol::messages::metadata_records::BrokerRegistrationChangeRecord;
 
 use super::decision::Decision;
-use super::election::{NodeEvent, assignment_change, partition_changes_where};
+use super::election::{NodeEvent, assignment_change, partition_changes_by};
 use super::nodes::change_of;
 use super::{ApiError, BrokerIdentity, Controller, ControllerReply, ReplicaPlace};
 use crate::image::BrokerRegistration;
@@ -24,24 +24,20 @@ impl Controller {
                 let change = BrokerRegistrationChangeRecord { log_dirs, ..change_of(broker) };
                 records.push(change.into());
             }
-            records.extend(partition_changes_where(
-                self.image(),
-                broker.node,
-                NodeEvent::Deactivated,
-                |partition| failed.contains(&partition.directory_of(broker.node)),
-            ));
+            records.extend(partition_changes_by(self, broker.node, |_, partition| {
+                failed.contains(&partition.directory_of(broker.node)).then_some(NodeEvent::Deactivated)
+            }));
             records
         })
     }
 
     pub(super) fn assign_replicas(&self, broker: BrokerIdentity, places: &[ReplicaPlace]) -> Decision {
-        self.about_directories(broker, |registration| {
+        self.about_directories(broker, |_| {
             let mut records: Vec<MetadataRecord> = Vec::new();
-            for place in places.iter().filter(|place| registration.has_online(place.directory)) {
+            for place in places {
                 // A topic that was deleted meanwhile needs no place.
                 let Some(topic) = self.image().topic(place.topic) else { continue };
-                let change =
-                    assignment_change(self.image(), broker.node, topic, place.partition, place.directory);
+                let change = assignment_change(self, broker.node, topic, place.partition, place.directory);
                 records.extend(change.map(MetadataRecord::from));
             }
             records

@@ -9,6 +9,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, NodeId, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::metadata_records::PartitionChangeRecord;
 
+use super::Controller;
 use crate::image::{MetadataImage, NO_LEADER_CHANGE, PartitionImage, RecoveryState, TopicImage};
 use crate::record::MetadataRecord;
 
@@ -22,30 +23,34 @@ pub(super) enum NodeEvent {
     /// It stopped without saying so: what it had not flushed may be gone, so it is no longer
     /// eligible to lead.
     StoppedUncleanly,
+    /// It has none of its directories any more. Were it to lead as the last known leader, the others would cut away all
+    /// that they have.
+    Emptied,
 }
 
 /// The records by which every partition with a replica on `node` follows `event`.
 pub(super) fn partition_changes(
-    image: &MetadataImage,
+    controller: &Controller,
     node: NodeId,
     event: NodeEvent,
 ) -> Vec<MetadataRecord> {
-    partition_changes_where(image, node, event, |_| true)
+    partition_changes_by(controller, node, |_, _| Some(event))
 }
 
-/// The same for those of the partitions that `is_meant` picks.
-pub(super) fn partition_changes_where(
-    image: &MetadataImage,
+/// The same with an event for each partition, or none.
+pub(super) fn partition_changes_by(
+    controller: &Controller,
     node: NodeId,
-    event: NodeEvent,
-    is_meant: impl Fn(&PartitionImage) -> bool,
+    event_of: impl Fn(&TopicImage, &PartitionImage) -> Option<NodeEvent>,
 ) -> Vec<MetadataRecord> {
     let mut records = Vec::new();
-    for topic in image.topics().values() {
+    for topic in controller.image().topics().values() {
         let mut elector = None;
         for (index, partition) in &topic.partitions {
-            if partition.replicas.contains(&node) && is_meant(partition) {
-                let elector = elector.get_or_insert_with(|| Elector::new(image, topic));
+            if partition.replicas.contains(&node)
+                && let Some(event) = event_of(topic, partition)
+            {
+                let elector = elector.get_or_insert_with(|| Elector::new(controller, topic));
                 let target = elector.target(partition, node, event);
                 records
                     .extend(elector.record(topic.id, *index, partition, &target).map(MetadataRecord::from));
@@ -56,9 +61,9 @@ pub(super) fn partition_changes_where(
 }
 
 /// The record by which a replica on `node` lies in `directory` from now on; a partition without a leader
-/// gets one if that directory is online. `None` if it lies there already.
+/// gets one if that directory is online, and loses this replica if it is not (C8). `None` if it lies there already.
 pub(super) fn assignment_change(
-    image: &MetadataImage,
+    controller: &Controller,
     node: NodeId,
     topic: &TopicImage,
     index: PartitionIndex,
@@ -73,8 +78,9 @@ pub(super) fn assignment_change(
     placed.directories[at] = directory;
     let mut record =
         PartitionChangeRecord { topic_id: topic.id.0, partition_id: index.0, ..Default::default() };
-    if !partition.has_leader() {
-        let elector = Elector::new(image, topic);
+    let elector = Elector::new(controller, topic);
+    let may_lead = !partition.has_leader() && controller.image().is_active(node);
+    if may_lead || !elector.is_online(&placed, node) {
         let target = elector.target(&placed, node, NodeEvent::Activated);
         record = elector.record(topic.id, index, &placed, &target).unwrap_or(record);
     }
@@ -84,7 +90,7 @@ pub(super) fn assignment_change(
 
 /// The record by which a partition has the in-sync replicas that its leader names; `None` if it has them.
 pub(super) fn isr_change(
-    image: &MetadataImage,
+    controller: &Controller,
     topic: &TopicImage,
     index: PartitionIndex,
     partition: &PartitionImage,
@@ -95,15 +101,15 @@ pub(super) fn isr_change(
     let target = Target {
         isr: isr.to_vec(),
         recovery_state,
-        raises_epoch: is_shrunk && image.metadata_version().raises_epoch_for_shrunk_isr(),
+        raises_epoch: is_shrunk && controller.image().metadata_version().raises_epoch_for_shrunk_isr(),
         ..Target::of(partition)
     };
-    Elector::new(image, topic).record(topic.id, index, partition, &target)
+    Elector::new(controller, topic).record(topic.id, index, partition, &target)
 }
 
 /// The record by which a partition's replicas are, or begin to be, those of `assignment`; `None` if they are.
 pub(super) fn assignment_change_to(
-    image: &MetadataImage,
+    controller: &Controller,
     topic: &TopicImage,
     index: PartitionIndex,
     partition: &PartitionImage,
@@ -112,7 +118,7 @@ pub(super) fn assignment_change_to(
     let mut target = Target::of(partition);
     target.isr.retain(|node| assignment.replicas.contains(node));
     target.assignment = assignment;
-    Elector::new(image, topic).record(topic.id, index, partition, &target)
+    Elector::new(controller, topic).record(topic.id, index, partition, &target)
 }
 
 /// The record by which a partition's first replica leads it.
@@ -120,7 +126,7 @@ pub(super) fn assignment_change_to(
 /// # Errors
 /// Why it needs no election, or has nobody for it.
 pub(super) fn preferred_election(
-    image: &MetadataImage,
+    controller: &Controller,
     topic: &TopicImage,
     index: PartitionIndex,
     partition: &PartitionImage,
@@ -129,9 +135,9 @@ pub(super) fn preferred_election(
     if partition.leader == preferred {
         return Err(ErrorCode::ElectionNotNeeded);
     }
-    let elector = Elector::new(image, topic);
+    let elector = Elector::new(controller, topic);
     let may_lead = partition.isr.contains(&preferred)
-        && image.is_active(preferred)
+        && controller.image().is_active(preferred)
         && elector.is_online(partition, preferred);
     let target = Target { leader: preferred, ..Target::of(partition) };
     let record = may_lead.then(|| elector.record(topic.id, index, partition, &target)).flatten();
@@ -143,7 +149,7 @@ pub(super) fn preferred_election(
 /// # Errors
 /// Why it needs none, or has nobody for it.
 pub(super) fn unclean_election(
-    image: &MetadataImage,
+    controller: &Controller,
     topic: &TopicImage,
     index: PartitionIndex,
     partition: &PartitionImage,
@@ -152,10 +158,10 @@ pub(super) fn unclean_election(
     if partition.has_leader() {
         return Err(ErrorCode::ElectionNotNeeded);
     }
-    let mut elector = Elector::new(image, topic);
+    let mut elector = Elector::new(controller, topic);
     elector.is_unclean_allowed |= is_unclean_allowed;
     let mut target = Target::of(partition);
-    let may_lead = |node| image.is_active(node) && elector.is_online(partition, node);
+    let may_lead = |node| controller.image().is_active(node) && elector.is_online(partition, node);
     elector.elect(partition, &may_lead, &mut target);
     let record = elector.record(topic.id, index, partition, &target).filter(|_| target.leader.0 >= 0);
     record.ok_or(ErrorCode::EligibleLeadersNotAvailable)
@@ -178,6 +184,8 @@ struct Target {
     raises_epoch: bool,
     /// Must not stay in the ELR.
     unclean: Option<NodeId>,
+    /// Must not be the last known leader.
+    emptied: Option<NodeId>,
     assignment: Assignment,
 }
 
@@ -221,19 +229,23 @@ impl Target {
             recovery_state: partition.recovery_state,
             raises_epoch: false,
             unclean: None,
+            emptied: None,
             assignment: Assignment::of(partition),
         }
     }
 }
 
 impl<'a> Elector<'a> {
-    fn new(image: &'a MetadataImage, topic: &TopicImage) -> Self {
-        let unclean = image.topic_setting(&topic.name, "unclean.leader.election.enable");
+    fn new(controller: &'a Controller, topic: &TopicImage) -> Self {
+        const UNCLEAN: &str = "unclean.leader.election.enable";
+        let image = controller.image();
+        let given = || controller.settings.given.get(UNCLEAN).map(String::as_str);
+        let unclean = image.topic_setting(&topic.name, UNCLEAN).map(|value| &**value).or_else(given);
         Self {
             image,
             keeps_elr: image.has_eligible_leader_replicas(),
             min_insync_replicas: image.min_insync_replicas(&topic.name),
-            is_unclean_allowed: unclean.is_some_and(|value| value.eq_ignore_ascii_case("true")),
+            is_unclean_allowed: unclean.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")),
         }
     }
 
@@ -256,15 +268,16 @@ impl<'a> Elector<'a> {
                     self.elect(partition, &may_lead, &mut target);
                 }
             }
-            NodeEvent::Deactivated | NodeEvent::StoppedUncleanly => {
-                if event == NodeEvent::StoppedUncleanly {
-                    target.unclean = Some(node);
-                }
+            NodeEvent::Deactivated | NodeEvent::StoppedUncleanly | NodeEvent::Emptied => {
+                target.unclean = (event != NodeEvent::Deactivated).then_some(node);
+                target.emptied =
+                    (event == NodeEvent::Emptied && partition.replicas.len() > 1).then_some(node);
                 target.isr.retain(|replica| *replica != node);
                 if target.isr.is_empty() && !self.keeps_elr {
                     target.isr.clone_from(&partition.isr);
                 }
-                if partition.leader == node {
+                // Without a leader, too: the last known one may have waited for this replica.
+                if partition.leader == node || !partition.has_leader() {
                     target.leader = NodeId(-1);
                     let may_lead = |other| other != node && self.image.is_active(other) && is_online(other);
                     self.elect(partition, &may_lead, &mut target);
@@ -296,10 +309,10 @@ impl<'a> Elector<'a> {
             return;
         }
         // While there is a leader this names an earlier one, which may lack what came since.
+        let has_none =
+            target.isr.is_empty() && partition.elr.iter().all(|node| target.unclean == Some(*node));
         let last_known = match partition.last_known_elr[..] {
-            [last] if !partition.has_leader() && target.isr.is_empty() && partition.elr.is_empty() => {
-                Some(last)
-            }
+            [last] if !partition.has_leader() && has_none => Some(last),
             _ => None,
         };
         let last_known = last_known.filter(|node| may_lead(*node));
@@ -373,7 +386,11 @@ impl<'a> Elector<'a> {
         if !self.keeps_elr {
             return (partition.elr.clone(), partition.last_known_elr.clone());
         }
-        if target.isr.len() >= self.min_insync_replicas.min(partition.replicas.len()) {
+        // Behind an unclean election what the eligible ones have counts for nothing.
+        let is_unclean = target.leader.0 >= 0
+            && !partition.isr.contains(&target.leader)
+            && !partition.elr.contains(&target.leader);
+        if is_unclean || target.isr.len() >= self.min_insync_replicas.min(partition.replicas.len()) {
             return (Vec::new(), Vec::new());
         }
         let isr: BTreeSet<NodeId> = target.isr.iter().copied().collect();
@@ -382,7 +399,9 @@ impl<'a> Elector<'a> {
         elr.retain(|node| !isr.contains(node) && target.unclean != Some(*node));
         // Only the moment of losing the leader says who it was.
         let lost_leader = target.isr.is_empty() && partition.has_leader();
-        let last_known = if lost_leader { vec![partition.leader] } else { partition.last_known_elr.clone() };
+        let mut last_known =
+            if lost_leader { vec![partition.leader] } else { partition.last_known_elr.clone() };
+        last_known.retain(|node| target.emptied != Some(*node));
         (elr, last_known)
     }
 }

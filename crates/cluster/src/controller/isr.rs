@@ -37,8 +37,7 @@ impl Controller {
         let (topic, partition) = self.find(request.topic, request.partition)?;
         self.check(broker, request, partition)?;
         let isr: Vec<NodeId> = request.isr.iter().map(|(node, _)| *node).collect();
-        let record =
-            isr_change(self.image(), topic, request.partition, partition, &isr, request.recovery_state);
+        let record = isr_change(self, topic, request.partition, partition, &isr, request.recovery_state);
         let mut state = IsrState {
             leader: partition.leader,
             leader_epoch: partition.leader_epoch,

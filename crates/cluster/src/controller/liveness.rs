@@ -143,12 +143,6 @@ impl Liveness {
         let longest = silent.min_by_key(|broker| heard_at(broker.id))?;
         Some(BrokerIdentity { node: longest.id, epoch: longest.epoch })
     }
-
-    /// When to look again: every eighth of a session (B9).
-    #[must_use]
-    pub fn check_interval_ms(&self) -> u64 {
-        (self.session_ms / 8).max(1)
-    }
 }
 
 #[cfg(test)]

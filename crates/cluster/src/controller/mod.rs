@@ -4,7 +4,7 @@
 //! the image and says which records follow, [`Controller::apply`] takes them in, whether this
 //! process wrote them or a replay brings them.
 //!
-//! Deliberately absent: who may ask (authorization), how long to wait (timeouts), and changing feature levels. Which
+//! Deliberately absent: who may ask (authorization), and how long to wait (timeouts). Which
 //! brokers live is soft state of its own ([`liveness`]).
 //!
 //! Invariants: a decision is one atomic batch; with more than [`RECORDS_PER_BATCH_MAX`]
@@ -16,6 +16,7 @@ mod configs;
 mod decision;
 mod directories;
 mod election;
+mod feature_levels;
 mod isr;
 pub mod liveness;
 mod names;
@@ -24,6 +25,7 @@ mod partitions;
 mod placement;
 pub mod questions;
 mod reassignment;
+mod registration;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -38,9 +40,9 @@ use crate::replay::Replay;
 
 pub use command::{
     AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
-    CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, ElectLeaders, IsrAnswer, IsrRequest,
-    IsrState, MorePartitions, NamedPartition, NewTopic, NodeRegistration, ProducerIdBlock,
-    ReassignPartitions, RegisterBroker, ReplicaPlace, TopicRef,
+    CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, ElectLeaders, FeatureUpdate, IsrAnswer,
+    IsrRequest, IsrState, MorePartitions, NamedPartition, NewTopic, NodeRegistration, ProducerIdBlock,
+    ReassignPartitions, RegisterBroker, ReplicaPlace, TopicRef, UpdateFeatures,
 };
 pub use decision::{Decision, DecisionContext};
 pub use names::{METADATA_TOPIC, check_topic_name, collision_key, is_internal};
@@ -143,6 +145,8 @@ impl Controller {
             ControllerCommand::ReassignPartitions(command) => self.reassign_partitions(command),
             ControllerCommand::ElectLeaders(command) => self.elect_leaders(command),
             ControllerCommand::BalanceLeaders => self.balance_leaders(),
+            ControllerCommand::ElectUncleanLeaders => self.elect_unclean_leaders(),
+            ControllerCommand::UpdateFeatures(command) => self.update_features(command),
             ControllerCommand::CreateTopics(command) => self.create_topics(cx, command),
             ControllerCommand::DeleteTopics(topics) => self.delete_topics(topics),
             ControllerCommand::CreatePartitions(command) => self.create_partitions(command),

@@ -1,27 +1,23 @@
-//! The life of nodes: a fresh log, registration, fencing, the stop.
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
+//! The life of nodes: a fresh log, fencing, the stop.
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{BrokerEpoch, NodeId, Offset, ProducerId};
+use klamm_protocol::ids::{NodeId, Offset, ProducerId};
 use klamm_protocol::messages::metadata_records::{
-    BrokerRegistrationChangeRecord, ConfigRecord, ControllerEndpoint, ControllerFeature, FeatureLevelRecord,
+    BrokerRegistrationChangeRecord, ControllerEndpoint, ControllerFeature, FeatureLevelRecord,
     ProducerIdsRecord, RegisterControllerRecord, UnregisterBrokerRecord,
 };
 
-use super::decision::{Decision, DecisionContext};
+use super::configs::MIN_INSYNC_REPLICAS;
+use super::decision::Decision;
 use super::election::{NodeEvent, partition_changes};
 use super::{
     ApiError, BrokerIdentity, Controller, ControllerReply, NodeRegistration, PRODUCER_IDS_PER_BLOCK,
-    ProducerIdBlock, RegisterBroker, in_transaction,
+    ProducerIdBlock, in_transaction,
 };
 use crate::features::{BOOTSTRAP_FEATURE_LEVELS, METADATA_VERSION};
-use crate::image::{BrokerRegistration, ConfigResource, FeatureRange};
+use crate::image::{BrokerRegistration, ConfigResource};
 use crate::record::MetadataRecord;
-use crate::snapshot::{image_of, register_broker_record};
-
-const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+use crate::snapshot::image_of;
 
 impl Controller {
     /// Writes what formatting a directory and the first start of Kafka 4.3.1 write together.
@@ -46,16 +42,7 @@ impl Controller {
             // A log that went on without what formatting left may have one.
             && self.image().config_value(&of_cluster, MIN_INSYNC_REPLICAS).is_none()
         {
-            let given = self.settings.given.get(MIN_INSYNC_REPLICAS).map_or("1", |value| value.trim());
-            records.push(
-                ConfigRecord {
-                    resource_type: of_cluster.resource_type.code(),
-                    resource_name: "".into(),
-                    name: MIN_INSYNC_REPLICAS.into(),
-                    value: Some(given.to_owned().into()),
-                }
-                .into(),
-            );
+            records.push(self.cluster_minimum());
         }
         if image.metadata_version().has_transactions() {
             records = in_transaction("Bootstrap records", records);
@@ -71,76 +58,6 @@ impl Controller {
         Decision::write(records, ControllerReply::Done(Ok(())))
     }
 
-    pub(super) fn register_broker(&self, cx: &DecisionContext<'_>, command: &RegisterBroker) -> Decision {
-        let reply = |result| ControllerReply::RegisterBroker(result);
-        let id = command.node.node;
-        let existing = self.image().broker(id);
-        if let Some(existing) = existing {
-            let is_live = !existing.is_fenced && !existing.in_controlled_shutdown;
-            let is_same = existing.incarnation_id == command.node.incarnation_id;
-            if is_live && !is_same && !command.replaces_dead {
-                let message = format!(
-                    "Another broker is registered with id {id} and has not been fenced; it may have been restarted \
-                     before its session ended"
-                );
-                return Decision::read(reply(Err(ApiError::new(
-                    ErrorCode::DuplicateBrokerRegistration,
-                    message,
-                ))));
-            }
-        }
-        if let Some((name, level)) = self.unsupported(&command.node) {
-            let message =
-                format!("Broker {id} does not support {name} at level {level}, which the cluster has");
-            return Decision::read(reply(Err(ApiError::new(ErrorCode::UnsupportedVersion, message))));
-        }
-        let mut records = Vec::new();
-        if let Some(existing) = existing
-            && command.previous_epoch != Some(existing.epoch)
-            && (existing.is_fenced || existing.in_controlled_shutdown)
-        {
-            // What a live registration led stays as it is: nothing else was elected meanwhile.
-            records.extend(partition_changes(self.image(), id, NodeEvent::StoppedUncleanly));
-        }
-        let epoch = BrokerEpoch(cx.next_offset.0);
-        let metadata_version = self.image().metadata_version();
-        let broker = BrokerRegistration {
-            id,
-            epoch,
-            incarnation_id: command.node.incarnation_id,
-            endpoints: command.node.endpoints.clone(),
-            features: shared(&command.node.features),
-            rack: command.rack.as_deref().map(Arc::from),
-            is_fenced: true,
-            in_controlled_shutdown: false,
-            is_migrating_zk_broker: false,
-            // An older metadata.version has no field for them.
-            directories: if metadata_version.has_directories() {
-                command.directories.clone()
-            } else {
-                Vec::new()
-            },
-            cordoned_directories: metadata_version
-                .has_cordoned_directories()
-                .then(|| command.cordoned.clone())
-                .filter(|cordoned| !cordoned.is_empty()),
-        };
-        records.push(register_broker_record(&broker).into());
-        self.write(records, reply(Ok(epoch)))
-    }
-
-    /// A feature of the cluster that a node does not know at its level (B4).
-    fn unsupported(&self, node: &NodeRegistration) -> Option<(Arc<str>, i16)> {
-        let is_supported = |name: &str, level: i16| match node.features.get(name) {
-            Some(range) => (range.level_min..=range.level_max).contains(&level),
-            None => level == 0,
-        };
-        let mut features = self.image().features().iter();
-        features
-            .find(|(name, level)| !is_supported(name, **level))
-            .map(|(name, level)| (name.clone(), *level))
-    }
-
     pub(super) fn unfence_broker(&self, broker: BrokerIdentity) -> Decision {
         let registration = match self.current(broker) {
             Ok(registration) => registration,
@@ -150,7 +67,7 @@ impl Controller {
         if registration.is_fenced {
             let change = BrokerRegistrationChangeRecord { fenced: -1, ..change_of(broker) };
             records.push(change.into());
-            records.extend(partition_changes(self.image(), broker.node, NodeEvent::Activated));
+            records.extend(partition_changes(self, broker.node, NodeEvent::Activated));
         }
         self.write(records, ControllerReply::Done(Ok(())))
     }
@@ -164,7 +81,7 @@ impl Controller {
         if !registration.in_controlled_shutdown && !registration.is_fenced {
             let change = BrokerRegistrationChangeRecord { in_controlled_shutdown: 1, ..change_of(broker) };
             records.push(change.into());
-            records.extend(partition_changes(self.image(), broker.node, NodeEvent::Deactivated));
+            records.extend(partition_changes(self, broker.node, NodeEvent::Deactivated));
         }
         self.write(records, ControllerReply::Done(Ok(())))
     }
@@ -176,7 +93,7 @@ impl Controller {
         };
         let mut records = Vec::new();
         if !registration.is_fenced {
-            records.extend(partition_changes(self.image(), broker.node, NodeEvent::Deactivated));
+            records.extend(partition_changes(self, broker.node, NodeEvent::Deactivated));
             records.push(BrokerRegistrationChangeRecord { fenced: 1, ..change_of(broker) }.into());
         }
         self.write(records, ControllerReply::Done(Ok(())))
@@ -189,10 +106,8 @@ impl Controller {
             let error = ApiError::new(ErrorCode::BrokerIdNotRegistered, message);
             return Decision::read(ControllerReply::Done(Err(error)));
         };
-        let mut records = Vec::new();
-        if !registration.is_fenced {
-            records.extend(partition_changes(self.image(), node, NodeEvent::Deactivated));
-        }
+        // Whoever registers under this id next is not known to have anything.
+        let mut records = partition_changes(self, node, NodeEvent::StoppedUncleanly);
         let forgotten = UnregisterBrokerRecord { broker_id: node.0, broker_epoch: registration.epoch.0 };
         records.push(forgotten.into());
         self.write(records, ControllerReply::Done(Ok(())))
@@ -239,10 +154,6 @@ pub(super) fn change_of(broker: BrokerIdentity) -> BrokerRegistrationChangeRecor
         broker_epoch: broker.epoch.0,
         ..Default::default()
     }
-}
-
-fn shared(features: &BTreeMap<String, FeatureRange>) -> BTreeMap<Arc<str>, FeatureRange> {
-    features.iter().map(|(name, range)| (Arc::from(name.as_str()), *range)).collect()
 }
 
 fn register_controller_record(node: &NodeRegistration) -> RegisterControllerRecord {

@@ -1,7 +1,7 @@
 //! Which brokers get a partition's replicas.
 //!
-//! Deliberately absent: spreading over racks. Replicas go round the brokers in order of id,
-//! from a random start, the second replica of each round one further than in the last.
+//! Leaders go round the active brokers from a random start. Each further replica goes to a rack that has the fewest, and
+//! there to the next broker, one further in each round, so that a broker's partitions do not all fall to one other (C11).
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
@@ -32,19 +32,30 @@ pub(super) fn place(
     if !usable.iter().any(|node| image.is_active(*node)) {
         return refuse("All brokers are currently fenced, or have all their log directories cordoned.");
     }
-    // Active ones first: a partition needs a leader at once.
-    let (mut brokers, inactive): (Vec<NodeId>, Vec<NodeId>) =
+    let (active, inactive): (Vec<NodeId>, Vec<NodeId>) =
         usable.iter().partition(|node| image.is_active(**node));
-    let active_count = brokers.len();
-    brokers.extend(inactive);
-    let start = (start % active_count as u64) as usize;
+    let rack = |node: &NodeId| image.broker(*node).and_then(|broker| broker.rack.as_deref());
+    let in_rack_of =
+        |node: &NodeId, among: &[NodeId]| among.iter().filter(|other| rack(other) == rack(node)).count();
+    // The first of each rack, then the second of each: neighbours are in different racks.
+    let mut ranked: Vec<_> = active
+        .iter()
+        .enumerate()
+        .map(|(at, node)| (in_rack_of(node, &active[..at]), rack(node), *node))
+        .collect();
+    ranked.sort_unstable();
+    let start = (start % ranked.len() as u64) as usize;
     let replicas_of = |partition: usize| {
-        let first = (start + partition) % active_count;
-        let round = partition / active_count;
-        let others: Vec<NodeId> =
-            (0..brokers.len()).filter(|at| *at != first).map(|at| brokers[at]).collect();
-        let mut replicas = vec![brokers[first]];
-        replicas.extend((1..replication_factor).map(|nth| others[(first + round + nth - 1) % others.len()]));
+        let mut others: Vec<NodeId> = ranked.iter().map(|(.., node)| *node).collect();
+        let first = (start + partition) % ranked.len();
+        let mut replicas = vec![others.remove(first)];
+        let turn = (first + partition / ranked.len()) % others.len().max(1);
+        others.rotate_left(turn);
+        others.extend(&inactive);
+        while replicas.len() < replication_factor {
+            let best = (0..others.len()).min_by_key(|at| in_rack_of(&others[*at], &replicas));
+            replicas.push(others.remove(best.expect("there are enough of them")));
+        }
         replicas
     };
     Ok((0..partition_count).map(replicas_of).collect())

@@ -6,6 +6,7 @@ use super::command::{
     AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
     CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, ElectLeaders, IsrAnswer, NamedPartition,
     NodeRegistration, ProducerIdBlock, ReassignPartitions, RegisterBroker, ReplicaPlace, TopicRef,
+    UpdateFeatures,
 };
 use crate::config::ConfigChange;
 use crate::image::ConfigResource;
@@ -92,6 +93,16 @@ questions! {
     /// Has leaders return to their preferred brokers.
     balance_leaders() -> Result<(), ApiError> {
         ControllerCommand::BalanceLeaders;
+        ControllerReply::Done(result) => result
+    }
+    /// Gives partitions without a leader any, where their topic allows it.
+    elect_unclean_leaders() -> Result<(), ApiError> {
+        ControllerCommand::ElectUncleanLeaders;
+        ControllerReply::Done(result) => result
+    }
+    /// UpdateFeatures.
+    update_features(command: UpdateFeatures) -> Result<(), ApiError> {
+        ControllerCommand::UpdateFeatures(command);
         ControllerReply::Done(result) => result
     }
     /// CreateTopics.

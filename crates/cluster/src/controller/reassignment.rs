@@ -4,6 +4,7 @@
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex};
+use klamm_protocol::messages::metadata_records::PartitionChangeRecord;
 
 use super::decision::Decision;
 use super::election::{Assignment, assignment_change_to, preferred_election, unclean_election};
@@ -44,7 +45,7 @@ impl Controller {
         may_change_factor: bool,
     ) -> Result<Option<MetadataRecord>, ApiError> {
         let change = |assignment| {
-            let record = assignment_change_to(self.image(), topic, index, partition, assignment);
+            let record = assignment_change_to(self, topic, index, partition, assignment);
             Ok(record.map(MetadataRecord::from))
         };
         let stays = |node: &&NodeId| !partition.adding_replicas.contains(node);
@@ -99,8 +100,8 @@ impl Controller {
                 }
                 Ok((topic, partition)) => {
                     let elected = match command.is_unclean {
-                        false => preferred_election(self.image(), topic, named.1, partition),
-                        true => unclean_election(self.image(), topic, named.1, partition, true),
+                        false => preferred_election(self, topic, named.1, partition),
+                        true => unclean_election(self, topic, named.1, partition, true),
                     };
                     elected.map_err(|error| ApiError::new(error, about(error)))
                 }
@@ -114,22 +115,27 @@ impl Controller {
         self.write(records, ControllerReply::ForPartitions(results))
     }
 
-    /// Gives leadership back to first replicas, and a leader to partitions whose topic allows any (C6).
+    /// Gives leadership back to first replicas (C6).
     pub(super) fn balance_leaders(&self) -> Decision {
-        let mut records: Vec<MetadataRecord> = Vec::new();
-        for topic in self.image().topics().values() {
-            for (index, partition) in &topic.partitions {
-                if records.len() == BALANCED_MAX {
-                    break;
-                }
-                let elected = match partition.has_leader() {
-                    true => preferred_election(self.image(), topic, *index, partition),
-                    false => unclean_election(self.image(), topic, *index, partition, false),
-                };
-                records.extend(elected.ok().map(MetadataRecord::from));
-            }
-        }
-        self.write(records, ControllerReply::Done(Ok(())))
+        self.elect_some(|topic, index, partition| preferred_election(self, topic, index, partition))
+    }
+
+    /// Gives a leader to partitions whose topic has come to allow any (C6).
+    pub(super) fn elect_unclean_leaders(&self) -> Decision {
+        self.elect_some(|topic, index, partition| unclean_election(self, topic, index, partition, false))
+    }
+
+    fn elect_some(
+        &self,
+        elect: impl Fn(&TopicImage, PartitionIndex, &PartitionImage) -> Result<PartitionChangeRecord, ErrorCode>,
+    ) -> Decision {
+        let elected = self.image().topics().values().flat_map(|topic| {
+            topic.partitions.iter().filter_map(|(index, partition)| elect(topic, *index, partition).ok())
+        });
+        self.write(
+            elected.take(BALANCED_MAX).map(MetadataRecord::from).collect(),
+            ControllerReply::Done(Ok(())),
+        )
     }
 
     /// A partition, or what there is none of.

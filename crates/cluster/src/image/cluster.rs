@@ -33,6 +33,12 @@ pub struct FeatureRange {
 }
 
 impl FeatureRange {
+    /// Whether `level` is understood.
+    #[must_use]
+    pub fn contains(self, level: i16) -> bool {
+        (self.level_min..=self.level_max).contains(&level)
+    }
+
     /// What this build understands, as a node of it registers.
     #[must_use]
     pub fn of_this_build() -> BTreeMap<String, Self> {

@@ -9,7 +9,7 @@ use klamm_cluster::controller::{
 };
 use klamm_cluster::image::FeatureRange;
 use klamm_cluster::replay::Replay;
-use klamm_protocol::ids::{LeaderEpoch, Offset, Uuid};
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, Offset, Uuid};
 
 use super::*;
 use crate::coordinator::{GroupCoordinators, InternalTopic, TransactionCoordinators};
@@ -44,7 +44,8 @@ impl Deciding {
         let register = RegisterBroker {
             node,
             rack: None,
-            directories: Vec::new(),
+            // Of two, so that where a partition lies is left to the broker.
+            directories: vec![DirectoryId(Uuid(1_000)), DirectoryId(Uuid(1_001))],
             cordoned: Vec::new(),
             previous_epoch: None,
             replaces_dead: true,

@@ -8,7 +8,7 @@ use klamm_cluster::controller::{
 };
 use klamm_cluster::image::FeatureRange;
 use klamm_cluster::replay::Replay;
-use klamm_protocol::ids::{BrokerEpoch, NodeId, Uuid};
+use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, Uuid};
 
 use super::super::controller_host::Answer;
 use super::super::controller_host::ControllerHost;
@@ -53,7 +53,7 @@ fn register() -> ControllerCommand {
     ControllerCommand::RegisterBroker(RegisterBroker {
         node,
         rack: None,
-        directories: Vec::new(),
+        directories: vec![DirectoryId(Uuid(1_000))],
         cordoned: Vec::new(),
         previous_epoch: None,
         replaces_dead: true,

@@ -1,0 +1,93 @@
+//! UpdateFeatures (KIP-584, KIP-1022): all of a request, or nothing of it.
+//!
+//! A level needs every registered node's support (C9). `kraft.version` is checked here and written by the quorum.
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::metadata_records::{ClearElrRecord, FeatureLevelRecord};
+
+use super::configs::{MIN_INSYNC_REPLICAS, config_record};
+use super::decision::Decision;
+use super::{ApiError, Controller, ControllerReply, FeatureUpdate, UpdateFeatures};
+use crate::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, MetadataVersion};
+use crate::image::{ConfigResource, ConfigResourceType, FeatureRange};
+use crate::record::MetadataRecord;
+
+impl Controller {
+    pub(super) fn update_features(&self, command: UpdateFeatures) -> Decision {
+        let UpdateFeatures { mut updates, validate_only } = command;
+        // The others may rest on it.
+        updates.sort_by_key(|update| update.name != METADATA_VERSION);
+        let mut version = self.image().metadata_version();
+        let mut records: Vec<MetadataRecord> = Vec::new();
+        for update in &updates {
+            let FeatureUpdate { name, level, .. } = update;
+            if let Err(why) = self.check_update(update, version) {
+                let message = format!("Invalid update version {level} for feature {name}. {why}");
+                let error = ApiError::new(ErrorCode::InvalidUpdateVersion, message);
+                return Decision::read(ControllerReply::Done(Err(error)));
+            }
+            if name == KRAFT_VERSION || *level == self.image().feature_level(name) {
+                continue;
+            }
+            match name.as_str() {
+                METADATA_VERSION => version = MetadataVersion(*level),
+                ELIGIBLE_LEADER_REPLICAS_VERSION if *level > 0 => records.extend(self.one_minimum()),
+                // Nobody keeps them true from here on.
+                ELIGIBLE_LEADER_REPLICAS_VERSION => records.push(ClearElrRecord::default().into()),
+                _ => {}
+            }
+            records.push(FeatureLevelRecord { name: name.clone().into(), feature_level: *level }.into());
+        }
+        let reply = ControllerReply::Done(Ok(()));
+        if validate_only { Decision::read(reply) } else { self.write(records, reply) }
+    }
+
+    fn check_update(&self, update: &FeatureUpdate, version: MetadataVersion) -> Result<(), String> {
+        let (image, name, level) = (self.image(), update.name.as_str(), update.level);
+        let check = |who: &dyn std::fmt::Display, range: Option<&FeatureRange>| match range {
+            Some(range) if range.contains(level) => Ok(()),
+            Some(range) => {
+                Err(format!("{who} only supports versions {}-{}", range.level_min, range.level_max))
+            }
+            None if level == 0 => Ok(()),
+            None => Err(format!("{who} does not support this feature.")),
+        };
+        check(
+            &format_args!("Local controller {}", self.settings.node),
+            FeatureRange::of_this_build().get(name),
+        )?;
+        for broker in image.brokers().values() {
+            check(&format_args!("Broker {}", broker.id), broker.features.get(name))?;
+        }
+        for controller in image.controllers().values() {
+            check(&format_args!("Controller {}", controller.id), controller.features.get(name))?;
+        }
+        let why = if level < image.feature_level(name) && !update.may_downgrade {
+            "That is a downgrade, and was not asked for as one."
+        } else if name == METADATA_VERSION && version.has_more_than(MetadataVersion(level)) {
+            "The metadata may hold what that level has no place for."
+        } else if name == ELIGIBLE_LEADER_REPLICAS_VERSION
+            && level > 0
+            && !version.has_eligible_leader_replicas()
+        {
+            "It needs metadata.version 4.0-IV1."
+        } else {
+            return Ok(());
+        };
+        Err(why.to_owned())
+    }
+
+    /// With eligible leader replicas the minimum is the cluster's, and no broker's own (KIP-966).
+    fn one_minimum(&self) -> Vec<MetadataRecord> {
+        let of_cluster = ConfigResource::broker_default();
+        let has_one =
+            |resource: &ConfigResource| self.image().config_value(resource, MIN_INSYNC_REPLICAS).is_some();
+        let of_brokers = self.image().configs().keys().filter(|resource| {
+            resource.resource_type == ConfigResourceType::Broker
+                && **resource != of_cluster
+                && has_one(resource)
+        });
+        let removed = of_brokers.map(|resource| config_record(resource, MIN_INSYNC_REPLICAS, None));
+        removed.chain((!has_one(&of_cluster)).then(|| self.cluster_minimum())).collect()
+    }
+}

@@ -1,0 +1,138 @@
+//! A broker's process registers: whether it may, and what is left of the process before it.
+//!
+//! **Invariant:** a new process is in no ISR by what an earlier one had, and is eligible to lead only where nothing that
+//! counted can be gone (B7).
+
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::BrokerEpoch;
+
+use super::decision::{Decision, DecisionContext};
+use super::election::{NodeEvent, partition_changes_by};
+use super::{ApiError, Controller, ControllerReply, RegisterBroker};
+use crate::features::{KLAMM_FLUSHED, METADATA_VERSION};
+use crate::image::{BrokerRegistration, ConfigResource};
+use crate::record::MetadataRecord;
+use crate::snapshot::register_broker_record;
+
+impl Controller {
+    pub(super) fn register_broker(&self, cx: &DecisionContext<'_>, command: &RegisterBroker) -> Decision {
+        if let Err(error) = self.check_registration(command) {
+            return Decision::read(ControllerReply::RegisterBroker(Err(error)));
+        }
+        let node = &command.node;
+        let earlier = self.image().broker(node.node);
+        // A process asks again whose answer was lost (B6).
+        let same = earlier.filter(|earlier| earlier.incarnation_id == node.incarnation_id);
+        let mut records = match earlier {
+            Some(earlier) if same.is_none() => self.end_process(earlier, command),
+            _ => Vec::new(),
+        };
+        let version = self.image().metadata_version();
+        let broker = BrokerRegistration {
+            id: node.node,
+            epoch: same.map_or(BrokerEpoch(cx.next_offset.0), |same| same.epoch),
+            incarnation_id: node.incarnation_id,
+            endpoints: node.endpoints.clone(),
+            features: node.features.iter().map(|(name, range)| (Arc::from(name.as_str()), *range)).collect(),
+            rack: command.rack.as_deref().map(Arc::from),
+            is_fenced: same.is_none_or(|same| same.is_fenced),
+            in_controlled_shutdown: same.is_some_and(|same| same.in_controlled_shutdown),
+            is_migrating_zk_broker: false,
+            // An older metadata.version has no field for them.
+            directories: if version.has_directories() { command.directories.clone() } else { Vec::new() },
+            cordoned_directories: Some(command.cordoned.clone())
+                .filter(|cordoned| version.has_cordoned_directories() && !cordoned.is_empty()),
+        };
+        records.push(register_broker_record(&broker).into());
+        self.write(records, ControllerReply::RegisterBroker(Ok(broker.epoch)))
+    }
+
+    /// In Kafka's order (B4).
+    fn check_registration(&self, command: &RegisterBroker) -> Result<(), ApiError> {
+        let (image, node, id) = (self.image(), &command.node, command.node.node);
+        let is_taken = image
+            .broker(id)
+            .is_some_and(|earlier| !earlier.is_fenced && earlier.incarnation_id != node.incarnation_id);
+        if is_taken && !command.replaces_dead {
+            let message = format!(
+                "Another broker is registered with id {id} and has not been fenced; it may have been restarted \
+                 before its session ended"
+            );
+            return Err(ApiError::new(ErrorCode::DuplicateBrokerRegistration, message));
+        }
+        let invalid = |why: &str| ApiError::new(ErrorCode::InvalidRegistration, format!("Broker {id} {why}"));
+        if image.metadata_version().has_directories() {
+            self.check_directories(command).map_err(|why| invalid(&why))?;
+        }
+        if !node.features.contains_key(METADATA_VERSION) {
+            return Err(invalid("does not say which levels of metadata.version it supports"));
+        }
+        let lacks =
+            |name: &str, level: i16| !node.features.get(name).is_some_and(|range| range.contains(level));
+        match image.features().iter().find(|(name, level)| lacks(name, **level)) {
+            None => Ok(()),
+            Some((name, level)) => {
+                let message =
+                    format!("Broker {id} does not support {name} at level {level}, which the cluster has");
+                Err(ApiError::new(ErrorCode::UnsupportedVersion, message))
+            }
+        }
+    }
+
+    fn check_directories(&self, command: &RegisterBroker) -> Result<(), String> {
+        if command.directories.is_empty() {
+            return Err("names no log directory".to_owned());
+        }
+        let mut seen = std::collections::BTreeSet::new();
+        for directory in &command.directories {
+            if directory.0.is_reserved() || !seen.insert(directory) {
+                return Err(format!("names the directory id {directory}, which is reserved or named twice"));
+            }
+            let mut others = self.image().brokers().values().filter(|other| other.id != command.node.node);
+            if let Some(other) = others.find(|other| other.directories.contains(directory)) {
+                return Err(format!("names the directory {directory}, which is broker {}'s", other.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// What becomes of the partitions of the process that was this broker before.
+    fn end_process(&self, earlier: &BrokerRegistration, next: &RegisterBroker) -> Vec<MetadataRecord> {
+        if self.image().brokers().len() == 1 && self.image().is_active(earlier.id) {
+            // Nobody else could lead, and a start after a kill has half as much to write.
+            return Vec::new();
+        }
+        let is_emptied = !earlier.directories.is_empty()
+            && !earlier.directories.iter().any(|directory| next.directories.contains(directory));
+        partition_changes_by(self, earlier.id, |topic, partition| {
+            let is_kept = next.directories.contains(&partition.directory_of(earlier.id));
+            Some(if is_emptied {
+                NodeEvent::Emptied
+            } else if next.previous_epoch == Some(earlier.epoch)
+                || is_kept && self.has_flushed(earlier, &topic.name)
+            {
+                NodeEvent::Deactivated
+            } else {
+                NodeEvent::StoppedUncleanly
+            })
+        })
+    }
+
+    /// Whether a process had on its disk all that it said it had of a topic: then no power cut has taken any of it.
+    fn has_flushed(&self, broker: &BrokerRegistration, topic: &str) -> bool {
+        let places = || {
+            [
+                ConfigResource::topic(topic),
+                ConfigResource::broker(broker.id),
+                ConfigResource::broker_default(),
+            ]
+        };
+        broker.features.contains_key(KLAMM_FLUSHED)
+            && places()
+                .iter()
+                .find_map(|place| self.image().config_value(place, "klamm.durability"))
+                .is_none_or(|durability| durability.trim() == "flushed")
+    }
+}

@@ -1,0 +1,58 @@
+//! Levels of features change while the cluster runs (C9).
+
+use klamm_cluster::controller::{ControllerCommand, ControllerReply, FeatureUpdate, UpdateFeatures};
+use klamm_cluster::features::{GROUP_VERSION, METADATA_VERSION, SHARE_VERSION};
+use klamm_cluster::image::FeatureRange;
+use klamm_protocol::ids::NodeId;
+
+use crate::brokers::{process, register};
+use crate::world::World;
+
+fn done(world: &mut World, command: ControllerCommand) -> Result<(), String> {
+    let reply = world.ask(command);
+    let ControllerReply::Done(result) = reply else { panic!("{reply:?}") };
+    result.map_err(|error| format!("{error:?}"))
+}
+
+fn update(world: &mut World, levels: &[(&str, i16)], may_downgrade: bool) -> Result<(), String> {
+    let updates = levels.iter().map(|(name, level)| FeatureUpdate {
+        name: (*name).to_owned(),
+        level: *level,
+        may_downgrade,
+    });
+    done(
+        world,
+        ControllerCommand::UpdateFeatures(UpdateFeatures {
+            updates: updates.collect(),
+            validate_only: false,
+        }),
+    )
+}
+
+#[test]
+fn c9_a_level_needs_every_node_and_a_request_counts_whole() {
+    let mut world = World::running();
+    let mut older = process(&world, 2);
+    older.node.features.insert(SHARE_VERSION.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
+    register(&mut world, older).expect("it may");
+    let both = [(METADATA_VERSION, 31), (SHARE_VERSION, 2)];
+    assert!(update(&mut world, &both, false).unwrap_err().ends_with("Broker 2 only supports versions 0-1"));
+    assert_eq!(world.image().metadata_version().0, 30);
+    world.ask(ControllerCommand::UnregisterBroker(NodeId(2)));
+    assert_eq!(update(&mut world, &both, false), Ok(()));
+    assert_eq!(
+        (world.replayed().metadata_version().0, world.replayed().feature_level(SHARE_VERSION)),
+        (31, 2)
+    );
+    assert!(update(&mut world, &[("later.version", 1)], false).is_err());
+}
+
+#[test]
+fn c9_a_downgrade_is_asked_for_as_one_and_loses_nothing() {
+    let mut world = World::running();
+    assert!(update(&mut world, &[(GROUP_VERSION, 0)], false).is_err());
+    assert_eq!(update(&mut world, &[(GROUP_VERSION, 0), (METADATA_VERSION, 31)], true), Ok(()));
+    assert_eq!(world.image().feature_level(GROUP_VERSION), 0);
+    assert_eq!(update(&mut world, &[(METADATA_VERSION, 30)], true), Ok(()));
+    assert!(update(&mut world, &[(METADATA_VERSION, 29)], true).is_err());
+}
