@@ -7,7 +7,9 @@ mod dedicated;
 mod error;
 mod founding;
 mod joining;
+mod progress;
 mod registration;
+mod seat;
 mod serving;
 mod voting;
 
@@ -18,6 +20,7 @@ use klamm_host::Host;
 
 pub use dedicated::RunningController;
 pub use error::StartError;
+pub use progress::Progress;
 pub use registration::new_cluster_id;
 pub(crate) use serving::Booted;
 
@@ -26,9 +29,12 @@ pub(crate) async fn boot<H: Host>(
     host: &H,
     config: &BrokerConfig,
     bound: &[(String, SocketAddr)],
+    progress: &Progress,
 ) -> Result<Booted<H>, StartError> {
     match &config.controller_quorum {
         None => founding::found(host, config, bound).await,
-        Some(quorum) => joining::join(host, config, quorum, bound).await,
+        Some(quorum) => {
+            progress.tell_during(host, joining::join(host, config, quorum, bound, progress)).await
+        }
     }
 }

@@ -86,6 +86,7 @@ impl<H: Host> Broker<H> {
             let observed = controller.observed().borrow();
             metrics.metadata_lag.set(observed.lag);
             metrics.quorum_epoch.set(i64::from(observed.epoch.0));
+            metrics.quorum_leads.set(i64::from(observed.leader == Some(self.config.node_id)));
             drop(observed);
             self.set_replication_metrics(&image);
         }
@@ -133,7 +134,8 @@ impl<H: Host> Broker<H> {
         } else if self.controller.has_failed() {
             Some("the metadata log failed; see the log, then restart")
         } else {
-            self.membership.as_ref()?.not_ready_because()
+            let why = self.membership.as_ref()?.not_ready_because()?;
+            self.controller.remote()?.observed().borrow().not_ready_because().or(Some(why))
         }
     }
 

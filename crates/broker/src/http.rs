@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::http::{StatusCode, header};
-use axum::response::{Html, IntoResponse};
+use axum::response::Html;
 use axum::routing::get;
 use klamm_protocol::ids::NodeId;
 use prometheus_client::encoding::text::encode;
@@ -35,15 +35,23 @@ pub fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
         )
         // Answering at all is being alive.
         .route("/livez", get(|| async { "live\n" }))
-        .route(
-            "/readyz",
-            get(move || async move {
-                match of_ready.not_ready_because() {
-                    None => (StatusCode::OK, "ready\n".to_owned()).into_response(),
-                    Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
-                }
-            }),
-        )
+        .route("/readyz", get(move || async move { readiness(of_ready.not_ready_because()) }))
+}
+
+/// The routes of a node that waits for its cluster; `waits_for` says for what. Each answer ends its connection, so that
+/// the next question finds the routes of the node that serves.
+pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
+    const CLOSE: [(header::HeaderName, &str); 1] = [(header::CONNECTION, "close")];
+    Router::new()
+        .route("/livez", get(|| async { (CLOSE, "live\n") }))
+        .fallback(move || async move { (CLOSE, readiness(Some(&format!("starting: {}", waits_for())))) })
+}
+
+fn readiness(not_ready_because: Option<&str>) -> (StatusCode, String) {
+    match not_ready_because {
+        None => (StatusCode::OK, "ready\n".to_owned()),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    }
 }
 
 /// The routes of a controller that is no broker.
@@ -60,17 +68,10 @@ pub fn controller_router(observed: watch::Receiver<Observed>, node: NodeId) -> R
         .route(
             "/readyz",
             get(move || async move {
-                let reason = match &*observed.borrow() {
-                    _ if observed.has_changed().is_err() => {
-                        "the metadata log failed; see the log, then restart"
-                    }
-                    observed if observed.leader.is_none() => {
-                        "no controller leads: a majority has to be there"
-                    }
-                    observed if !observed.has_caught_up => "catching up with the metadata",
-                    _ => return (StatusCode::OK, "ready\n".to_owned()).into_response(),
-                };
-                (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
+                readiness(match observed.has_changed() {
+                    Ok(_) => observed.borrow().not_ready_because(),
+                    Err(_) => Some("the metadata log failed; see the log, then restart"),
+                })
             }),
         )
 }

@@ -36,7 +36,7 @@ mod slots;
 mod topic_names;
 mod transactions;
 
-pub use boot::{RunningController, StartError, new_cluster_id};
+pub use boot::{Progress, RunningController, StartError, new_cluster_id};
 pub use broker::Broker;
 pub use klamm_host as host;
 pub use metadata::{member::observe, observed::Observed};

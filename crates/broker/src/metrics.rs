@@ -46,6 +46,7 @@ pub(crate) struct Metrics {
     pub(crate) metadata_offset: Gauge,
     pub(crate) metadata_lag: Gauge,
     pub(crate) quorum_epoch: Gauge,
+    pub(crate) quorum_leads: Gauge,
     pub(crate) log_size_bytes: Family<TopicLabel, Gauge>,
     pub(crate) storage: Arc<StorageMetrics>,
 }
@@ -105,6 +106,7 @@ impl Metrics {
                 "quorum_epoch",
                 "Latest epoch of the controllers' quorum: each election begins one"
             ),
+            quorum_leads: metric!("quorum_leads", "1 while this controller decides for a cluster"),
             log_size_bytes: metric!("log_size_bytes", "Bytes of a topic's segments on this broker"),
             storage: Arc::new(StorageMetrics::register(&mut registry)),
             registry,

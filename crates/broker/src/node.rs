@@ -14,7 +14,7 @@ use klamm_cluster::controller::{BrokerIdentity, questions};
 use klamm_protocol::ids::NodeId;
 use tokio::sync::watch;
 
-use crate::boot::{self, Booted, StartError};
+use crate::boot::{self, Booted, Progress, StartError};
 use crate::broker::Broker;
 use crate::brokers::Brokers;
 use crate::config::BrokerConfig;
@@ -62,6 +62,18 @@ impl<H: Host> Broker<H> {
     /// # Errors
     /// [`StartError`] says what is wrong and what to do.
     pub async fn start(host: H, config: BrokerConfig) -> Result<Running<H>, StartError> {
+        Self::start_with(host, config, &Progress::default()).await
+    }
+
+    /// The same, and tells `progress` what it waits for.
+    ///
+    /// # Errors
+    /// As [`Broker::start`].
+    pub async fn start_with(
+        host: H,
+        config: BrokerConfig,
+        progress: &Progress,
+    ) -> Result<Running<H>, StartError> {
         let config = Arc::new(config);
         let mut sockets = Vec::new();
         for listener in &config.listeners {
@@ -74,7 +86,7 @@ impl<H: Host> Broker<H> {
             sockets.push((Arc::<str>::from(listener.name.as_str()), socket, address));
         }
         let bound: Vec<_> = sockets.iter().map(|(name, _, address)| (name.to_string(), *address)).collect();
-        let booted = boot::boot(&host, &config, &bound).await.map_err(StartError::with_advice)?;
+        let booted = boot::boot(&host, &config, &bound, progress).await.map_err(StartError::with_advice)?;
         let Booted { published, metadata, identity, dirs, coordinators, membership } = booted;
         let Published { image, topics, layers, shared } = published;
         let count_of = |value: i32| usize::try_from(value).unwrap_or(0);
@@ -154,7 +166,8 @@ impl<H: Host> Broker<H> {
         }
         if let Some(membership) = &broker.membership {
             // Whoever it leads for is sent here at once.
-            membership.serve().await;
+            progress.set("fenced: waiting until the controller lets this broker lead");
+            progress.tell_during(&broker.host, membership.serve()).await;
         }
         Ok(Running { broker, addresses: bound, identity, stop, metadata, lost })
     }

@@ -32,6 +32,9 @@ pub(crate) enum PeerError {
     /// The other side closed it, or announced an answer of a size that none has.
     #[error("the connection was closed")]
     Closed,
+    /// It took too long.
+    #[error("it does not answer")]
+    Silent,
     /// No version of the API is known to both.
     #[error("it does not serve {api:?} in a version that is known here")]
     NoCommonVersion {
@@ -94,8 +97,22 @@ pub(crate) struct Peer<T> {
     client_id: String,
     /// What the other side serves.
     versions: ServedVersions,
+    /// Its features: those that it supports, each with the finalized level.
+    features: BTreeMap<String, i16>,
     correlation_id: i32,
     input: BytesMut,
+}
+
+/// What `work` with another node gives, unless it takes longer than `ms_max`.
+pub(crate) async fn within<H: Host, A>(
+    host: &H,
+    ms_max: u64,
+    work: impl Future<Output = Result<A, PeerError>>,
+) -> Result<A, PeerError> {
+    tokio::select! { biased;
+        done = work => done,
+        () = host.sleep_until(host.mono().plus_ms(ms_max)) => Err(PeerError::Silent),
+    }
 }
 
 impl<T: Transport> Peer<T> {
@@ -111,6 +128,7 @@ impl<T: Transport> Peer<T> {
             transport,
             client_id,
             versions: BTreeMap::new(),
+            features: BTreeMap::new(),
             correlation_id: 0,
             input: BytesMut::new(),
         };
@@ -125,12 +143,21 @@ impl<T: Transport> Peer<T> {
         }
         let ranges = served.api_keys.iter().map(|api| (api.api_key, (api.min_version, api.max_version)));
         this.versions = ranges.collect();
+        let supported = served.supported_features.iter().map(|feature| (feature.name.to_string(), 0));
+        let finalized =
+            served.finalized_features.iter().map(|it| (it.name.to_string(), it.max_version_level));
+        this.features = supported.chain(finalized).collect();
         Ok(this)
     }
 
     /// What the other side serves.
     pub(crate) fn versions(&self) -> &ServedVersions {
         &self.versions
+    }
+
+    /// The level of a feature on the other side; `None` if it says nothing of it.
+    pub(crate) fn feature_level(&self, name: &str) -> Option<i16> {
+        self.features.get(name).copied()
     }
 
     /// The answer to `request`, in the newest version from `version_min` on.

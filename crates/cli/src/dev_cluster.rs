@@ -141,7 +141,9 @@ fn start(node: &Node, nodes: &[Node], set: &[String], cluster_id: &str) -> anyho
     ];
     let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
     command.args(["serve", "--cluster-id", cluster_id]);
-    for property in set.iter().chain(&own) {
+    // Topics that clients create by using them outlive a node, too.
+    let defaults = ["default.replication.factor=3", "min.insync.replicas=2"].map(str::to_owned);
+    for property in defaults.iter().chain(set).chain(&own) {
         command.args(["--set", property]);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);

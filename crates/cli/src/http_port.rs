@@ -1,4 +1,4 @@
-//! The HTTP port: taken before the broker starts, opened once it serves.
+//! The HTTP port: taken before the broker starts, opened once it serves or waits for other nodes.
 //!
 //! A peer that says nothing, or reads nothing, keeps its place for a limited time, and there are only so many.
 #![allow(clippy::disallowed_methods, reason = "outside the simulated world: real sockets and timers")]
@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 /// Monitors, probes and a browser or two.
 const CONNECTIONS_MAX: usize = 256;
@@ -29,9 +29,12 @@ const BACKLOG: u32 = 128;
 /// The pause after a failed accept, for want of file descriptors for example: they come back when others end.
 const ACCEPT_RETRY_MS: u64 = 100;
 
-/// An address that nobody can connect to yet.
+/// The address, taken.
 pub struct HttpPort {
-    socket: TcpSocket,
+    /// While nobody can connect.
+    socket: Option<TcpSocket>,
+    address: SocketAddr,
+    routes: watch::Sender<Router>,
     wanted: HostPort,
     /// Another port will do.
     is_default: bool,
@@ -51,35 +54,38 @@ impl HttpPort {
             socket = bind(&wanted.host, 0).await;
         }
         let socket = socket.with_context(|| hint(&wanted))?;
-        Ok(Some(Self { socket, wanted, is_default }))
+        let address = socket.local_addr().context("cannot read the HTTP port's address")?;
+        Ok(Some(Self { socket: Some(socket), address, routes: watch::Sender::default(), wanted, is_default }))
     }
 
-    /// Serves from here on, as long as the process lives; returns the address.
+    /// Serves these routes to new connections, as long as the process lives; returns the address.
     ///
     /// # Errors
     /// Somebody else listens there by now.
-    pub async fn serve(self, router: Router) -> anyhow::Result<SocketAddr> {
-        let Self { socket, wanted, is_default } = self;
+    pub async fn serve(&mut self, router: Router) -> anyhow::Result<SocketAddr> {
+        drop(self.routes.send_replace(router));
+        let Some(socket) = self.socket.take() else { return Ok(self.address) };
+        let (wanted, is_default) = (&self.wanted, self.is_default);
         let listener = match socket.listen(BACKLOG) {
             Err(error) if is_default && is_taken(&error) => {
                 bind(&wanted.host, 0).await.and_then(|socket| socket.listen(BACKLOG))
             }
             listening => listening,
         };
-        let listener = listener.with_context(|| hint(&wanted))?;
-        let address = listener.local_addr().context("cannot read the HTTP port's address")?;
-        tokio::spawn(accept(listener, router));
-        Ok(address)
+        let listener = listener.with_context(|| hint(wanted))?;
+        self.address = listener.local_addr().context("cannot read the HTTP port's address")?;
+        tokio::spawn(accept(listener, self.routes.subscribe()));
+        Ok(self.address)
     }
 }
 
-async fn accept(listener: TcpListener, router: Router) {
+async fn accept(listener: TcpListener, routes: watch::Receiver<Router>) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok(place) = places.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
-                let router = router.clone();
+                let router = routes.borrow().clone();
                 tokio::spawn(async move {
                     serve_connection(stream, router).await;
                     drop(place);

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use klamm_broker::config::{self, BrokerConfig, HostPort, Listener, Sources};
 use klamm_broker::host::RealHost;
-use klamm_broker::{Broker, RunningController, StartError, http, loggers};
+use klamm_broker::{Broker, Progress, RunningController, StartError, http, loggers};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::banner::{self, Banner};
@@ -73,15 +73,20 @@ async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCod
         true => None,
         false => Some(signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?),
     };
-    let http_port = HttpPort::take(&config).await?;
+    let mut http_port = HttpPort::take(&config).await?;
+    let waits_for_others = config.controller_quorum.is_some();
+    let progress = Progress::default();
+    if let Some(port) = http_port.as_mut().filter(|_| waits_for_others) {
+        let progress = progress.clone();
+        port.serve(http::starting_router(move || progress.text())).await?;
+    }
     if !config.is_broker {
-        return serve_controller(&config, http_port, [terminate, interrupt], started).await;
+        return serve_controller(&config, http_port, &progress, [terminate, interrupt], started).await;
     }
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let listeners = config.listeners.clone();
-    let waits_for_others = config.controller_quorum.is_some();
     let running = tokio::select! { biased;
-        running = Broker::start(RealHost::new(), config) => {
+        running = Broker::start_with(RealHost::new(), config, &progress) => {
             running.map_err(|error| with_free_port(error, &listeners))?
         }
         // What it has done so far is as after a kill.
@@ -91,7 +96,7 @@ async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCod
     };
     let http_address = match http_port {
         None => None,
-        Some(port) => match port.serve(http::router(Arc::clone(running.broker()))).await {
+        Some(mut port) => match port.serve(http::router(Arc::clone(running.broker()))).await {
             Ok(address) => Some(address),
             Err(error) => {
                 running.stop().await;
@@ -138,13 +143,17 @@ async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCod
 async fn serve_controller(
     config: &BrokerConfig,
     http_port: Option<HttpPort>,
+    progress: &Progress,
     [mut terminate, mut interrupt]: [Signal; 2],
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
-    let running = RunningController::start(RealHost::new(), config).await?;
+    let running = tokio::select! { biased;
+        running = RunningController::start(RealHost::new(), config, progress) => running?,
+        () = ended(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before it had joined the cluster"),
+    };
     let http = match http_port {
         None => "off".to_owned(),
-        Some(port) => {
+        Some(mut port) => {
             let router = http::controller_router(running.observed(), running.node_id());
             format!("http://{}/metrics, /livez, /readyz", port.serve(router).await?)
         }

@@ -20,6 +20,8 @@ pub struct LogFacts {
     pub durable_end: Offset,
     /// The latest voters, committed or not (Q27); empty for who only observes.
     pub voters: Voters,
+    /// Who voted before them, for as long as that change may not be committed.
+    pub earlier_voters: Vec<Voter>,
 }
 
 /// Who votes, by the latest record that says so.

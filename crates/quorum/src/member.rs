@@ -16,9 +16,10 @@ mod candidacy;
 mod events;
 mod leading;
 pub mod messages;
+mod reconfiguration;
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 
 use crate::log_facts::LogFacts;
@@ -26,6 +27,7 @@ use crate::observer::{Address, Change, Observer, ObserverSettings, Question, Ste
 use candidacy::Poll;
 pub use events::{
     Action, AskerId, Election, Event, Lost, MemberSettings, QuestionId, ReplicaKey, Request, Response, Start,
+    VoterChange,
 };
 use leading::Leading;
 use messages::{BeginEpoch, EndEpoch, Reply};
@@ -129,13 +131,18 @@ impl Member {
         this
     }
 
-    /// What `event` leads to, with the log as it is. After a [`Action::Change`] or [`Action::Lead`] it is to be woken.
+    /// What `event` leads to, with the log as it is. After a change of the log it is to be woken.
     pub fn handle(&mut self, now: MonoMs, log: &LogFacts, event: Event) -> Vec<Action> {
         let at = At { now, log };
         self.is_changing = false;
         self.observer.log_changed(log.end);
+        // Before anybody is heard: others may have elected while this process stood still.
+        if self.leads_until(log).is_some_and(|until| now >= until) {
+            self.resign(at);
+        }
         match event {
             Event::Woken => {}
+            Event::ChangeVoters(asker, change) => self.change_voters(at, asker, change),
             Event::Asked(asker, request) => self.asked(at, asker, request),
             Event::Answered(question, response) => self.answered(at, question, response),
             Event::Resign => self.resign(at),
@@ -226,6 +233,8 @@ impl Member {
     pub fn told(&self, log: &LogFacts) -> Told {
         let (epoch, leader) = self.leader();
         let address = leader.and_then(|leader| self.address_of(leader, log));
+        // A node of Kafka's stops for a leader that it cannot reach (Q21).
+        let leader = leader.filter(|_| address.is_some());
         Told { epoch, leader: leader.unwrap_or(NodeId(-1)), address }
     }
 
@@ -260,11 +269,17 @@ impl Member {
         now.plus_ms(timeout + self.draw() % (timeout + 1))
     }
 
-    /// A voter that is not about to stop.
-    fn may_stand(&self, log: &LogFacts) -> bool {
+    /// A voter that is not about to stop. Who is being removed may be the only one that can be elected, by its log.
+    fn may_stand(&self, at: At<'_>) -> bool {
+        let earlier = at.log.earlier_voters.iter().filter(|_| !self.are_voters_committed(at));
+        let own = at.log.voters.all.iter().chain(earlier).find(|voter| self.key().is(voter));
         !self.is_stopping
-            && (self.has_joined || log.end == Offset(0))
-            && log.voters.all.iter().any(|voter| self.key().is(voter))
+            && own.is_some_and(|own| at.log.end == Offset(0) || self.has_its_past(at, own.directory))
+    }
+
+    /// Whether this disk has all that the voter of `directory` has had: it has joined, or was made a voter by itself.
+    fn has_its_past(&self, at: At<'_>, directory: DirectoryId) -> bool {
+        self.has_joined || directory == self.key().directory && at.log.end > Offset(0)
     }
 
     fn is_sole_voter(&self, log: &LogFacts) -> bool {
@@ -300,7 +315,7 @@ impl Member {
     }
 
     fn following(&mut self, at: At<'_>) -> Next {
-        let may_stand = self.may_stand(at.log);
+        let may_stand = self.may_stand(at);
         let nobody_else = self.is_sole_voter(at.log) && self.observer.leader().1.is_none();
         if may_stand && (nobody_else || at.now >= self.election_at) {
             self.poll(at, true);
@@ -389,7 +404,8 @@ impl Member {
                 ErrorCode::InconsistentClusterId => {
                     Err(Unfit::OtherCluster(self.settings.observer.cluster_id.clone()))
                 }
-                ErrorCode::InvalidVoterKey => Err(Unfit::OtherVoter),
+                // Of a dynamic quorum that is a new disk, which will take the place of the old one.
+                ErrorCode::InvalidVoterKey if !at.log.voters.is_dynamic => Err(Unfit::OtherVoter),
                 _ => self.learn(at, reply.leader),
             })
         };

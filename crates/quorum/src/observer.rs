@@ -285,7 +285,7 @@ impl Observer {
 
     /// A new epoch of this node's own, in which nobody leads yet.
     pub(crate) fn begin_epoch(&mut self) {
-        self.epoch = LeaderEpoch(self.epoch.0 + 1);
+        self.epoch = LeaderEpoch(self.epoch.0.saturating_add(1));
         self.leader = None;
         self.download = None;
     }

@@ -4,6 +4,7 @@
 
 mod controllers;
 
+mod leader;
 mod member;
 mod member_simulation;
 mod observer;

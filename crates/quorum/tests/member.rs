@@ -19,12 +19,12 @@ use crate::member_simulation::settings;
 
 const CLUSTER: &str = "kLaMmPeErKaFkA0000000A";
 
-fn key(node: i32) -> ReplicaKey {
+pub fn key(node: i32) -> ReplicaKey {
     ReplicaKey { node: NodeId(node), directory: DirectoryId(Uuid(100 + node as u128)) }
 }
 
 /// A log of 10 records, the last of epoch 3, and three voters.
-fn log() -> LogFacts {
+pub fn log() -> LogFacts {
     let MemberSettings { endpoints, .. } = settings(0, 3);
     let voter =
         |node| Voter { node: NodeId(node), directory: key(node).directory, endpoints: endpoints.clone() };
@@ -37,7 +37,7 @@ fn log() -> LogFacts {
     }
 }
 
-fn started(election: Election) -> Start {
+pub fn started(election: Election) -> Start {
     Start { election, committed: Offset(0), has_joined: true }
 }
 
@@ -94,7 +94,7 @@ fn q8_a_question_for_a_vote_is_checked_in_kafkas_order() {
 }
 
 #[test]
-fn q9_one_vote_an_epoch_and_none_for_a_shorter_log() {
+fn q9_q11_one_vote_an_epoch_and_none_for_a_shorter_log() {
     let granted = |leader, voted, vote| judged(&mut member(leader, voted), vote).1;
     assert!(granted(None, None, vote(1, 5, 3, 10)));
     assert!(!granted(None, None, vote(1, 5, 3, 9)), "a shorter log");

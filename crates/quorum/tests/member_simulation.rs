@@ -1,13 +1,17 @@
 //! Controllers among themselves, on one clock: kills, power cuts, lost disks, cut links, late and lost answers, nodes that
-//! stand still, slow disks, snapshots. One leader an epoch; what is committed is the same everywhere and on a majority's disks; and once
-//! it is quiet they agree.
+//! stand still, slow disks, snapshots, and voters that change during all of it. One leader an epoch; what is committed is
+//! the same everywhere and on a majority's disks; nothing is sent that would stop a node of Kafka's (Q21); and once it is
+//! quiet they agree.
 //!
 //! `KLAMM_QUORUM_SEEDS` (400) asks for more.
+
+mod voters;
 
 use std::collections::BTreeMap;
 
 use klamm_cluster::metadata_log::checkpoint::CheckpointId;
-use klamm_cluster::metadata_log::control::Voter;
+use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
+use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset, Uuid};
 use klamm_protocol::time::MonoMs;
 use klamm_quorum::log_facts::{LogFacts, Voters};
@@ -34,6 +38,7 @@ struct Node {
     durable: Log,
     election: Election,
     has_joined: bool,
+    directory: DirectoryId,
     download: Vec<u8>,
     /// Rises with each start: what is meant for an earlier life does not arrive.
     life: u64,
@@ -61,9 +66,26 @@ struct Envelope {
     request: Request,
 }
 
+/// A rule that the nodes are made to break: the simulation must notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sabotage {
+    /// A restart forgets the vote (Q6).
+    VoteNotPersisted,
+    /// A leader counts its own copy before the flush (Q19).
+    CountsBeforeFlush,
+    /// Voters change while the change before is not committed (Q28).
+    ChangesAtOnce,
+    /// An empty disk votes as any other (Q26).
+    EmptyDiskVotes,
+}
+
 struct World {
     nodes: Vec<Node>,
-    voters: usize,
+    /// Who votes before any record says so.
+    first_voters: Voters,
+    /// The records that name voters, by their value.
+    voter_records: BTreeMap<u64, Vec<Voter>>,
+    sabotage: Option<Sabotage>,
     now: u64,
     agenda: BTreeMap<(u64, u64), Due>,
     sequence: u64,
@@ -102,11 +124,12 @@ pub fn settings(index: usize, count: usize) -> MemberSettings {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, sabotage: Option<Sabotage>) -> Self {
         let mut random = Random(seed);
         let voters = 1 + random.below(5);
         // Some only follow, as brokers do.
-        let count = voters + random.below(2);
+        let count = voters + random.below(3);
+        let first_voters = voters::first(voters, random.below(2) == 0);
         let election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
         let start = Start { election, committed: Offset(0), has_joined: false };
         let facts = LogFacts::default();
@@ -115,6 +138,7 @@ impl World {
             log: Log::default(),
             durable: Log::default(),
             election,
+            directory: settings(index, 0).observer.directory,
             has_joined: false,
             download: Vec::new(),
             life: 0,
@@ -124,7 +148,9 @@ impl World {
         };
         let mut world = Self {
             nodes: (0..count).map(node).collect(),
-            voters,
+            first_voters,
+            voter_records: BTreeMap::new(),
+            sabotage,
             now: 0,
             agenda: BTreeMap::new(),
             sequence: 0,
@@ -146,15 +172,15 @@ impl World {
     }
 
     fn facts(&self, index: usize) -> LogFacts {
-        let voter = |index: usize| Voter {
-            node: NodeId(index as i32),
-            directory: DirectoryId(Uuid(100 + index as u128)),
-            endpoints: settings(index, 0).endpoints,
-        };
-        let voters =
-            Voters { all: (0..self.voters).map(voter).collect(), end: Some(Offset(0)), is_dynamic: true };
-        let durable_end = Offset(self.nodes[index].durable.end());
-        LogFacts { voters, durable_end, ..self.nodes[index].log.facts() }
+        let node = &self.nodes[index];
+        let (mut voters, earlier_voters) = self.voters_of(&node.log.records);
+        let mut durable_end = Offset(node.durable.end());
+        match self.sabotage {
+            Some(Sabotage::CountsBeforeFlush) => durable_end = Offset(node.log.end()),
+            Some(Sabotage::ChangesAtOnce) => voters.end = voters.end.and(Some(Offset(0))),
+            _ => {}
+        }
+        LogFacts { voters, earlier_voters, durable_end, ..node.log.facts() }
     }
 
     /// Hands an event to a node, and does what it says.
@@ -164,7 +190,7 @@ impl World {
             let facts = self.facts(index);
             let actions = self.nodes[index].member.handle(MonoMs(self.now), &facts, next);
             for action in actions {
-                if matches!(action, Action::Change(_) | Action::Lead(..)) {
+                if matches!(action, Action::Change(_) | Action::Lead(..) | Action::Write(..)) {
                     event = Some(Event::Woken);
                 }
                 self.act(index, action);
@@ -195,12 +221,13 @@ impl World {
                 node.durable = node.log.clone();
             }
             Action::Lead(epoch, records) => {
-                assert_eq!(records.len(), 1, "the voters stand in the log");
                 assert_eq!(node.election.epoch, epoch);
                 let earlier = self.leaders.insert(epoch.0, index);
                 assert_eq!(earlier, None, "epoch {epoch} has two leaders");
-                self.append(index, epoch);
+                self.append_control(index, epoch, records);
             }
+            Action::Write(epoch, records) => self.append_control(index, epoch, records),
+            Action::AnswerChange(..) => {}
             Action::Ask(question, whom, request) => {
                 let envelope = Envelope { from: index, life: node.life, question, request };
                 let to = (0..self.nodes.len()).find(|to| address(*to) == whom).expect("an address of theirs");
@@ -222,7 +249,7 @@ impl World {
                     partition.unaligned_records =
                         Some(file.slice(from..file.len().min(from + bytes_max as usize)).into());
                 } else {
-                    partition.error_code = klamm_protocol::error_code::ErrorCode::SnapshotNotFound.code();
+                    partition.error_code = ErrorCode::SnapshotNotFound.code();
                 }
                 self.answer(index, asker, Response::Follow(Answer::FetchSnapshot(response)));
             }
@@ -239,6 +266,13 @@ impl World {
         let slow = if self.random.below(50) == 0 { 3_000 } else { 3 };
         let after_ms = self.random.below(slow) as u64;
         self.plan(after_ms, Due::Flushed(index, life, length));
+    }
+
+    fn append_control(&mut self, index: usize, epoch: LeaderEpoch, mut records: Vec<ControlRecord>) {
+        self.append(index, epoch);
+        if let Some(ControlRecord::KraftVoters(voters)) = records.pop() {
+            self.voter_records.insert(self.next_value, voters);
+        }
     }
 
     fn delay(&mut self) -> u64 {
@@ -266,6 +300,7 @@ impl World {
 
     fn answer(&mut self, index: usize, asker: AskerId, response: Response) {
         let (to, life, question) = self.askers.remove(&(index, asker)).expect("it is answered once");
+        check_answer(&response);
         if !self.cut.contains(&(index, to)) {
             let delay = self.delay();
             self.plan(delay, Due::Answered(to, life, question, Ok(response)));
@@ -282,8 +317,14 @@ impl World {
         // Only what a snapshot stands for is known to be committed.
         let committed = Offset(node.log.start());
         let seed = self.random.below(1 << 30) as u64;
-        let start = Start { election: node.election, committed, has_joined: node.has_joined };
-        node.member = Member::new(settings(index, count), start, &facts, now, seed);
+        let mut start = Start { election: node.election, committed, has_joined: node.has_joined };
+        start.has_joined |= self.sabotage == Some(Sabotage::EmptyDiskVotes);
+        if self.sabotage == Some(Sabotage::VoteNotPersisted) {
+            start.election.voted = None;
+        }
+        let mut settings = settings(index, count);
+        settings.observer.directory = node.directory;
+        node.member = Member::new(settings, start, &facts, now, seed);
         node.committed = committed.0;
         let life = node.life;
         self.plan(0, Due::Wake(index, life));
@@ -303,15 +344,15 @@ impl World {
 
     /// The node comes back empty under its old id, if the others are a majority that has begun.
     fn lose_disk(&mut self, index: usize) {
-        let others = self.nodes[..self.voters].iter().enumerate().filter(|(other, _)| *other != index);
-        let left = others.filter(|(_, node)| node.has_joined && node.durable.end() > 0).count();
-        if index < self.voters && left <= self.voters / 2 {
+        if !self.can_do_without(index) {
             return;
         }
         let node = &mut self.nodes[index];
         (node.log, node.durable) = (Log::default(), Log::default());
         node.election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
         node.has_joined = false;
+        self.sequence += 1;
+        node.directory = DirectoryId(Uuid(1_000 + u128::from(self.sequence)));
     }
 
     fn disturb(&mut self) {
@@ -337,6 +378,7 @@ impl World {
             8 => self.nodes[index].stands_until = self.now + self.random.below(10_000) as u64,
             9 => self.snapshot(index),
             10 if self.nodes[index].is_up && self.random.below(4) == 0 => self.handle(index, Event::Resign),
+            11 | 12 => self.change_voters(index),
             _ => {}
         }
     }
@@ -356,7 +398,6 @@ impl World {
     }
 
     fn check(&mut self, index: usize) {
-        let voters = self.voters;
         let node = &mut self.nodes[index];
         let committed = node.member.committed().0;
         assert!(committed >= node.committed, "what is committed fell");
@@ -367,9 +408,12 @@ impl World {
         if own.len() > known {
             self.committed = own.to_vec();
             // Or a lost disk did.
-            let holds = |node: &&Node| node.durable.records.starts_with(&self.committed) || !node.has_joined;
-            let holders = self.nodes[..voters].iter().filter(holds).count();
-            assert!(holders > voters / 2, "{holders} of {voters} hold what is committed");
+            let holds = |voter: &&Voter| {
+                self.disk_of(voter).is_none_or(|node| node.durable.records.starts_with(&self.committed))
+            };
+            let voters = self.facts(index).voters.all;
+            let holders = voters.iter().filter(holds).count();
+            assert!(holders > voters.len() / 2, "{holders} of {} hold what is committed", voters.len());
         }
     }
 
@@ -446,8 +490,22 @@ impl World {
     }
 }
 
-fn run(seed: u64) {
-    let mut world = World::new(seed);
+/// What our own nodes put up with, and Kafka's stop for (Q21); the rest they tell of themselves.
+fn check_answer(response: &Response) {
+    match response {
+        Response::Reply(reply) => assert_ne!(reply.error, ErrorCode::InvalidRequest),
+        Response::Follow(Answer::Fetch(response)) => {
+            let partition = &response.responses[0].partitions[0];
+            let has_leader = partition.current_leader.leader_id >= 0;
+            assert!(has_leader || partition.error_code != 0, "a success names no leader");
+            assert_eq!(has_leader, !response.node_endpoints.is_empty(), "a leader comes with its endpoint");
+        }
+        Response::Follow(Answer::FetchSnapshot(_)) => {}
+    }
+}
+
+fn run(seed: u64, sabotage: Option<Sabotage>) {
+    let mut world = World::new(seed, sabotage);
     world.run(FAULTS_MS, |world| {
         world.disturb();
         world.propose();
@@ -473,11 +531,22 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn q3_q9_q19_one_leads_an_epoch_and_what_is_committed_stays() {
+fn q1_q3_q9_q18_q19_q21_q27_one_leads_an_epoch_and_what_is_committed_stays() {
     let asked = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let first = std::env::var("KLAMM_QUORUM_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
     for seed in first..first + asked.unwrap_or(400) {
-        let result = std::panic::catch_unwind(|| run(seed));
+        let result = std::panic::catch_unwind(|| run(seed, None));
         assert!(result.is_ok(), "seed {seed}");
+    }
+}
+
+#[test]
+fn each_rule_is_needed() {
+    use Sabotage::{ChangesAtOnce, CountsBeforeFlush, EmptyDiskVotes, VoteNotPersisted};
+    for sabotage in [VoteNotPersisted, CountsBeforeFlush, ChangesAtOnce, EmptyDiskVotes] {
+        let noticed =
+            (0..5_000).find(|seed| std::panic::catch_unwind(|| run(*seed, Some(sabotage))).is_err());
+        println!("{sabotage:?}: seed {noticed:?}");
+        assert!(noticed.is_some(), "{sabotage:?} goes unnoticed");
     }
 }

@@ -5,68 +5,78 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
 use klamm_log::directory::meta_properties;
-use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::describe_cluster::DescribeClusterRequest;
 use klamm_protocol::time::MonoMs;
 use klamm_quorum::observer::{Address, ObserverSettings};
 
 use super::error::StartError;
+use super::progress::Progress;
 use super::registration::draw_uuid;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
 use crate::metadata::member::LogSettings;
-use crate::peer::Peer;
+use crate::peer::{Peer, within};
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
 /// Controllers, as an endpoint type of DescribeCluster, which knows them from this version on (KIP-919).
 const CONTROLLERS: i8 = 2;
 const DESCRIBE_VERSION_MIN: i16 = 1;
-/// What every controller of Kafka's serves since 3.9, and none of ours.
-const OF_KAFKA: ApiKey = ApiKey::UpdateRaftVoter;
 /// Between two rounds of questions to all controllers.
 const ASK_RETRY_MS: u64 = 500;
 
-/// The id of the cluster: what the directories say, else who founds it, else its controllers.
+/// The id of a broker's cluster: what its directories say, else the controllers. Who does not answer is given time; what
+/// no waiting mends is told at once.
 pub(super) async fn cluster_of<H: Host>(
     host: &H,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
     deadline: MonoMs,
+    progress: &Progress,
 ) -> Result<String, StartError> {
-    let answer = ask_controllers(host, quorum).await;
-    if let (Some(_), Ok(Found { kafkas: Some(server), .. })) = (&quorum.voter, &answer) {
-        return Err(StartError::KafkasQuorum { server: server.to_string() });
-    }
-    let theirs = answer.map(|found| found.cluster_id);
-    Ok(match known_cluster(host, config).await {
-        None if quorum.voter.is_some() => {
-            // Who founds a cluster says so: two nodes that drew an id each would found two.
-            theirs.map_err(|_| StartError::NoClusterId { id: draw_uuid(host).to_string() })?
+    loop {
+        let answer = ask_controllers(host, quorum, &quorum.servers).await;
+        if let Some(id) = agreed_cluster(host, config, answer.as_ref().ok()).await? {
+            return Ok(id);
         }
-        None => ask_for_cluster(host, quorum, deadline).await?,
-        // Whoever does not answer now may do so later.
-        Some(known) => match theirs {
-            Ok(theirs) if theirs != known => {
-                return Err(StartError::OtherCluster { known, theirs, servers: named(&quorum.servers) });
-            }
-            _ => known,
-        },
-    })
+        let (reason, may_pass) = answer.err().unwrap_or_default();
+        if !may_pass || host.mono() >= deadline {
+            return Err(StartError::NoController { servers: named(&quorum.servers), reason });
+        }
+        progress.set(format!("waiting for one of the controllers {}; {reason}", named(&quorum.servers)));
+        host.sleep_until(host.mono().plus_ms(ASK_RETRY_MS)).await;
+    }
+}
+
+/// The id that this node knows, or else `found`; they must not differ.
+pub(super) async fn agreed_cluster<H: Host>(
+    host: &H,
+    config: &BrokerConfig,
+    found: Option<&Found>,
+) -> Result<Option<String>, StartError> {
+    match (known_cluster(host, config).await, found) {
+        (Some(known), Some(Found { cluster_id, server, .. })) if known != *cluster_id => {
+            Err(StartError::OtherCluster { known, theirs: cluster_id.clone(), servers: server.to_string() })
+        }
+        (known, _) => Ok(known.or_else(|| found.map(|found| found.cluster_id.clone()))),
+    }
 }
 
 /// How a node follows the metadata log of its cluster.
 pub(super) fn observer_settings(
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
+    servers: &[HostPort],
     dirs: &LogDirs,
 ) -> ObserverSettings {
     ObserverSettings {
         cluster_id: dirs.cluster_id().to_owned(),
         node: config.node_id,
         directory: dirs.metadata_directory_id(),
-        bootstrap_servers: quorum.servers.iter().map(address).collect(),
+        bootstrap_servers: servers.iter().map(address).collect(),
         fetch_timeout_ms: quorum.fetch_timeout_ms,
         retry_backoff_ms: quorum.retry_backoff_ms,
         fetch_bytes_max: quorum.fetch_max_bytes,
@@ -78,6 +88,7 @@ pub(super) fn observer_settings(
 pub(super) fn log_settings(config: &BrokerConfig, quorum: &ControllerQuorum, dirs: &LogDirs) -> LogSettings {
     LogSettings {
         dir: dirs.metadata_path(),
+        reserve: dirs.metadata_reserve(),
         snapshot_after_bytes: config.metadata_snapshot_after_bytes,
         request_ms_max: quorum.request_timeout_ms,
     }
@@ -94,53 +105,46 @@ async fn known_cluster<H: Host>(host: &H, config: &BrokerConfig) -> Option<Strin
     of_disk.await.or_else(|| config.cluster_id.clone())
 }
 
-/// The id of the cluster that the controllers belong to. Who has none is given time; what no waiting mends is told at once.
-async fn ask_for_cluster<H: Host>(
+/// A controller that answers.
+pub(super) struct Found {
+    pub(super) server: HostPort,
+    pub(super) cluster_id: String,
+    /// It is not one of Apache Kafka's.
+    pub(super) is_ours: bool,
+    /// The voters that it knows.
+    pub(super) voters: Vec<(NodeId, HostPort)>,
+    /// Its log names them.
+    pub(super) is_dynamic: bool,
+}
+
+/// The first of `servers` that answers; or what the last one said, and whether another time may help.
+pub(super) async fn ask_controllers<H: Host>(
     host: &H,
     quorum: &ControllerQuorum,
-    deadline: MonoMs,
-) -> Result<String, StartError> {
-    loop {
-        let (reason, may_pass) = match ask_controllers(host, quorum).await {
-            Ok(found) => return Ok(found.cluster_id),
-            Err(refused) => refused,
-        };
-        if !may_pass || host.mono() >= deadline {
-            return Err(StartError::NoController { servers: named(&quorum.servers), reason });
-        }
-        tracing::warn!("waiting for a controller of the cluster to join: {reason}");
-        host.sleep_until(host.mono().plus_ms(ASK_RETRY_MS)).await;
-    }
-}
-
-/// A controller that answers.
-struct Found {
-    cluster_id: String,
-    /// Where it is, if it is one of Apache Kafka's.
-    kafkas: Option<HostPort>,
-}
-
-/// Asks each once; or what the last one said, and whether another time may help.
-async fn ask_controllers<H: Host>(host: &H, quorum: &ControllerQuorum) -> Result<Found, (String, bool)> {
+    servers: &[HostPort],
+) -> Result<Found, (String, bool)> {
     let request = DescribeClusterRequest { endpoint_type: CONTROLLERS, ..Default::default() };
     let mut refused = ("nobody answers".to_owned(), false);
-    for server in &quorum.servers {
+    for server in servers {
         let asking = async {
             let peer = Peer::connect(host, &server.host, server.port, "klamm".to_owned()).await?;
             peer.ask(&request, DESCRIBE_VERSION_MIN).await
         };
-        let answer = tokio::select! { biased;
-            answer = asking => answer.map_err(|error| error.to_string()),
-            () = host.sleep_until(host.mono().plus_ms(quorum.request_timeout_ms)) => {
-                Err("it does not answer".to_owned())
-            }
-        };
-        refused = match answer {
+        refused = match within(host, quorum.request_timeout_ms, asking).await {
             Ok((peer, answer)) => match ErrorCode::of(answer.error_code) {
                 ErrorCode::None => {
-                    let is_kafkas = peer.versions().contains_key(&OF_KAFKA.code());
-                    let kafkas = is_kafkas.then(|| server.clone());
-                    return Ok(Found { cluster_id: answer.cluster_id.to_string(), kafkas });
+                    let voters = answer.brokers.iter().filter_map(|voter| {
+                        let address =
+                            HostPort { host: voter.host.to_string(), port: u16::try_from(voter.port).ok()? };
+                        Some((NodeId(voter.broker_id), address))
+                    });
+                    return Ok(Found {
+                        server: server.clone(),
+                        cluster_id: answer.cluster_id.to_string(),
+                        is_ours: peer.feature_level(KLAMM_CONTROLLER).is_some(),
+                        voters: voters.collect(),
+                        is_dynamic: peer.feature_level(KRAFT_VERSION) > Some(0),
+                    });
                 }
                 ErrorCode::MismatchedEndpointType => {
                     (format!("{server} is a listener of a broker"), refused.1)
@@ -173,6 +177,7 @@ pub(super) async fn open<H: Host>(
     let opened = host.offload(Pool::Flush, move || {
         let draw = || draw_uuid(&drawing);
         let dirs = LogDirs::open(disk, &paths, &metadata_path, node, Some(&cluster_id), draw)?;
+        dirs.open_reserves();
         dirs.write_properties()?;
         Ok::<_, StartError>(Arc::new(dirs))
     });

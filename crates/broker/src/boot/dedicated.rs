@@ -6,9 +6,9 @@ use std::sync::Arc;
 use klamm_protocol::ids::NodeId;
 use tokio::sync::watch;
 
-use super::cluster::{cluster_of, log_settings, observer_settings, open};
 use super::error::StartError;
-use super::voting::vote;
+use super::progress::Progress;
+use super::voting::{Voting, vote};
 use crate::config::BrokerConfig;
 use crate::metadata::member::MemberHandle;
 use crate::metadata::observed::Observed;
@@ -34,16 +34,15 @@ impl<H: Host> RunningController<H> {
     ///
     /// # Panics
     /// For the configuration of a node that is also a broker.
-    pub async fn start(host: H, config: &BrokerConfig) -> Result<Self, StartError> {
+    pub async fn start(host: H, config: &BrokerConfig, progress: &Progress) -> Result<Self, StartError> {
         let quorum = config.controller_quorum.as_ref().expect("a controller has a quorum");
         let voter = quorum.voter.as_ref().expect("a controller votes");
-        let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
-        let cluster_id = cluster_of(&host, config, quorum, deadline).await?;
         // The others are for brokers.
         let paths = [config.metadata_log_dir.clone()];
-        let dirs = open(&host, config, &paths, cluster_id).await?;
-        let (settings, log) = (observer_settings(config, quorum, &dirs), log_settings(config, quorum, &dirs));
-        let (member, observed, address) = vote(&host, config, voter, settings, log).await?;
+        let voting = progress.tell_during(&host, vote(&host, config, (quorum, voter), &paths, progress));
+        let Voting { dirs, member, observed, address, .. } = voting.await?;
+        let filled = dirs.clone();
+        host.offload(Pool::Flush, move || filled.fill_reserves()).await;
         Ok(Self { host, node: config.node_id, address, dirs, member, observed })
     }
 

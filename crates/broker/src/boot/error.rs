@@ -1,5 +1,7 @@
 //! Why a broker does not start, and what to do about it.
 
+use std::collections::BTreeSet;
+
 use klamm_cluster::controller::ApiError;
 use klamm_protocol::ids::NodeId;
 
@@ -60,17 +62,54 @@ pub enum StartError {
     },
     /// Klamm votes with controllers of its own only.
     #[error(
-        "{server}, which controller.quorum.voters names, is a controller of Apache Kafka, and Klamm does not vote with those; \
+        "{server} is a controller of Apache Kafka, and Klamm does not vote with those; \
          to join that cluster set process.roles=broker"
     )]
     KafkasQuorum {
         /// Where that controller is.
         server: String,
     },
+    /// A static quorum's voters are the same on every node, at every start.
+    #[error(
+        "{who} has the voters {known:?}, and controller.quorum.voters names {configured:?} here; name the same. Voters can \
+         change after kafka-features.sh upgrade --feature kraft.version=1"
+    )]
+    OtherVoters {
+        /// Another controller, or this one's directory.
+        who: String,
+        /// Its voters.
+        known: BTreeSet<i32>,
+        /// Those of the settings.
+        configured: BTreeSet<i32>,
+    },
+    /// Another controller has this node's id.
+    #[error(
+        "a controller with node.id={node} is alive in cluster {cluster_id}, at {at}; choose another node.id, with log \
+         directories of its own, or stop that controller first"
+    )]
+    Twin {
+        /// The id.
+        node: NodeId,
+        /// The cluster's.
+        cluster_id: String,
+        /// Where that controller listens.
+        at: String,
+    },
+    /// Nothing says where other nodes reach this controller.
+    #[error(
+        "{name} listens on every interface, and controller.quorum.bootstrap.servers does not name this machine; add \
+         {name}://HOST:{port} to advertised.listeners"
+    )]
+    NoOwnAddress {
+        /// The listener.
+        name: String,
+        /// Its port.
+        port: u16,
+    },
     /// The directories were another cluster's.
     #[error(
         "the log directories belong to cluster {known}, and {servers} to cluster {theirs}; name new directories in log.dirs, \
-         or the controllers of {known}"
+         and no other --cluster-id than theirs, or the controllers of {known}"
     )]
     OtherCluster {
         /// The directories'.

@@ -9,9 +9,10 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
 
 use super::error::StartError;
-use super::registration::{controller_endpoints, controller_listeners, draw_uuid, registration};
+use super::registration::{
+    controller_endpoints, controller_listeners, controller_settings, draw_uuid, registration,
+};
 use super::serving::{Booted, layers_of, open_partitions};
-use super::voting::controller_settings;
 use crate::config::BrokerConfig;
 use crate::metadata::inspect::Inspected;
 use crate::metadata::parts::Starting;

@@ -4,11 +4,13 @@
 //! It serves once it is unfenced, which it asks for when its listeners are open ([`Membership`](crate::membership)). Waits for
 //! controllers as long as `initial.broker.registration.timeout.ms`, and says for whom.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use klamm_cluster::config::{Durability, TopicConfig};
 use klamm_cluster::controller::{ApiError, BrokerIdentity, RegisterBroker, questions};
-use klamm_cluster::features::SUPPORTED_FEATURES;
+use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_FLUSHED, SUPPORTED_FEATURES};
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::BrokerEpoch;
@@ -17,7 +19,8 @@ use tokio::sync::watch;
 
 use super::cluster::{cluster_of, log_settings, named, observer_settings, open};
 use super::error::StartError;
-use super::registration::registration;
+use super::progress::Progress;
+use super::registration::{mark, registration};
 use super::serving::{Booted, layers_of, open_partitions};
 use super::voting::vote;
 use crate::config::{BrokerConfig, ControllerQuorum};
@@ -28,14 +31,16 @@ use crate::metadata::member::{MemberHandle, observing};
 use crate::metadata::observed::Observed;
 use crate::metadata::parts::MetadataTasks;
 use crate::metadata::remote::RemoteController;
-use crate::peer::Peer;
+use crate::peer::{Peer, within};
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
-/// Between two attempts, as in Kafka.
-const REGISTER_RETRY_MS: u64 = 2_000;
+/// Between two attempts.
+const REGISTER_RETRY_MS: u64 = 500;
 /// So long a broker that is taken for alive may take to answer.
 const ALIVE_MS_MAX: u64 = 2_000;
+/// So long a broker waits until its controller is a voter.
+const VOTE_MS_MAX: u64 = 10_000;
 
 /// Everything up to serving. `bound` are the listeners' addresses.
 pub(super) async fn join<H: Host>(
@@ -43,23 +48,35 @@ pub(super) async fn join<H: Host>(
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
     bound: &[(String, SocketAddr)],
+    progress: &Progress,
 ) -> Result<Booted<H>, StartError> {
     let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
-    let cluster_id = cluster_of(host, config, quorum, deadline).await?;
-    let dirs = open(host, config, &config.log_dirs, cluster_id).await?;
-    let settings = observer_settings(config, quorum, &dirs);
-    let log = log_settings(config, quorum, &dirs);
-    let (member, mut observed) = match &quorum.voter {
+    let (dirs, member, mut observed, joins) = match &quorum.voter {
         Some(voter) => {
-            let (member, observed, _) = vote(host, config, voter, settings, log).await?;
-            (member, observed)
+            let voting = vote(host, config, (quorum, voter), &config.log_dirs, progress).await?;
+            (voting.dirs, voting.member, voting.observed, voting.joins)
         }
-        None => MemberHandle::start(host, observing(settings), log, None).await?,
+        None => {
+            let cluster_id = cluster_of(host, config, quorum, deadline, progress).await?;
+            let dirs = open(host, config, &config.log_dirs, cluster_id).await?;
+            let settings = observing(observer_settings(config, quorum, &quorum.servers, &dirs));
+            let (member, observed) =
+                MemberHandle::start(host, settings, log_settings(config, quorum, &dirs), None).await?;
+            (dirs, member, observed, false)
+        }
     };
-    let has_caught_up = |observed: &Observed| observed.has_caught_up;
+    let has_caught_up = |observed: &Observed| {
+        if let Some(why) = observed.not_ready_because() {
+            progress.set(format!("{why}; asking {}", named(&quorum.servers)));
+        }
+        observed.has_caught_up
+    };
     let image = wait_for_image(host, quorum, &mut observed, deadline, has_caught_up).await?;
     if let Some(what) = unfit(&image) {
         return Err(StartError::Unfit { cluster_id: dirs.cluster_id().to_owned(), what });
+    }
+    if joins {
+        wait_for_vote(host, &mut observed, &dirs, progress).await;
     }
     begin(host, &dirs, &image).await?;
     dirs.follow_cordons(&layers_of(config, &image));
@@ -72,8 +89,16 @@ pub(super) async fn join<H: Host>(
         quorum.answer_timeout_ms,
     );
     let controller = Arc::new(controller);
+    let mut node = registration(host, config, bound);
+    // Kafka's controllers would only warn of it.
+    let are_ours = quorum.voter.is_some()
+        || image.controllers().values().all(|it| it.features.contains_key(KLAMM_CONTROLLER));
+    if are_ours && TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed
+    {
+        node.features.extend([mark(KLAMM_FLUSHED)]);
+    }
     let register = RegisterBroker {
-        node: registration(host, config, bound),
+        node,
         rack: config.broker_rack.clone(),
         directories: dirs.online(),
         cordoned: dirs.cordoned(),
@@ -81,7 +106,7 @@ pub(super) async fn join<H: Host>(
         replaces_dead: false,
     };
     let client = ControllerClient::Remote(controller.clone());
-    let epoch = registered(host, &client, register, &image, &dirs, deadline).await?;
+    let epoch = registered(host, &client, register, &image, &dirs, deadline, progress).await?;
     let identity = BrokerIdentity { node: config.node_id, epoch };
     // By what was before its registration this broker would lead what others lead by now
     // (`replication/tests/simulation.rs`).
@@ -89,10 +114,29 @@ pub(super) async fn join<H: Host>(
         observed.image.broker(identity.node).is_some_and(|known| known.epoch == identity.epoch)
     };
     let image = wait_for_image(host, quorum, &mut observed, deadline, knows_this).await?;
+    progress.set("opening the partitions");
     let (published, coordinators, applier) = open_partitions(host, config, &dirs, &image).await;
     let metadata = MetadataTasks::observe(host, controller.clone(), member, applier, &image);
     let membership = Membership::start(host, controller, metadata.follower(), dirs.clone(), identity, quorum);
     Ok(Booted { published, metadata, identity, dirs, coordinators, membership: Some(membership) })
+}
+
+/// Who is told that three nodes serve may kill one: so a node that asks for a vote has it first, unless that takes long.
+async fn wait_for_vote<H: Host>(
+    host: &H,
+    observed: &mut watch::Receiver<Observed>,
+    dirs: &LogDirs,
+    progress: &Progress,
+) {
+    progress.set("waiting to be made a voter");
+    let votes = |Observed { voters, image, .. }: &Observed| {
+        let is_named = voters.all.iter().any(|voter| voter.directory == dirs.metadata_directory_id());
+        !voters.is_dynamic || is_named && voters.end <= Some(image.next_offset())
+    };
+    tokio::select! { biased;
+        _ = observed.wait_for(votes) => {}
+        () = host.sleep_until(host.mono().plus_ms(VOTE_MS_MAX)) => {}
+    }
 }
 
 /// The metadata, once it is as far as `is_enough` says.
@@ -160,13 +204,14 @@ async fn registered<H: Host>(
     image: &MetadataImage,
     dirs: &LogDirs,
     deadline: MonoMs,
+    progress: &Progress,
 ) -> Result<BrokerEpoch, StartError> {
     let earlier = image.broker(register.node.node).filter(|earlier| !earlier.is_fenced);
     let is_own = |earlier: &&Arc<_>| {
         let earlier: &klamm_cluster::image::BrokerRegistration = earlier;
         earlier.directories.iter().any(|id| register.directories.contains(id))
     };
-    let mut has_told = false;
+    progress.set("registering with the controller");
     loop {
         match controller.ask_by(host, deadline, questions::register_broker(register.clone())).await {
             Ok(Ok(epoch)) => return Ok(epoch),
@@ -182,12 +227,10 @@ async fn registered<H: Host>(
                     let cluster_id = dirs.cluster_id().to_owned();
                     return Err(StartError::Taken { node: register.node.node, cluster_id, at });
                 }
-                if !std::mem::replace(&mut has_told, true) {
-                    tracing::warn!(
-                        "waiting until the controller takes the process that was node {} before for gone",
-                        register.node.node
-                    );
-                }
+                progress.set(format!(
+                    "waiting until the controller takes the process that was node {} before for gone",
+                    register.node.node
+                ));
                 host.sleep_until(host.mono().plus_ms(REGISTER_RETRY_MS)).await;
             }
             Ok(Err(error)) => return Err(StartError::Refused(error)),
@@ -202,8 +245,5 @@ async fn registered<H: Host>(
 
 /// True if a node is there.
 async fn answers<H: Host>(host: &H, name: &str, port: u16) -> bool {
-    tokio::select! { biased;
-        peer = Peer::connect(host, name, port, "klamm".to_owned()) => peer.is_ok(),
-        () = host.sleep_until(host.mono().plus_ms(ALIVE_MS_MAX)) => false,
-    }
+    within(host, ALIVE_MS_MAX, Peer::connect(host, name, port, "klamm".to_owned())).await.is_ok()
 }

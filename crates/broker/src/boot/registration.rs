@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use klamm_cluster::controller::NodeRegistration;
+use klamm_cluster::controller::{ControllerSettings, NodeRegistration};
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_protocol::ids::Uuid;
 
@@ -65,6 +65,21 @@ pub(super) fn registration<H: Host>(
         .collect();
     let features = FeatureRange::of_this_build();
     NodeRegistration { node: config.node_id, incarnation_id: draw_uuid(host), endpoints, features }
+}
+
+/// What the controller of a cluster or of a single node takes from configuration.
+pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
+    ControllerSettings {
+        node: config.node_id,
+        partition_count_default: config.num_partitions,
+        replication_factor_default: i16::try_from(config.default_replication_factor).unwrap_or(1),
+        given: config.layers.given.clone(),
+    }
+}
+
+/// The entry by which a node says that it has a feature of ours.
+pub(super) fn mark(feature: &str) -> (String, FeatureRange) {
+    (feature.to_owned(), FeatureRange { level_min: 0, level_max: 1 })
 }
 
 /// An id for a new cluster.

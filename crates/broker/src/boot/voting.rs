@@ -1,81 +1,237 @@
-//! A controller beside others: its place in the quorum, and the listener by which the other nodes reach it.
+//! A controller beside others: it makes sure that it harms no quorum, founds one if that is its part, and listens.
+//!
+//! **Invariant:** an empty directory founds a quorum only where a majority is empty and nobody who answers knows one.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ControllerSettings, NodeRegistration};
+use futures_util::future::join_all;
+use klamm_cluster::controller::{METADATA_TOPIC, NodeRegistration};
+use klamm_cluster::features::KLAMM_CONTROLLER;
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_cluster::metadata_log::control::Voter;
-use klamm_protocol::ids::DirectoryId;
-use klamm_quorum::member::MemberSettings;
-use klamm_quorum::observer::ObserverSettings;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
+use klamm_quorum::member::messages::{Reply, Vote};
+use klamm_quorum::member::{MemberSettings, ReplicaKey};
 use tokio::sync::watch;
 
+use super::cluster::{Found, agreed_cluster, ask_controllers, log_settings, named, observer_settings, open};
 use super::error::StartError;
-use super::registration::{PLAINTEXT, draw_uuid};
-use crate::config::{BrokerConfig, HostPort, VoterConfig};
+use super::progress::Progress;
+use super::registration::{PLAINTEXT, controller_settings, draw_uuid, mark, new_cluster_id};
+use super::seat::Seat;
+use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller::{ControllerNode, QuorumIdentity};
-use crate::metadata::member::{ControllerPart, LogSettings, MemberHandle};
+use crate::metadata::member::{ControllerPart, MemberHandle};
 use crate::metadata::observed::Observed;
-use klamm_host::{Host, Listener};
+use crate::metadata::past::{self, Past};
+use crate::peer::{Peer, within};
+use klamm_host::{Host, Listener, Pool};
+use klamm_storage::log_dirs::LogDirs;
 
-/// What the controller of a cluster or of a single node takes from configuration.
-pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
-    ControllerSettings {
-        node: config.node_id,
-        partition_count_default: config.num_partitions,
-        replication_factor_default: i16::try_from(config.default_replication_factor).unwrap_or(1),
-        given: config.layers.given.clone(),
-    }
+/// Between two rounds of a founder's questions.
+const FOUND_RETRY_MS: u64 = 200;
+/// The first version with pre-votes.
+const VOTE_VERSION_MIN: i16 = 2;
+
+/// A controller that takes part.
+pub(super) struct Voting {
+    pub(super) dirs: Arc<LogDirs>,
+    pub(super) member: MemberHandle,
+    pub(super) observed: watch::Receiver<Observed>,
+    /// Its listener's name, and what that is bound to.
+    pub(super) address: (String, SocketAddr),
+    /// It asks for a vote if it has none.
+    pub(super) joins: bool,
 }
 
-/// Takes part in the quorum from here on, also while this node's broker waits for it.
+/// Opens the directories in `paths`, and takes part in the quorum from here on, also while this node's broker waits for it.
 pub(super) async fn vote<H: Host>(
     host: &H,
     config: &BrokerConfig,
-    voter: &VoterConfig,
-    observer: ObserverSettings,
-    log: LogSettings,
-) -> Result<(MemberHandle, watch::Receiver<Observed>, (String, SocketAddr)), StartError> {
-    let own = config.controller_listeners.first().expect("a controller has a listener, or does not load");
+    (quorum, voter): (&ControllerQuorum, &VoterConfig),
+    paths: &[PathBuf],
+    progress: &Progress,
+) -> Result<Voting, StartError> {
+    let own = &config.controller_listeners[0];
     let cannot_listen = |error| StartError::cannot_listen(own, error);
     let mut listener = host.bind(&own.bind.host, own.bind.port).await.map_err(cannot_listen)?;
-    listener.listen().map_err(cannot_listen)?;
-    let address = (own.name.clone(), listener.local_address().map_err(cannot_listen)?);
-    let endpoint = |address: &HostPort| vec![(own.name.clone(), address.host.clone(), address.port)];
-    let voters: Vec<Voter> = voter
-        .voters
-        .iter()
-        .map(|(node, address)| Voter {
-            node: *node,
-            // Of a static quorum the id alone counts.
-            directory: DirectoryId::UNASSIGNED,
-            endpoints: endpoint(address),
-        })
-        .collect();
-    let named = voters.iter().find(|voter| voter.node == config.node_id);
+    let seat = Seat::find(host, config, quorum, voter).await?;
+    let (disk, dir) = (host.disk(), config.metadata_log_dir.join(format!("{METADATA_TOPIC}-0")));
+    let past = host.offload(Pool::Flush, move || Past::read(&*disk, &dir)).await?;
+    let starting = Starting { host, config, quorum, voter, seat, past };
+    let found = starting.ask_others().await?;
+    let voters = starting.static_voters(found.as_ref())?;
+    let dirs = open(host, config, paths, starting.cluster_id(found.as_ref()).await?).await?;
+    let own_voter = starting.voter(config.node_id, dirs.metadata_directory_id(), &starting.seat.address);
+    starting.found_if_due(&dirs, &own_voter, progress).await?;
     let settings = MemberSettings {
-        endpoints: named.map(|voter| voter.endpoints.clone()).unwrap_or_default(),
-        observer,
+        endpoints: own_voter.endpoints.clone(),
+        observer: observer_settings(config, quorum, &starting.seat.others, &dirs),
         election_timeout_ms: voter.election_timeout_ms,
         election_backoff_ms_max: voter.election_backoff_ms_max,
     };
-    let cluster_id = settings.observer.cluster_id.clone();
-    let listener_of = |(name, host, port): &(String, String, u16)| Endpoint {
+    let part = ControllerPart { voters, settings: controller_settings(config) };
+    let (member, observed) =
+        MemberHandle::start(host, settings, log_settings(config, quorum, &dirs), Some(part)).await?;
+    listener.listen().map_err(cannot_listen)?;
+    let address = (own.name.clone(), listener.local_address().map_err(cannot_listen)?);
+    let joins = voter.auto_join.unwrap_or(starting.seat.is_named);
+    let identity = QuorumIdentity {
+        cluster_id: dirs.cluster_id().to_owned(),
+        own: registration(host, &own_voter),
+        voter: own_voter,
+        joins,
+    };
+    ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listener);
+    Ok(Voting { dirs, member, observed, address, joins })
+}
+
+/// What is known before anything is written.
+struct Starting<'a, H> {
+    host: &'a H,
+    config: &'a BrokerConfig,
+    quorum: &'a ControllerQuorum,
+    voter: &'a VoterConfig,
+    seat: Seat,
+    past: Past,
+}
+
+impl<H: Host> Starting<'_, H> {
+    fn voter(&self, node: NodeId, directory: DirectoryId, address: &HostPort) -> Voter {
+        let name = self.config.controller_listeners[0].name.clone();
+        Voter { node, directory, endpoints: vec![(name, address.host.clone(), address.port)] }
+    }
+
+    /// Who votes while the log names nobody; of those the id alone counts.
+    fn static_voters(&self, found: Option<&Found>) -> Result<Vec<Voter>, StartError> {
+        let alone = [(self.config.node_id, self.seat.address.clone())];
+        let voters = match &self.past {
+            // The settings are out of date.
+            Past::Empty if found.is_some_and(|found| found.is_dynamic) => &[],
+            // A single node that is to become one of several.
+            Past::Static(known) if *known == [self.config.node_id] && self.voter.voters.is_empty() => {
+                &alone[..]
+            }
+            Past::Static(known) => {
+                self.check_voters(&self.config.metadata_log_dir.display(), known.iter().copied())?;
+                &self.voter.voters
+            }
+            Past::Empty | Past::Dynamic => &self.voter.voters,
+        };
+        Ok(voters.iter().map(|(node, address)| self.voter(*node, DirectoryId::UNASSIGNED, address)).collect())
+    }
+
+    /// Two sets of static voters may each have a majority.
+    fn check_voters(
+        &self,
+        who: &dyn std::fmt::Display,
+        known: impl Iterator<Item = NodeId>,
+    ) -> Result<(), StartError> {
+        let known: BTreeSet<i32> = known.map(|node| node.0).collect();
+        let configured: BTreeSet<i32> = self.voter.voters.iter().map(|(node, _)| node.0).collect();
+        if known == configured {
+            Ok(())
+        } else {
+            Err(StartError::OtherVoters { who: who.to_string(), known, configured })
+        }
+    }
+
+    /// Another controller, if one answers; where none ever will, that is said at once.
+    async fn ask_others(&self) -> Result<Option<Found>, StartError> {
+        let others = &self.seat.others;
+        match ask_controllers(self.host, self.quorum, others).await {
+            Err((reason, false)) if !others.is_empty() => {
+                Err(StartError::NoController { servers: named(others), reason })
+            }
+            answer => Ok(answer.ok()),
+        }
+    }
+
+    /// What the directories say, else who founds the cluster, else another controller.
+    async fn cluster_id(&self, found: Option<&Found>) -> Result<String, StartError> {
+        let Self { host, config, seat, .. } = self;
+        let cluster_id = agreed_cluster(*host, config, found).await?;
+        if let Some(found) = found {
+            self.check_against(found).await?;
+        }
+        match cluster_id {
+            Some(id) => Ok(id),
+            None if seat.others.is_empty() => Ok(new_cluster_id(*host)),
+            // Who founds a cluster says so: two nodes that drew an id each would found two.
+            None => Err(StartError::NoClusterId { id: new_cluster_id(*host) }),
+        }
+    }
+
+    async fn check_against(&self, found: &Found) -> Result<(), StartError> {
+        let node = self.config.node_id;
+        if !found.is_ours {
+            return Err(StartError::KafkasQuorum { server: found.server.to_string() });
+        }
+        // This process does not listen yet.
+        if let Some((_, at)) = found.voters.iter().find(|(voter, _)| *voter == node)
+            && let Ok(twin) = ask_controllers(self.host, self.quorum, std::slice::from_ref(at)).await
+            && twin.cluster_id == found.cluster_id
+        {
+            return Err(StartError::Twin { node, cluster_id: twin.cluster_id, at: at.to_string() });
+        }
+        // Who has voted before is held to its own past instead.
+        let are_static = !found.is_dynamic && !found.voters.is_empty() && !self.voter.voters.is_empty();
+        if are_static && self.past == Past::Empty {
+            self.check_voters(&found.server, found.voters.iter().map(|(node, _)| *node))?;
+        }
+        Ok(())
+    }
+
+    /// The first one named asks the others whether they would vote for an empty log, which only the empty do.
+    async fn found_if_due(&self, dirs: &LogDirs, own: &Voter, progress: &Progress) -> Result<(), StartError> {
+        let Self { host, seat, .. } = self;
+        if !seat.founds || self.past != Past::Empty {
+            return Ok(());
+        }
+        progress.set(format!("waiting for a majority to found the cluster with: {}", named(&seat.others)));
+        let (candidate, epoch) = (ReplicaKey { node: own.node, directory: own.directory }, LeaderEpoch(0));
+        let vote = Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre: true };
+        let request = &vote.request(dirs.cluster_id());
+        let ask = |server: HostPort| {
+            within(*host, self.quorum.request_timeout_ms, async move {
+                let peer = Peer::connect(*host, &server.host, server.port, "klamm".to_owned()).await?;
+                Ok(Reply::from(&peer.ask(request, VOTE_VERSION_MIN).await?.1))
+            })
+        };
+        loop {
+            let replies: Vec<Reply> =
+                join_all(seat.others.clone().into_iter().map(ask)).await.into_iter().flatten().collect();
+            if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {
+                // It has started since, and this says so with both ids.
+                self.cluster_id(self.ask_others().await?.as_ref()).await?;
+            } else if replies.iter().any(|reply| !reply.is_granted) {
+                return Ok(());
+            } else if replies.len() >= seat.others.len().div_ceil(2) {
+                let (disk, dir, own, now) = (host.disk(), dirs.metadata_path(), own.clone(), host.wall());
+                return Ok(host.offload(Pool::Flush, move || past::found(&*disk, &dir, own, now)).await?);
+            }
+            host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
+        }
+    }
+}
+
+fn registration<H: Host>(host: &H, own: &Voter) -> NodeRegistration {
+    let endpoints = own.endpoints.iter().map(|(name, host, port)| Endpoint {
         name: name.as_str().into(),
         host: host.as_str().into(),
         port: *port,
         security_protocol: PLAINTEXT,
-    };
-    let own_registration = NodeRegistration {
-        node: config.node_id,
+    });
+    let mut features = FeatureRange::of_this_build();
+    features.extend([mark(KLAMM_CONTROLLER)]);
+    NodeRegistration {
+        node: own.node,
         incarnation_id: draw_uuid(host),
-        endpoints: settings.endpoints.iter().map(listener_of).collect(),
-        features: FeatureRange::of_this_build(),
-    };
-    let part = ControllerPart { voters: voters.clone(), settings: controller_settings(config) };
-    let (member, observed) = MemberHandle::start(host, settings, log, Some(part)).await?;
-    let quorum = QuorumIdentity { cluster_id, voters, own: own_registration };
-    ControllerNode::start(host, Arc::new(config.clone()), quorum, &member, observed.clone(), listener);
-    Ok((member, observed, address))
+        endpoints: endpoints.collect(),
+        features,
+    }
 }

@@ -37,7 +37,7 @@ pub struct BrokerConfig {
     pub metadata_log_dir: PathBuf,
     /// The listeners to open.
     pub listeners: Vec<Listener>,
-    /// The listeners named in `controller.listener.names`: opened by a controller beside others, never advertised.
+    /// The listeners named in `controller.listener.names`: opened by a controller beside others, never told to clients.
     pub controller_listeners: Vec<Listener>,
     /// `inter.broker.listener.name`, or the one that stands for it.
     pub inter_broker_listener_name: String,
@@ -50,6 +50,8 @@ pub struct BrokerConfig {
     /// `leader.imbalance.check.interval.seconds`: how often leaders return to their preferred brokers; `None` unless
     /// `auto.leader.rebalance.enable`.
     pub leader_balance_interval_ms: Option<u64>,
+    /// `unclean.leader.election.interval.ms`.
+    pub unclean_leader_election_interval_ms: u64,
     /// `broker.rack`.
     pub broker_rack: Option<String>,
     /// `num.partitions`: of topics that are created without a number.
@@ -130,7 +132,7 @@ impl BrokerConfig {
         let (listeners, controller_listeners) = listeners(&read, host_name, place)?;
         let is_voter = matches!(place, Place::Voter | Place::Controller);
         if is_voter && controller_listeners.is_empty() {
-            let problem = "names none, and controller.quorum.voters names this node beside others; add the listener by which \
+            let problem = "names none, and this node is one of several controllers; add the listener by which \
                            they reach it";
             return Err(("controller.listener.names", problem.to_owned()));
         }
@@ -164,6 +166,10 @@ impl BrokerConfig {
                 u64::try_from(read.long("leader.imbalance.check.interval.seconds")).unwrap_or(1).max(1)
                     * 1_000
             }),
+            unclean_leader_election_interval_ms: u64::try_from(
+                read.long("unclean.leader.election.interval.ms"),
+            )
+            .unwrap_or(1),
             broker_rack: read.text("broker.rack"),
             num_partitions: read.int("num.partitions"),
             default_replication_factor: read.int("default.replication.factor"),
@@ -377,7 +383,7 @@ mod tests {
             ),
             (&["controller.quorum.voters=1@a:1,2@b:1"], "controller.listener.names: names none"),
             (&["controller.quorum.voters=2@b:1"], "2@b:1 is another node"),
-            (&["controller.quorum.bootstrap.servers=a:1,b:1"], "names 2 servers"),
+            (&["controller.quorum.bootstrap.servers=a:1,b:1"], "controller.listener.names: names none"),
             (&["inter.broker.listener.name=X"], "X is not one of the listeners"),
             (&["security.inter.broker.protocol=SASL_SSL"], "SASL_SSL is not served yet"),
             (&["klamm.http.listener=8080"], "cannot read \"8080\""),

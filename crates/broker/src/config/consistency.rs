@@ -76,25 +76,10 @@ pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Proble
         return Err((
             key,
             format!(
-                "{other} is another node, with which Klamm does not vote yet; name only node {node_id}, or set \
+                "{other} is another node; name node {node_id} too, or set \
                  process.roles=broker to join that cluster as a broker"
             ),
         ));
-    }
-    if voters.len() > 1 {
-        return Err((
-            key,
-            format!("names {} voters; this node votes alone, so name only this one", voters.len()),
-        ));
-    }
-    let key = "controller.quorum.bootstrap.servers";
-    let count = read.list(key).unwrap_or_default().len();
-    if count > 1 {
-        let problem = format!(
-            "names {count} servers, and controller.quorum.voters nobody: name the controllers there, as id@host:port, or set \
-             process.roles=broker to join that cluster as a broker"
-        );
-        return Err((key, problem));
     }
     Ok(())
 }

@@ -10,13 +10,17 @@ use super::problem::Problem;
 use super::reader::Reader;
 
 const VOTERS: &str = "controller.quorum.voters";
+const AUTO_JOIN: &str = "controller.quorum.auto.join.enable";
+const REGISTRATION_TIMEOUT: &str = "initial.broker.registration.timeout.ms";
 const SERVERS: &str = "controller.quorum.bootstrap.servers";
 
 /// A controller's place among others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VoterConfig {
-    /// `controller.quorum.voters`, with this node.
+    /// `controller.quorum.voters`, with this node; none where the log names them.
     pub voters: Vec<(NodeId, HostPort)>,
+    /// `controller.quorum.auto.join.enable`, if it is given.
+    pub auto_join: Option<bool>,
     /// `controller.quorum.election.timeout.ms`.
     pub election_timeout_ms: u64,
     /// `controller.quorum.election.backoff.max.ms`.
@@ -39,7 +43,7 @@ impl VoterConfig {
             }
             voters.push(voter);
         }
-        if !voters.iter().any(|(node, _)| node.0 == node_id) {
+        if !voters.is_empty() && !voters.iter().any(|(node, _)| node.0 == node_id) {
             let problem = format!(
                 "does not name this node, {node_id}, which process.roles makes a controller; add it on all nodes, or set \
                  process.roles=broker"
@@ -48,6 +52,7 @@ impl VoterConfig {
         }
         Ok(Self {
             voters,
+            auto_join: read.is_given(AUTO_JOIN).then(|| read.flag(AUTO_JOIN)),
             election_timeout_ms: ms("controller.quorum.election.timeout.ms"),
             election_backoff_ms_max: ms("controller.quorum.election.backoff.max.ms"),
         })
@@ -59,7 +64,7 @@ impl VoterConfig {
 pub struct ControllerQuorum {
     /// This node's part in it, if it is one of them.
     pub voter: Option<VoterConfig>,
-    /// The others, who are asked first: `controller.quorum.bootstrap.servers`, else those of `controller.quorum.voters`.
+    /// Who is asked first: `controller.quorum.bootstrap.servers`, else the others of `controller.quorum.voters`.
     pub servers: Vec<HostPort>,
     /// `controller.quorum.fetch.timeout.ms`.
     pub fetch_timeout_ms: u64,
@@ -96,11 +101,11 @@ pub(super) enum Place {
     Controller,
 }
 
-/// By `process.roles`, and by whom `controller.quorum.voters` names beside this node.
+/// By `process.roles`, and by whether the settings name several controllers.
 pub(super) fn place_of(read: &Reader<'_>) -> Result<Place, Problem> {
     let roles = read.list("process.roles").unwrap_or_default();
     let has = |role: &str| roles.iter().any(|given| given == role);
-    let has_others = read.list(VOTERS).unwrap_or_default().len() > 1;
+    let has_others = [VOTERS, SERVERS].iter().any(|key| read.list(key).unwrap_or_default().len() > 1);
     match (has("broker"), has("controller")) {
         (true, false) => Ok(Place::Broker),
         (true, true) if has_others => Ok(Place::Voter),
@@ -134,11 +139,18 @@ impl ControllerQuorum {
             Place::Voter | Place::Controller => {
                 let voter = VoterConfig::read(read, node_id)?;
                 let others = voter.voters.iter().filter(|(node, _)| node.0 != node_id);
-                let servers = others.map(|(_, address)| address.clone()).collect();
+                let others = others.map(|(_, address)| address.clone()).collect();
+                let named = bootstrap_servers(read);
+                let servers = if named.is_empty() { others } else { named };
+                if servers.is_empty() && voter.voters.is_empty() {
+                    return Err((SERVERS, "names nobody; name all controllers, as host:port".to_owned()));
+                }
                 (Some(voter), servers)
             }
             Place::Alone | Place::Broker => (None, servers(read, node_id)?),
         };
+        // The others need its vote, however late they come.
+        let waits_for_ever = voter.is_some() && !read.is_given(REGISTRATION_TIMEOUT);
         Ok(Self {
             servers,
             voter,
@@ -148,12 +160,16 @@ impl ControllerQuorum {
             fetch_max_bytes: read.int("controller.quorum.fetch.max.bytes"),
             fetch_snapshot_max_bytes: read.int("controller.quorum.fetch.snapshot.max.bytes"),
             heartbeat_interval_ms: ms("broker.heartbeat.interval.ms").max(1),
-            registration_timeout_ms: ms("initial.broker.registration.timeout.ms"),
+            registration_timeout_ms: if waits_for_ever { u64::MAX } else { ms(REGISTRATION_TIMEOUT) },
             log_dir_failure_timeout_ms: ms("log.dir.failure.timeout.ms"),
             has_controlled_shutdown: read.flag("controlled.shutdown.enable"),
             answer_timeout_ms: ms("request.timeout.ms"),
         })
     }
+}
+
+fn bootstrap_servers(read: &Reader<'_>) -> Vec<HostPort> {
+    read.list(SERVERS).unwrap_or_default().iter().filter_map(|server| HostPort::parse(server)).collect()
 }
 
 fn servers(read: &Reader<'_>, node_id: i32) -> Result<Vec<HostPort>, Problem> {
@@ -167,8 +183,7 @@ fn servers(read: &Reader<'_>, node_id: i32) -> Result<Vec<HostPort>, Problem> {
         }
         of_voters.extend(HostPort::parse(address));
     }
-    let servers = read.list(SERVERS).unwrap_or_default();
-    let servers: Vec<_> = servers.iter().filter_map(|server| HostPort::parse(server)).collect();
+    let servers = bootstrap_servers(read);
     match (servers.is_empty(), of_voters.is_empty()) {
         (false, _) => Ok(servers),
         (true, false) => Ok(of_voters),

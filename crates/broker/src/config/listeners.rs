@@ -128,7 +128,7 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
         let is_controller = controller_names.contains(&name);
         let told = advertised.iter().find(|(advertised, _)| *advertised == name);
         let told = match (is_controller, told, &keys.advertised) {
-            (true, _, _) => None,
+            (true, told, _) => told.map(|(_, address)| address.clone()).filter(|told| !told.is_wildcard()),
             (false, Some((_, address)), _) => Some(address.clone()),
             (false, None, Some(_)) => None,
             (false, None, None) => Some(advertise(&name, &bind, keys.host_name)?),
@@ -343,7 +343,7 @@ mod tests {
         assert_eq!(shown(&opened), ["PLAINTEXT://:9092 as localhost:9092"]);
         let secured = map.replace("CONTROLLER:PLAINTEXT", "CONTROLLER:SSL");
         assert!(resolve("PLAINTEXT://a:1,CONTROLLER://a:2", None, Some(&secured), &["CONTROLLER"]).is_ok());
-        assert_eq!(shown(&of_controller), ["CONTROLLER://:9093 as -"]);
+        assert_eq!(shown(&of_controller), ["CONTROLLER://:9093 as localhost:9093"]);
     }
 
     #[test]

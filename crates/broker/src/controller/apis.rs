@@ -2,14 +2,15 @@
 
 use std::sync::{Arc, LazyLock};
 
-use klamm_cluster::features::SUPPORTED_FEATURES;
+use klamm_cluster::features::KLAMM_CONTROLLER;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::{
-    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
+    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, SupportedFeatureKey,
 };
 
-use super::{ControllerNode, deciding, envelope, quorum};
+use super::{ControllerNode, deciding, envelope, quorum, voters};
+use crate::handlers::api_versions::features;
 use crate::handlers::{ADMINISTERED, answer};
 use crate::request::{CloseReason, Frame, Handled};
 use klamm_host::Host;
@@ -17,12 +18,16 @@ use klamm_host::Host;
 /// Each API with its handler: what is listed here is advertised and dispatched.
 macro_rules! serve {
     ($($api:ident => $handler:path;)*) => {
-        const OWN: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, $(ApiKey::$api),*];
+        const OWN: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
 
         pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, frame: Frame) -> Handled {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
                 ApiKey::Envelope => envelope::handle(node, frame),
+                ApiKey::DescribeQuorum => {
+                    let version = frame.header.api_version;
+                    answer(node.clone(), frame, |node, request| quorum::describe::<H>(node, request, version))
+                }
                 $(ApiKey::$api => answer(node.clone(), frame, $handler),)*
                 api if ADMINISTERED.contains(&api) => match envelope::administer(node, frame) {
                     Some(handled) => handled,
@@ -40,7 +45,10 @@ serve! {
     Vote => quorum::vote;
     BeginQuorumEpoch => quorum::begin_epoch;
     EndQuorumEpoch => quorum::end_epoch;
-    DescribeQuorum => quorum::describe;
+    AddRaftVoter => voters::add;
+    RemoveRaftVoter => voters::remove;
+    UpdateRaftVoter => voters::update;
+    UpdateFeatures => voters::update_features;
     DescribeCluster => quorum::describe_cluster;
     ControllerRegistration => deciding::register_controller;
     BrokerRegistration => deciding::register_broker;
@@ -68,26 +76,15 @@ fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) -> Handled 
         return Handled::Close(reason);
     }
     let observed = node.observed.borrow();
-    let supported_features = SUPPORTED_FEATURES.iter().map(|feature| SupportedFeatureKey {
-        name: feature.name.into(),
-        min_version: feature.level_min,
-        max_version: feature.level_max,
+    let mut response = features(&observed.image, observed.voters.is_dynamic, meta.version);
+    response.api_keys = served().iter().copied().map(entry).collect();
+    response.supported_features.push(SupportedFeatureKey {
+        name: KLAMM_CONTROLLER.into(),
+        min_version: 1,
+        max_version: 1,
         ..Default::default()
     });
-    let finalized = observed.image.features().iter().filter(|(_, level)| **level > 0);
-    let finalized = finalized.map(|(name, level)| FinalizedFeatureKey {
-        name: name.to_string().into(),
-        max_version_level: *level,
-        min_version_level: *level,
-        ..Default::default()
-    });
-    meta.reply(&ApiVersionsResponse {
-        api_keys: served().iter().copied().map(entry).collect(),
-        supported_features: supported_features.collect(),
-        finalized_features_epoch: observed.image.next_offset().0 - 1,
-        finalized_features: finalized.collect(),
-        ..Default::default()
-    })
+    meta.reply(&response)
 }
 
 fn entry(api: ApiKey) -> ApiVersion {

@@ -9,6 +9,7 @@ use klamm_cluster::controller::{
     AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, IsrRequest, NodeRegistration,
     RegisterBroker, ReplicaPlace,
 };
+use klamm_cluster::features::KRAFT_VERSION;
 use klamm_cluster::image::{Endpoint, FeatureRange, RecoveryState};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{
@@ -35,13 +36,11 @@ use klamm_host::Host;
 
 impl<H: Host> ControllerNode<H> {
     /// The controller's answer, or NOT_CONTROLLER: another one has to be asked.
-    async fn decide<A>(&self, question: Question<A>) -> Result<A, ErrorCode> {
+    pub(super) async fn decide<A>(&self, question: Question<A>) -> Result<A, ErrorCode> {
         let active = self.active().ok_or(ErrorCode::NotController)?;
         active.ask(question).await.map_err(|_| ErrorCode::NotController)
     }
-}
 
-impl<H: Host> ControllerNode<H> {
     /// True if the process that was this broker before is gone: its directories, which it would have locked, are the new
     /// one's; no heartbeats come from it, and nobody answers where it listened. Else its session has to end first (B5).
     async fn has_replaced_a_dead_process(&self, command: &RegisterBroker) -> bool {
@@ -99,6 +98,10 @@ pub(super) async fn register_broker<H: Host>(
             .then_some(BrokerEpoch(request.previous_broker_epoch)),
         replaces_dead: false,
     };
+    let knows_dynamic = command.node.features.get(KRAFT_VERSION).is_some_and(|range| range.contains(1));
+    if node.observed.borrow().voters.is_dynamic && !knows_dynamic {
+        return refused(ErrorCode::UnsupportedVersion);
+    }
     let replaces_dead = node.has_replaced_a_dead_process(&command).await;
     let command = RegisterBroker { replaces_dead, ..command };
     match flat(node.decide(questions::register_broker(command)).await) {

@@ -12,7 +12,7 @@ use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 
 use super::{ControllerNode, apis};
 use crate::handlers::context::AdminContext;
-use crate::handlers::{ADMINISTERED, administer as answer};
+use crate::handlers::{ADMINISTERED, FORWARDED, administer as answer};
 use crate::metadata::applier::values;
 use crate::metadata::client::ControllerClient;
 use crate::request::{Frame, Handled, Response};
@@ -30,8 +30,13 @@ pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, mut frame: Frame) -
     let Ok(embedded) = Frame::parse(request.request_data, apis::served()) else {
         return refused(ErrorCode::UnsupportedVersion);
     };
+    if !FORWARDED.contains(&embedded.api) {
+        return refused(ErrorCode::InvalidRequest);
+    }
+    // The quorum's own answers hold whoever leads: a leader that is removed ends with its answer.
+    let is_decided = ADMINISTERED.contains(&embedded.api);
     let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
-    let mut handled = match ADMINISTERED.contains(&embedded.api) {
+    let mut handled = match is_decided {
         true => match administer(node, embedded) {
             Some(handled) => handled,
             None => return refused(ErrorCode::NotController),
@@ -46,7 +51,7 @@ pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, mut frame: Frame) -
                 Handled::Close(_) => return refused(ErrorCode::UnknownServerError),
             }
         };
-        if active.has_ended() {
+        if is_decided && active.has_ended() {
             return refused(ErrorCode::NotController);
         }
         let response_data = Some(without_length(response));

@@ -7,9 +7,11 @@
 mod apis;
 mod connection;
 mod deciding;
+mod enlisting;
 mod envelope;
 mod quorum;
 mod registering;
+mod voters;
 mod watching;
 
 use std::net::SocketAddr;
@@ -25,6 +27,7 @@ use crate::config::BrokerConfig;
 use crate::metadata::active::ActiveController;
 use crate::metadata::member::{Asked, MemberHandle};
 use crate::metadata::observed::Observed;
+use crate::metadata::remote::RemoteController;
 use klamm_host::Host;
 
 /// The pause after a failed accept, as on other listeners.
@@ -35,7 +38,10 @@ const CONNECTIONS_MAX: usize = 10_000;
 /// Which quorum, and which of its controllers.
 pub(crate) struct QuorumIdentity {
     pub(crate) cluster_id: String,
-    pub(crate) voters: Vec<Voter>,
+    /// As what it votes, or would.
+    pub(crate) voter: Voter,
+    /// It asks for a vote if it has none.
+    pub(crate) joins: bool,
     /// As what this process registers.
     pub(crate) own: NodeRegistration,
 }
@@ -45,7 +51,6 @@ pub(crate) struct ControllerNode<H: Host> {
     host: H,
     cluster_id: String,
     config: Arc<BrokerConfig>,
-    voters: Vec<Voter>,
     asked: mpsc::Sender<Asked>,
     active: watch::Receiver<Option<ActiveController>>,
     observed: watch::Receiver<Observed>,
@@ -65,12 +70,11 @@ impl<H: Host> ControllerNode<H> {
         observed: watch::Receiver<Observed>,
         listener: H::Listener,
     ) {
-        let QuorumIdentity { cluster_id, voters, own } = quorum;
+        let QuorumIdentity { cluster_id, voter, joins, own } = quorum;
         let node = Arc::new(Self {
             host: host.clone(),
             cluster_id,
             config,
-            voters,
             asked: member.asked(),
             active: member.active(),
             observed,
@@ -79,7 +83,12 @@ impl<H: Host> ControllerNode<H> {
         });
         host.spawn("controller registration", registering::run(node.clone(), own));
         host.spawn("liveness", watching::run(node.clone()));
-        host.spawn("leader balance", node.clone().balance_leaders());
+        host.spawn("enlisting", enlisting::run(node.clone(), voter, joins));
+        if let Some(interval_ms) = node.config.leader_balance_interval_ms {
+            host.spawn("leader balance", node.clone().every(interval_ms, questions::balance_leaders));
+        }
+        let interval_ms = node.config.unclean_leader_election_interval_ms;
+        host.spawn("unclean elections", node.clone().every(interval_ms, questions::elect_unclean_leaders));
         host.spawn("controller listener", connection::accept(node, listener));
     }
 
@@ -103,9 +112,14 @@ impl<H: Host> ControllerNode<H> {
         self.connection_closed.notify_one();
     }
 
-    /// Has leaders return to their preferred brokers (C6).
-    async fn balance_leaders(self: Arc<Self>) {
-        let Some(interval_ms) = self.config.leader_balance_interval_ms else { return };
+    /// Asks whichever controller leads, as brokers do.
+    fn remote(&self, answer_timeout_ms: u64) -> RemoteController<H> {
+        let (cluster_id, observed) = (self.cluster_id.clone(), self.observed.clone());
+        RemoteController::new(self.host.clone(), self.config.node_id, cluster_id, observed, answer_timeout_ms)
+    }
+
+    /// Has the controller decide the same again and again, while it is this one (C6).
+    async fn every<A>(self: Arc<Self>, interval_ms: u64, question: fn() -> questions::Question<A>) {
         loop {
             let next = self.host.mono().plus_ms(interval_ms);
             tokio::select! { biased;
@@ -114,7 +128,7 @@ impl<H: Host> ControllerNode<H> {
             }
             if let Some(active) = self.active() {
                 // Whoever leads next looks itself.
-                let _ = active.ask(questions::balance_leaders()).await;
+                let _ = active.ask(question()).await;
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::begin_quorum_epoch::{BeginQuorumEpochRequest, BeginQuorumEpochResponse};
 use klamm_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
@@ -27,6 +28,8 @@ use klamm_host::Host;
 
 /// The endpoint type of a controller's listener.
 const ENDPOINT_CONTROLLER: i8 = 2;
+/// Earlier answers to DescribeQuorum have no fields for directories and endpoints.
+const DESCRIBE_ENDPOINTS_VERSION_MIN: i16 = 2;
 
 impl<H: Host> ControllerNode<H> {
     async fn ask_member(&self, request: Request) -> Result<Response, CloseReason> {
@@ -95,6 +98,7 @@ pub(super) async fn fetch_snapshot<H: Host>(
 pub(super) async fn describe<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: DescribeQuorumRequest,
+    version: i16,
 ) -> Result<DescribeQuorumResponse, CloseReason> {
     let (asker, answer) = oneshot::channel();
     let gone = || CloseReason::NoController("the metadata log failed, or this node stops".to_owned());
@@ -106,9 +110,10 @@ pub(super) async fn describe<H: Host>(
             ..Default::default()
         });
     };
+    let has_endpoints = version >= DESCRIBE_ENDPOINTS_VERSION_MIN;
     let state = |replica: &ReplicaStanding| ReplicaState {
         replica_id: replica.key.node.0,
-        replica_directory_id: replica.key.directory.0,
+        replica_directory_id: if has_endpoints { replica.key.directory.0 } else { Uuid::ZERO },
         log_end_offset: replica.end.map_or(-1, |end| end.0),
         last_fetch_timestamp: replica.asked_at.map_or(-1, |at| at.0),
         last_caught_up_timestamp: replica.caught_up_at.map_or(-1, |at| at.0),
@@ -128,7 +133,8 @@ pub(super) async fn describe<H: Host>(
         partitions: vec![partition.clone()],
         ..Default::default()
     });
-    let nodes = node.voters.iter().map(|voter| Node {
+    let observed = node.observed.borrow();
+    let nodes = observed.voters.all.iter().filter(|_| has_endpoints).map(|voter| Node {
         node_id: voter.node.0,
         listeners: voter
             .endpoints
@@ -159,7 +165,8 @@ pub(super) async fn describe_cluster<H: Host>(
             ..Default::default()
         };
     }
-    let controllers = node.voters.iter().filter_map(|voter| {
+    let observed = node.observed.borrow();
+    let controllers = observed.voters.all.iter().filter_map(|voter| {
         let (_, host, port) = voter.endpoints.first()?;
         Some(DescribeClusterBroker {
             broker_id: voter.node.0,
@@ -171,7 +178,7 @@ pub(super) async fn describe_cluster<H: Host>(
     DescribeClusterResponse {
         endpoint_type: ENDPOINT_CONTROLLER,
         cluster_id: node.cluster_id.clone().into(),
-        controller_id: node.observed.borrow().leader.map_or(-1, |leader| leader.0),
+        controller_id: observed.leader.map_or(-1, |leader| leader.0),
         brokers: controllers.collect(),
         ..Default::default()
     }

@@ -7,7 +7,6 @@ use klamm_protocol::messages::controller_registration::{ControllerRegistrationRe
 
 use super::ControllerNode;
 use crate::metadata::observed::Observed;
-use crate::metadata::remote::RemoteController;
 use klamm_host::Host;
 
 /// Before the same is tried again.
@@ -15,13 +14,7 @@ const RETRY_MS: u64 = 1_000;
 
 /// Registers this process once the cluster has a place for it, and whenever it is not known.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, own: NodeRegistration) {
-    let controller = RemoteController::new(
-        node.host.clone(),
-        own.node,
-        node.cluster_id.clone(),
-        node.observed.clone(),
-        RETRY_MS,
-    );
+    let controller = node.remote(RETRY_MS);
     let mut observed = node.observed.clone();
     loop {
         let is_unknown = |observed: &Observed| {

@@ -9,7 +9,8 @@
 //!   its brokers is out of date.
 //! - below 4: features whose minimum level is 0 are left out; older Java clients throw on them.
 
-use klamm_cluster::features::SUPPORTED_FEATURES;
+use klamm_cluster::features::{KRAFT_VERSION, SUPPORTED_FEATURES};
+use klamm_cluster::image::MetadataImage;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::{
@@ -17,8 +18,7 @@ use klamm_protocol::messages::api_versions::{
 };
 
 use super::context::Context;
-use super::forwarding::FORWARDED;
-use super::served;
+use super::{is_forwarded, served};
 use crate::broker::Broker;
 use crate::request::{Frame, Handled, Meta};
 use klamm_host::Host;
@@ -61,7 +61,7 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         let versions = api.advertised_versions();
         let (mut min_version, mut max_version) = (*versions.start(), *versions.end());
         // What is forwarded must be known to both.
-        if !of_controller.is_empty() && FORWARDED.contains(api) {
+        if !of_controller.is_empty() && is_forwarded(*api, &of_controller) {
             let (least, greatest) = of_controller.get(&api.code()).copied().unwrap_or((0, -1));
             (min_version, max_version) = (min_version.max(least), max_version.min(greatest));
         }
@@ -73,10 +73,15 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         return ApiVersionsResponse { error_code: error.code(), api_keys, ..Default::default() };
     }
     let api_keys = served(broker).iter().filter_map(entry).collect();
-    let image = broker.image.load();
+    let is_dynamic = broker.controller.remote().is_some_and(|it| it.observed().borrow().voters.is_dynamic);
+    ApiVersionsResponse { api_keys, ..features(&broker.image.load(), is_dynamic, meta.version) }
+}
+
+/// What an answer of `version` says of features. `kraft.version` is 1 where the quorum `is_dynamic`.
+pub(crate) fn features(image: &MetadataImage, is_dynamic: bool, version: i16) -> ApiVersionsResponse {
     let supported_features = SUPPORTED_FEATURES
         .iter()
-        .filter(|feature| meta.version >= 4 || feature.level_min > 0)
+        .filter(|feature| version >= 4 || feature.level_min > 0)
         .map(|feature| SupportedFeatureKey {
             name: feature.name.into(),
             min_version: feature.level_min,
@@ -87,6 +92,8 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
     let finalized_features = image
         .features()
         .iter()
+        .map(|(name, level)| (&**name, level))
+        .chain(is_dynamic.then_some((KRAFT_VERSION, &1)))
         .filter(|(_, level)| **level > 0)
         .map(|(name, level)| FinalizedFeatureKey {
             name: name.to_string().into(),
@@ -96,8 +103,6 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         })
         .collect();
     ApiVersionsResponse {
-        error_code: error.code(),
-        api_keys,
         supported_features,
         finalized_features_epoch: image.next_offset().0 - 1,
         finalized_features,

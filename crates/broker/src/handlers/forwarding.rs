@@ -19,7 +19,7 @@ use crate::metadata::remote::RemoteController;
 use crate::request::{CloseReason, Frame, Handled, Response};
 
 /// The APIs that are forwarded.
-pub(super) const FORWARDED: &[ApiKey] = &[
+pub(crate) const FORWARDED: &[ApiKey] = &[
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
     ApiKey::CreatePartitions,

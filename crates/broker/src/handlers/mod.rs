@@ -15,7 +15,7 @@ mod add_offsets_to_txn;
 mod add_partitions_to_txn;
 mod alter_configs;
 mod alter_replica_log_dirs;
-mod api_versions;
+pub(crate) mod api_versions;
 mod authorized;
 mod consumer_group_describe;
 mod consumer_group_heartbeat;
@@ -70,9 +70,10 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::wire::{Message, Request};
 
 use crate::broker::Broker;
+use crate::peer::ServedVersions;
 use crate::request::{CloseReason, Frame, Handled};
 use context::{AdminContext, Context};
-use forwarding::FORWARDED;
+pub(crate) use forwarding::FORWARDED;
 use klamm_host::Host;
 
 /// Each API with its handler: what is listed here is advertised and dispatched.
@@ -85,6 +86,7 @@ macro_rules! serve {
         pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
             if let Some(controller) = cx.broker.controller.remote()
                 && FORWARDED.contains(&frame.api)
+                && is_forwarded(frame.api, &controller.served())
             {
                 let controller = controller.clone();
                 return forwarding::forward(cx, controller, frame);
@@ -190,6 +192,12 @@ pub(crate) fn served<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
         SERVED.iter().chain(others).copied().collect()
     });
     if broker.controller.remote().is_none() { SERVED } else { &IN_A_CLUSTER }
+}
+
+/// Whether a controller that serves `theirs` answers `api`. What it lacks and a node alone refuses in due form, such as
+/// ACLs, is refused so in a cluster, too.
+fn is_forwarded(api: ApiKey, theirs: &ServedVersions) -> bool {
+    FORWARDED.contains(&api) && (theirs.contains_key(&api.code()) || !SERVED.contains(&api))
 }
 
 /// What a handler gives back.

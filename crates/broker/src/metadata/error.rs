@@ -51,20 +51,6 @@ pub enum MetadataError {
         /// Why.
         source: CannotLead,
     },
-    /// The log names other voters than configuration.
-    #[error(
-        "{} belongs to a quorum with the voters {found}, and controller.quorum.voters names {configured}: a quorum keeps its \
-         voters. Name those, or begin a new cluster in new directories",
-        path.display()
-    )]
-    OtherVoters {
-        /// The log's directory.
-        path: PathBuf,
-        /// As the log has them.
-        found: String,
-        /// As configured.
-        configured: String,
-    },
     /// An invalid batch has valid ones behind it, or records are missing: no write that broke off does that.
     #[error(
         "{} is corrupt at byte {position}: {reason}, and there are valid batches behind it; nothing was changed. \

@@ -1,8 +1,7 @@
 //! The metadata log between who decides and who follows.
 //!
 //! The controller decides at the end of the log and leaves its records there; a task writes all that came meanwhile with
-//! one flush, which commits them, and hands them on. A quorum will commit them in its place, and hand on what others
-//! decided: neither side notices.
+//! one flush, which commits them, and hands them on. Of a quorum it is [`super::member`] that writes and commits.
 //!
 //! **Invariants:** records are committed in the order decided, those of one decision together. After a failed write
 //! nothing more is taken: what is on disk is no longer known. Only a full disk that took nothing is no such failure: all
@@ -166,6 +165,13 @@ impl MetadataLog {
     pub(super) fn take_decided(&self) -> (Vec<Vec<MetadataRecord>>, MetadataVersion, Offset) {
         let mut state = self.state();
         (std::mem::take(&mut state.decided), state.version, state.committed)
+    }
+
+    /// The same as it is before `count` records that no decision made: the next one begins behind those.
+    pub(super) fn take_decided_before(&self, count: usize) -> (Vec<Vec<MetadataRecord>>, MetadataVersion) {
+        let mut state = self.state();
+        state.end = state.end.plus(count as i64);
+        (std::mem::take(&mut state.decided), state.version)
     }
 
     fn take_snapshot(&self) -> (Option<Snapshot>, Result<(), NotTaken>) {

@@ -6,29 +6,27 @@
 //!
 //! **Invariant:** everything is done in the order of [`Action`]s; a write that fails ends the task.
 
+mod acting;
 mod asking;
+mod standing;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use klamm_cluster::controller::{Controller, ControllerSettings};
+use klamm_cluster::controller::{ApiError, Controller, ControllerSettings};
 use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch};
-use klamm_cluster::metadata_log::checkpoint::CheckpointId;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
-use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
-use klamm_protocol::messages::fetch::FetchResponse;
-use klamm_protocol::messages::fetch_snapshot::FetchSnapshotResponse;
-use klamm_protocol::time::{MonoMs, WallMs};
-use klamm_quorum::log_facts::Voters;
+use klamm_log::Reserve;
+use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::time::WallMs;
 use klamm_quorum::member::{
-    Action, AskerId, Election, Event, Member, MemberSettings, QuestionId, ReplicaKey, Request, Response,
-    Start,
+    Action, AskerId, Election, Event, Member, MemberSettings, QuestionId, Request, Response, Start,
+    VoterChange,
 };
-use klamm_quorum::observer::{Address, Answer, Change, ObserverSettings};
+use klamm_quorum::observer::{Address, ObserverSettings};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::active::ActiveController;
@@ -38,6 +36,7 @@ use super::replica::Replica;
 use crate::peer::IdlePeers;
 use asking::{Asking, Missing, Told};
 use klamm_host::{Host, Pool};
+pub(crate) use standing::{QuorumStanding, ReplicaStanding};
 
 /// `controller.quorum.request.timeout.ms`.
 const REQUEST_MS_MAX: u64 = 2_000;
@@ -45,10 +44,12 @@ const REQUEST_MS_MAX: u64 = 2_000;
 const QUESTIONS_MAX: usize = 1_024;
 
 /// Which log, and what this node may do with it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct LogSettings {
     /// The log's directory.
     pub(crate) dir: PathBuf,
+    /// Of its log directory.
+    pub(crate) reserve: Arc<Reserve>,
     /// `metadata.log.max.record.bytes.between.snapshots`.
     pub(crate) snapshot_after_bytes: u64,
     /// `controller.quorum.request.timeout.ms`.
@@ -74,7 +75,8 @@ pub async fn observe<H: Host>(
     dir: PathBuf,
     snapshot_after_bytes: u64,
 ) -> Result<watch::Receiver<Observed>, MetadataError> {
-    let log = LogSettings { dir, snapshot_after_bytes, request_ms_max: REQUEST_MS_MAX };
+    let reserve = Arc::new(Reserve::find(host.disk(), &dir));
+    let log = LogSettings { dir, reserve, snapshot_after_bytes, request_ms_max: REQUEST_MS_MAX };
     let (member, observed) = MemberTask::open(host, observing(settings), log, None).await?;
     let (published, closing) = (member.published.clone(), host.clone());
     let (_, asked) = mpsc::channel(1);
@@ -96,26 +98,13 @@ pub(crate) fn observing(observer: ObserverSettings) -> MemberSettings {
 pub(crate) enum Asked {
     /// A question of the protocol.
     Request(Request, oneshot::Sender<Response>),
+    /// A change of the voters.
+    ChangeVoters(VoterChange, Changer),
     /// How the quorum stands; `None` if another node leads it.
     Describe(oneshot::Sender<Option<QuorumStanding>>),
 }
 
-/// A quorum, as its leader sees it.
-pub(crate) struct QuorumStanding {
-    pub(crate) leader: NodeId,
-    pub(crate) epoch: LeaderEpoch,
-    pub(crate) watermark: Option<Offset>,
-    pub(crate) voters: Vec<ReplicaStanding>,
-    pub(crate) observers: Vec<ReplicaStanding>,
-}
-
-/// How far a copy of the log is.
-pub(crate) struct ReplicaStanding {
-    pub(crate) key: ReplicaKey,
-    pub(crate) end: Option<Offset>,
-    pub(crate) asked_at: Option<WallMs>,
-    pub(crate) caught_up_at: Option<WallMs>,
-}
+type Changer = oneshot::Sender<Result<(), ApiError>>;
 
 /// The task, until it is told to stop.
 pub(crate) struct MemberHandle {
@@ -182,6 +171,7 @@ struct MemberTask<H: Host> {
     peers: Arc<IdlePeers<H::Transport>>,
     answers: (mpsc::Sender<Answered>, mpsc::Receiver<Answered>),
     askers: BTreeMap<AskerId, oneshot::Sender<Response>>,
+    changers: BTreeMap<AskerId, Changer>,
     askers_count: u64,
     /// Whose answer was the last.
     answered_by: Option<Address>,
@@ -194,6 +184,7 @@ struct MemberTask<H: Host> {
 enum Message {
     Ask(QuestionId, Address, Request),
     Answer(AskerId, Response),
+    AnswerChange(AskerId, Result<(), ApiError>),
     /// Of the answer that came last.
     Tell(String),
 }
@@ -207,11 +198,11 @@ impl<H: Host> MemberTask<H> {
     ) -> Result<(Self, watch::Receiver<Observed>), MetadataError> {
         let (disk, now, dir) = (host.disk(), host.wall(), log.dir.clone());
         let is_controller = controller.is_some();
-        let voters = controller.as_ref().map(|controller| controller.voters.clone()).unwrap_or_default();
+        let voters = controller.as_ref().map(|controller| controller.voters.clone());
+        let reserve = log.reserve.clone();
         let open = move || {
-            let (configured, path) = (voters.clone(), dir.clone());
-            let (mut replica, image) = Replica::open(disk, dir, voters, now)?;
-            check_voters(&replica.facts().voters, &configured, &path)?;
+            let (mut replica, image) = Replica::open(disk, dir, reserve, voters, now)?;
+
             let election = replica.election()?;
             let is_new = is_controller && election.is_none() && replica.end() == Offset(0);
             let nothing = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
@@ -228,7 +219,8 @@ impl<H: Host> MemberTask<H> {
         let (node, cluster_id) = (*node, cluster_id.as_str().into());
         let seed = host.random() as u64;
         let member = Member::new(settings, start, &replica.facts(), host.mono(), seed);
-        let (published, observed) = watch::channel(Observed::default());
+        let (published, observed) =
+            watch::channel(Observed { voters: replica.facts().voters, ..Observed::default() });
         let task = Self {
             host: host.clone(),
             member,
@@ -244,6 +236,7 @@ impl<H: Host> MemberTask<H> {
             peers: Arc::default(),
             answers: mpsc::channel(QUESTIONS_MAX),
             askers: BTreeMap::new(),
+            changers: BTreeMap::new(),
             askers_count: 0,
             answered_by: None,
             trouble: None,
@@ -251,45 +244,6 @@ impl<H: Host> MemberTask<H> {
             published,
         };
         Ok((task, observed))
-    }
-
-    /// How the quorum stands that this node leads.
-    fn describe(&self) -> Option<QuorumStanding> {
-        let epoch = self.member.leads()?;
-        let (now, wall) = (self.host.mono(), self.host.wall());
-        let own = self.member.key();
-        let ago = |at: MonoMs| WallMs(wall.0 - i64::try_from(now.since_ms(at)).unwrap_or(0));
-        let facts = self.replica.facts();
-        let followers = self.member.replicas().map(|(key, replica)| ReplicaStanding {
-            key,
-            end: replica.end,
-            asked_at: Some(ago(replica.asked_at)),
-            caught_up_at: replica.caught_up_at.map(ago),
-        });
-        let is_voter =
-            |standing: &ReplicaStanding| facts.voters.all.iter().any(|voter| standing.key.is(voter));
-        let (mut voters, observers): (Vec<_>, Vec<_>) = followers.partition(is_voter);
-        voters.push(ReplicaStanding {
-            key: own,
-            end: Some(facts.end),
-            asked_at: Some(wall),
-            caught_up_at: Some(wall),
-        });
-        // Who has not asked yet is a voter all the same.
-        for voter in &facts.voters.all {
-            if !voters.iter().any(|standing| standing.key.is(voter)) {
-                let key = ReplicaKey { node: voter.node, directory: voter.directory };
-                voters.push(ReplicaStanding { key, end: None, asked_at: None, caught_up_at: None });
-            }
-        }
-        voters.sort_by_key(|standing| standing.key);
-        Some(QuorumStanding {
-            leader: own.node,
-            epoch,
-            watermark: self.member.watermark(),
-            voters,
-            observers,
-        })
     }
 
     /// Until `stopped`; gives the log back, unless a write to it failed.
@@ -310,7 +264,8 @@ impl<H: Host> MemberTask<H> {
                 }
             };
             // Who led votes for a successor before it goes.
-            let is_needed = self.member.has_resigned() && leaves_by > Some(self.host.mono());
+            let has_others = || self.published.borrow().voters.all.len() > 1;
+            let is_needed = self.member.has_resigned() && has_others() && leaves_by > Some(self.host.mono());
             if leaves_by.is_some() && !is_needed {
                 return Some(self.replica);
             }
@@ -335,6 +290,12 @@ impl<H: Host> MemberTask<H> {
                         self.askers.insert(asker, answer);
                         Event::Asked(asker, request)
                     }
+                    Asked::ChangeVoters(change, answer) => {
+                        self.askers_count += 1;
+                        let asker = AskerId(self.askers_count);
+                        self.changers.insert(asker, answer);
+                        Event::ChangeVoters(asker, change)
+                    }
                     Asked::Describe(answer) => {
                         let _ = answer.send(self.describe());
                         Event::Woken
@@ -348,11 +309,16 @@ impl<H: Host> MemberTask<H> {
 
     /// Has the core judge an event, and does what it says, until nothing follows from that.
     async fn handle(mut self, event: Event) -> Result<Self, MetadataError> {
-        let mut next = Some(event);
-        while let Some(event) = next.take() {
-            self = self.write_decided().await?;
+        self = self.write_decided().await?;
+        // Last first.
+        let mut events = vec![event];
+        if self.active.borrow().as_ref().is_some_and(ActiveController::has_ended) {
+            events.push(Event::Resign);
+        }
+        while let Some(event) = events.pop() {
             let actions = self.member.handle(self.host.mono(), &self.replica.facts(), event);
-            let changes_log = |action: &Action| matches!(action, Action::Change(_) | Action::Lead(..));
+            let changes_log =
+                |action: &Action| matches!(action, Action::Change(_) | Action::Lead(..) | Action::Write(..));
             let has_changed = actions.iter().any(changes_log);
             let messages;
             (self, messages) = self.act(actions).await?;
@@ -364,11 +330,17 @@ impl<H: Host> MemberTask<H> {
                 self = self.offload(|this| this.replica.flush()).await?;
             }
             if has_changed || has_to_flush {
-                next = Some(Event::Woken);
+                events.push(Event::Woken);
             }
         }
         let committed = self.replica.take_committed(self.member.committed());
         committed.iter().for_each(|batch| self.take_in(batch));
+        if !self.published.borrow().voters.is_dynamic && self.replica.facts().voters.is_dynamic {
+            // Its form says which kind of quorum this is.
+            self = self
+                .offload(|this| this.replica.election()?.map_or(Ok(()), |it| this.replica.persist(&it)))
+                .await?;
+        }
         self.publish(!committed.is_empty());
         self.follow_leadership();
         self.write_snapshot_if_due().await
@@ -380,115 +352,6 @@ impl<H: Host> MemberTask<H> {
     ) -> Result<Self, MetadataError> {
         let host = self.host.clone();
         host.offload(Pool::Flush, move || job(&mut self).map(|()| self)).await
-    }
-
-    /// Writes what this node's controller has decided.
-    async fn write_decided(self) -> Result<Self, MetadataError> {
-        let active = self.active.borrow().clone();
-        let active = active.filter(|active| self.member.leads() == Some(active.epoch));
-        let Some(ActiveController { log, epoch, .. }) = active else { return Ok(self) };
-        let (decisions, version, _) = log.take_decided();
-        if decisions.is_empty() {
-            return Ok(self);
-        }
-        self.offload(move |this| {
-            let (now, before) = (this.host.wall(), this.replica.end());
-            match this.replica.write(epoch, &decisions, version, now) {
-                Err(error) if error.is_full() && this.replica.end() == before => {
-                    tracing::error!(%error, "no topic or configuration can change: the disk is full");
-                    log.refuse();
-                    Ok(())
-                }
-                written => written,
-            }
-        })
-        .await
-    }
-
-    /// Does what touches the disk, in order; the rest may follow behind.
-    async fn act(self, actions: Vec<Action>) -> Result<(Self, Vec<Message>), MetadataError> {
-        let is_disks = |action: &Action| match action {
-            Action::AnswerRecords(_, _, from, _) => *from < self.replica.end(),
-            Action::Ask(..) | Action::Answer(..) | Action::Tell(..) => false,
-            _ => true,
-        };
-        if !actions.iter().any(is_disks) {
-            return self.act_now(actions);
-        }
-        let host = self.host.clone();
-        host.offload(Pool::Flush, move || self.act_now(actions)).await
-    }
-
-    fn act_now(mut self, actions: Vec<Action>) -> Result<(Self, Vec<Message>), MetadataError> {
-        let mut messages = Vec::new();
-        for action in actions {
-            match action {
-                Action::Persist(election) => self.replica.persist(&election)?,
-                Action::Joined => self.replica.join()?,
-                Action::Change(change) => self.change(change)?,
-                Action::Lead(epoch, records) => self.replica.lead(epoch, &records, self.host.wall())?,
-                Action::Ask(question, to, request) => messages.push(Message::Ask(question, to, request)),
-                Action::Answer(asker, response) => messages.push(Message::Answer(asker, response)),
-                Action::AnswerRecords(asker, response, from, bytes_max) => {
-                    let records = self.replica.read(from, bytes_max)?;
-                    messages.push(Message::Answer(asker, with_records(response, records)));
-                }
-                Action::AnswerSnapshot(asker, response, bytes_max) => {
-                    messages.push(Message::Answer(asker, self.with_snapshot(response, bytes_max)?));
-                }
-                Action::Tell(_, unfit) => messages.push(Message::Tell(unfit.to_string())),
-            }
-        }
-        Ok((self, messages))
-    }
-
-    fn change(&mut self, change: Change) -> Result<(), MetadataError> {
-        match self.replica.change(change, self.host.wall()) {
-            Ok(None) => {}
-            Ok(Some(image)) => self.replay = Replay::from_image(image),
-            // It lies beside the log, which is as it was.
-            Err(error @ MetadataError::Snapshot { .. }) => {
-                tracing::warn!(%error, "a snapshot that was fetched cannot be read; asking for another");
-                self.member.log_refused(self.host.mono());
-            }
-            Err(error) if error.is_full() && self.replica.is_intact() => {
-                if self.told.is_full(true) {
-                    tracing::error!(%error, "no change of the cluster is followed: the disk is full. Make room there");
-                }
-                self.member.log_refused(self.host.mono());
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        }
-        if self.told.is_full(false) {
-            tracing::warn!("changes of the cluster are followed again");
-        }
-        if self.controller.is_some() { self.replica.flush() } else { Ok(()) }
-    }
-
-    fn with_snapshot(
-        &self,
-        mut response: FetchSnapshotResponse,
-        bytes_max: i32,
-    ) -> Result<Response, MetadataError> {
-        for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            let id = CheckpointId {
-                end_offset: Offset(partition.snapshot_id.end_offset),
-                epoch: LeaderEpoch(partition.snapshot_id.epoch),
-            };
-            let position = u64::try_from(partition.position).unwrap_or(u64::MAX);
-            let refusal = match self.replica.read_snapshot(id, position, bytes_max)? {
-                None => ErrorCode::SnapshotNotFound,
-                Some((size, _)) if position >= size => ErrorCode::PositionOutOfRange,
-                Some((size, bytes)) => {
-                    partition.size = i64::try_from(size).unwrap_or(i64::MAX);
-                    partition.unaligned_records = Some(bytes.into());
-                    continue;
-                }
-            };
-            partition.error_code = refusal.code();
-        }
-        Ok(Response::Follow(Answer::FetchSnapshot(response)))
     }
 
     fn send(&mut self, message: Message) {
@@ -509,6 +372,11 @@ impl<H: Host> MemberTask<H> {
             Message::Answer(asker, response) => {
                 if let Some(asker) = self.askers.remove(&asker) {
                     let _ = asker.send(response);
+                }
+            }
+            Message::AnswerChange(asker, result) => {
+                if let Some(asker) = self.changers.remove(&asker) {
+                    let _ = asker.send(result);
                 }
             }
             Message::Tell(trouble) => {
@@ -561,7 +429,8 @@ impl<H: Host> MemberTask<H> {
     }
 
     fn publish(&mut self, has_committed: bool) {
-        let mut told = self.member.told(&self.replica.facts());
+        let facts = self.replica.facts();
+        let mut told = self.member.told(&facts);
         let observer = self.member.observer();
         // Nobody can ask one that is gone, whoever led last.
         let is_there = self.member.leads().is_some() || observer.has_leaders_answer();
@@ -578,6 +447,7 @@ impl<H: Host> MemberTask<H> {
                 || known.leader_address != told.address
                 || is_caught_up && !known.has_caught_up
                 || known.trouble != trouble
+                || known.voters != facts.voters
                 || known.image.next_offset() != self.replay.stable_image().next_offset();
             if is_news {
                 *known = Observed {
@@ -585,6 +455,7 @@ impl<H: Host> MemberTask<H> {
                     epoch,
                     leader,
                     leader_address: told.address,
+                    voters: facts.voters,
                     has_caught_up: known.has_caught_up || is_caught_up,
                     lag,
                     trouble,
@@ -607,25 +478,15 @@ impl<H: Host> MemberTask<H> {
         }
         self.offload(|this| {
             let image = this.replay.stable_image().clone();
-            this.replica.write_snapshot(&image, this.last_written_at, this.host.wall())
+            match this.replica.write_snapshot(&image, this.last_written_at, this.host.wall()) {
+                // The log holds everything; the next start replays more of it.
+                Err(error) if error.is_full() => tracing::warn!(%error, "cannot write a metadata snapshot"),
+                written => written?,
+            }
+            Ok(())
         })
         .await
     }
-}
-
-/// What a log says of its voters counts; who configures others is told.
-fn check_voters(found: &Voters, configured: &[Voter], path: &Path) -> Result<(), MetadataError> {
-    let ids = |voters: &[Voter]| voters.iter().map(|voter| voter.node).collect::<BTreeSet<_>>();
-    let (found, configured) = (ids(&found.all), ids(configured));
-    if found == configured || configured.is_empty() {
-        return Ok(());
-    }
-    let list = |nodes: BTreeSet<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    Err(MetadataError::OtherVoters {
-        path: path.to_owned(),
-        found: list(found),
-        configured: list(configured),
-    })
 }
 
 fn apply(replay: &mut Replay, batch: &DecodedBatch) {
@@ -633,11 +494,4 @@ fn apply(replay: &mut Replay, batch: &DecodedBatch) {
         records.iter().for_each(|(at, record)| replay.apply(*at, record));
     }
     replay.advance_to(batch.end_offset);
-}
-
-fn with_records(mut response: FetchResponse, records: bytes::Bytes) -> Response {
-    for partition in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions) {
-        partition.records = Some(records.clone().into());
-    }
-    Response::Follow(Answer::Fetch(response))
 }

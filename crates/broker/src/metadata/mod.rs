@@ -17,6 +17,7 @@ mod log;
 pub mod member;
 pub mod observed;
 pub(crate) mod parts;
+pub(crate) mod past;
 pub(crate) mod remote;
 mod remote_commands;
 mod replica;

@@ -2,6 +2,7 @@
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
+use klamm_quorum::log_facts::Voters;
 use klamm_quorum::observer::Address;
 
 /// What is known of the cluster.
@@ -15,10 +16,23 @@ pub struct Observed {
     pub leader: Option<NodeId>,
     /// Where that controller listens.
     pub leader_address: Option<Address>,
+    /// Who votes, as far as this node's log and settings say.
+    pub voters: Voters,
     /// Everything has been here that the leader had committed, since this began.
     pub has_caught_up: bool,
     /// Committed records that are missing here.
     pub lag: i64,
     /// Why nothing comes, if so.
     pub trouble: Option<String>,
+}
+
+impl Observed {
+    /// What keeps this node from knowing the cluster as it is, if anything.
+    pub(crate) fn not_ready_because(&self) -> Option<&'static str> {
+        if self.leader.is_none() {
+            Some("no controller leads: a majority of them has to be there")
+        } else {
+            (!self.has_caught_up).then_some("catching up with the metadata")
+        }
+    }
 }

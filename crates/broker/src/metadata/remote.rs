@@ -11,6 +11,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
+use klamm_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use klamm_protocol::messages::allocate_producer_ids::{
     AllocateProducerIdsRequest, AllocateProducerIdsResponse,
 };
@@ -25,6 +26,8 @@ use klamm_protocol::messages::controller_registration::{
 };
 use klamm_protocol::messages::create_topics::{CreateTopicsRequest, CreateTopicsResponse};
 use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
+use klamm_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
+use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Request;
 use klamm_quorum::observer::Address;
@@ -55,6 +58,7 @@ macro_rules! controller_requests {
 }
 
 controller_requests! {
+    AddRaftVoterRequest => AddRaftVoterResponse,
     AllocateProducerIdsRequest => AllocateProducerIdsResponse,
     AlterPartitionRequest => AlterPartitionResponse,
     AssignReplicasToDirsRequest => AssignReplicasToDirsResponse,
@@ -62,6 +66,8 @@ controller_requests! {
     BrokerRegistrationRequest => BrokerRegistrationResponse,
     ControllerRegistrationRequest => ControllerRegistrationResponse,
     EnvelopeRequest => EnvelopeResponse,
+    RemoveRaftVoterRequest => RemoveRaftVoterResponse,
+    UpdateRaftVoterRequest => UpdateRaftVoterResponse,
 }
 
 impl ControllerRequest for CreateTopicsRequest {
@@ -138,7 +144,14 @@ impl<H: Host> RemoteController<H> {
     async fn ask_until_answered<R: ControllerRequest>(&self, request: &R) -> Result<R::Response, Unanswered> {
         loop {
             let address = self.leader().await?;
-            match self.ask_at(&address, request).await {
+            let mut observed = self.observed.clone();
+            let epoch = observed.borrow().epoch;
+            let answer = tokio::select! { biased;
+                answer = self.ask_at(&address, request) => answer,
+                // One that stands still, or has lost its power, closes no connection.
+                Ok(_) = observed.wait_for(|known| known.epoch > epoch && known.leader.is_some()) => continue,
+            };
+            match answer {
                 Ok(answer) if R::error_code(&answer) != ErrorCode::NotController.code() => return Ok(answer),
                 Ok(_) => {}
                 Err(error @ (PeerError::NoCommonVersion { .. } | PeerError::Unsendable(_))) => {

@@ -20,7 +20,10 @@ use klamm_cluster::metadata_log::quorum::Quorum;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::snapshot;
 use klamm_log::disk::{Disk, OpenMode, write_all_at};
-use klamm_log::{AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, trusted_batch};
+use klamm_log::{
+    AppendContext, AppendError, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, Reserve,
+    trusted_batch,
+};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{Scanned, scan_batches};
 use klamm_protocol::time::WallMs;
@@ -45,6 +48,10 @@ pub(crate) struct Replica {
     dir: PathBuf,
     log: Log,
     snapshot: Option<CheckpointId>,
+    /// The snapshot behind which the log is whole: the one before the newest, for those who are a little behind.
+    start: Option<CheckpointId>,
+    /// On a full disk elections and deletions still find room.
+    reserve: Arc<Reserve>,
     quorum: Quorum,
     /// Who votes, by each record that says so from the last committed one on (Q27); before the first, those of a static
     /// quorum or of what formatting left.
@@ -58,12 +65,13 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Opens or creates the log in `dir`; also gives the image that its newest snapshot stands for. `configured` are the
-    /// voters of a quorum whose log names none.
+    /// Opens or creates the log in `dir`; also gives the image that its newest snapshot stands for. A controller has
+    /// `configured`: the voters of a quorum whose log names none.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
-        configured: Vec<Voter>,
+        reserve: Arc<Reserve>,
+        configured: Option<Vec<Voter>>,
         now: WallMs,
     ) -> Result<(Self, MetadataImage), MetadataError> {
         disk.create_dir_all(&dir).map_err(|source| io_error("make", &dir, source))?;
@@ -101,14 +109,23 @@ impl Replica {
             Log::create(open)?
         };
         let limits = log.view().limits();
-        if limits.end.offset < start || limits.log_start > start {
+        // A broker fetches again what is missing; others rely on what a controller had (Q24).
+        if limits.log_start > start && configured.is_some() {
+            return Err(MetadataError::Gap { path: dir, first: limits.log_start });
+        }
+        // The snapshot was fetched in place of this log, which a crash has left (Q23).
+        let is_replaced = id.zip(log.view().latest_epoch()).is_some_and(|(id, last)| last < id.epoch);
+        if limits.end.offset < start
+            || limits.log_start > start
+            || is_replaced && limits.end.offset > limits.log_start
+        {
             log.truncate_fully_and_start_at(start, now)?;
         }
         let checkpoint: Checkpoint = checkpoint.unwrap_or_default();
         let named = checkpoint.voters.clone().map(|all| (all, id.map(|id| id.end_offset)));
         let voters = match named.or_else(|| formatted.voters.take().map(|all| (all, None))) {
             Some((all, end)) => Voters { all, end, is_dynamic: true },
-            None => Voters { all: configured, end: None, is_dynamic: false },
+            None => Voters { all: configured.unwrap_or_default(), end: None, is_dynamic: false },
         };
         let bootstrap = match formatted.records.is_empty() {
             false => Some(formatted.records),
@@ -119,6 +136,8 @@ impl Replica {
             dir,
             log,
             snapshot: id,
+            start: id,
+            reserve,
             quorum: Quorum::of_checkpoint(&checkpoint),
             voters: vec![voters],
             bootstrap,
@@ -140,11 +159,18 @@ impl Replica {
         let end = view.limits().end.offset;
         LogFacts {
             snapshot: self.snapshot,
-            start: self.snapshot,
+            start: self.start,
             epochs: epochs.collect(),
             end,
             durable_end: self.durable_end,
             voters: self.voters.last().cloned().unwrap_or_default(),
+            earlier_voters: self
+                .voters
+                .iter()
+                .rev()
+                .nth(1)
+                .map(|voters| voters.all.clone())
+                .unwrap_or_default(),
         }
     }
 
@@ -210,17 +236,19 @@ impl Replica {
         let end_offset = image.next_offset();
         let Some(epoch) = self.log.view().epoch_for_offset(Offset(end_offset.0 - 1)) else { return Ok(()) };
         let id = CheckpointId { end_offset, epoch };
+        // Also if it fails: the next try is as far away as the next snapshot.
+        self.bytes_since_snapshot = 0;
         let snapshot = Snapshot { id, image, last_written_at, quorum: &self.quorum };
         snapshots::write(&*self.disk, &self.dir, &snapshot, now)?;
-        self.snapshot = Some(id);
-        self.bytes_since_snapshot = 0;
+        self.start = self.snapshot.replace(id);
         let committed = self
             .log
             .view()
             .position_of(end_offset)
             .map_err(|error| io_error("read", &self.dir, std::io::Error::other(error)))?;
         self.log.view().raise_high_watermark(committed);
-        snapshots::let_go(&*self.disk, &self.dir, &mut self.log, end_offset)
+        let start = self.start.map_or(Offset(0), |start| start.end_offset);
+        snapshots::let_go(&*self.disk, &self.dir, &mut self.log, start)
     }
 
     /// Closes the log.
@@ -236,9 +264,11 @@ impl Replica {
             let batch = trusted_batch(region.slice(start..end))?;
             start = end;
             let (leader_epoch, origin) = (decoded.epoch, AppendOrigin::Replication);
-            let plan =
-                self.log.plan(&AppendContext { now, leader_epoch, origin }, std::slice::from_ref(&batch));
-            self.log.write(plan).into_iter().try_for_each(|placed| placed.map(drop))?;
+            self.reserve.with_room(AppendError::is_full, || {
+                let plan =
+                    self.log.plan(&AppendContext { now, leader_epoch, origin }, std::slice::from_ref(&batch));
+                self.log.write(plan).into_iter().try_for_each(|placed| placed.map(drop))
+            })?;
             // What comes behind it may find no room.
             self.take_in(decoded);
         }
@@ -322,8 +352,9 @@ impl Replica {
         };
         rename().map_err(|source| io_error("replace", &path, source))?;
         self.log.truncate_fully_and_start_at(id.end_offset, now)?;
-        self.snapshot = Some(id);
+        (self.snapshot, self.start) = (Some(id), Some(id));
         self.uncommitted.clear();
+        self.voters.truncate(1);
         self.bytes_since_snapshot = 0;
         self.durable_end = id.end_offset;
         if let Some(all) = voters.clone() {

@@ -51,7 +51,7 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Lets go of what the newest snapshot, which ends at `end`, replaces: log and older snapshots.
+/// Lets go of the log below `end`, where a snapshot ends, and of old snapshots.
 pub(super) fn let_go(disk: &dyn Disk, dir: &Path, log: &mut Log, end: Offset) -> Result<(), MetadataError> {
     let removal = log.advance_log_start(end)?;
     // The snapshot's name says where the log starts, and it is durable.

@@ -2,7 +2,7 @@
 
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{NodeId, Offset};
+use klamm_protocol::ids::{DirectoryId, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 
 use super::messages::{Reply, Vote};
@@ -69,7 +69,8 @@ impl Member {
         let Role::Polling(poll) = &self.role else { return Next::Again };
         let is_pre = poll.is_pre;
         let others = poll.ballots.len();
-        let majority = others.div_ceil(2);
+        let voters = at.log.voters.all.len();
+        let majority = voters / 2 + 1 - usize::from(others < voters);
         // Who begins with nothing founds a quorum only where nobody has heard of one: all are asked, and given time.
         let hears_at = poll.since.plus_ms(self.settings.election_timeout_ms / 2);
         let has_heard = poll.count(Said::Yes) + poll.count(Said::No) == others || at.now >= hears_at;
@@ -150,15 +151,18 @@ impl Member {
             return (ErrorCode::FencedLeaderEpoch, false);
         }
         // Nobody leads the epoch as far as this says.
-        let _ = self.learn(at, Told { epoch: vote.epoch, leader: NodeId(-1), address: None });
+        if self.learn(at, Told { epoch: vote.epoch, leader: NodeId(-1), address: None }).is_err() {
+            return (ErrorCode::InvalidRequest, false);
+        }
         if self.role_epoch < self.epoch() && !matches!(self.role, Role::Following) {
             self.follow(at);
         }
         if !self.is_meant(vote.voter) {
             return (ErrorCode::InvalidVoterKey, false);
         }
+        let meant = vote.voter.map_or(DirectoryId::UNASSIGNED, |voter| voter.directory);
         let is_granted = is_as_long(vote, at.log)
-            && (self.has_joined || vote.end == Offset(0))
+            && (self.has_its_past(at, meant) || vote.end == Offset(0))
             && if vote.is_pre { self.would_vote() } else { self.may_vote_for(vote.candidate) };
         if is_granted && !vote.is_pre && self.vote().is_none() {
             self.voted = Some((self.epoch(), vote.candidate));

@@ -1,5 +1,6 @@
 //! What happens to a controller, and what it has others do.
 
+use klamm_cluster::controller::ApiError;
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::FetchResponse;
@@ -73,10 +74,33 @@ pub enum Event {
     Asked(AskerId, Request),
     /// What came of a question.
     Answered(QuestionId, Result<Response, Lost>),
+    /// Somebody wants other voters.
+    ChangeVoters(AskerId, VoterChange),
     /// This node cannot lead.
     Resign,
     /// The node stops: it leads nothing from here on, and stands for no election.
     Stop,
+}
+
+/// A change of who votes (KIP-853).
+#[derive(Clone, Debug, PartialEq)]
+pub enum VoterChange {
+    /// One more.
+    Add {
+        /// Who.
+        voter: Voter,
+        /// The answer waits until the change is committed.
+        waits: bool,
+    },
+    /// One fewer.
+    Remove(ReplicaKey),
+    /// A voter tells the leader of an epoch its directory, and where it listens.
+    Update(Voter, LeaderEpoch),
+    /// The voters of a static quorum stand in its log from here on (`kraft.version` 1).
+    Upgrade {
+        /// Only say what would happen.
+        validate_only: bool,
+    },
 }
 
 /// Why a question has no answer.
@@ -129,6 +153,10 @@ pub enum Action {
     Change(Change),
     /// This node leads the epoch: write these records in it, in one batch, and then what it decides.
     Lead(LeaderEpoch, Vec<ControlRecord>),
+    /// Write these records in the epoch that this node leads, in one batch.
+    Write(LeaderEpoch, Vec<ControlRecord>),
+    /// Tell what came of a change of the voters.
+    AnswerChange(AskerId, Result<(), ApiError>),
     /// Ask another node.
     Ask(QuestionId, Address, Request),
     /// Answer another node.

@@ -11,7 +11,7 @@ use klamm_protocol::time::MonoMs;
 
 use super::messages::{self, BeginEpoch, EndEpoch, Fetched};
 use super::{Action, AskerId, At, Member, Next, ReplicaKey, Request, Response, Role};
-use crate::log_facts::Continuation;
+use crate::log_facts::{Continuation, LogFacts};
 use crate::observer::Answer;
 
 /// Replicas that are no voters are forgotten after this long without a word.
@@ -28,6 +28,10 @@ pub(super) struct Leading {
     /// When each voter was last told of this epoch.
     told: BTreeMap<NodeId, MonoMs>,
     waiting: Vec<Waiting>,
+    /// Who waits until the latest voters are committed.
+    pub(super) changer: Option<AskerId>,
+    /// What the voters of a static quorum have told of themselves.
+    pub(super) announced: BTreeMap<NodeId, Voter>,
 }
 
 /// How far another node's copy of the log is.
@@ -104,6 +108,8 @@ impl Member {
             replicas: BTreeMap::new(),
             told: BTreeMap::new(),
             waiting: Vec::new(),
+            changer: None,
+            announced: BTreeMap::new(),
         });
         self.role_epoch = self.epoch();
         self.is_changing = true;
@@ -135,6 +141,8 @@ impl Member {
     /// Who waits for records is told that there is another leader, or none.
     pub(super) fn dismiss(&mut self, at: At<'_>, leading: Leading) {
         let fetched = Fetched { error: ErrorCode::NotLeaderOrFollower, watermark: None, instead: None };
+        self.actions
+            .extend(leading.changer.map(|asker| Action::AnswerChange(asker, Err(fetched.error.into()))));
         for Waiting { asker, .. } in leading.waiting {
             let response = messages::fetch_response(fetched, &self.told(at.log));
             self.actions.push(Action::Answer(asker, Response::Follow(Answer::Fetch(response))));
@@ -145,20 +153,30 @@ impl Member {
     pub(super) fn leading(&mut self, at: At<'_>) -> Next {
         let own = self.key();
         let Role::Leading(leading) = &mut self.role else { return Next::Again };
-        let voters = &at.log.voters.all;
         let agreed = leading.agreed_end(own, at);
         if !self.is_changing && agreed > leading.start {
             leading.knows_watermark = true;
             self.observer.commit(agreed);
         }
-        let patience_ms = self.settings.observer.fetch_timeout_ms;
-        let left_at = leading.last_majority(own, voters).map(|heard| heard.plus_ms(patience_ms * 3 / 2));
-        if left_at.is_some_and(|left_at| at.now >= left_at) {
+        let is_settled = !self.is_changing && self.watermark().is_some() && self.are_voters_committed(at);
+        if is_settled && let Role::Leading(leading) = &mut self.role {
+            self.actions.extend(leading.changer.take().map(|asker| Action::AnswerChange(asker, Ok(()))));
+        }
+        let next = self.answer_waiting(at);
+        // Who has removed itself leads until that is committed (Q29).
+        if is_settled && !at.log.voters.all.iter().any(|voter| own.is(voter)) {
             self.resign(at);
             return Next::Again;
         }
-        let next = self.answer_waiting(at).min(self.tell_voters(at));
-        Next::At(left_at.map_or(next, |left_at| next.min(left_at)))
+        let next = next.min(self.tell_voters(at));
+        Next::At(self.leads_until(at.log).map_or(next, |until| next.min(until)))
+    }
+
+    /// When this leader resigns unless a majority asks again.
+    pub(super) fn leads_until(&self, log: &LogFacts) -> Option<MonoMs> {
+        let Role::Leading(leading) = &self.role else { return None };
+        let heard_at = leading.last_majority(self.key(), &log.voters.all)?;
+        Some(heard_at.plus_ms(self.settings.observer.fetch_timeout_ms * 3 / 2))
     }
 
     /// Tells of this epoch whoever does not ask in it (Q14).
@@ -192,7 +210,7 @@ impl Member {
     }
 
     /// Why a question for the leader in `epoch` is not answered as such (Q12).
-    fn refusal(&self, epoch: LeaderEpoch) -> ErrorCode {
+    pub(super) fn refusal(&self, epoch: LeaderEpoch) -> ErrorCode {
         if epoch < self.epoch() {
             ErrorCode::FencedLeaderEpoch
         } else if epoch > self.epoch() {
@@ -260,6 +278,10 @@ impl Member {
         leading
             .replicas
             .insert(key, Replica { end, asked_at: at.now, caught_up_at, leaders_end: at.log.end });
+        // A voter of a static quorum has one disk: what an earlier one had counts no more.
+        if let Some(voter) = at.log.voters.all.iter().find(|voter| key.is(voter)) {
+            leading.replicas.retain(|other, _| *other == key || !other.is(voter));
+        }
         let is_voter = |key: &ReplicaKey| at.log.voters.all.iter().any(|voter| key.is(voter));
         leading
             .replicas

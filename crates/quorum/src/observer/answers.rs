@@ -169,6 +169,10 @@ impl Observer {
         if epoch < self.epoch {
             return Ok(false);
         }
+        if epoch == LeaderEpoch(i32::MAX) {
+            // No election could follow it.
+            return Err(Unfit::OffTopic);
+        }
         if leader == self.settings.node {
             return Err(Unfit::NamesThisNode(leader));
         }

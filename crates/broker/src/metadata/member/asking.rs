@@ -7,7 +7,7 @@ use std::sync::Arc;
 use klamm_quorum::member::{Lost, Request, Response};
 use klamm_quorum::observer::{Address, Answer, Question};
 
-use crate::peer::{IdlePeers, Peer, PeerError};
+use crate::peer::{IdlePeers, Peer, PeerError, within};
 use klamm_host::Host;
 
 /// The first version that names where the leader listens.
@@ -27,17 +27,11 @@ pub(super) struct Asking<H: Host> {
 
 impl<H: Host> Asking<H> {
     pub(super) async fn ask(&self, to: &Address, request: Request, ms_max: u64) -> Result<Response, Missing> {
-        let deadline = self.host.mono().plus_ms(ms_max);
-        tokio::select! { biased;
-            answer = self.answer(to, &request) => answer.map_err(|error| {
-                let is_refused =
-                    matches!(&error, PeerError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused);
-                Missing(if is_refused { Lost::Refused } else { Lost::Silent }, error.to_string())
-            }),
-            () = self.host.sleep_until(deadline) => {
-                Err(Missing(Lost::Silent, "it does not answer".to_owned()))
-            }
-        }
+        within(&self.host, ms_max, self.answer(to, &request)).await.map_err(|error| {
+            let is_refused =
+                matches!(&error, PeerError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused);
+            Missing(if is_refused { Lost::Refused } else { Lost::Silent }, error.to_string())
+        })
     }
 
     async fn answer(&self, to: &Address, request: &Request) -> Result<Response, PeerError> {

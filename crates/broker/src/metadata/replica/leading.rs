@@ -7,6 +7,7 @@ use klamm_cluster::metadata_log::checkpoint::CheckpointId;
 use klamm_cluster::metadata_log::control::ControlRecord;
 use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumForm, QuorumState};
 use klamm_cluster::record::MetadataRecord;
+use klamm_log::LogError;
 use klamm_log::disk::{OpenMode, read_full_at};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::WallMs;
@@ -59,8 +60,10 @@ impl Replica {
             form,
         };
         let path = self.dir.join(QUORUM_STATE);
-        let written = self.disk.write_file_atomically(&path, state.encode().as_bytes());
-        Ok(written.map_err(|source| io_error("replace", &path, source))?)
+        Ok(self.reserve.with_room(LogError::is_full, || {
+            let written = self.disk.write_file_atomically(&path, state.encode().as_bytes());
+            written.map_err(|source| io_error("replace", &path, source))
+        })?)
     }
 
     /// False from the first start on an empty disk until [`Replica::join`].
@@ -82,15 +85,17 @@ impl Replica {
         Ok(removed.map_err(|source| io_error("remove", &path, source))?)
     }
 
-    /// Opens this node's epoch.
-    pub(crate) fn lead(
+    /// Writes control records in the epoch that this node leads; the first ones open it.
+    pub(crate) fn write_control(
         &mut self,
         epoch: LeaderEpoch,
         records: &[ControlRecord],
         now: WallMs,
     ) -> Result<(), MetadataError> {
         let batch = encode_control(self.end(), epoch, now, records)?;
-        self.log.assign_leader_epoch(epoch)?;
+        if self.log.view().latest_epoch() != Some(epoch) {
+            self.reserve.with_room(LogError::is_full, || self.log.assign_leader_epoch(epoch))?;
+        }
         self.append(&batch.bytes, now)
     }
 

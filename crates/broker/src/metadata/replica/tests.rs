@@ -45,9 +45,14 @@ fn value(image: &MetadataImage) -> Option<u32> {
     values.get("segment.bytes")?.parse().ok()
 }
 
+fn open(disk: Arc<MemoryDisk>) -> Result<(Replica, MetadataImage), MetadataError> {
+    let reserve = Arc::new(Reserve::find(disk.clone(), Path::new("/metadata")));
+    Replica::open(disk, DIR.into(), reserve, Some(Vec::new()), NOW)
+}
+
 /// Opens the log and follows `leader` to its end, which is committed.
 fn follow(disk: Arc<MemoryDisk>, leader: &LeaderLog) -> Result<(Replica, Replay), MetadataError> {
-    let (mut replica, image) = Replica::open(disk, DIR.into(), Vec::new(), NOW)?;
+    let (mut replica, image) = open(disk)?;
     let mut replay = Replay::from_image(image);
     loop {
         let facts = replica.facts();
@@ -103,7 +108,7 @@ fn last() -> LeaderLog {
 #[test]
 fn only_what_is_committed_is_handed_on() {
     let disk = Arc::new(MemoryDisk::new());
-    let (mut replica, _) = Replica::open(disk.clone(), DIR.into(), Vec::new(), NOW).unwrap();
+    let (mut replica, _) = open(disk.clone()).unwrap();
     replica.change(Change::Append(batches(&last(), 0)), NOW).unwrap();
     let handed = |replica: &mut Replica, upto| {
         replica.take_committed(Offset(upto)).iter().map(|batch| batch.base_offset.0).collect::<Vec<_>>()
@@ -115,13 +120,13 @@ fn only_what_is_committed_is_handed_on() {
     assert_eq!(replica.facts().last_epoch(), LeaderEpoch(2));
     // Which of it was committed, a start does not know.
     replica.close().unwrap();
-    let (mut replica, image) = Replica::open(disk, DIR.into(), Vec::new(), NOW).unwrap();
+    let (mut replica, image) = open(disk).unwrap();
     assert_eq!(image.next_offset(), Offset(0));
     assert_eq!(handed(&mut replica, 9), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn a_power_cut_at_any_step_leaves_a_log_that_catches_up() {
+fn q23_a_power_cut_at_any_step_leaves_a_log_that_catches_up() {
     let whole = Arc::new(MemoryDisk::new());
     history(&whole).unwrap();
     let steps = whole.steps_done();
@@ -153,4 +158,35 @@ fn a_full_disk_takes_the_rest_once_there_is_room() {
     disk.set_capacity_bytes(None);
     replica.change(Change::Append(batches(&last(), from)), NOW).unwrap();
     assert_eq!(replica.end(), Offset(7));
+}
+
+#[test]
+fn q22_who_is_a_little_behind_a_snapshot_goes_on_with_records() {
+    let disk = Arc::new(MemoryDisk::new());
+    let (mut replica, replay) = follow(disk.clone(), &last()).unwrap();
+    replica.write_snapshot(replay.image(), NOW, NOW).unwrap();
+    assert!(disk.exists(&Path::new(DIR).join("00000000000000000007-0000000004.checkpoint")).unwrap());
+    let continuation = replica.facts().continuation(Offset(5), LeaderEpoch(2));
+    assert_eq!(continuation, klamm_quorum::log_facts::Continuation::Records);
+    assert_eq!(replica.read(Offset(5), 1 << 20).unwrap(), batches(&last(), 5));
+}
+
+#[test]
+fn q23_a_longer_log_that_a_fetched_snapshot_replaced_does_not_outlive_a_crash() {
+    let (disk, other) = (Arc::new(MemoryDisk::new()), Arc::new(MemoryDisk::new()));
+    follow(disk.clone(), &vec![(1, 11); 9]).unwrap().0.close().unwrap();
+    let (mut writer, replay) = follow(other.clone(), &last()).unwrap();
+    writer.write_snapshot(replay.image(), NOW, NOW).unwrap();
+    let path = Path::new(DIR).join(writer.facts().snapshot.unwrap().file_name());
+    disk.write_file_atomically(&path, &other.read_file(&path, 1 << 20).unwrap()).unwrap();
+    let facts = open(disk).unwrap().0.facts();
+    assert_eq!((facts.end, facts.last_epoch()), (Offset(7), LeaderEpoch(4)));
+}
+
+#[test]
+fn q24_a_controller_without_the_snapshot_before_its_log_does_not_start() {
+    let disk = Arc::new(MemoryDisk::new());
+    history(&disk).unwrap();
+    disk.remove_file(&Path::new(DIR).join("00000000000000000005-0000000002.checkpoint")).unwrap();
+    assert!(matches!(open(disk), Err(MetadataError::Gap { .. })));
 }

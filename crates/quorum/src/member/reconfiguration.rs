@@ -1,0 +1,136 @@
+//! A leader changes who votes (KIP-853).
+//!
+//! **Invariant:** any two sets of voters that may be in force at once differ by one, so their majorities meet: a change
+//! is written only when the one before it, and something of this epoch, is committed (Q28).
+
+use klamm_cluster::controller::ApiError;
+use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::DirectoryId;
+
+use super::{Action, AskerId, At, Member, ReplicaKey, Role, VoterChange};
+
+impl Member {
+    pub(super) fn change_voters(&mut self, at: At<'_>, asker: AskerId, change: VoterChange) {
+        let waits = !matches!(change, VoterChange::Add { waits: false, .. } | VoterChange::Update(..));
+        let voters = match self.next_voters(at, change) {
+            Ok(Some(voters)) => voters,
+            unchanged => return self.actions.push(Action::AnswerChange(asker, unchanged.map(drop))),
+        };
+        let level = (!at.log.voters.is_dynamic).then_some(ControlRecord::KraftVersion(1));
+        let records = level.into_iter().chain([ControlRecord::KraftVoters(voters)]);
+        self.is_changing = true;
+        self.actions.push(Action::Write(self.role_epoch, records.collect()));
+        match &mut self.role {
+            Role::Leading(leading) if waits => leading.changer = Some(asker),
+            _ => self.actions.push(Action::AnswerChange(asker, Ok(()))),
+        }
+    }
+
+    /// True if no truncation can bring earlier voters back.
+    pub(super) fn are_voters_committed(&self, at: At<'_>) -> bool {
+        at.log.voters.end.is_none_or(|end| end <= self.committed())
+    }
+
+    /// The voters to write; `None` if there is nothing to.
+    fn next_voters(&mut self, at: At<'_>, change: VoterChange) -> Result<Option<Vec<Voter>>, ApiError> {
+        if self.leads().is_none() {
+            return Err(ErrorCode::NotLeaderOrFollower.into());
+        }
+        if self.watermark().is_none() || !self.are_voters_committed(at) {
+            let message = "An election or another change of the voters is not committed yet";
+            return Err(ApiError::new(ErrorCode::RequestTimedOut, message));
+        }
+        let is_dynamic = at.log.voters.is_dynamic;
+        match change {
+            VoterChange::Update(voter, epoch) => match self.refusal(epoch) {
+                ErrorCode::None => self.with_update(at, voter),
+                error => Err(error.into()),
+            },
+            VoterChange::Upgrade { .. } if is_dynamic => Ok(None),
+            VoterChange::Upgrade { validate_only } => {
+                Ok(Some(self.announced(at)?).filter(|_| !validate_only))
+            }
+            _ if !is_dynamic => Err(ApiError::new(
+                ErrorCode::UnsupportedVersion,
+                "The voters are those of controller.quorum.voters; let them change by kafka-features.sh upgrade \
+                 --feature kraft.version=1",
+            )),
+            VoterChange::Add { voter, .. } => self.with_voter(at, voter).map(Some),
+            VoterChange::Remove(key) => without(&at.log.voters.all, key).map(Some),
+        }
+    }
+
+    fn with_voter(&self, at: At<'_>, voter: Voter) -> Result<Vec<Voter>, ApiError> {
+        let Voter { node, directory, .. } = voter;
+        self.check_new(&voter)?;
+        if let Some(known) = at.log.voters.all.iter().find(|known| known.node == node) {
+            let message = format!("Node {node} votes already, with the directory {}", known.directory);
+            return Err(ApiError::new(ErrorCode::DuplicateVoter, message));
+        }
+        // It counts at once: one that is away may leave the quorum without a majority.
+        let patience_ms = self.settings.observer.fetch_timeout_ms;
+        let caught_up_at =
+            self.replicas().find(|(key, _)| key.is(&voter)).and_then(|(_, it)| it.caught_up_at);
+        if caught_up_at.is_none_or(|then| at.now.since_ms(then) > patience_ms) {
+            let message =
+                format!("Node {node} with the directory {directory} has not caught up with the leader");
+            return Err(ApiError::new(ErrorCode::RequestTimedOut, message));
+        }
+        Ok(at.log.voters.all.iter().cloned().chain([voter]).collect())
+    }
+
+    /// A static quorum has no place for it but its leader's memory (Q30).
+    fn with_update(&mut self, at: At<'_>, voter: Voter) -> Result<Option<Vec<Voter>>, ApiError> {
+        self.check_new(&voter)?;
+        let key = ReplicaKey { node: voter.node, directory: voter.directory };
+        let mut voters = at.log.voters.all.clone();
+        let known = voters.iter_mut().find(|known| key.is(known)).ok_or(ErrorCode::VoterNotFound)?;
+        if let Role::Leading(leading) = &mut self.role
+            && !at.log.voters.is_dynamic
+        {
+            leading.announced.insert(voter.node, voter);
+            return Ok(None);
+        }
+        *known = voter;
+        Ok((voters != at.log.voters.all).then_some(voters))
+    }
+
+    /// The voters of a static quorum, each with its directory (Q31).
+    fn announced(&self, at: At<'_>) -> Result<Vec<Voter>, ApiError> {
+        let of = |voter: &Voter| match &self.role {
+            _ if self.key().is(voter) => Some(Voter { directory: self.key().directory, ..voter.clone() }),
+            Role::Leading(leading) => leading.announced.get(&voter.node).cloned(),
+            _ => None,
+        };
+        let missing = |voter: &Voter| {
+            let message =
+                format!("Voter {} has not told this leader its directory; all have to run", voter.node);
+            ApiError::new(ErrorCode::InvalidUpdateVersion, message)
+        };
+        at.log.voters.all.iter().map(|voter| of(voter).ok_or_else(|| missing(voter))).collect()
+    }
+
+    fn check_new(&self, voter: &Voter) -> Result<(), ApiError> {
+        let listener = self.listener();
+        if voter.node.0 < 0
+            || voter.directory == DirectoryId::UNASSIGNED
+            || !voter.endpoints.iter().any(|(name, ..)| name == listener)
+        {
+            let message = format!("A voter needs a node id, a directory id and the listener {listener}");
+            return Err(ApiError::new(ErrorCode::InvalidRequest, message));
+        }
+        Ok(())
+    }
+}
+
+fn without(voters: &[Voter], key: ReplicaKey) -> Result<Vec<Voter>, ApiError> {
+    let left: Vec<Voter> = voters.iter().filter(|voter| !key.is(voter)).cloned().collect();
+    let why = match left.len() {
+        0 => "is the last voter",
+        count if count == voters.len() => "is no voter",
+        _ => return Ok(left),
+    };
+    let message = format!("Node {} with the directory {} {why}", key.node, key.directory);
+    Err(ApiError::new(ErrorCode::VoterNotFound, message))
+}

@@ -1,0 +1,216 @@
+//! What a quorum's leader does, rule by rule.
+
+use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
+use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
+use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use klamm_protocol::time::MonoMs;
+use klamm_quorum::log_facts::{LogFacts, Voters};
+use klamm_quorum::member::messages::Reply;
+use klamm_quorum::member::{
+    Action, AskerId, Election, Event, Member, ReplicaKey, Request, Response, VoterChange,
+};
+use klamm_quorum::observer::{Question, Told};
+
+use crate::member::{key, log, started};
+use crate::member_simulation::settings;
+
+const EPOCH: LeaderEpoch = LeaderEpoch(6);
+
+/// Controller 0 of three, with a log whose disk takes no time.
+struct Node {
+    member: Member,
+    log: LogFacts,
+    now: MonoMs,
+}
+
+impl Node {
+    /// One that has missed a leader for long enough, with what it does about it.
+    fn waking(is_dynamic: bool) -> (Self, Vec<Action>) {
+        let mut log = log();
+        log.voters.all = (0..3).map(voter).collect();
+        if !is_dynamic {
+            log.voters.all.iter_mut().for_each(|voter| voter.directory = DirectoryId::UNASSIGNED);
+            (log.voters.end, log.voters.is_dynamic) = (None, false);
+        }
+        let election = Election { epoch: LeaderEpoch(5), leader: None, voted: None };
+        let now = MonoMs(0);
+        let mut node =
+            Self { member: Member::new(settings(0, 3), started(election), &log, now, 1), log, now };
+        let actions = node.after(2_000);
+        (node, actions)
+    }
+
+    fn elected(is_dynamic: bool) -> Self {
+        let (mut node, pre_votes) = Self::waking(is_dynamic);
+        let votes = node.grant(&pre_votes);
+        node.grant(&votes);
+        assert_eq!(node.member.leads(), Some(EPOCH));
+        node
+    }
+
+    fn grant(&mut self, asked: &[Action]) -> Vec<Action> {
+        let Some(Action::Ask(question, _, Request::Vote(vote))) = asked.last() else { panic!("{asked:?}") };
+        let leader = Told { epoch: vote.epoch, leader: NodeId(-1), address: None };
+        let reply = Reply { error: ErrorCode::None, is_granted: true, leader };
+        self.handle(Event::Answered(*question, Ok(Response::Reply(reply))))
+    }
+
+    fn handle(&mut self, event: Event) -> Vec<Action> {
+        let mut actions = self.member.handle(self.now, &self.log, event);
+        for action in actions.clone() {
+            let (Action::Lead(_, records) | Action::Write(_, records)) = action else { continue };
+            if self.log.last_epoch() < EPOCH {
+                self.log.epochs.push((EPOCH, self.log.end));
+            }
+            self.log.end = self.log.end.plus(records.len() as i64);
+            self.log.durable_end = self.log.end;
+            if let Some(ControlRecord::KraftVoters(all)) = records.last().cloned() {
+                self.log.voters = Voters { all, end: Some(self.log.end), is_dynamic: true };
+            }
+            actions.extend(self.handle(Event::Woken));
+        }
+        actions
+    }
+
+    fn after(&mut self, ms: u64) -> Vec<Action> {
+        self.now = self.now.plus_ms(ms);
+        self.handle(Event::Woken)
+    }
+
+    /// A node fetches that has all records, and the watermark as it is.
+    fn fetch(&mut self, node: i32) -> Vec<Action> {
+        let partition = FetchPartition {
+            current_leader_epoch: EPOCH.0,
+            fetch_offset: self.log.end.0,
+            last_fetched_epoch: EPOCH.0,
+            replica_directory_id: key(node).directory.0,
+            high_watermark: self.member.committed().0,
+            ..Default::default()
+        };
+        let topics = vec![FetchTopic {
+            topic_id: METADATA_TOPIC_ID.0,
+            partitions: vec![partition],
+            ..Default::default()
+        }];
+        let request = FetchRequest { replica_id: node, max_wait_ms: 500, topics, ..Default::default() };
+        self.handle(Event::Asked(AskerId(1), Request::Follow(Question::Fetch(request))))
+    }
+
+    fn change(&mut self, change: VoterChange) -> Option<ErrorCode> {
+        outcome(self.handle(Event::ChangeVoters(AskerId(2), change)))
+    }
+}
+
+/// What came of a change of the voters, if it is answered.
+fn outcome(actions: Vec<Action>) -> Option<ErrorCode> {
+    actions.into_iter().find_map(|action| match action {
+        Action::AnswerChange(_, result) => Some(result.map_or_else(|error| error.code, |()| ErrorCode::None)),
+        _ => None,
+    })
+}
+
+fn voter(node: i32) -> Voter {
+    Voter {
+        node: NodeId(node),
+        directory: key(node).directory,
+        endpoints: settings(node as usize, 0).endpoints,
+    }
+}
+
+fn add(node: i32) -> VoterChange {
+    VoterChange::Add { voter: voter(node), waits: true }
+}
+
+#[test]
+fn q2_q3_an_epoch_is_spent_only_once_a_majority_would_vote() {
+    let (mut node, asked) = Node::waking(true);
+    assert!(
+        asked.iter().all(|action| matches!(action, Action::Ask(_, _, Request::Vote(vote)) if vote.is_pre))
+    );
+    let election = Election { epoch: EPOCH, leader: None, voted: Some(key(0)) };
+    assert_eq!(node.grant(&asked)[0], Action::Persist(election));
+}
+
+#[test]
+fn q4_a_leader_that_nobody_asked_resigns_whoever_asks_then() {
+    let mut node = Node::elected(true);
+    node.fetch(2);
+    node.now = node.now.plus_ms(60_000);
+    let actions = node.fetch(1);
+    assert_eq!(node.member.leads(), None);
+    let Action::Ask(_, _, Request::EndEpoch(end)) = &actions[0] else { panic!("{actions:?}") };
+    assert_eq!(end.successors, [key(2), key(1)]);
+}
+
+#[test]
+fn q14_who_does_not_fetch_is_told_of_the_epoch_again() {
+    let mut node = Node::elected(true);
+    node.after(900);
+    node.fetch(1);
+    let actions = node.after(100);
+    let [Action::Ask(_, _, Request::BeginEpoch(begin))] = &actions[..] else { panic!("{actions:?}") };
+    assert_eq!(begin.voter, Some(key(2)));
+}
+
+#[test]
+fn q16_a_fetch_waits_only_while_there_is_nothing_to_tell() {
+    let mut node = Node::elected(true);
+    assert!(matches!(node.fetch(1)[..], [Action::AnswerRecords(..)]), "the watermark is news");
+    assert_eq!(node.fetch(1), []);
+    assert!(matches!(node.after(500)[..], [Action::AnswerRecords(..)]));
+}
+
+#[test]
+fn q27_q28_a_voter_is_added_once_it_has_caught_up_and_counts_from_the_append_on() {
+    let mut node = Node::elected(true);
+    node.fetch(3);
+    node.log.voters.end = Some(Offset(0));
+    assert_eq!(node.change(add(3)), Some(ErrorCode::RequestTimedOut), "nothing of this epoch is committed");
+    node.fetch(1);
+    assert_eq!(node.change(add(1)), Some(ErrorCode::DuplicateVoter));
+    assert_eq!(node.change(add(4)), Some(ErrorCode::RequestTimedOut), "it has never asked");
+    assert_eq!(node.change(add(3)), None);
+    assert_eq!(node.change(VoterChange::Remove(key(2))), Some(ErrorCode::RequestTimedOut), "one at a time");
+    assert_eq!(outcome(node.fetch(1)), None, "two of four");
+    assert_eq!(outcome(node.fetch(3)), Some(ErrorCode::None));
+}
+
+#[test]
+fn q29_a_leader_that_is_removed_does_not_count_and_goes_at_the_commit() {
+    let mut node = Node::elected(true);
+    node.fetch(1);
+    let other_disk = ReplicaKey { node: NodeId(1), ..key(7) };
+    assert_eq!(node.change(VoterChange::Remove(other_disk)), Some(ErrorCode::VoterNotFound));
+    assert_eq!(node.change(VoterChange::Remove(key(0))), None);
+    assert_eq!((outcome(node.fetch(1)), node.member.leads()), (None, Some(EPOCH)));
+    assert_eq!((outcome(node.fetch(2)), node.member.leads()), (Some(ErrorCode::None), None));
+}
+
+#[test]
+fn q30_only_what_has_changed_of_a_voter_is_written() {
+    let mut node = Node::elected(true);
+    node.fetch(1);
+    let end = node.log.end;
+    assert_eq!(node.change(VoterChange::Update(voter(1), EPOCH)), Some(ErrorCode::None));
+    assert_eq!(node.log.end, end);
+    let moved = Voter { endpoints: voter(8).endpoints, ..voter(1) };
+    assert_eq!(node.change(VoterChange::Update(moved.clone(), EPOCH)), Some(ErrorCode::None));
+    assert_eq!(node.log.voters.all[1], moved);
+}
+
+#[test]
+fn q31_a_static_quorum_becomes_dynamic_once_all_have_told_their_directories() {
+    let upgrade = || VoterChange::Upgrade { validate_only: false };
+    let mut node = Node::elected(false);
+    node.fetch(1);
+    assert_eq!(node.change(add(3)), Some(ErrorCode::UnsupportedVersion));
+    node.change(VoterChange::Update(voter(1), EPOCH));
+    assert_eq!(node.change(upgrade()), Some(ErrorCode::InvalidUpdateVersion));
+    node.change(VoterChange::Update(voter(2), EPOCH));
+    let records =
+        vec![ControlRecord::KraftVersion(1), ControlRecord::KraftVoters((0..3).map(voter).collect())];
+    assert_eq!(node.handle(Event::ChangeVoters(AskerId(2), upgrade())), [Action::Write(EPOCH, records)]);
+    assert_eq!(outcome(node.fetch(1)), Some(ErrorCode::None));
+}

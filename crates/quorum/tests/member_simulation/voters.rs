@@ -1,0 +1,84 @@
+//! Who votes in the simulated quorum, and an operator who changes that at any moment, as long as a majority has its disks.
+
+use klamm_cluster::metadata_log::control::Voter;
+use klamm_protocol::ids::{DirectoryId, NodeId, Offset};
+use klamm_quorum::log_facts::Voters;
+use klamm_quorum::member::{AskerId, Event, ReplicaKey, VoterChange};
+
+use super::{Node, World, settings};
+use crate::controllers::Record;
+
+fn voter(index: usize, directory: DirectoryId) -> Voter {
+    Voter { node: NodeId(index as i32), directory, endpoints: settings(index, 0).endpoints }
+}
+
+/// The voters of configuration, or those that formatting left.
+pub(super) fn first(count: usize, is_dynamic: bool) -> Voters {
+    let directory =
+        |index| if is_dynamic { settings(index, 0).observer.directory } else { DirectoryId::UNASSIGNED };
+    Voters { all: (0..count).map(|index| voter(index, directory(index))).collect(), end: None, is_dynamic }
+}
+
+impl World {
+    /// The latest voters of a log, and those before them.
+    pub(super) fn voters_of(&self, records: &[Record]) -> (Voters, Vec<Voter>) {
+        let mut named = self.voter_records.iter().rev().filter_map(|(value, all)| {
+            let at = records.binary_search_by_key(value, |record| record.value).ok()?;
+            Some(Voters { all: all.clone(), end: Some(Offset(at as i64 + 1)), is_dynamic: true })
+        });
+        let mut next = || named.next().unwrap_or_else(|| self.first_voters.clone());
+        (next(), next().all)
+    }
+
+    /// The node that has this voter's disk, unless that is lost.
+    pub(super) fn disk_of(&self, voter: &Voter) -> Option<&Node> {
+        Some(&self.nodes[voter.node.0 as usize]).filter(|node| match voter.directory {
+            DirectoryId::UNASSIGNED => node.has_joined,
+            directory => directory == node.directory,
+        })
+    }
+
+    /// How many of `voters`, beside node `index`, have their disk with something on it.
+    fn sound_beside(&self, voters: &[Voter], index: usize) -> usize {
+        let others = voters.iter().filter(|voter| voter.node.0 as usize != index);
+        others.filter_map(|voter| self.disk_of(voter)).filter(|node| node.durable.end() > 0).count()
+    }
+
+    /// Whether every set of voters that anybody knows has a majority without this node.
+    pub(super) fn can_do_without(&self, index: usize) -> bool {
+        let logs = self.nodes.iter().map(|node| &node.log.records).chain([&self.committed]);
+        // An empty disk goes by its configuration, whatever the log has come to say.
+        let configured = (!self.first_voters.is_dynamic).then(|| self.first_voters.all.clone());
+        logs.map(|records| self.voters_of(records).0.all)
+            .chain(configured)
+            .all(|all| self.sound_beside(&all, index) > all.len() / 2)
+    }
+
+    /// Whoever takes itself for the leader is asked to add node `index`, or to remove it.
+    pub(super) fn change_voters(&mut self, index: usize) {
+        for leader in 0..self.nodes.len() {
+            let node = &self.nodes[leader];
+            let is_awake = node.is_up && node.stands_until <= self.now;
+            let Some(epoch) = node.member.leads().filter(|_| is_awake) else { continue };
+            let Voters { all, is_dynamic, .. } = self.facts(leader).voters;
+            let as_it_is = |index: usize| voter(index, self.nodes[index].directory);
+            let changes = match all.iter().find(|voter| voter.node.0 as usize == index) {
+                // Seldom, so that static quorums have their time.
+                _ if !is_dynamic && !self.now.is_multiple_of(16) => continue,
+                _ if !is_dynamic && all.iter().any(|voter| self.disk_of(voter).is_none()) => continue,
+                _ if !is_dynamic => (0..all.len())
+                    .map(|index| VoterChange::Update(as_it_is(index), epoch))
+                    .chain([VoterChange::Upgrade { validate_only: false }])
+                    .collect(),
+                None => vec![VoterChange::Add { voter: as_it_is(index), waits: true }],
+                Some(_) if self.sound_beside(&all, index) <= (all.len() - 1) / 2 => continue,
+                Some(voter) => {
+                    vec![VoterChange::Remove(ReplicaKey { node: voter.node, directory: voter.directory })]
+                }
+            };
+            changes
+                .into_iter()
+                .for_each(|change| self.handle(leader, Event::ChangeVoters(AskerId(0), change)));
+        }
+    }
+}
