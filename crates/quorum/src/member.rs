@@ -272,7 +272,8 @@ impl Member {
     /// A voter that is not about to stop. Who is being removed may be the only one that can be elected, by its log.
     fn may_stand(&self, at: At<'_>) -> bool {
         let earlier = at.log.earlier_voters.iter().filter(|_| !self.are_voters_committed(at));
-        let own = at.log.voters.all.iter().chain(earlier).find(|voter| self.key().is(voter));
+        let own = at.log.voters.all.iter().chain(earlier).find(|voter| voter.node == self.key().node);
+        let own = own.filter(|own| self.key().is(own));
         !self.is_stopping
             && own.is_some_and(|own| at.log.end == Offset(0) || self.has_its_past(at, own.directory))
     }

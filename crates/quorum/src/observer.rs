@@ -327,6 +327,10 @@ impl Observer {
             }
             Some(_) => Err(Unfit::OffTopic),
         };
+        // Also who has no vote by its own log: it may have been given one, and be asked whether it misses the leader.
+        if now.since_ms(self.heard_at) > self.settings.fetch_timeout_ms {
+            self.leader_goes();
+        }
         if change.is_err() {
             self.ask_elsewhere(now, UNFIT_BACKOFF_MS);
         }

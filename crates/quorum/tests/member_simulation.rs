@@ -18,7 +18,7 @@ use klamm_quorum::log_facts::{LogFacts, Voters};
 use klamm_quorum::member::{
     Action, AskerId, Election, Event, Lost, Member, MemberSettings, QuestionId, Request, Response, Start,
 };
-use klamm_quorum::observer::{Address, Answer, ObserverSettings};
+use klamm_quorum::observer::{Address, Answer, ObserverSettings, Unfit};
 
 use crate::controllers::{Log, Record, snapshot_file};
 use crate::observer_simulation::Random;
@@ -253,6 +253,8 @@ impl World {
                 }
                 self.answer(index, asker, Response::Follow(Answer::FetchSnapshot(response)));
             }
+            // A late answer about a lost disk, to who has since cut away the record that named it.
+            Action::Tell(_, Unfit::OtherVoter) if !self.voter_records.is_empty() => {}
             Action::Tell(_, unfit) => panic!("node {index} was sent what no controller sends: {unfit}"),
         }
     }

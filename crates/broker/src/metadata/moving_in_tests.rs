@@ -375,7 +375,7 @@ fn formatted_in_the_snapshot() -> (Arc<MemoryDisk>, PathBuf) {
 }
 
 #[test]
-fn what_formatting_left_in_the_first_snapshot_is_written_to_the_log_once() {
+fn q25_what_formatting_left_in_the_first_snapshot_is_written_to_the_log_once() {
     let (disk, snapshot) = formatted_in_the_snapshot();
     let before = read(&disk, snapshot.to_str().unwrap());
     starts(&disk);

@@ -169,6 +169,8 @@ impl<H: Host> RemoteController<H> {
     /// Where the active controller listens, once somebody leads.
     async fn leader(&self) -> Result<Address, Unanswered> {
         let mut observed = self.observed.clone();
+        // What was known last stays in there when the metadata log has failed.
+        observed.has_changed().map_err(|_| Unanswered::Stopped)?;
         let found = observed.wait_for(|observed| observed.leader_address.is_some()).await;
         found.ok().and_then(|observed| observed.leader_address.clone()).ok_or(Unanswered::Stopped)
     }

@@ -24,7 +24,7 @@ use klamm_replication::session::Session;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
-use crate::peer::{Peer, PeerError};
+use crate::peer::{Peer, PeerError, within};
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::copy::Copied;
@@ -124,13 +124,17 @@ impl<H: Host> Fetcher<H> {
             if partitions.is_empty() {
                 return;
             }
-            let wanted = self.wanted(&partitions);
             let round = async {
+                // Also what this broker wrote as their leader, which no flush may have covered yet.
+                let host = &self.broker.host;
+                let unflushed = partitions.values().filter(|partition| partition.owes_flush());
+                join_all(unflushed.map(|partition| partition.flushed(host))).await;
+                let wanted = self.wanted(&partitions);
                 if wanted.is_empty() {
                     self.pause().await;
                     return;
                 }
-                let news = self.broker.clone().led_anew(self.leader, partitions.clone());
+                let news = self.broker.clone().led_anew(self.leader, &partitions, &wanted);
                 let response = tokio::select! { biased;
                     response = self.fetch(&wanted) => response,
                     // The answer may wait for long, and these are needed for acknowledgements.
@@ -163,11 +167,17 @@ impl<H: Host> Fetcher<H> {
     }
 
     async fn pause(&mut self) {
-        let until = self.broker.host.mono().plus_ms(self.backoff_ms);
+        let until = self.broker.host.mono().plus_ms(self.backoff_ms.min(self.next_due_ms()));
         tokio::select! { biased;
             () = self.broker.shared.changed() => {}
             () = self.broker.host.sleep_until(until) => {}
         }
+    }
+
+    /// How long it is until a partition's pause ends: acknowledgements may wait for it.
+    fn next_due_ms(&self) -> u64 {
+        let now = self.broker.host.mono();
+        self.pauses.values().map(|(_, until)| until.since_ms(now)).min().unwrap_or(u64::MAX)
     }
 
     fn wanted(&mut self, partitions: &Partitions) -> BTreeMap<Key, Want> {
@@ -208,7 +218,7 @@ impl<H: Host> Fetcher<H> {
     async fn ask<R: Request>(&mut self, request: &R, version_min: i16) -> Result<R::Response, PeerError> {
         let layers = self.broker.layers.load();
         let timeout_ms = layers.integer("replica.socket.timeout.ms").unwrap_or(0);
-        let deadline = self.broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0));
+
         drop(layers);
         let (known, broker, leader) = (self.peer.take(), self.broker.clone(), self.leader);
         let asking = async {
@@ -218,12 +228,8 @@ impl<H: Host> Fetcher<H> {
             };
             peer.ask(request, version_min).await
         };
-        let (peer, response) = tokio::select! { biased;
-            answer = asking => answer?,
-            () = self.broker.host.sleep_until(deadline) => {
-                return Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()));
-            }
-        };
+        let (peer, response) =
+            within(&self.broker.host, u64::try_from(timeout_ms).unwrap_or(0), asking).await?;
         self.peer = Some(peer);
         Ok(response)
     }
@@ -262,7 +268,8 @@ impl<H: Host> Fetcher<H> {
                 replica_id: self.identity.node.0,
                 replica_epoch: self.identity.epoch.0,
             },
-            max_wait_ms: setting("replica.fetch.wait.max.ms"),
+            max_wait_ms: setting("replica.fetch.wait.max.ms")
+                .min(i32::try_from(self.next_due_ms()).unwrap_or(i32::MAX)),
             min_bytes: setting("replica.fetch.min.bytes"),
             max_bytes: setting("replica.fetch.response.max.bytes"),
             session_id: session.session_id,
@@ -288,12 +295,10 @@ impl<H: Host> Fetcher<H> {
             let broker = self.broker.clone();
             async move { (key, partition.clone(), want, follow(&broker, &partition, want, data).await) }
         });
-        let mut copied = Vec::new();
         for (key, partition, want, done) in join_all(work).await {
             match done {
                 Some(Done::Fine) => {
                     self.troubled.remove(&key);
-                    copied.push(partition);
                 }
                 Some(Done::Pause(trouble)) => {
                     let pause_ms =
@@ -308,7 +313,7 @@ impl<H: Host> Fetcher<H> {
                 None => out_of_range.push((key, partition, want)),
             }
         }
-        join_all(copied.iter().map(|partition| partition.flushed(&self.broker.host))).await;
+
         for (key, partition, want) in out_of_range {
             if let Err(error) = self.find_range(&partition, want).await {
                 tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "cannot find where its leader's log begins");
@@ -365,12 +370,14 @@ impl<H: Host> Fetcher<H> {
 }
 
 impl<H: Host> Broker<H> {
-    /// Returns when `leader` leads partitions that others led before, beside those that are `known` to be copied from it.
-    async fn led_anew(self: Arc<Self>, leader: NodeId, known: Partitions) {
+    /// Returns when `leader` leads partitions that others led before, beside those that are `known` to be copied from it,
+    /// or in a later epoch than was `asked` in: that may be another process, which never hears of the question.
+    async fn led_anew(self: Arc<Self>, leader: NodeId, known: &Partitions, asked: &BTreeMap<Key, Want>) {
         loop {
             let changed = self.shared.changed();
-            let has_changed_hands = |(key, partition): (&Key, &Arc<Partition>)| {
-                partition.leader_epoch() > LeaderEpoch(0) && !known.contains_key(key)
+            let has_changed_hands = |(key, partition): (&Key, &Arc<Partition>)| match asked.get(key) {
+                Some(want) => partition.leader_epoch() > want.asked.leader_epoch,
+                None => partition.leader_epoch() > LeaderEpoch(0) && !known.contains_key(key),
             };
             if self.shared.copied_from(leader).iter().any(has_changed_hands) {
                 return;

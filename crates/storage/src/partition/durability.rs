@@ -153,6 +153,12 @@ impl Partition {
         }
     }
 
+    /// True if it has records that count only once they are flushed, and are not.
+    pub fn owes_flush(&self) -> bool {
+        let limits = self.view.limits();
+        self.watermark.follows_flushes() && limits.durable.offset < limits.end.offset
+    }
+
     /// Waits until everything that a follower has is on the device, if its records count only then. Who leads by now waits
     /// for nothing.
     pub async fn flushed<H: Host>(self: &Arc<Self>, host: &H) {
