@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_those_of_kip_320() {
+    fn r25_ends_are_those_of_kip_320() {
         let known = epochs(&[(2, 10), (4, 20), (7, 50)]);
         assert_eq!(end(&known, 7), (7, 100));
         assert_eq!(end(&known, 8), (-1, -1));

@@ -1,4 +1,4 @@
-//! Cuts of a log in which compaction has left gaps: it ends where it was asked to, and goes on there.
+//! A follower's log: it takes what its leader has, gaps of compaction too; it ends where it is cut, and goes on there.
 
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{AppendOrigin, Log, LogConfig};
@@ -7,7 +7,7 @@ use klamm_protocol::ids::Offset;
 use crate::support::*;
 
 #[test]
-fn a_log_that_is_cut_in_a_gap_goes_on_there() {
+fn r22_a_log_that_is_cut_in_a_gap_goes_on_there() {
     let (of_one_batch, of_all) = (200, 1 << 20);
     for segment_bytes in [of_one_batch, of_all] {
         for cut in [5, 10, 15, 20, 25] {
@@ -35,4 +35,21 @@ fn a_log_that_is_cut_in_a_gap_goes_on_there() {
             assert_eq!(bases(&reopen_unclean(&disk, config, Offset(0)).0), left, "{segment_bytes}, {cut}");
         }
     }
+}
+
+#[test]
+fn r18_r21_a_copy_takes_a_batch_of_any_size_and_begins_anew_without_a_past() {
+    let mut log = create(&MemoryDisk::new(), LogConfig { segment_bytes: 200, ..small_config() });
+    append(&mut log, &[plain(&[1])]);
+    let mut large = plain(&[1, 2, 3]);
+    (large.header.base_offset, large.header.leader_epoch) = (Offset(1), EPOCH);
+    let plan = log.plan(&context(AppendOrigin::Replication), &[large]);
+    log.write(plan)[0].as_ref().unwrap();
+    assert_eq!(log.view().limits().end.segment_base, Offset(1));
+    log.truncate_fully_and_start_at(Offset(50), NOW).unwrap();
+    let limits = log.view().limits();
+    assert_eq!(
+        (limits.log_start, limits.high_watermark.offset, log.view().latest_epoch()),
+        (Offset(50), Offset(50), None)
+    );
 }

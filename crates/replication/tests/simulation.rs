@@ -552,7 +552,7 @@ fn is_fine(seed: u64, sabotage: Sabotage) -> bool {
 }
 
 #[test]
-fn what_is_committed_stays_in_every_history() {
+fn r15_what_is_committed_stays_in_every_history() {
     for seed in 1..=seeds() {
         assert!(is_fine(seed, Sabotage::None), "seed {seed}");
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use klamm_log::disk::{Disk, MemoryDisk};
@@ -39,6 +39,7 @@ struct Node {
     jobs: Arc<Jobs>,
     do_jobs_wait: bool,
     is_killed: AtomicBool,
+    wall_ahead_ms: AtomicI64,
 }
 
 impl SimHost {
@@ -52,8 +53,18 @@ impl SimHost {
         // What is not offloaded must not wait for the device.
         disk.forbid_waits(true);
         let (tasks, jobs) = (Tasks::new(worker.clone()), Jobs::new(disk.clone()));
-        let is_killed = AtomicBool::new(false);
-        Self(Arc::new(Node { timeline, interface, disk, worker, tasks, jobs, do_jobs_wait, is_killed }))
+        let (is_killed, wall_ahead_ms) = (AtomicBool::new(false), AtomicI64::new(0));
+        Self(Arc::new(Node {
+            timeline,
+            interface,
+            disk,
+            worker,
+            tasks,
+            jobs,
+            do_jobs_wait,
+            is_killed,
+            wall_ahead_ms,
+        }))
     }
 
     /// Opens a connection to a listener of this machine, at once: a client beside it, which a kill leaves alone.
@@ -90,6 +101,22 @@ impl SimHost {
         let left = self.0.disk.after_power_cut(self.0.timeline.draw());
         self.end("loses its power", Interface::switch_off);
         Arc::new(left)
+    }
+
+    /// As SIGSTOP: its tasks stand still while its clocks go on and its connections stay.
+    pub fn suspend(&self) {
+        self.note(format_args!("is suspended"));
+        self.0.tasks.suspend();
+    }
+
+    /// As SIGCONT.
+    pub fn resume(&self) {
+        self.0.tasks.resume();
+    }
+
+    /// Sets this machine's wall clock ahead of the world's, or behind it.
+    pub fn set_wall_ahead_ms(&self, ahead_ms: i64) {
+        self.0.wall_ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 
     /// True from [`SimHost::kill`] or [`SimHost::cut_power`] on.
@@ -170,7 +197,8 @@ impl Host for SimHost {
     }
 
     fn wall(&self) -> WallMs {
-        WallMs(WALL_START_MS + i64::try_from(self.mono().0).unwrap_or(i64::MAX))
+        let ahead_ms = self.0.wall_ahead_ms.load(Ordering::Relaxed);
+        WallMs(WALL_START_MS + ahead_ms + i64::try_from(self.mono().0).unwrap_or(i64::MAX))
     }
 
     fn random(&self) -> u128 {

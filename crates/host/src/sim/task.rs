@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use super::job::Worker;
 
@@ -21,6 +21,8 @@ struct State {
     /// `None` while it is polled.
     tasks: BTreeMap<u64, Option<BoxFuture>>,
     is_killed: bool,
+    /// While the process is suspended: who was woken meanwhile.
+    suspended: Option<Vec<Waker>>,
 }
 
 /// One of them, as the runtime polls it.
@@ -58,6 +60,16 @@ impl Tasks {
         self.worker.as_killed(|| drop(tasks));
     }
 
+    /// No task goes on until [`Tasks::resume`].
+    pub(super) fn suspend(&self) {
+        self.state().suspended.get_or_insert_default();
+    }
+
+    pub(super) fn resume(&self) {
+        let woken = self.state().suspended.take();
+        woken.into_iter().flatten().for_each(Waker::wake);
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
     }
@@ -67,6 +79,10 @@ impl Future for Task {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if let Some(woken) = &mut self.of.state().suspended {
+            woken.push(context.waker().clone());
+            return Poll::Pending;
+        }
         let Some(mut task) = self.of.state().tasks.get_mut(&self.id).and_then(Option::take) else {
             return Poll::Ready(());
         };

@@ -1,0 +1,217 @@
+//! What clients and followers see of a partition whose brokers come and go, rule by rule.
+
+use klamm_log::disk::Fault;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::delete_records::{
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic,
+};
+use klamm_protocol::messages::fetch::{FetchRequest, ReplicaState};
+use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
+use klamm_protocol::messages::metadata::MetadataRequest;
+use klamm_protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use klamm_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
+
+use super::client::{TOPIC, creation, fetch};
+use super::{Cluster, NODES, STATIC, run};
+use crate::simulation::values;
+
+const DONE: Option<ErrorCode> = Some(ErrorCode::None);
+
+impl Cluster {
+    async fn leader(&mut self, asked: i32) -> i32 {
+        self.look(asked).await.map_or(-1, |(_, partition)| partition.leader_id)
+    }
+}
+
+#[test]
+fn a_dead_leader_is_replaced_within_a_second_also_if_it_was_the_controller() {
+    let mut was_controller = Vec::new();
+    for seed in 0..8 {
+        run(seed, &[STATIC], async |cluster| {
+            let topic = cluster.begin(&NODES).await;
+            was_controller.push(cluster.quorum(1).await.expect("there").leader_id == 1);
+            cluster.kill(1);
+            let ms = cluster
+                .until("acknowledged", async |cluster| cluster.send(2, topic, "a").await == DONE)
+                .await;
+            assert!(ms < 1_000, "seed {seed}: {ms} ms");
+        });
+    }
+    assert!(was_controller.contains(&true) && was_controller.contains(&false));
+}
+
+#[test]
+fn b10_r33_a_leader_that_stands_still_keeps_its_session_and_commits_nothing_when_it_wakes() {
+    run(1, &[STATIC], async |cluster| {
+        let topic = cluster.begin(&NODES).await;
+        cluster.set_suspended(1, true);
+        cluster.pass(6_000).await;
+        assert_eq!(cluster.leader(2).await, 1);
+        cluster.pass(54_000).await;
+        assert_eq!(cluster.send(2, topic, "new").await, DONE);
+        cluster.set_suspended(1, false);
+        assert_eq!(cluster.send(1, topic, "old").await, Some(ErrorCode::NotLeaderOrFollower));
+        cluster.calm().await;
+        let told = cluster.ask(1, &fetch(topic, 0)).await.expect("answered");
+        assert_eq!(
+            (told.responses[0].partitions[0].current_leader.leader_id, &*told.node_endpoints[0].host),
+            (2, "n2")
+        );
+        assert_eq!(cluster.read(1, 1).await, ["new"]);
+    });
+}
+
+#[test]
+fn b7_a_leader_that_is_back_at_once_without_its_page_cache_costs_nothing() {
+    run(1, &[STATIC, "klamm.durability=page_cache"], async |cluster| {
+        let topic = cluster.begin(&NODES).await;
+        for _ in 0..50 {
+            assert_eq!(cluster.send(1, topic, &"a".repeat(1_000)).await, DONE);
+        }
+        cluster.cut_power(1);
+        cluster.calm().await;
+        assert_eq!((cluster.leader(1).await, cluster.read(1, 50).await.len()), (2, 50));
+    });
+}
+
+#[test]
+fn a_power_cut_of_all_that_takes_a_disk_along_costs_nothing() {
+    for lost in NODES {
+        run(1, &[STATIC], async |cluster| {
+            let topic = cluster.begin(&NODES).await;
+            assert_eq!(cluster.send(1, topic, "kept").await, DONE);
+            NODES.into_iter().for_each(|node| cluster.cut_power(node));
+            cluster.lose_disk(lost);
+            NODES.into_iter().filter(|node| *node != lost).for_each(|node| cluster.start(node));
+            assert_eq!(cluster.read(1 + lost % 3, 1).await, ["kept"]);
+            cluster.calm().await;
+        });
+    }
+}
+
+#[test]
+fn r6_r34_too_few_replicas_refuse_and_none_has_no_leader() {
+    run(1, &[STATIC], async |cluster| {
+        let topic = cluster.begin(&[1, 2]).await;
+        cluster.start(3);
+        cluster.pass(5_000).await;
+        cluster.set_suspended(2, true);
+        assert_eq!(cluster.send(1, topic, "unknown").await, Some(ErrorCode::RequestTimedOut));
+        cluster.pass(20_000).await;
+        assert_eq!(cluster.send(1, topic, "absent").await, Some(ErrorCode::NotEnoughReplicas));
+        cluster.ask(1, &creation("lost", &[1])).await;
+        cluster.set_suspended(2, false);
+        cluster.pass(5_000).await;
+        cluster.kill(1);
+        cluster.pass(5_000).await;
+        let told =
+            cluster.ask(3, &MetadataRequest { topics: None, ..Default::default() }).await.expect("answered");
+        assert_eq!(told.brokers.iter().map(|broker| broker.node_id).collect::<Vec<_>>(), [2, 3]);
+        let lost = told.topics.iter().find(|topic| topic.name.as_deref() == Some("lost")).expect("created");
+        assert_eq!(ErrorCode::of(lost.partitions[0].error_code), ErrorCode::LeaderNotAvailable);
+    });
+}
+
+#[test]
+fn r7_r8_r36_a_replica_reads_to_the_end_and_counts_only_where_it_is_on_the_log() {
+    run(1, &[STATIC], async |cluster| {
+        let topic = cluster.begin(&NODES).await;
+        cluster.set_suspended(3, true);
+        assert_eq!(cluster.send(1, topic, "open").await, Some(ErrorCode::RequestTimedOut));
+        let mut asked = async |(replica_id, replica_epoch), leader_epoch, offset| {
+            let mut request = FetchRequest {
+                replica_state: ReplicaState { replica_id, replica_epoch },
+                ..fetch(topic, offset)
+            };
+            let wanted = &mut request.topics[0].partitions[0];
+            (wanted.current_leader_epoch, wanted.last_fetched_epoch) = (leader_epoch, 0);
+            let answer = cluster.ask(1, &request).await.expect("answered");
+            (ErrorCode::of(answer.responses[0].partitions[0].error_code), values(&answer).len())
+        };
+        let (third, consumer) = ((3, -1), (-1, -1));
+        assert_eq!(asked(third, 0, 0).await, (ErrorCode::None, 1));
+        assert_eq!(asked(third, 1, 1).await.0, ErrorCode::UnknownLeaderEpoch);
+        assert_eq!(asked((7, -1), 0, 1).await.0, ErrorCode::UnknownLeaderEpoch, "no replica");
+        assert_eq!(asked((3, 0), 0, 1).await.0, ErrorCode::NotLeaderOrFollower, "an earlier process");
+        assert_eq!(asked(third, 0, 5).await, (ErrorCode::None, 0), "diverging");
+        assert_eq!(asked(consumer, 0, 0).await, (ErrorCode::None, 0), "none of that has counted");
+        assert_eq!(asked(third, 0, 1).await, (ErrorCode::None, 0), "nothing that begins below its end");
+        assert_eq!(asked(consumer, 0, 0).await, (ErrorCode::None, 1));
+    });
+}
+
+#[test]
+fn r19_deleted_records_stay_deleted_under_the_next_leader() {
+    run(1, &[STATIC], async |cluster| {
+        let topic = cluster.begin(&NODES).await;
+        for value in ["a", "b"] {
+            assert_eq!(cluster.send(1, topic, value).await, DONE);
+        }
+        let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
+        let topics = vec![DeleteRecordsTopic { name: TOPIC.into(), partitions }];
+        cluster.ask(1, &DeleteRecordsRequest { topics, timeout_ms: 4_000 }).await.expect("answered");
+        cluster.kill(1);
+        cluster.pass(2_000).await;
+        let answer = cluster.ask(2, &fetch(topic, 0)).await.expect("answered");
+        assert_eq!(ErrorCode::of(answer.responses[0].partitions[0].error_code), ErrorCode::OffsetOutOfRange);
+    });
+}
+
+#[test]
+fn b8_b12_a_directory_that_fails_is_told_at_once_or_ends_the_process() {
+    for is_heard in [true, false] {
+        run(1, &[STATIC, "log.dirs=/a,/b", "metadata.log.dir=/metadata"], async |cluster| {
+            let topic = cluster.begin(&NODES).await;
+            [2, 3].into_iter().for_each(|node| cluster.set_suspended(node, !is_heard));
+            cluster.machine(1).disk.inject_at("t-0", 0, Fault::Sync(std::io::ErrorKind::Other));
+            assert_ne!(cluster.send(1, topic, "a").await, DONE);
+            if is_heard {
+                let ms = cluster.until("another leads", async |cluster| cluster.leader(1).await == 2).await;
+                assert!(ms < 200, "{ms} ms");
+            } else {
+                assert!(cluster.last_words(1).await.contains("no controller could be told"));
+            }
+        });
+    }
+}
+
+#[test]
+fn r30_r31_a_coordinator_moves_with_its_partition_and_answers_what_is_committed() {
+    run(1, &[STATIC], async |cluster| {
+        let topic_id = cluster.begin(&NODES).await;
+        let find = async |cluster: &mut Cluster, asked| {
+            let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
+            cluster.ask(asked, &request).await;
+            cluster.pass(2_000).await;
+            cluster.ask(asked, &request).await.expect("answered").coordinators[0].node_id
+        };
+        let commit = async |cluster: &mut Cluster, node, committed_offset| {
+            let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+            let topics = vec![OffsetCommitRequestTopic { topic_id, partitions, ..Default::default() }];
+            let answer = cluster
+                .ask(node, &OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() })
+                .await?;
+            Some(ErrorCode::of(answer.topics[0].partitions[0].error_code))
+        };
+        let first = find(cluster, 1).await;
+        assert_eq!(commit(cluster, first, 7).await, DONE);
+        NODES
+            .into_iter()
+            .filter(|node| *node != first)
+            .for_each(|to| cluster.world.cut(&super::name(first), &super::name(to)));
+        assert_ne!(commit(cluster, first, 8).await, DONE, "nobody else has it");
+        cluster.pass(20_000).await;
+        cluster.calm().await;
+        assert_eq!(commit(cluster, first, 9).await, Some(ErrorCode::NotCoordinator));
+        let second = find(cluster, 1).await;
+        let groups =
+            vec![OffsetFetchRequestGroup { group_id: "g".into(), topics: None, ..Default::default() }];
+        let answer = cluster
+            .ask(second, &OffsetFetchRequest { groups, ..Default::default() })
+            .await
+            .expect("answered");
+        assert_eq!(answer.groups[0].topics[0].partitions[0].committed_offset, 7);
+    });
+}
