@@ -78,12 +78,6 @@ impl Options {
         self
     }
 
-    /// Drops what [`Options::argument`] added.
-    pub fn without_arguments(mut self) -> Self {
-        self.arguments.clear();
-        self
-    }
-
     /// The command line, not yet started.
     pub fn command(&self) -> Command {
         self.complete(Command::new(crate::binary::klamm()))

@@ -206,7 +206,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// # Panics
 /// When the broker refuses.
 pub fn create_topic(bootstrap: &str, topic: &str, partitions: i32, settings: &[(&str, &str)]) {
-    create(bootstrap, NewTopic::new(topic, partitions, TopicReplication::Fixed(1)), settings);
+    create(bootstrap, NewTopic::new(topic, partitions, TopicReplication::Fixed(-1)), settings);
 }
 
 /// Creates a topic whose partitions have these `replicas`, each the one first that is to lead.

@@ -12,12 +12,14 @@
 pub mod binary;
 pub mod broker;
 pub mod clients;
+pub mod cluster;
 pub mod cut_produce;
 pub mod cutting_proxy;
 pub mod exactly_once;
 pub mod java;
 pub mod kafka;
 pub mod kafka_cluster;
+mod link;
 pub mod load;
 pub mod pages;
 pub mod process;

@@ -1,12 +1,13 @@
 //! Three nodes of ours: nothing that was acknowledged is lost while each of them dies, stops and comes back, the active
 //! controller among them.
 
-use klamm_e2e::broker::{self, Broker, Options, reserve_port};
+use klamm_e2e::broker::{self, Options, reserve_port};
+use klamm_e2e::cluster::Cluster;
 use klamm_e2e::java::Tools;
 use klamm_e2e::kafka::{self, CLUSTER_ID, Kafka};
+use klamm_e2e::server::Product;
 use klamm_e2e::{clients, load, process, wait};
 use rdkafka::consumer::Consumer;
-use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
@@ -14,72 +15,29 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// A broker that is gone is noticed soon.
 const SOON: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\n";
 
-/// The files of three nodes, as Kafka has them, and how to start each.
-fn nodes(folder: &Path) -> [Options; 3] {
-    let ports = [(); 3].map(|()| (reserve_port(), reserve_port()));
-    let voter = |(node, (_, port)): (usize, &(u16, u16))| format!("{}@127.0.0.1:{port}", node + 1);
-    let voters: Vec<_> = ports.iter().enumerate().map(voter).collect();
-    [0, 1, 2].map(|index| {
-        let ((port, controller_port), node) = (ports[index], index + 1);
-        let text = format!(
-            "process.roles=broker,controller\nnode.id={node}\nlog.dirs={data}\n\
-             listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}\n\
-             advertised.listeners=PLAINTEXT://127.0.0.1:{port}\ncontroller.listener.names=CONTROLLER\n\
-             listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n\
-             controller.quorum.voters={voters}\noffsets.topic.num.partitions=1\n{SOON}",
-            data = folder.join(format!("node-{node}")).display(),
-            voters = voters.join(","),
-        );
-        let path = folder.join(format!("node-{node}.properties"));
-        std::fs::write(&path, text).expect("write the properties");
-        Options::of_file(&path).argument("--cluster-id").argument(CLUSTER_ID)
-    })
-}
-
-/// All at once: each waits for a majority.
-fn start(nodes: &[Options; 3]) -> [Broker; 3] {
-    std::thread::scope(|scope| {
-        nodes.each_ref().map(|node| scope.spawn(|| node.start())).map(|node| node.join().expect("it starts"))
-    })
-}
-
 #[test]
 fn nothing_is_lost_while_three_nodes_die_stop_and_come_back() {
     let folder = broker::folder();
-    let options = nodes(folder.path());
-    let brokers = start(&options);
-    let bootstrap = brokers.each_ref().map(Broker::bootstrap).join(",");
+    let mut cluster = Cluster::start(&[Product::Klamm; 3], folder.path(), false, &[]);
+    let bootstrap = cluster.bootstrap();
     load::create_topic(&bootstrap, [&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]]);
     let stop = AtomicBool::new(false);
     let acked = std::thread::scope(|scope| {
         let producing = scope.spawn(|| load::produce(&bootstrap, &stop));
         let stopping = load::Stop(&stop);
-        load::wait_for_all_in_sync(&bootstrap, "at first");
-        // One of them is the active controller.
-        let restarted = brokers.into_iter().zip(&options).map(|(broker, options)| {
-            broker.kill_9();
-            let broker = options.start();
-            load::wait_for_all_in_sync(&bootstrap, "after a kill");
-            broker
-        });
-        let restarted: Vec<Broker> = restarted.collect();
-        let restarted = restarted.into_iter().zip(&options).map(|(broker, options)| {
-            assert!(broker.stop_gracefully().success());
-            let broker = options.start();
-            load::wait_for_all_in_sync(&bootstrap, "after a clean stop");
-            broker
-        });
-        let restarted: Vec<Broker> = restarted.collect();
+        for end in [Cluster::kill_9, Cluster::stop] {
+            // One of them is the active controller.
+            for node in 0..3 {
+                end(&mut cluster, node);
+                cluster.start_stopped();
+            }
+        }
         drop(stopping);
-        (producing.join().expect("the producer"), restarted)
+        producing.join().expect("the producer")
     });
-    let (acked, brokers) = acked;
+    (0..3).for_each(|node| cluster.kill_9(node));
+    cluster.start_stopped();
     load::check(&bootstrap, &acked);
-    // All at once, as after a power cut.
-    brokers.into_iter().for_each(Broker::kill_9);
-    let brokers = start(&options);
-    load::check(&bootstrap, &acked);
-    drop(brokers);
 }
 
 /// Who waits for a broker that is to join.
@@ -93,8 +51,8 @@ fn wait_for_brokers(bootstrap: &str, count: usize) {
 
 /// A controller of ours that is nothing else, a broker of ours and two of Kafka's.
 #[test]
-fn kafkas_brokers_work_under_our_controller() {
-    let Some(tools) = Tools::need("kafkas_brokers_work_under_our_controller") else { return };
+fn c10_r14_kafkas_brokers_work_under_our_controller() {
+    let Some(tools) = Tools::need("c10_r14_kafkas_brokers_work_under_our_controller") else { return };
     let folder = broker::folder();
     let controller_port = reserve_port();
     let write = |node: i32, text: String| {
@@ -154,8 +112,12 @@ fn kafkas_brokers_work_under_our_controller() {
 #[test]
 fn a_node_of_several_founds_no_cluster_by_itself() {
     let folder = broker::folder();
-    let [options, ..] = nodes(folder.path());
-    let finished = process::run(&mut options.without_arguments().command(), b"", Duration::from_secs(60));
+    let (own, other) = (reserve_port(), reserve_port());
+    let options = Options::new(folder.path())
+        .set("listeners", format!("PLAINTEXT://127.0.0.1:0,CONTROLLER://127.0.0.1:{own}"))
+        .set("controller.listener.names", "CONTROLLER")
+        .set("controller.quorum.voters", format!("1@127.0.0.1:{own},2@127.0.0.1:{other}"));
+    let finished = process::run(&mut options.command(), b"", Duration::from_secs(60));
     assert!(!finished.status.success());
     let line = finished.stderr.lines().find(|line| line.contains("--cluster-id")).map(str::trim);
     let id = line.and_then(|line| line.rsplit(' ').next()).unwrap_or_default();

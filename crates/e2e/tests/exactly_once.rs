@@ -23,6 +23,22 @@ fn transactions_are_exactly_once_over_cut_connections() {
     run("transactions_are_exactly_once_over_cut_connections", true, 1, 1);
 }
 
+#[test]
+fn r32_transactions_are_exactly_once_while_the_nodes_of_a_cluster_come_and_go() {
+    let series = Series {
+        product: Product::Klamm,
+        seed: 1,
+        rounds: 0..1,
+        faults: 4,
+        kinds: Kinds::Both,
+        cuts: true,
+        java: None,
+    };
+    if let Err(failure) = series.run_on_cluster(broker::folder().path(), &[]) {
+        panic!("{:#?}", failure.anomalies);
+    }
+}
+
 fn run(name: &str, cuts: bool, first_round: u64, rounds: u64) {
     if broker::outside().is_some() {
         return skip::note(name, "the broker is not ours to kill");

@@ -10,7 +10,7 @@ use klamm_e2e::broker;
 use klamm_e2e::cut_produce;
 use klamm_e2e::exactly_once::faults::Kinds;
 use klamm_e2e::exactly_once::series::Series;
-use klamm_e2e::java::Tools;
+use klamm_e2e::java::{KAFKA_VERSION, Tools};
 use klamm_e2e::server::Product;
 use std::path::PathBuf;
 
@@ -21,6 +21,12 @@ struct Arguments {
     /// Whose broker; Kafka wants Java.
     #[arg(long, value_enum, default_value_t = Name::Klamm)]
     broker: Name,
+    /// Transactions on three nodes of that make, and on these brokers beside them: `--cluster`, `--cluster=kafka,klamm`.
+    #[arg(long, value_enum, num_args = 0.., require_equals = true, value_delimiter = ',')]
+    cluster: Option<Vec<Name>>,
+    /// Which release of Kafka.
+    #[arg(long, default_value = KAFKA_VERSION)]
+    kafka_version: String,
     /// What is drawn depends on it.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -59,7 +65,7 @@ struct Transactions {
     /// No kills: Kafka has a fault of its own there (see `faults`).
     #[arg(long)]
     no_kills: bool,
-    /// Cuts clients' connections, too.
+    /// Cuts clients' connections, too; of a cluster, all links to a node.
     #[arg(long)]
     cuts: bool,
     /// Lets Kafka's own copier take part.
@@ -83,13 +89,15 @@ struct Produce {
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let wants_java = arguments.broker == Name::Kafka
+        || arguments.cluster.iter().flatten().any(|name| *name == Name::Kafka)
         || matches!(&arguments.check, Check::Transactions(Transactions { java: true, .. }));
-    let tools = if wants_java { Tools::need("eos_check") } else { None };
-    let product = match (arguments.broker, &tools) {
-        (Name::Klamm, _) => Product::Klamm,
-        (Name::Kafka, Some(tools)) => Product::Kafka(tools),
+    let tools = if wants_java { Tools::need_version("eos_check", &arguments.kafka_version) } else { None };
+    let product_of = |name| match (name, &tools) {
+        (Name::Klamm, _) => Ok(Product::Klamm),
+        (Name::Kafka, Some(tools)) => Ok(Product::Kafka(tools)),
         (Name::Kafka, None) => bail!("Kafka needs Java and Maven"),
     };
+    let product = product_of(arguments.broker)?;
     let temporary = broker::folder();
     let folder = arguments.folder.as_deref().unwrap_or_else(|| temporary.path());
     std::fs::create_dir_all(folder)?;
@@ -99,7 +107,12 @@ fn main() -> Result<()> {
             let rounds = first_round..first_round + rounds;
             let kinds = if no_kills { Kinds::Suspensions } else { Kinds::Both };
             let series = Series { product, seed: arguments.seed, rounds, faults, kinds, cuts, java };
-            if let Err(failure) = series.run(folder) {
+            let result = match arguments.cluster {
+                None => series.run(folder),
+                Some(names) => series
+                    .run_on_cluster(folder, &names.into_iter().map(product_of).collect::<Result<Vec<_>>>()?),
+            };
+            if let Err(failure) = result {
                 std::fs::write(&history, failure.history.to_string())?;
                 for anomaly in &failure.anomalies {
                     println!("{anomaly:?}");

@@ -11,6 +11,7 @@ use rdkafka::consumer::ConsumerGroupMetadata;
 use rdkafka::error::KafkaError;
 use rdkafka::producer::{BaseRecord, Producer, ThreadedProducer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// One call; what takes longer is asked for again.
@@ -93,15 +94,31 @@ impl<'a> Client<'a> {
     ///
     /// # Panics
     /// Without one.
-    pub fn write_offset(&mut self, place: &Place, offset: i64, group: &ConsumerGroupMetadata) {
+    pub fn write_offset(&mut self, place: &Place, offset: i64, group: ConsumerGroupMetadata) {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(&place.topic, place.partition, Offset::Offset(offset)).expect("an offset");
-        while let Err(error) = self.producer.send_offsets_to_transaction(&list, group, CALL) {
-            self.remark("send offsets", &error);
-            if !is_retriable(&error) {
-                self.open.as_mut().expect("a transaction").has_failed = true;
-                return;
+        let offsets = Arc::new((list, group));
+        loop {
+            // The call may never return once its coordinator has left the cluster (docs/transactions.md).
+            let ((sender, answer), producer, offsets) =
+                (mpsc::channel(), self.producer.clone(), offsets.clone());
+            std::thread::spawn(move || {
+                let sent = producer.send_offsets_to_transaction(&offsets.0, &offsets.1, CALL);
+                drop(producer);
+                sender.send(sent)
+            });
+            match answer.recv_timeout(2 * CALL) {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => {
+                    self.remark("send offsets", &error);
+                    if is_retriable(&error) {
+                        continue;
+                    }
+                }
+                Err(_) => self.renew(),
             }
+            self.open.as_mut().expect("a transaction").has_failed = true;
+            return;
         }
     }
 

@@ -72,7 +72,7 @@ impl Copier {
                 client.write(&self.outputs[usize::from(random.percent(50))], *value);
             }
             let group = consumer.group_metadata().expect("a group");
-            client.write_offset(&self.input, last + 1, &group);
+            client.write_offset(&self.input, last + 1, group);
             let outcome = match random.between(0..=99) {
                 0..7 => client.abort(),
                 7..15 => {

@@ -1,6 +1,7 @@
-//! What happens to the broker during a round: it is killed, or suspended for a while, whenever clients have got on.
+//! What happens to the broker during a round, or to a node of a cluster, whenever clients have got on.
 
 use super::journal::Journal;
+use crate::cluster::Cluster;
 use crate::random::Random;
 use crate::server::Server;
 use crate::wait;
@@ -17,6 +18,73 @@ pub enum Fault {
     Kill,
     /// SIGSTOP, and SIGCONT after this many milliseconds.
     Suspend(u64),
+}
+
+impl Fault {
+    /// Does it; the server runs afterwards.
+    pub fn strike(&self, server: &mut Server<'_>) {
+        match self {
+            Self::Kill => {
+                server.kill_9();
+                server.start();
+            }
+            Self::Suspend(pause_ms) => {
+                server.suspend();
+                // The fault itself, not a wait for anything.
+                std::thread::sleep(Duration::from_millis(*pause_ms));
+                server.resume();
+            }
+        }
+    }
+}
+
+/// One thing that happens to a node of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeFault {
+    node: usize,
+    kind: Absence,
+    /// So long it is away: within its session, or past it.
+    away_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Absence {
+    Killed,
+    Suspended,
+    Stopped,
+    CutOff,
+}
+
+impl NodeFault {
+    /// As [`plan`]: each kind in turn; nobody is cut off without `cuts`.
+    pub fn plan(count: usize, node_count: usize, cuts: bool, random: &mut Random) -> Vec<(u64, Self)> {
+        let kinds = [Absence::Killed, Absence::Suspended, Absence::Stopped]
+            .into_iter()
+            .chain(cuts.then_some(Absence::CutOff));
+        let faults = kinds.cycle().take(count).map(|kind| {
+            let node = random.between(0..=node_count as u64 - 1) as usize;
+            (random.between(3..=40), Self { node, kind, away_ms: random.between(20..=7_000) })
+        });
+        faults.collect()
+    }
+
+    /// Does it; all are in sync afterwards.
+    pub fn strike(&self, cluster: &mut Cluster<'_>) {
+        match self.kind {
+            Absence::Killed => cluster.kill_9(self.node),
+            Absence::Suspended => cluster.set_suspended(self.node, true),
+            Absence::Stopped => cluster.stop(self.node),
+            Absence::CutOff => cluster.set_cut_off(self.node, true),
+        }
+        // The fault itself, not a wait for anything.
+        std::thread::sleep(Duration::from_millis(self.away_ms));
+        match self.kind {
+            Absence::Suspended => cluster.set_suspended(self.node, false),
+            Absence::CutOff => cluster.set_cut_off(self.node, false),
+            Absence::Killed | Absence::Stopped => {}
+        }
+        cluster.start_stopped();
+    }
 }
 
 /// Which faults a round has.
@@ -44,23 +112,12 @@ pub fn plan(count: usize, kinds: Kinds, random: &mut Random) -> Vec<(u64, Fault)
 ///
 /// # Panics
 /// When they do not get on.
-pub fn run(server: &mut Server<'_>, journal: &Journal, plan: &[(u64, Fault)]) {
+pub fn run<F: std::fmt::Debug>(journal: &Journal, plan: &[(u64, F)], mut suffer: impl FnMut(&F)) {
     let mut awaited = journal.finished();
     for (after, fault) in plan {
         awaited += after;
         wait_for(journal, awaited, fault);
-        match fault {
-            Fault::Kill => {
-                server.kill_9();
-                server.start();
-            }
-            Fault::Suspend(pause_ms) => {
-                server.suspend();
-                // The fault itself, not a wait for anything.
-                std::thread::sleep(Duration::from_millis(*pause_ms));
-                server.resume();
-            }
-        }
+        suffer(fault);
         awaited = journal.finished();
     }
     wait_for(journal, awaited + 20, &"the end");

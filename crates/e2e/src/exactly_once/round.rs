@@ -4,7 +4,6 @@
 
 use super::client::Settings;
 use super::copier::{Copier, committed_offset};
-use super::faults::{self, Fault};
 use super::generator::Generator;
 use super::history::{Copy, History, Place};
 use super::java_copier::JavaCopier;
@@ -13,7 +12,6 @@ use super::reader;
 use crate::clients;
 use crate::java::Tools;
 use crate::random::Random;
-use crate::server::Server;
 use std::sync::OnceLock;
 
 /// Generators; each has an input partition of its own, and they share one more.
@@ -27,19 +25,17 @@ pub struct Round<'a> {
     pub name: String,
     /// All that is drawn.
     pub random: Random,
-    /// What happens to the broker.
-    pub faults: Vec<(u64, Fault)>,
     /// Kafka's own copier takes part.
     pub java: Option<&'a Tools>,
 }
 
 impl Round<'_> {
-    /// Runs it on a started server, which runs at the end.
+    /// Runs it on brokers that are started, for as long as `disturb` takes.
     ///
     /// # Panics
     /// When anything hangs, or the broker does not come back.
-    pub fn run(&self, server: &mut Server<'_>) -> History {
-        let settings = Settings { bootstrap: server.bootstrap(), transaction_timeout_ms: 6_000 };
+    pub fn run(&self, bootstrap: String, disturb: impl FnOnce(&Journal)) -> History {
+        let settings = Settings { bootstrap, transaction_timeout_ms: 6_000 };
         let (input, output) = (format!("{}-in", self.name), format!("{}-out", self.name));
         clients::create_topic(&settings.bootstrap, &input, GENERATORS + 1, &[]);
         clients::create_topic(&settings.bootstrap, &output, COPIERS + 1, &[]);
@@ -84,7 +80,7 @@ impl Round<'_> {
                 .collect();
             let places = [&inputs[..], &outputs[..]].concat();
             let live = scope.spawn(move || reader::read_live(&settings.bootstrap, journal, &places));
-            faults::run(server, journal, &self.faults);
+            disturb(journal);
             writing.into_iter().for_each(|thread| thread.join().expect("a generator"));
             for (place, last_input) in inputs.iter().zip(&last_inputs) {
                 let reads = reader::read_at_end(&settings.bootstrap, place);

@@ -1,10 +1,11 @@
 //! Rounds one after the other on one data directory, and what is said of each.
 
 use super::check::{Anomaly, check};
-use super::faults::{self, Kinds};
+use super::faults::{self, Kinds, NodeFault};
 use super::history::{History, Outcome};
 use super::round::Round;
 use crate::broker::reserve_port;
+use crate::cluster::Cluster;
 use crate::cutting_proxy::{CuttingProxy, Plan};
 use crate::java::Tools;
 use crate::random::Random;
@@ -16,6 +17,9 @@ use std::time::Instant;
 /// Produce, Fetch, OffsetFetch, FindCoordinator, InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn and
 /// TxnOffsetCommit: all that a transaction is made of.
 const CUT: &[i16] = &[0, 1, 9, 10, 22, 24, 25, 26, 28];
+
+/// Transactions that nobody ends are looked for often, so that their timeouts fall into the round.
+const SETTINGS: &[(&str, &str)] = &[("transaction.abort.timed.out.transaction.cleanup.interval.ms", "200")];
 
 /// What to run.
 #[derive(Clone, Debug)]
@@ -56,10 +60,8 @@ impl Series<'_> {
     /// # Panics
     /// When a round hangs, or the broker does not come back.
     pub fn run(&self, folder: &Path) -> Result<(), Box<Failure>> {
-        // Transactions that nobody ends are looked for often, so that their timeouts fall into the round.
-        let settings = [("transaction.abort.timed.out.transaction.cleanup.interval.ms", "200")];
         let proxy_port = self.cuts.then(reserve_port);
-        let mut server = Server::new(self.product, folder, proxy_port, &settings);
+        let mut server = Server::new(self.product, folder, proxy_port, SETTINGS);
         let plan = Plan::new(self.seed, CUT, 5..=60);
         let proxy = proxy_port.map(|port| CuttingProxy::start(port, server.address(), plan));
         for number in self.rounds.clone() {
@@ -70,23 +72,55 @@ impl Series<'_> {
             let mut random = Random::of(self.seed).part(number);
             let faults = faults::plan(self.faults, self.kinds, &mut random);
             eprintln!("round {number} of seed {}, {durability}: {faults:?}", self.seed);
-            let began = Instant::now();
-            let round = Round { name: format!("round-{number}"), random, faults, java: self.java };
-            let history = round.run(&mut server);
-            let anomalies = check(&history);
-            let cuts = proxy.as_ref().map(|proxy| format!(", cuts so far {:?}", proxy.cuts()));
-            let cuts = cuts.unwrap_or_default();
-            eprintln!(
-                "  {:.1} s: {}{cuts}, {} anomalies",
-                began.elapsed().as_secs_f64(),
-                summary(&history),
-                anomalies.len()
-            );
-            if !anomalies.is_empty() {
-                return Err(Box::new(Failure { round: number, anomalies, history }));
-            }
+            self.judge(number, random, server.bootstrap(), &faults, |fault| fault.strike(&mut server))?;
+            proxy.iter().for_each(|proxy| eprintln!("  cuts so far {:?}", proxy.cuts()));
         }
         Ok(())
+    }
+
+    /// The same on a cluster: three nodes of this make, and `brokers` beside them. Its nodes are also stopped cleanly, and
+    /// what is cut are the links to them; the durability is the default.
+    ///
+    /// # Errors
+    /// The first round that has anomalies.
+    ///
+    /// # Panics
+    /// When a round hangs, or a node does not come back in sync.
+    pub fn run_on_cluster(&self, folder: &Path, brokers: &[Product<'_>]) -> Result<(), Box<Failure>> {
+        let mut cluster =
+            Cluster::start(&[&[self.product; 3], brokers].concat(), folder, self.cuts, SETTINGS);
+        for number in self.rounds.clone() {
+            let mut random = Random::of(self.seed).part(number);
+            let faults = NodeFault::plan(self.faults, cluster.node_count(), self.cuts, &mut random);
+            eprintln!("round {number} of seed {}: {faults:?}", self.seed);
+            self.judge(number, random, cluster.bootstrap(), &faults, |fault| fault.strike(&mut cluster))?;
+        }
+        Ok(())
+    }
+
+    fn judge<F: std::fmt::Debug>(
+        &self,
+        number: u64,
+        random: Random,
+        bootstrap: String,
+        plan: &[(u64, F)],
+        suffer: impl FnMut(&F),
+    ) -> Result<(), Box<Failure>> {
+        let began = Instant::now();
+        let round = Round { name: format!("round-{number}"), random, java: self.java };
+        let history = round.run(bootstrap, |journal| faults::run(journal, plan, suffer));
+        let anomalies = check(&history);
+        eprintln!(
+            "  {:.1} s: {}, {} anomalies",
+            began.elapsed().as_secs_f64(),
+            summary(&history),
+            anomalies.len()
+        );
+        if anomalies.is_empty() {
+            Ok(())
+        } else {
+            Err(Box::new(Failure { round: number, anomalies, history }))
+        }
     }
 }
 
