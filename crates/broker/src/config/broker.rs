@@ -234,6 +234,7 @@ fn listeners(
         controller_names: read.list("controller.listener.names").unwrap_or_default(),
         are_controllers_elsewhere: place == Place::Broker,
         are_clients_elsewhere: place == Place::Controller,
+        is_voter: matches!(place, Place::Voter | Place::Controller),
         host_name,
     };
     resolve_listeners(&keys)
@@ -384,6 +385,14 @@ mod tests {
             (&["controller.quorum.voters=1@a:1,2@b:1"], "controller.listener.names: names none"),
             (&["controller.quorum.voters=2@b:1"], "2@b:1 is another node"),
             (&["controller.quorum.bootstrap.servers=a:1,b:1"], "controller.listener.names: names none"),
+            (
+                &[
+                    "controller.quorum.voters=1@a:1,2@b:1",
+                    "listeners=PLAINTEXT://a:2,SSL://a:1",
+                    "controller.listener.names=SSL",
+                ],
+                "SSL asks for SSL",
+            ),
             (&["inter.broker.listener.name=X"], "X is not one of the listeners"),
             (&["security.inter.broker.protocol=SASL_SSL"], "SASL_SSL is not served yet"),
             (&["klamm.http.listener=8080"], "cannot read \"8080\""),

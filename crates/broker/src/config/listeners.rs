@@ -81,6 +81,8 @@ pub struct ListenerKeys<'a> {
     pub are_controllers_elsewhere: bool,
     /// This is a controller alone: all listeners are for other nodes.
     pub are_clients_elsewhere: bool,
+    /// This is one of several controllers, whose listener is opened.
+    pub is_voter: bool,
     /// The machine's name, advertised for a listener on every interface.
     pub host_name: Option<&'a str>,
 }
@@ -255,7 +257,7 @@ fn check_protocols(keys: &ListenerKeys<'_>, bound: &[(String, HostPort)]) -> Res
         match protocols.get(name).map(String::as_str) {
             Some("PLAINTEXT") => {}
             // It is not opened.
-            Some(_) if is_controller => {}
+            Some(_) if is_controller && !keys.is_voter => {}
             Some(protocol) => {
                 let problem = format!(
                     "{name} asks for {protocol}, which Klamm does not serve yet, and serving it in plaintext would \

@@ -34,7 +34,11 @@ pub(super) async fn handle_incremental<H: Host>(
         asked.note_keys(
             resource.resource_type,
             &resource.resource_name,
-            resource.configs.iter().map(|one| &*one.name),
+            resource
+                .configs
+                .iter()
+                .filter(|one| AlterOp::from_code(one.config_operation) != Some(AlterOp::Delete))
+                .map(|one| &*one.name),
         );
         asked.add(resource.resource_type, &resource.resource_name, ops);
     }
