@@ -25,7 +25,7 @@ pub(super) fn add_to_produce<H: Host>(
     if version < PRODUCE_VERSION_MIN {
         return;
     }
-    let image = broker.image.load();
+    let image = newest_image(broker);
     let mut leaders = BTreeSet::new();
     for topic in &mut response.responses {
         let known = topic_of(&image, &topic.name, topic.topic_id);
@@ -59,7 +59,7 @@ pub(super) fn add_to_fetch<H: Host>(
     if version < FETCH_VERSION_MIN {
         return;
     }
-    let image = broker.image.load();
+    let image = newest_image(broker);
     let mut leaders = BTreeSet::new();
     for topic in &mut response.responses {
         let known = topic_of(&image, &topic.topic, topic.topic_id);
@@ -103,4 +103,12 @@ fn endpoints<'a>(
         let endpoint = image.broker(leader)?.endpoint(listener)?;
         Some((leader.0, endpoint.host.to_string(), i32::from(endpoint.port)))
     })
+}
+
+/// A partition ends its waits as soon as it hears of another leader, before the broker's own image tells of that.
+fn newest_image<H: Host>(broker: &Broker<H>) -> MetadataImage {
+    match broker.controller.remote() {
+        Some(controller) => controller.observed().borrow().image.clone(),
+        None => MetadataImage::clone(&broker.image.load()),
+    }
 }

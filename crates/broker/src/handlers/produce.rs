@@ -41,7 +41,7 @@ use klamm_protocol::records::{
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{Records, WireStr};
 
-use super::context::Context;
+use super::context::{ConnectionContext, Context};
 use super::leader_hints;
 use crate::broker::Broker;
 use crate::request::{self, CloseReason, Frame, Meta, Response};
@@ -217,10 +217,7 @@ fn collect_within<H: Host>(
     }
     let waiting_count = (group.entries.len() - first_entry) as u32;
     group.slots.push(slot);
-    let mut response = ProduceResponse { responses, ..Default::default() };
-    if has_failed {
-        leader_hints::add_to_produce(broker, &cx.listener_name, meta.version, &mut response);
-    }
+    let response = ProduceResponse { responses, ..Default::default() };
     Ok(Some(Collected::Parked(ParkedProduce { meta, response, waiting_count })))
 }
 
@@ -349,7 +346,7 @@ fn is_compressed_here(records: &[u8], rules: &ProduceRules) -> bool {
 
 /// Appends what was collected: each partition once. `uncommitted` gets the directories that it waits for.
 pub(crate) fn append<H: Host>(
-    broker: &Broker<H>,
+    cx: &ConnectionContext<H>,
     group: &mut ProduceGroup,
     slots: &mut Slots<ParkedProduce, Response>,
     waker: &Arc<ProduceWaker>,
@@ -359,6 +356,7 @@ pub(crate) fn append<H: Host>(
     if group.entries.is_empty() && group.slots.is_empty() {
         return if has_unacknowledged_failure { Err(CloseReason::UnacknowledgedFailure) } else { Ok(()) };
     }
+    let broker = &cx.broker;
     let mut entries = std::mem::take(&mut group.entries);
     let is_one_partition = entries.windows(2).all(|pair| Arc::ptr_eq(&pair[0].partition, &pair[1].partition));
     if !is_one_partition {
@@ -401,14 +399,15 @@ pub(crate) fn append<H: Host>(
     group.entries = entries;
     for slot in group.slots.drain(..) {
         if slots.parked(slot).is_some_and(|parked| parked.waiting_count == 0) {
-            slots.answer(slot, ParkedProduce::encode)?;
+            slots.answer(slot, |parked| parked.encode(cx))?;
         }
     }
     if has_unacknowledged_failure { Err(CloseReason::UnacknowledgedFailure) } else { Ok(()) }
 }
 
 /// Puts an answer from another thread into its slot.
-pub(crate) fn complete(
+pub(crate) fn complete<H: Host>(
+    cx: &ConnectionContext<H>,
     slots: &mut Slots<ParkedProduce, Response>,
     completion: Completion,
 ) -> Result<(), CloseReason> {
@@ -417,7 +416,7 @@ pub(crate) fn complete(
     }
     fill(slots, completion.slot, completion.place, completion.result);
     if slots.parked(completion.slot).is_some_and(|parked| parked.waiting_count == 0) {
-        slots.answer(completion.slot, ParkedProduce::encode)?;
+        slots.answer(completion.slot, |parked| parked.encode(cx))?;
     }
     Ok(())
 }
@@ -452,7 +451,16 @@ fn put_result(response: &mut PartitionProduceResponse, result: AppendResult) {
 }
 
 impl ParkedProduce {
-    fn encode(self) -> Result<Response, CloseReason> {
+    fn encode<H: Host>(mut self, cx: &ConnectionContext<H>) -> Result<Response, CloseReason> {
+        let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        if partitions.any(|partition| partition.error_code != ErrorCode::None.code()) {
+            leader_hints::add_to_produce(
+                &cx.broker,
+                &cx.listener_name,
+                self.meta.version,
+                &mut self.response,
+            );
+        }
         self.meta.encode(&self.response)
     }
 }

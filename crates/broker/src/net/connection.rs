@@ -391,8 +391,8 @@ impl<H: Host> Connection<H> {
     }
 
     fn append_group(&mut self) -> Result<(), CloseReason> {
-        let Self { broker, group, slots, waker, uncommitted, .. } = self;
-        handlers::produce::append(broker, group, slots, waker, uncommitted)
+        let Self { context, group, slots, waker, uncommitted, .. } = self;
+        handlers::produce::append(context, group, slots, waker, uncommitted)
     }
 
     /// Starts a request that is a barrier.
@@ -429,7 +429,7 @@ impl<H: Host> Connection<H> {
     /// Puts the answers that other threads left into their slots.
     fn finish_parked(&mut self) -> Result<(), CloseReason> {
         for completion in self.waker.take() {
-            handlers::produce::complete(&mut self.slots, completion)?;
+            handlers::produce::complete(&self.context, &mut self.slots, completion)?;
         }
         self.send_ready();
         Ok(())

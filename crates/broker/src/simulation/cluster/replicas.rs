@@ -13,7 +13,7 @@ use klamm_protocol::messages::offset_commit::{
 };
 use klamm_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 
-use super::client::{TOPIC, creation, fetch};
+use super::client::{TOPIC, creation, fetch, send};
 use super::{Cluster, NODES, STATIC, run};
 use crate::simulation::values;
 
@@ -60,6 +60,21 @@ fn b10_r33_a_leader_that_stands_still_keeps_its_session_and_commits_nothing_when
             (2, "n2")
         );
         assert_eq!(cluster.read(1, 1).await, ["new"]);
+    });
+}
+
+#[test]
+fn r33_a_record_that_waits_when_its_leader_goes_is_told_the_next_one() {
+    run(1, &[STATIC], async |cluster| {
+        let topic = cluster.begin(&NODES).await;
+        let slow = if cluster.quorum(1).await.expect("there").leader_id == 3 { 2 } else { 3 };
+        cluster.set_suspended(slow, true);
+        cluster.terminate(1);
+        let answer = cluster.during(send(&cluster.client.clone(), 1, topic, "a")).await.expect("answered");
+        assert_eq!(
+            (ErrorCode::of(answer.error_code), answer.current_leader.leader_id),
+            (ErrorCode::NotLeaderOrFollower, 2)
+        );
     });
 }
 
