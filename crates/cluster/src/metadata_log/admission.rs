@@ -18,7 +18,8 @@ const REMOTE_STORAGE: &str = "remote.storage.enable";
 pub enum CannotLead {
     /// Others vote.
     #[error(
-        "the quorum has the voters {}; one node alone is served: with Kafka, remove all but node {own} first",
+        "the quorum has the voters {}, and the settings are those of a single node: name all controllers in \
+         controller.quorum.bootstrap.servers; if they are Kafka's, remove all but node {own} first",
         list(.voters)
     )]
     Voters {
@@ -42,7 +43,8 @@ pub enum CannotLead {
     },
     /// Another broker belongs to the cluster.
     #[error(
-        "broker {other} is registered beside node {own}; one node alone is served: with Kafka, move its \
+        "broker {other} is registered beside node {own}, and the settings are those of a single node: name all \
+         controllers in controller.quorum.bootstrap.servers; or, in a cluster of Kafka's, move its \
          partitions away and unregister it (kafka-cluster.sh unregister --id {other})"
     )]
     OtherBroker {
