@@ -8,6 +8,7 @@ use klamm_protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDir, AlterReplicaLogDirTopic, AlterReplicaLogDirsRequest,
 };
 use klamm_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
+use klamm_protocol::messages::offset_for_leader_epoch::{OffsetForLeaderEpochRequest, OffsetForLeaderTopic};
 
 use super::retention::{alter, delete_records};
 use super::*;
@@ -57,6 +58,22 @@ pub(super) async fn all_values(client: &mut Client) -> Vec<String> {
 
 pub(super) async fn wait_ms(host: &SimHost, ms: u64) {
     host.sleep_until(MonoMs(host.mono().0 + ms)).await;
+}
+
+#[test]
+fn r24_r35_a_new_partition_is_there_at_once_and_its_epoch_moves_along_without_records() {
+    sim::run(1, |host| async move {
+        let running = start_on(&host).await;
+        let mut client = Client::connect(&host, &running);
+        client.create_topic("t", 1).await;
+        assert_eq!(ask(&mut client, 0, "/b").await, 0);
+        wait_ms(&host, 1_000).await;
+        assert_eq!(places(&mut client).await, [("/b".to_owned(), false)]);
+        let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions: vec![Default::default()] }];
+        let answer = client.call(&OffsetForLeaderEpochRequest { topics, ..Default::default() }, 4).await;
+        let end = &answer.topics[0].partitions[0];
+        assert_eq!((end.leader_epoch, end.end_offset), (0, 0));
+    });
 }
 
 #[test]
