@@ -154,7 +154,7 @@ fn consumer_groups() -> (Bench, Vec<ConsumerGroupHeartbeatRequest>) {
 }
 
 fn consumer_heartbeat(request: &ConsumerGroupHeartbeatRequest) -> GroupCommand {
-    let client = Client { id: "consumer".into(), host: "/127.0.0.1".into() };
+    let client = Client { id: "consumer".into(), host: "/127.0.0.1".into(), sight: None };
     GroupCommand::ConsumerGroupHeartbeat { request: request.clone(), version: 1, client }
 }
 

@@ -14,8 +14,10 @@ mod serving;
 mod voting;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use crate::config::BrokerConfig;
+use crate::security::Security;
 use klamm_host::Host;
 
 pub use dedicated::RunningController;
@@ -28,13 +30,14 @@ pub(crate) use serving::Booted;
 pub(crate) async fn boot<H: Host>(
     host: &H,
     config: &BrokerConfig,
+    security: &Arc<Security>,
     bound: &[(String, SocketAddr)],
     progress: &Progress,
 ) -> Result<Booted<H>, StartError> {
     match &config.controller_quorum {
         None => founding::found(host, config, bound).await,
         Some(quorum) => {
-            progress.tell_during(host, joining::join(host, config, quorum, bound, progress)).await
+            progress.tell_during(host, joining::join(host, config, quorum, security, bound, progress)).await
         }
     }
 }

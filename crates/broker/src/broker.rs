@@ -23,6 +23,7 @@ use crate::metadata::client::ControllerClient;
 use crate::metadata::follower::FollowerHandle;
 use crate::metrics::{Metrics, TopicLabel};
 use crate::producer_ids::ProducerIds;
+use crate::security::{Authorizing, Security};
 use klamm_host::Host;
 use klamm_storage::isr_changes::IsrChanges;
 use klamm_storage::log_dirs::LogDirs;
@@ -45,6 +46,9 @@ pub struct Broker<H: Host> {
     pub(crate) topics: Arc<ArcSwap<TopicIndex>>,
     pub(crate) layers: Arc<ArcSwap<ConfigLayers>>,
     pub(crate) controller: ControllerClient<H>,
+    pub(crate) security: Arc<Security>,
+    /// `None` where everybody may do everything.
+    pub(crate) authorizing: Option<Authorizing>,
     pub(crate) brokers: Brokers<H>,
     /// In a cluster whose controllers are other nodes.
     pub(crate) membership: Option<Membership>,
@@ -152,11 +156,13 @@ impl<H: Host> Broker<H> {
         u64::try_from(self.config.connections_max_idle_ms).unwrap_or(u64::MAX)
     }
 
-    /// Notes a new connection; when it may begin by `max.connection.creation.rate`. A second's worth may come at once.
-    pub(crate) fn may_begin_at(&self) -> MonoMs {
+    /// Notes a new connection; when it may begin by `max.connection.creation.rate`, the broker's and its listener's.
+    /// A second's worth may come at once.
+    pub(crate) fn may_begin_at(&self, of_listener: &mut Throttle, its_rate: usize) -> MonoMs {
         let rate = self.layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
         let mut beginnings = self.beginnings.lock().expect("nothing panics in here");
-        let on_time = beginnings.note(1, rate as f64, self.host.mono());
+        let now = self.host.mono();
+        let on_time = beginnings.note(1, rate as f64, now).max(of_listener.note(1, its_rate as f64, now));
         MonoMs(on_time.0.saturating_sub(1_000))
     }
 

@@ -6,6 +6,7 @@ use klamm_protocol::ids::NodeId;
 use klamm_protocol::wire::Request;
 
 use crate::peer::{IdlePeers, Peer, PeerError};
+use crate::security::Caller;
 use klamm_host::Host;
 
 /// The others.
@@ -13,16 +14,22 @@ pub(crate) struct Brokers<H: Host> {
     host: H,
     /// By which they are reached.
     listener: String,
-    client_id: String,
+    caller: Caller,
     /// `request.timeout.ms`.
     answer_timeout_ms: u64,
     idle: IdlePeers<H::Transport>,
 }
 
 impl<H: Host> Brokers<H> {
-    pub(crate) fn new(host: H, node: NodeId, listener: String, answer_timeout_ms: u64) -> Self {
-        let client_id = format!("broker-{node}");
-        Self { host, listener, client_id, answer_timeout_ms, idle: IdlePeers::default() }
+    pub(crate) fn new(
+        host: H,
+        node: NodeId,
+        listener: String,
+        caller: Caller,
+        answer_timeout_ms: u64,
+    ) -> Self {
+        let caller = caller.named(format!("broker-{node}"));
+        Self { host, listener, caller, answer_timeout_ms, idle: IdlePeers::default() }
     }
 
     /// A connection to `node`, for who asks it all the time.
@@ -32,7 +39,7 @@ impl<H: Host> Brokers<H> {
         node: NodeId,
     ) -> Result<Peer<H::Transport>, PeerError> {
         let (host, port) = self.place(image, node)?;
-        Peer::connect(&self.host, &host, port, self.client_id.clone()).await
+        Peer::connect(&self.host, &host, port, &self.caller).await
     }
 
     /// The answer of `node`; NETWORK_EXCEPTION if there is none.
@@ -51,7 +58,7 @@ impl<H: Host> Brokers<H> {
             {
                 return Ok((place, peer, answer));
             }
-            let peer = Peer::connect(&self.host, &place.0, place.1, self.client_id.clone()).await?;
+            let peer = Peer::connect(&self.host, &place.0, place.1, &self.caller).await?;
             let (peer, answer) = peer.ask(request, version_min).await?;
             Ok::<_, PeerError>((place, peer, answer))
         };

@@ -30,6 +30,8 @@ mod peer;
 mod producer_ids;
 mod replication;
 mod request;
+mod rights;
+mod security;
 #[cfg(test)]
 mod simulation;
 mod slots;
@@ -41,3 +43,4 @@ pub use broker::Broker;
 pub use klamm_host as host;
 pub use metadata::{member::observe, observed::Observed};
 pub use node::Running;
+pub use security::{SecurityError, check_security};

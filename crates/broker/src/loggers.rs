@@ -56,6 +56,7 @@ const LOGGERS: &[Logger] = loggers![
     "klamm_broker::net": ["klamm_broker::net", "klamm_broker::limits"],
     "klamm_broker::partition": ["klamm_storage::partition"],
     "klamm_broker::replication": ["klamm_broker::replication", "klamm_broker::brokers"],
+    "klamm_broker::security": ["klamm_broker::security"],
     "klamm_broker::transactions": ["klamm_broker::transactions"],
     // What decides wherever no directive names a part.
     "root": ["root"],

@@ -52,7 +52,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(failed_logins: &Counter, failed_reloads: &Counter) -> Self {
         let mut registry = Registry::with_prefix("klamm");
         macro_rules! metric {
             ($name:literal, $help:literal) => {{
@@ -69,6 +69,13 @@ impl Metrics {
         ) {
             registry.register(name, help, metric.clone());
         }
+        register(&mut registry, "failed_logins", "Logins with a wrong user or password", failed_logins);
+        register(
+            &mut registry,
+            "failed_reloads",
+            "Changed stores or logins that were not put in force",
+            failed_reloads,
+        );
         Self {
             scrape: Mutex::default(),
             connections_accepted: metric!("connections_accepted", "Connections accepted since the start"),

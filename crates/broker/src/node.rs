@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use klamm_cluster::config::{Durability, TopicConfig};
+use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
 use klamm_cluster::controller::{BrokerIdentity, questions};
 use klamm_protocol::ids::NodeId;
 use tokio::sync::watch;
@@ -29,6 +29,7 @@ use crate::metrics::Metrics;
 use crate::net::listener::accept_loop;
 use crate::producer_ids::ProducerIds;
 use crate::replication::{fetching, isr};
+use crate::security::{Authorizing, Security};
 use crate::transactions;
 use klamm_host::{Host, Listener, Pool};
 use klamm_storage::checkpoints;
@@ -75,6 +76,7 @@ impl<H: Host> Broker<H> {
         progress: &Progress,
     ) -> Result<Running<H>, StartError> {
         let config = Arc::new(config);
+        let security = Security::open(&host, &config).await?;
         let mut sockets = Vec::new();
         for listener in &config.listeners {
             let socket = host
@@ -86,7 +88,8 @@ impl<H: Host> Broker<H> {
             sockets.push((Arc::<str>::from(listener.name.as_str()), socket, address));
         }
         let bound: Vec<_> = sockets.iter().map(|(name, _, address)| (name.to_string(), *address)).collect();
-        let booted = boot::boot(&host, &config, &bound, progress).await.map_err(StartError::with_advice)?;
+        let booted =
+            boot::boot(&host, &config, &security, &bound, progress).await.map_err(StartError::with_advice)?;
         let Booted { published, metadata, identity, dirs, coordinators, membership } = booted;
         let Published { image, topics, layers, shared } = published;
         let count_of = |value: i32| usize::try_from(value).unwrap_or(0);
@@ -100,6 +103,7 @@ impl<H: Host> Broker<H> {
                 host.clone(),
                 config.node_id,
                 config.inter_broker_listener_name.clone(),
+                security.caller(Some(&config.inter_broker_listener_name)),
                 config.controller_quorum.as_ref().map_or(0, |quorum| quorum.answer_timeout_ms),
             ),
             membership,
@@ -112,7 +116,9 @@ impl<H: Host> Broker<H> {
             unfinished: Arc::default(),
             ip_overrides: IpOverrides::default(),
             beginnings: Mutex::default(),
-            metrics: Metrics::new(),
+            metrics: Metrics::new(&security.failed_logins, &security.failed_reloads),
+            authorizing: Authorizing::of(&config),
+            security,
             dirs,
             removals: Arc::default(),
             shared,
@@ -125,6 +131,12 @@ impl<H: Host> Broker<H> {
         });
         let (stop, stopped) = watch::channel(false);
         let (lose, lost) = watch::channel(None);
+        if broker.security.can_reload() {
+            broker.security.reload(&broker.host, ConfigLayers::clone(&broker.layers.load())).await;
+            let of = Arc::downgrade(&broker);
+            let layers = move || of.upgrade().map(|broker| ConfigLayers::clone(&broker.layers.load()));
+            broker.host.spawn("stores", broker.security.clone().follow(broker.host.clone(), layers));
+        }
         // A port that can be connected to is taken for a broker that answers.
         for ((_, socket, _), listener) in sockets.iter_mut().zip(&broker.config.listeners) {
             socket.listen().map_err(|error| StartError::cannot_listen(listener, error))?;
@@ -269,6 +281,12 @@ impl<H: Host> Running<H> {
     #[must_use]
     pub fn durability(&self) -> Durability {
         TopicConfig::effective(&BTreeMap::new(), &self.broker.layers.load()).durability
+    }
+
+    /// Has certificates and logins read again at once. False if no listener has any.
+    pub fn reload(&self) -> bool {
+        self.broker.security.reload_soon();
+        self.broker.security.can_reload()
     }
 
     /// The cluster's id.

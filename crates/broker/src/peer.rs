@@ -7,17 +7,25 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Mutex;
 
-use bytes::BytesMut;
-use klamm_host::{Host, OutPart, OutQueue, Transport};
+use bytes::{Bytes, BytesMut};
+use klamm_host::{Host, OutPart, OutQueue, Pool, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
+use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_protocol::wire::{DecodeError, EncodeError, Request, decode_response, encode_request};
+use klamm_security::rustls::ClientConnection;
+use klamm_security::rustls::pki_types::ServerName;
+use klamm_security::sasl::{Login, Mechanism};
 
 use crate::framing::{read_frame, send_all};
+use crate::security::{Caller, Channel};
 
 /// What every node since Kafka 2.4 answers.
 const API_VERSIONS_VERSION: i16 = 3;
+/// Of SaslHandshake and SaslAuthenticate, since Kafka 2.2.
+const SASL_VERSION: i16 = 1;
 /// The largest answer: a few batches of the largest size, or a part of a snapshot.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Connections that are kept.
@@ -32,6 +40,9 @@ pub(crate) enum PeerError {
     /// The other side closed it, or announced an answer of a size that none has.
     #[error("the connection was closed")]
     Closed,
+    /// This node is not let in.
+    #[error("cannot log in: {0}")]
+    Login(String),
     /// It took too long.
     #[error("it does not answer")]
     Silent,
@@ -93,7 +104,7 @@ impl<T> IdlePeers<T> {
 
 /// The connection.
 pub(crate) struct Peer<T> {
-    transport: T,
+    transport: Channel<T>,
     client_id: String,
     /// What the other side serves.
     versions: ServedVersions,
@@ -116,17 +127,25 @@ pub(crate) async fn within<H: Host, A>(
 }
 
 impl<T: Transport> Peer<T> {
-    /// Connects and asks for the versions that are served.
+    /// Connects, asks for the versions that are served, and logs in.
     pub(crate) async fn connect<H: Host<Transport = T>>(
         host: &H,
         name: &str,
         port: u16,
-        client_id: String,
+        caller: &Caller,
     ) -> Result<Self, PeerError> {
-        let transport = host.connect(name, port).await?;
+        let (socket, security) = (host.connect(name, port).await?, caller.security());
+        let transport = match security.client.clone() {
+            None => Channel::plain(socket),
+            Some(settings) => {
+                let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+                let connection = ClientConnection::new(settings, name).map_err(io::Error::other)?;
+                Box::pin(Channel::secure(host, socket, connection.into(), false, |_| Ok(()))).await?
+            }
+        };
         let mut this = Self {
             transport,
-            client_id,
+            client_id: caller.client_id.clone(),
             versions: BTreeMap::new(),
             features: BTreeMap::new(),
             correlation_id: 0,
@@ -147,7 +166,44 @@ impl<T: Transport> Peer<T> {
         let finalized =
             served.finalized_features.iter().map(|it| (it.name.to_string(), it.max_version_level));
         this.features = supported.chain(finalized).collect();
+        if let Some(login) = &security.login {
+            Box::pin(this.log_in(host, login.clone())).await?;
+        }
         Ok(this)
+    }
+
+    async fn log_in<H: Host>(&mut self, host: &H, login: Login) -> Result<(), PeerError> {
+        let mechanism = login.mechanism;
+        let agreed =
+            self.ask_in(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, SASL_VERSION).await?;
+        if agreed.error_code != ErrorCode::None.code() {
+            return Err(PeerError::Login(format!(
+                "it does not serve {}, but {:?}",
+                mechanism.name(),
+                agreed.mechanisms
+            )));
+        }
+        let first = login.first(host.random());
+        let answer = self.send_token(first.clone()).await?;
+        if mechanism == Mechanism::Plain {
+            return Ok(());
+        }
+        let second = host.offload(Pool::Cpu, move || login.second(&first, &answer)).await;
+        let (token, expected) = second.ok_or(PeerError::NoAnswer)?;
+        if self.send_token(token).await? == expected {
+            Ok(())
+        } else {
+            Err(PeerError::Login("it does not know the password".to_owned()))
+        }
+    }
+
+    async fn send_token(&mut self, token: String) -> Result<Bytes, PeerError> {
+        let answer = self.ask_in(&SaslAuthenticateRequest { auth_bytes: token.into() }, SASL_VERSION).await?;
+        let refused = |error: ErrorCode| {
+            PeerError::Login(answer.error_message.as_deref().unwrap_or(error.name()).to_owned())
+        };
+        ErrorCode::check(answer.error_code).map_err(refused)?;
+        Ok(answer.auth_bytes)
     }
 
     /// What the other side serves.

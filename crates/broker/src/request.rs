@@ -5,6 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use klamm_cluster::controller::ApiError;
 use klamm_host::OutPart;
 use klamm_log::AppendError;
 use klamm_protocol::api_key::ApiKey;
@@ -39,6 +40,17 @@ pub(crate) enum CloseReason {
     NoController(String),
     /// The broker stops.
     Stopping,
+    /// It is not let in, for a reason that an operator wants to know.
+    Refused(String),
+}
+
+impl From<std::io::Error> for CloseReason {
+    fn from(error: std::io::Error) -> Self {
+        match error.kind() {
+            std::io::ErrorKind::InvalidData => Self::Refused(error.to_string()),
+            _ => Self::Io(error.to_string()),
+        }
+    }
 }
 
 impl fmt::Display for CloseReason {
@@ -50,6 +62,7 @@ impl fmt::Display for CloseReason {
             Self::Malformed(what) => write!(f, "malformed request: {what}"),
             Self::NotServed(what) => write!(f, "not served: {what}"),
             Self::UnacknowledgedFailure => f.write_str("a produce with acks=0 failed"),
+            Self::Refused(why) => f.write_str(why),
             Self::Idle => f.write_str("idle"),
             Self::Slowest => f.write_str("a request came on too slowly while others needed its memory"),
             Self::NoController(why) => write!(f, "no answer from a controller: {why}"),
@@ -124,6 +137,32 @@ pub(crate) enum Handled {
     Reply(Response),
     Later(Pin<Box<dyn Future<Output = Handled> + Send>>),
     Close(CloseReason),
+}
+
+impl Response {
+    /// `data` behind its length.
+    pub(crate) fn framed(data: Bytes) -> Self {
+        let length = i32::try_from(data.len()).unwrap_or(i32::MAX).to_be_bytes();
+        Self { parts: vec![OutPart::Bytes(Bytes::copy_from_slice(&length)), OutPart::Bytes(data)] }
+    }
+}
+
+impl Handled {
+    /// The answer, however long it takes.
+    pub(crate) async fn finish(mut self) -> Result<Response, CloseReason> {
+        loop {
+            match self {
+                Self::Reply(response) => return Ok(response),
+                Self::Later(rest) => self = rest.await,
+                Self::Close(reason) => return Err(reason),
+            }
+        }
+    }
+}
+
+/// What the controller has said, as the code and the message of an answer.
+pub(crate) fn told(result: Result<(), ApiError>) -> (i16, Option<wire::WireStr>) {
+    result.map_or_else(|error| (error.code.code(), error.message.map(Into::into)), |()| (0, None))
 }
 
 impl Meta {

@@ -1,6 +1,6 @@
 //! The order of a connection's answers: one slot a request, answered front to back.
 //!
-//! **Invariant:** a response leaves only when every earlier slot has left.
+//! **Invariant:** a response leaves only when every earlier slot has left (`broker/src/net/connection_tests.rs`).
 
 use std::collections::VecDeque;
 

@@ -17,6 +17,8 @@ pub struct Banner<'a> {
     pub start_ms: u128,
     /// What there is to write and read a record with.
     pub has_kcat: bool,
+    /// What to try where a client without settings is not let in: the name of each line, and its text.
+    pub hints: Option<Vec<(&'static str, String)>>,
 }
 
 /// A record in and out, with what is at hand or easily had.
@@ -65,7 +67,9 @@ impl Banner<'_> {
                 }
             },
         );
-        if let Some((_, address)) = self.listeners.first() {
+        if let Some(hints) = &self.hints {
+            hints.iter().for_each(|(name, text)| line(name, text));
+        } else if let Some((_, address)) = self.listeners.first() {
             let address = match address.ip().is_unspecified() {
                 true => format!("localhost:{}", address.port()),
                 false => address.to_string(),
@@ -100,6 +104,7 @@ mod tests {
             durability: Durability::Flushed,
             start_ms: 12,
             has_kcat: true,
+            hints: None,
         };
         let text = banner.render();
         for part in [

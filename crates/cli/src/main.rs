@@ -1,11 +1,13 @@
 //! The `klamm` binary: noun, then verb. One file a command; this one only dispatches.
 
 mod banner;
+mod configuration;
 mod dev_cluster;
 mod host_name;
 mod http_port;
 mod memory;
 mod notify;
+mod secure;
 mod serve;
 
 use std::process::ExitCode;
@@ -24,6 +26,9 @@ struct Cli {
 enum Command {
     /// Start a broker. Without any option: one node, loopback only, data in ./klamm-data.
     Serve(serve::ServeArgs),
+    /// Look at settings.
+    #[command(subcommand)]
+    Config(configuration::ConfigCommand),
 }
 
 const AFTER_HELP: &str = "\
@@ -37,6 +42,7 @@ fn main() -> ExitCode {
     memory::limit_arenas();
     let outcome = match Cli::parse().command {
         Command::Serve(args) => serve::run(args),
+        Command::Config(command) => configuration::run(command),
     };
     match outcome {
         Ok(code) => code,

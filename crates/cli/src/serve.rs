@@ -9,14 +9,16 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use klamm_broker::config::{self, BrokerConfig, HostPort, Listener, Sources};
-use klamm_broker::host::RealHost;
+use klamm_broker::config::{self, BrokerConfig, HostPort, Listener, SecurityProtocol};
+use klamm_broker::host::{Host as _, RealHost};
 use klamm_broker::{Broker, Progress, RunningController, StartError, http, loggers};
+use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::banner::{self, Banner};
 use crate::http_port::HttpPort;
-use crate::{dev_cluster, host_name, notify};
+use crate::secure::Secure;
+use crate::{configuration, dev_cluster, notify};
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -33,6 +35,12 @@ pub struct ServeArgs {
     /// Start N nodes as a cluster for trying out, on loopback, with their data in one directory (log.dirs).
     #[arg(long, value_name = "N", conflicts_with = "config", value_parser = clap::value_parser!(u8).range(3..=9))]
     dev_cluster: Option<u8>,
+    /// Ask for TLS, a login and rights; an authority, an admin and files for clients are made in DIR.
+    #[arg(long, value_name = "DIR", num_args = 0..=1, require_equals = true, default_missing_value = "klamm-secure", conflicts_with = "dev_cluster")]
+    secure: Option<PathBuf>,
+    /// Begin a new cluster with a user: 'SCRAM-SHA-512=[name=NAME,password=PASSWORD]', or @FILE with one a line.
+    #[arg(long, value_name = "USER", conflicts_with = "dev_cluster")]
+    add_scram: Vec<String>,
     /// How to write logs (to stderr); what to log is in KLAMM_LOG (default: warn).
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log: LogFormat,
@@ -50,7 +58,10 @@ enum LogFormat {
 pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     init_logging(args.log)?;
-    let config = load_config(&args)?;
+    let (mut config, mut secure) = load_config(&args)?;
+    if let Some(secure) = &mut secure {
+        secure.prepare(&mut config)?;
+    }
     if let Some(count) = args.dev_cluster {
         return dev_cluster::run(usize::from(count), &config.log_dirs[0], &args.set, args.cluster_id);
     }
@@ -60,10 +71,10 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
         .thread_name("klamm")
         .build()
         .context("cannot start the worker threads")?;
-    runtime.block_on(serve(config, started))
+    runtime.block_on(serve(config, secure, started))
 }
 
-async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCode> {
+async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -> anyhow::Result<ExitCode> {
     // Signals that come during the start are not lost.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
@@ -84,6 +95,7 @@ async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCod
         return serve_controller(&config, http_port, &progress, [terminate, interrupt], started).await;
     }
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
+    let is_open = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
     let running = tokio::select! { biased;
         running = Broker::start_with(RealHost::new(), config, &progress) => {
@@ -104,7 +116,15 @@ async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCod
             }
         },
     };
+    let told = listeners.iter().zip(running.addresses()).find_map(|(listener, (_, bound))| {
+        listener
+            .advertised
+            .clone()
+            .map(|told| if told.port == 0 { HostPort { port: bound.port(), ..told } } else { told })
+    });
+    let hints = secure.zip(told).map(|(secure, told)| secure.finish(&told)).transpose()?;
     let banner = Banner {
+        hints: hints.or_else(|| (!is_open).then(Vec::new)),
         cluster_id: running.cluster_id(),
         node_id: running.node_id().0,
         listeners: running.addresses(),
@@ -125,7 +145,13 @@ async fn serve(config: BrokerConfig, started: Instant) -> anyhow::Result<ExitCod
             () = async { match &mut hangup {
                 Some(hangup) => drop(hangup.recv().await),
                 None => std::future::pending().await,
-            } } => tracing::info!("SIGHUP: stopping"),
+            } } => {
+                // Who renews a certificate sends it, and does not mean a stop.
+                if running.reload() {
+                    continue;
+                }
+                tracing::info!("SIGHUP: stopping");
+            }
             // Of a Java process it asks for a dump of its threads, and Kafka goes on.
             _ = quit.recv() => {
                 tracing::warn!("SIGQUIT: there is no dump of threads; going on");
@@ -194,30 +220,23 @@ fn is_hangup_ignored() -> bool {
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
-fn load_config(args: &ServeArgs) -> anyhow::Result<BrokerConfig> {
-    let file = match &args.config {
-        None => None,
-        Some(path) => {
-            let bytes =
-                std::fs::read(path).with_context(|| format!("cannot read --config {}", path.display()))?;
-            Some((path.display().to_string(), config::decode_text(&bytes)))
-        }
-    };
-    let environment = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
-    let sources = Sources { file, environment, set: args.set.clone() };
-    // Only who listens on every interface and does not say as whom needs this machine's name, which may take a while.
-    let loaded = match config::load(&sources, None) {
-        Err(_) => config::load(&sources, host_name::canonical().as_deref())?,
-        Ok(loaded) => loaded,
-    };
-    for warning in loaded.warnings {
-        tracing::warn!("{warning}");
-    }
-    let mut config = loaded.config;
+fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<Secure>)> {
+    let mut sources = configuration::sources(args.config.as_deref(), &args.set)?;
+    let secure = args.secure.as_deref().map(|dir| Secure::configure(dir, &mut sources)).transpose()?;
+    let config::Loaded { mut config, warnings } = configuration::load(&sources)?;
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.cluster_id = args.cluster_id.clone().or(config.cluster_id);
-    Ok(config)
+    for given in &args.add_scram {
+        let users = given
+            .strip_prefix('@')
+            .map_or_else(|| Ok(given.clone()), |path| configuration::read("--add-scram", Path::new(path)))?;
+        for user in users.lines().filter(|line| !line.trim().is_empty()) {
+            let user = scram::parse_user(user, RealHost::new().random())
+                .map_err(|why| anyhow::anyhow!("--add-scram: {why}"))?;
+            config.first_users.of_new_cluster.push(user);
+        }
+    }
+    Ok((config, secure))
 }
 
 fn cluster_id(text: &str) -> Result<String, String> {
@@ -261,6 +280,10 @@ fn other_arguments(arguments: Vec<String>) -> Vec<String> {
     let mut rest = arguments.into_iter().peekable();
     while let Some(argument) = rest.next() {
         if argument == "--set" && rest.next_if(|value| value.starts_with("listeners=")).is_some() {
+            continue;
+        }
+        if argument.contains("password") || argument.contains("jaas") || argument.contains("keystore.key") {
+            others.push("'(as before)'".to_owned());
             continue;
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:,@%+".contains(c);

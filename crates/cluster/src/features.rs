@@ -72,6 +72,18 @@ impl MetadataVersion {
         self.0 >= 30
     }
 
+    /// Users of SCRAM stand in the metadata from 3.5-IV2 (KIP-900).
+    #[must_use]
+    pub fn has_scram(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// ACLs may name ranges of addresses from 4.4-IV1.
+    #[must_use]
+    pub fn has_address_ranges(self) -> bool {
+        self.0 >= 32
+    }
+
     /// Whether this level's records may hold what `earlier` has no place for.
     #[must_use]
     pub fn has_more_than(self, earlier: Self) -> bool {

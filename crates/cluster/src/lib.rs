@@ -6,6 +6,7 @@
 
 pub mod question;
 
+pub mod acl;
 pub mod config;
 pub mod features;
 pub mod record;

@@ -7,10 +7,9 @@
 
 use klamm_protocol::ids::{DirectoryId, NodeId, Offset, Uuid};
 use klamm_protocol::messages::metadata_records::{
-    AccessControlEntryRecord, BrokerEndpoint, BrokerFeature, ClientQuotaRecord, ConfigRecord,
-    ControllerEndpoint, ControllerFeature, DelegationTokenRecord, EntityData, FeatureLevelRecord,
-    PartitionRecord, ProducerIdsRecord, RegisterBrokerRecord, RegisterControllerRecord, TopicRecord,
-    UserScramCredentialRecord,
+    BrokerEndpoint, BrokerFeature, ClientQuotaRecord, ConfigRecord, ControllerEndpoint, ControllerFeature,
+    DelegationTokenRecord, EntityData, FeatureLevelRecord, PartitionRecord, ProducerIdsRecord,
+    RegisterBrokerRecord, RegisterControllerRecord, TopicRecord,
 };
 use klamm_protocol::wire::WireStr;
 
@@ -179,34 +178,8 @@ fn principals(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
         // Who asked for the last block is of no consequence afterwards.
         records.push(ProducerIdsRecord { broker_id: -1, broker_epoch: -1, next_producer_id }.into());
     }
-    for (id, acl) in image.acls() {
-        records.push(
-            AccessControlEntryRecord {
-                id: *id,
-                resource_type: acl.resource_type,
-                resource_name: wire(&acl.resource_name),
-                pattern_type: acl.pattern_type,
-                principal: wire(&acl.principal),
-                host: wire(&acl.host),
-                operation: acl.operation,
-                permission_type: acl.permission_type,
-            }
-            .into(),
-        );
-    }
-    for ((mechanism, user), credential) in image.scram() {
-        records.push(
-            UserScramCredentialRecord {
-                name: wire(user),
-                mechanism: *mechanism,
-                salt: credential.salt.0.clone(),
-                stored_key: credential.stored_key.0.clone(),
-                server_key: credential.server_key.0.clone(),
-                iterations: credential.iterations,
-            }
-            .into(),
-        );
-    }
+    records.extend(image.acls().iter().map(|(id, acl)| acl.to_record(*id).into()));
+    records.extend(image.scram().iter().map(|((mechanism, user), it)| it.to_record(*mechanism, user).into()));
     for (id, token) in image.tokens() {
         records.push(
             DelegationTokenRecord {

@@ -5,13 +5,13 @@ use crate::world::World;
 use insta::assert_snapshot;
 use klamm_cluster::image::ConfigResourceType;
 use klamm_cluster::record::MetadataRecord;
-use klamm_coordinator::group::{Client, GroupCommand, GroupReply, GroupTimer};
+use klamm_coordinator::group::{Client, GroupCommand, GroupReply, GroupTimer, Sight};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 use klamm_protocol::messages::group_records::{
     ConsumerGroupPartitionMetadataKey, ConsumerGroupPartitionMetadataValue,
 };
-use klamm_protocol::messages::metadata_records::ConfigRecord;
+use klamm_protocol::messages::metadata_records::{AccessControlEntryRecord, ConfigRecord};
 use klamm_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
@@ -323,10 +323,41 @@ fn where_a_member_comes_from_is_noted_when_it_changes() {
     world.create_topic("t", 2);
     say(&mut world, join("a", &["t"]));
     say(&mut world, beat("a", 2));
-    let client = Client { id: text("moved"), host: text("/10.0.0.1") };
+    let client = Client { id: text("moved"), host: text("/10.0.0.1"), sight: None };
     world.call(GroupCommand::ConsumerGroupHeartbeat { request: beat("a", 2), version: 1, client });
     let member = describe(&mut world).members.remove(0);
     assert_eq!((&*member.client_id, &*member.client_host), ("moved", "/10.0.0.1"));
+}
+
+#[test]
+fn an_expression_finds_no_topic_that_is_hidden() {
+    let mut world = world();
+    world.create_topic("hidden", 1);
+    world.create_topic("seen", 2);
+    let acl = AccessControlEntryRecord {
+        resource_type: 2,
+        resource_name: text("seen"),
+        pattern_type: 3,
+        principal: text("User:a"),
+        host: text("*"),
+        operation: 8,
+        permission_type: 3,
+        ..Default::default()
+    };
+    world.change_image(&[MetadataRecord::AccessControlEntry(acl)]);
+    let sight = Some(Sight(std::sync::Arc::new(|topic| topic == "seen")));
+    let request = ConsumerGroupHeartbeatRequest {
+        subscribed_topic_names: None,
+        subscribed_topic_regex: Some(text(".*")),
+        ..join("a", &[])
+    };
+    for request in [request, beat("a", 1)] {
+        let client = Client { id: text("a"), host: text("/h"), sight: sight.clone() };
+        world.call(GroupCommand::ConsumerGroupHeartbeat { request, version: 1, client });
+        world.advance(0);
+    }
+    let topics = say(&mut world, beat("a", 1)).assignment.expect("there is a topic").topic_partitions;
+    assert_eq!(topics.iter().map(|topic| topic.partitions.len()).collect::<Vec<_>>(), [2]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! [`Log::plan`] does no I/O and changes nothing: it runs the batches in order over a
 //! provisional copy of the producers they touch. A rejected batch leaves no trace there and
-//! fails alone; a duplicate is answered with where the original lies.
+//! fails alone (`log/tests/model.rs`); a duplicate is answered with where the original lies.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerId};

@@ -19,6 +19,7 @@ use super::registration::draw_uuid;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
 use crate::metadata::member::LogSettings;
 use crate::peer::{Peer, within};
+use crate::security::Caller;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
@@ -34,11 +35,12 @@ pub(super) async fn cluster_of<H: Host>(
     host: &H,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
+    caller: &Caller,
     deadline: MonoMs,
     progress: &Progress,
 ) -> Result<String, StartError> {
     loop {
-        let answer = ask_controllers(host, quorum, &quorum.servers).await;
+        let answer = ask_controllers(host, quorum, caller, &quorum.servers).await;
         if let Some(id) = agreed_cluster(host, config, answer.as_ref().ok()).await? {
             return Ok(id);
         }
@@ -85,9 +87,15 @@ pub(super) fn observer_settings(
 }
 
 /// Where its copy of that log is.
-pub(super) fn log_settings(config: &BrokerConfig, quorum: &ControllerQuorum, dirs: &LogDirs) -> LogSettings {
+pub(super) fn log_settings(
+    config: &BrokerConfig,
+    quorum: &ControllerQuorum,
+    caller: &Caller,
+    dirs: &LogDirs,
+) -> LogSettings {
     LogSettings {
         dir: dirs.metadata_path(),
+        caller: caller.named(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
         snapshot_after_bytes: config.metadata_snapshot_after_bytes,
         request_ms_max: quorum.request_timeout_ms,
@@ -121,13 +129,14 @@ pub(super) struct Found {
 pub(super) async fn ask_controllers<H: Host>(
     host: &H,
     quorum: &ControllerQuorum,
+    caller: &Caller,
     servers: &[HostPort],
 ) -> Result<Found, (String, bool)> {
     let request = DescribeClusterRequest { endpoint_type: CONTROLLERS, ..Default::default() };
     let mut refused = ("nobody answers".to_owned(), false);
     for server in servers {
         let asking = async {
-            let peer = Peer::connect(host, &server.host, server.port, "klamm".to_owned()).await?;
+            let peer = Peer::connect(host, &server.host, server.port, caller).await?;
             peer.ask(&request, DESCRIBE_VERSION_MIN).await
         };
         refused = match within(host, quorum.request_timeout_ms, asking).await {

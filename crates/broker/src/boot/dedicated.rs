@@ -8,10 +8,12 @@ use tokio::sync::watch;
 
 use super::error::StartError;
 use super::progress::Progress;
+use super::serving::layers_of;
 use super::voting::{Voting, vote};
 use crate::config::BrokerConfig;
 use crate::metadata::member::MemberHandle;
 use crate::metadata::observed::Observed;
+use crate::security::Security;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
@@ -37,12 +39,20 @@ impl<H: Host> RunningController<H> {
     pub async fn start(host: H, config: &BrokerConfig, progress: &Progress) -> Result<Self, StartError> {
         let quorum = config.controller_quorum.as_ref().expect("a controller has a quorum");
         let voter = quorum.voter.as_ref().expect("a controller votes");
+        let security = Security::open(&host, config).await?;
         // The others are for brokers.
         let paths = [config.metadata_log_dir.clone()];
-        let voting = progress.tell_during(&host, vote(&host, config, (quorum, voter), &paths, progress));
+        let voting =
+            progress.tell_during(&host, vote(&host, config, (quorum, voter), &security, &paths, progress));
         let Voting { dirs, member, observed, address, .. } = voting.await?;
         let filled = dirs.clone();
         host.offload(Pool::Flush, move || filled.fill_reserves()).await;
+        if security.can_reload() {
+            let (config, observed) = (config.clone(), observed.clone());
+            let layers =
+                move || observed.has_changed().ok().map(|_| layers_of(&config, &observed.borrow().image));
+            host.spawn("stores", security.follow(host.clone(), layers));
+        }
         Ok(Self { host, node: config.node_id, address, dirs, member, observed })
     }
 

@@ -7,6 +7,7 @@ use klamm_protocol::ids::NodeId;
 
 use crate::config::Listener;
 use crate::metadata::error::MetadataError;
+use crate::security::SecurityError;
 use klamm_storage::log_dirs::LogDirsError;
 
 /// Why a broker does not start.
@@ -24,6 +25,14 @@ pub enum StartError {
         /// What to do.
         hint: &'static str,
     },
+    /// TLS, logins or rights.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
+    /// First users come with a cluster's first records.
+    #[error(
+        "--add-scram is for the first start, and this cluster has begun without the user {0:?}; add it by kafka-configs.sh"
+    )]
+    NotFirst(String),
     /// The log directories.
     #[error(transparent)]
     LogDirs(#[from] LogDirsError),

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use klamm_cluster::controller::{BrokerIdentity, Controller, NodeRegistration, RegisterBroker, questions};
+use klamm_cluster::controller::{
+    BrokerIdentity, Controller, NodeRegistration, RegisterBroker, ScramChange, questions, with_first_users,
+};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
@@ -42,8 +44,10 @@ pub(super) async fn found<H: Host>(
     let mut metadata = Starting::new(host.clone(), controller, store);
     metadata.ask(questions::abort_open_transaction()).await?.map_err(StartError::Refused)?;
     if is_empty || bootstrap.is_some() {
+        let bootstrap = Some(with_first_users(bootstrap, &config.first_users.of_new_cluster));
         metadata.ask(questions::bootstrap(bootstrap)).await?.map_err(StartError::Refused)?;
     }
+    add_users(config, &mut metadata).await?;
     dirs.follow_cordons(&layers_of(config, metadata.image()));
     let registration = registration(host, config, bound);
     let of_controller = NodeRegistration { endpoints: controller_listeners(config), ..registration.clone() };
@@ -65,6 +69,26 @@ pub(super) async fn found<H: Host>(
     Ok(Booted { published, metadata, identity, dirs, coordinators, membership: None })
 }
 
+async fn add_users<H: Host>(config: &BrokerConfig, metadata: &mut Starting<H>) -> Result<(), StartError> {
+    let known = metadata.image().scram().clone();
+    let is_missing = |user: &ScramChange| !known.contains_key(&(user.mechanism, user.user.as_str().into()));
+    if let Some(late) = config.first_users.of_new_cluster.iter().find(|user| is_missing(user)) {
+        return Err(StartError::NotFirst(late.user.clone()));
+    }
+    if let Some((admin, replaces)) = &config.first_users.admin
+        && (*replaces || is_missing(admin))
+    {
+        let results = metadata.ask(questions::alter_scram(vec![admin.clone()])).await?;
+        results.into_iter().try_for_each(|(_, result)| result).map_err(StartError::Refused)?;
+    }
+    if !known.is_empty() && !config.protocols.values().any(|protocol| protocol.has_sasl()) {
+        tracing::warn!(
+            "this cluster has users, and no listener asks for a login; is --secure or a setting missing?"
+        );
+    }
+    Ok(())
+}
+
 struct Opened {
     dirs: LogDirs,
     store: MetadataStore,
@@ -76,7 +100,7 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<Opened, StartE
     let disk = host.disk();
     let paths = config.log_dirs.clone();
     let metadata_path = config.metadata_log_dir.clone();
-    let node = config.node_id;
+    let (node, has_authorizer) = (config.node_id, config.has_authorizer);
     let wanted = config.cluster_id.clone();
     let now = host.wall();
     let drawing = host.clone();
@@ -89,7 +113,7 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<Opened, StartE
         let voter = Voter { node, directory: dirs.metadata_directory_id(), endpoints };
         let (was_clean, reserve) = (dirs.was_metadata_clean(), dirs.metadata_reserve());
         let settings = Settings { was_clean, snapshot_after_bytes, reserve };
-        let mut inspected = match Inspected::read(&*disk, dirs.metadata_path(), &voter) {
+        let mut inspected = match Inspected::read(&*disk, dirs.metadata_path(), &voter, has_authorizer) {
             Ok(inspected) => inspected,
             Err(error) => {
                 dirs.leave();

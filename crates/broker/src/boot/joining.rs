@@ -31,7 +31,8 @@ use crate::metadata::member::{MemberHandle, observing};
 use crate::metadata::observed::Observed;
 use crate::metadata::parts::MetadataTasks;
 use crate::metadata::remote::RemoteController;
-use crate::peer::{Peer, within};
+use crate::peer::within;
+use crate::security::Security;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
@@ -47,21 +48,24 @@ pub(super) async fn join<H: Host>(
     host: &H,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
+    security: &Arc<Security>,
     bound: &[(String, SocketAddr)],
     progress: &Progress,
 ) -> Result<Booted<H>, StartError> {
     let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
+    let caller = &security.caller(config.controller_listener_name.as_deref());
     let (dirs, member, mut observed, joins) = match &quorum.voter {
         Some(voter) => {
-            let voting = vote(host, config, (quorum, voter), &config.log_dirs, progress).await?;
+            let voting = vote(host, config, (quorum, voter), security, &config.log_dirs, progress).await?;
             (voting.dirs, voting.member, voting.observed, voting.joins)
         }
         None => {
-            let cluster_id = cluster_of(host, config, quorum, deadline, progress).await?;
+            let cluster_id = cluster_of(host, config, quorum, caller, deadline, progress).await?;
             let dirs = open(host, config, &config.log_dirs, cluster_id).await?;
             let settings = observing(observer_settings(config, quorum, &quorum.servers, &dirs));
             let (member, observed) =
-                MemberHandle::start(host, settings, log_settings(config, quorum, &dirs), None).await?;
+                MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), None)
+                    .await?;
             (dirs, member, observed, false)
         }
     };
@@ -72,7 +76,7 @@ pub(super) async fn join<H: Host>(
         observed.has_caught_up
     };
     let image = wait_for_image(host, quorum, &mut observed, deadline, has_caught_up).await?;
-    if let Some(what) = unfit(&image) {
+    if let Some(what) = unfit(&image, config) {
         return Err(StartError::Unfit { cluster_id: dirs.cluster_id().to_owned(), what });
     }
     if joins {
@@ -84,6 +88,7 @@ pub(super) async fn join<H: Host>(
     let controller = RemoteController::new(
         host.clone(),
         config.node_id,
+        caller,
         cluster_id,
         observed.clone(),
         quorum.answer_timeout_ms,
@@ -160,7 +165,7 @@ async fn wait_for_image<H: Host>(
 }
 
 /// What the cluster relies on and this build does not do, with what to change.
-fn unfit(image: &MetadataImage) -> Option<String> {
+fn unfit(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
     for (name, level) in image.features() {
         let known = SUPPORTED_FEATURES.iter().find(|feature| *feature.name == **name);
         let (level_min, level_max) = known.map_or((0, 0), |feature| (feature.level_min, feature.level_max));
@@ -170,9 +175,9 @@ fn unfit(image: &MetadataImage) -> Option<String> {
             ));
         }
     }
-    if !image.acls().is_empty() {
+    if !image.acls().is_empty() && !config.has_authorizer {
         return Some(
-            "has ACLs, which Klamm does not check yet: here clients would be let past them; it may join clusters without"
+            "has ACLs, and here clients would be let past them; set authorizer.class.name as on its other brokers"
                 .to_owned(),
         );
     }
@@ -245,5 +250,5 @@ async fn registered<H: Host>(
 
 /// True if a node is there.
 async fn answers<H: Host>(host: &H, name: &str, port: u16) -> bool {
-    within(host, ALIVE_MS_MAX, Peer::connect(host, name, port, "klamm".to_owned())).await.is_ok()
+    within(host, ALIVE_MS_MAX, async { Ok(host.connect(name, port).await?) }).await.is_ok()
 }

@@ -10,9 +10,6 @@ use klamm_protocol::ids::Uuid;
 use crate::config::BrokerConfig;
 use klamm_host::Host;
 
-/// PLAINTEXT in Kafka's numbering of security protocols.
-pub(super) const PLAINTEXT: i16 = 0;
-
 /// The controller's port in Kafka's shipped configuration.
 const CONTROLLER_PORT: u16 = 9093;
 
@@ -35,10 +32,10 @@ pub(super) fn controller_endpoints(config: &BrokerConfig) -> Vec<(String, String
 
 pub(super) fn controller_listeners(config: &BrokerConfig) -> Vec<Endpoint> {
     let endpoint = |(name, host, port): (String, String, u16)| Endpoint {
+        security_protocol: protocol_of(config, &name),
         name: name.into(),
         host: host.into(),
         port,
-        security_protocol: PLAINTEXT,
     };
     controller_endpoints(config).into_iter().map(endpoint).collect()
 }
@@ -59,7 +56,7 @@ pub(super) fn registration<H: Host>(
                 name: Arc::from(listener.name.as_str()),
                 host: Arc::from(advertised.host.as_str()),
                 port: if advertised.port == 0 { address.port() } else { advertised.port },
-                security_protocol: PLAINTEXT,
+                security_protocol: protocol_of(config, &listener.name),
             })
         })
         .collect();
@@ -80,6 +77,11 @@ pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
 /// The entry by which a node says that it has a feature of ours.
 pub(super) fn mark(feature: &str) -> (String, FeatureRange) {
     (feature.to_owned(), FeatureRange { level_min: 0, level_max: 1 })
+}
+
+/// Kafka's number for what a listener speaks.
+pub(super) fn protocol_of(config: &BrokerConfig, listener: &str) -> i16 {
+    config.protocols.get(listener).map_or(0, |protocol| *protocol as i16)
 }
 
 /// An id for a new cluster.

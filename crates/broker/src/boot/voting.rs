@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::cluster::{Found, agreed_cluster, ask_controllers, log_settings, named, observer_settings, open};
 use super::error::StartError;
 use super::progress::Progress;
-use super::registration::{PLAINTEXT, controller_settings, draw_uuid, mark, new_cluster_id};
+use super::registration::{controller_settings, draw_uuid, mark, new_cluster_id, protocol_of};
 use super::seat::Seat;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller::{ControllerNode, QuorumIdentity};
@@ -29,6 +29,7 @@ use crate::metadata::member::{ControllerPart, MemberHandle};
 use crate::metadata::observed::Observed;
 use crate::metadata::past::{self, Past};
 use crate::peer::{Peer, within};
+use crate::security::{Caller, Security};
 use klamm_host::{Host, Listener, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
@@ -53,6 +54,7 @@ pub(super) async fn vote<H: Host>(
     host: &H,
     config: &BrokerConfig,
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
+    security: &Arc<Security>,
     paths: &[PathBuf],
     progress: &Progress,
 ) -> Result<Voting, StartError> {
@@ -62,7 +64,8 @@ pub(super) async fn vote<H: Host>(
     let seat = Seat::find(host, config, quorum, voter).await?;
     let (disk, dir) = (host.disk(), config.metadata_log_dir.join(format!("{METADATA_TOPIC}-0")));
     let past = host.offload(Pool::Flush, move || Past::read(&*disk, &dir)).await?;
-    let starting = Starting { host, config, quorum, voter, seat, past };
+    let caller = &security.caller(Some(&own.name));
+    let starting = Starting { host, caller, config, quorum, voter, seat, past };
     let found = starting.ask_others().await?;
     let voters = starting.static_voters(found.as_ref())?;
     let dirs = open(host, config, paths, starting.cluster_id(found.as_ref()).await?).await?;
@@ -74,17 +77,22 @@ pub(super) async fn vote<H: Host>(
         election_timeout_ms: voter.election_timeout_ms,
         election_backoff_ms_max: voter.election_backoff_ms_max,
     };
-    let part = ControllerPart { voters, settings: controller_settings(config) };
+    let part = ControllerPart {
+        voters,
+        settings: controller_settings(config),
+        first_users: config.first_users.of_new_cluster.clone(),
+    };
     let (member, observed) =
-        MemberHandle::start(host, settings, log_settings(config, quorum, &dirs), Some(part)).await?;
+        MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), Some(part)).await?;
     listener.listen().map_err(cannot_listen)?;
     let address = (own.name.clone(), listener.local_address().map_err(cannot_listen)?);
     let joins = voter.auto_join.unwrap_or(starting.seat.is_named);
     let identity = QuorumIdentity {
         cluster_id: dirs.cluster_id().to_owned(),
-        own: registration(host, &own_voter),
+        own: registration(host, config, &own_voter),
         voter: own_voter,
         joins,
+        security: security.clone(),
     };
     ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listener);
     Ok(Voting { dirs, member, observed, address, joins })
@@ -96,6 +104,7 @@ struct Starting<'a, H> {
     config: &'a BrokerConfig,
     quorum: &'a ControllerQuorum,
     voter: &'a VoterConfig,
+    caller: &'a Caller,
     seat: Seat,
     past: Past,
 }
@@ -143,7 +152,7 @@ impl<H: Host> Starting<'_, H> {
     /// Another controller, if one answers; where none ever will, that is said at once.
     async fn ask_others(&self) -> Result<Option<Found>, StartError> {
         let others = &self.seat.others;
-        match ask_controllers(self.host, self.quorum, others).await {
+        match ask_controllers(self.host, self.quorum, self.caller, others).await {
             Err((reason, false)) if !others.is_empty() => {
                 Err(StartError::NoController { servers: named(others), reason })
             }
@@ -173,7 +182,8 @@ impl<H: Host> Starting<'_, H> {
         }
         // This process does not listen yet.
         if let Some((_, at)) = found.voters.iter().find(|(voter, _)| *voter == node)
-            && let Ok(twin) = ask_controllers(self.host, self.quorum, std::slice::from_ref(at)).await
+            && let Ok(twin) =
+                ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(at)).await
             && twin.cluster_id == found.cluster_id
         {
             return Err(StartError::Twin { node, cluster_id: twin.cluster_id, at: at.to_string() });
@@ -198,7 +208,7 @@ impl<H: Host> Starting<'_, H> {
         let request = &vote.request(dirs.cluster_id());
         let ask = |server: HostPort| {
             within(*host, self.quorum.request_timeout_ms, async move {
-                let peer = Peer::connect(*host, &server.host, server.port, "klamm".to_owned()).await?;
+                let peer = Peer::connect(*host, &server.host, server.port, self.caller).await?;
                 Ok(Reply::from(&peer.ask(request, VOTE_VERSION_MIN).await?.1))
             })
         };
@@ -219,12 +229,12 @@ impl<H: Host> Starting<'_, H> {
     }
 }
 
-fn registration<H: Host>(host: &H, own: &Voter) -> NodeRegistration {
+fn registration<H: Host>(host: &H, config: &BrokerConfig, own: &Voter) -> NodeRegistration {
     let endpoints = own.endpoints.iter().map(|(name, host, port)| Endpoint {
         name: name.as_str().into(),
         host: host.as_str().into(),
         port: *port,
-        security_protocol: PLAINTEXT,
+        security_protocol: protocol_of(config, name),
     });
     let mut features = FeatureRange::of_this_build();
     features.extend([mark(KLAMM_CONTROLLER)]);

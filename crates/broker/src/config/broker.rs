@@ -6,15 +6,16 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use klamm_cluster::config::{ConfigLayers, validate_log_times};
+use klamm_cluster::controller::ScramChange;
 use klamm_protocol::ids::NodeId;
 
 use super::{
     consistency::{
-        about_times, check_groups, check_per_ip_overrides, check_quorum, inter_broker_listener_name, node_id,
-        queued_bytes,
+        about_times, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
+        inter_broker_listener_name, node_id, queued_bytes,
     },
     joining::{ControllerQuorum, Place, add_cluster_defaults, place_of},
-    listeners::{HostPort, Listener, ListenerKeys, resolve_listeners},
+    listeners::{self, HostPort, Listener, ListenerKeys, SecurityProtocol, resolve_listeners},
     problem::Problem,
     reader::Reader,
     sources::Given,
@@ -39,6 +40,16 @@ pub struct BrokerConfig {
     pub listeners: Vec<Listener>,
     /// The listeners named in `controller.listener.names`: opened by a controller beside others, never told to clients.
     pub controller_listeners: Vec<Listener>,
+    /// What each listener speaks that this node opens or connects to.
+    pub protocols: BTreeMap<String, SecurityProtocol>,
+    /// By which controllers are reached, if any is named.
+    pub controller_listener_name: Option<String>,
+    /// `authorizer.class.name` is set: ACLs are checked.
+    pub has_authorizer: bool,
+    /// The JAAS file that the environment names.
+    pub jaas_file: Option<PathBuf>,
+    /// Users that the start brings.
+    pub first_users: FirstUsers,
     /// `inter.broker.listener.name`, or the one that stands for it.
     pub inter_broker_listener_name: String,
     /// `klamm.http.listener`; `None`: off.
@@ -90,6 +101,15 @@ pub struct BrokerConfig {
     pub layers: ConfigLayers,
 }
 
+/// Users of SCRAM that are there before anybody could log in to add them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct FirstUsers {
+    /// Written with the records that found a cluster.
+    pub of_new_cluster: Vec<ScramChange>,
+    /// Written by a node alone that has no such user, and with `true` over one that it has.
+    pub admin: Option<(ScramChange, bool)>,
+}
+
 /// When batches that were checked before are checked again before they are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchCheckCrcs {
@@ -129,7 +149,7 @@ impl BrokerConfig {
             add_cluster_defaults(Arc::make_mut(&mut layers.given));
         }
         let read = Reader { layers: &layers };
-        let (listeners, controller_listeners) = listeners(&read, host_name, place)?;
+        let ((listeners, controller_listeners), protocols) = listeners(&read, host_name, place)?;
         let is_voter = matches!(place, Place::Voter | Place::Controller);
         if is_voter && controller_listeners.is_empty() {
             let problem = "names none, and this node is one of several controllers; add the listener by which \
@@ -156,6 +176,14 @@ impl BrokerConfig {
                 Place::Controller => String::new(),
                 _ => inter_broker_listener_name(&read, &listeners, is_joining)?,
             },
+            protocols,
+            controller_listener_name: controller_listeners
+                .first()
+                .map(|listener| listener.name.clone())
+                .or_else(|| Some(read.list("controller.listener.names")?.first()?.to_uppercase())),
+            has_authorizer: has_authorizer(&read)?,
+            jaas_file: None,
+            first_users: FirstUsers::default(),
             is_broker: place != Place::Controller,
             listeners,
             controller_listeners,
@@ -219,11 +247,14 @@ impl BrokerConfig {
     }
 }
 
+/// Those for clients, and those of the controller.
+type Listeners = (Vec<Listener>, Vec<Listener>);
+
 fn listeners(
     read: &Reader<'_>,
     host_name: Option<&str>,
     place: Place,
-) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
+) -> Result<(Listeners, BTreeMap<String, SecurityProtocol>), Problem> {
     const MAP: &str = "listener.security.protocol.map";
     let protocols = read.text(MAP).unwrap_or_default();
     let keys = ListenerKeys {
@@ -234,10 +265,10 @@ fn listeners(
         controller_names: read.list("controller.listener.names").unwrap_or_default(),
         are_controllers_elsewhere: place == Place::Broker,
         are_clients_elsewhere: place == Place::Controller,
-        is_voter: matches!(place, Place::Voter | Place::Controller),
+
         host_name,
     };
-    resolve_listeners(&keys)
+    Ok((resolve_listeners(&keys)?, listeners::protocols(&keys)?))
 }
 
 fn log_dirs(read: &Reader<'_>) -> Result<Vec<PathBuf>, Problem> {
@@ -380,7 +411,7 @@ mod tests {
                     "controller.quorum.bootstrap.servers=a:1",
                     "controller.listener.names=SSL",
                 ],
-                "the controllers' listener SSL asks for SSL",
+                "",
             ),
             (&["controller.quorum.voters=1@a:1,2@b:1"], "controller.listener.names: names none"),
             (&["controller.quorum.voters=2@b:1"], "2@b:1 is another node"),
@@ -391,10 +422,10 @@ mod tests {
                     "listeners=PLAINTEXT://a:2,SSL://a:1",
                     "controller.listener.names=SSL",
                 ],
-                "SSL asks for SSL",
+                "",
             ),
             (&["inter.broker.listener.name=X"], "X is not one of the listeners"),
-            (&["security.inter.broker.protocol=SASL_SSL"], "SASL_SSL is not served yet"),
+            (&["authorizer.class.name=my.Authorizer"], "my.Authorizer is a class that Klamm does not have"),
             (&["klamm.http.listener=8080"], "cannot read \"8080\""),
             (&["max.connections.per.ip=0"], "0 lets nobody in"),
             (&["max.connections.per.ip.overrides=a"], "cannot read \"a\""),

@@ -40,10 +40,6 @@ pub(super) fn inter_broker_listener_name(
     let key = "inter.broker.listener.name";
     let protocol_key = "security.inter.broker.protocol";
     let protocol = read.text(protocol_key).unwrap_or_default();
-    if read.is_given(protocol_key) && protocol != "PLAINTEXT" {
-        let problem = format!("{protocol} is not served yet; only PLAINTEXT is");
-        return Err((protocol_key, problem));
-    }
     let exists = |name: &str| listeners.iter().any(|listener| listener.name == name);
     let Some(name) = read.text(key).map(|name| name.to_uppercase()) else {
         // One node talks to nobody, so any listener may stand in where none has the protocol's name.
@@ -82,6 +78,19 @@ pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Proble
         ));
     }
     Ok(())
+}
+
+/// Whether ACLs are checked.
+pub(super) fn has_authorizer(read: &Reader<'_>) -> Result<bool, Problem> {
+    const STANDARD: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+    let key = "authorizer.class.name";
+    match read.text(key).as_deref() {
+        None => Ok(false),
+        Some(STANDARD) => Ok(true),
+        Some(other) => {
+            Err((key, format!("{other} is a class that Klamm does not have; served is {STANDARD}")))
+        }
+    }
 }
 
 pub(super) fn about_times(error: ConfigError) -> Problem {

@@ -18,6 +18,33 @@ pub struct Listener {
     pub advertised: Option<HostPort>,
 }
 
+/// What a listener speaks, by Kafka's numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SecurityProtocol {
+    /// Neither TLS nor logins.
+    Plaintext = 0,
+    /// TLS, where a certificate may say who a client is.
+    Ssl = 1,
+    /// Logins.
+    SaslPlaintext = 2,
+    /// Logins over TLS.
+    SaslSsl = 3,
+}
+
+impl SecurityProtocol {
+    /// Whether connections are encrypted.
+    #[must_use]
+    pub fn has_tls(self) -> bool {
+        matches!(self, Self::Ssl | Self::SaslSsl)
+    }
+
+    /// Whether clients log in.
+    #[must_use]
+    pub fn has_sasl(self) -> bool {
+        matches!(self, Self::SaslPlaintext | Self::SaslSsl)
+    }
+}
+
 /// A host and a port; an IPv6 address carries no brackets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
@@ -81,8 +108,6 @@ pub struct ListenerKeys<'a> {
     pub are_controllers_elsewhere: bool,
     /// This is a controller alone: all listeners are for other nodes.
     pub are_clients_elsewhere: bool,
-    /// This is one of several controllers, whose listener is opened.
-    pub is_voter: bool,
     /// The machine's name, advertised for a listener on every interface.
     pub host_name: Option<&'a str>,
 }
@@ -91,7 +116,7 @@ pub struct ListenerKeys<'a> {
 pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
     let bound = parse_endpoints("listeners", &keys.listeners)?;
     check_ports(&bound)?;
-    check_protocols(keys, &bound)?;
+    protocols(keys)?;
     let controller_names: Vec<String> =
         keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
     let is_bound = |name: &&String| bound.iter().any(|(bound, _)| bound == *name);
@@ -218,62 +243,43 @@ fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
     Ok(())
 }
 
-fn check_protocols(keys: &ListenerKeys<'_>, bound: &[(String, HostPort)]) -> Result<(), Problem> {
+/// The protocol of each listener that this node opens or connects to.
+pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, SecurityProtocol>, Problem> {
     let key = "listener.security.protocol.map";
     let mut protocols = BTreeMap::new();
     for entry in keys.protocols.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let Some((name, protocol)) = entry.rsplit_once(':') else {
             return Err((key, format!("cannot read {entry:?}; write NAME:PROTOCOL")));
         };
-        let protocol = protocol.trim().to_uppercase();
-        if !["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"].contains(&protocol.as_str()) {
-            let problem =
-                format!("{protocol} is no protocol; allowed: PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL");
-            return Err((key, problem));
-        }
+        let protocol = match protocol.trim().to_uppercase().as_str() {
+            "PLAINTEXT" => SecurityProtocol::Plaintext,
+            "SSL" => SecurityProtocol::Ssl,
+            "SASL_PLAINTEXT" => SecurityProtocol::SaslPlaintext,
+            "SASL_SSL" => SecurityProtocol::SaslSsl,
+            other => {
+                return Err((
+                    key,
+                    format!("{other} is no protocol; allowed: PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL"),
+                ));
+            }
+        };
         if protocols.insert(name.trim().to_uppercase(), protocol).is_some() {
             return Err((key, format!("{name} is mapped twice")));
         }
     }
-    // Whom this node connects to.
-    let reached = keys.controller_names.first().filter(|_| keys.are_controllers_elsewhere);
-    if let Some(name) = reached.map(|name| name.to_uppercase()) {
-        match protocols.get(&name).map(String::as_str) {
-            Some("PLAINTEXT") => {}
-            None if !keys.protocols_given => {}
-            None => {
-                return Err((key, format!("has no protocol for the listener {name}; add {name}:PLAINTEXT")));
-            }
-            Some(protocol) => {
-                let problem = format!(
-                    "the controllers' listener {name} asks for {protocol}; only PLAINTEXT is served yet"
-                );
-                return Err(("controller.listener.names", problem));
-            }
+    let of_controllers: Vec<String> = keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
+    let reached = of_controllers.first().filter(|_| keys.are_controllers_elsewhere).cloned();
+    let names =
+        parse_endpoints("listeners", &keys.listeners)?.into_iter().map(|(name, _)| name).chain(reached);
+    let mapped = names.map(|name| match protocols.get(&name) {
+        Some(protocol) => Ok((name, *protocol)),
+        // Kafka's rule: without a map of one's own, controller listeners are plaintext.
+        None if of_controllers.contains(&name) && !keys.protocols_given => {
+            Ok((name, SecurityProtocol::Plaintext))
         }
-    }
-    for (name, _) in bound {
-        let is_controller = keys.controller_names.iter().any(|known| known.to_uppercase() == *name);
-        match protocols.get(name).map(String::as_str) {
-            Some("PLAINTEXT") => {}
-            // It is not opened.
-            Some(_) if is_controller && !keys.is_voter => {}
-            Some(protocol) => {
-                let problem = format!(
-                    "{name} asks for {protocol}, which Klamm does not serve yet, and serving it in plaintext would \
-                     expose it; use a PLAINTEXT listener on a trusted network"
-                );
-                return Err(("listeners", problem));
-            }
-            // Kafka's rule: without a map of one's own, controller listeners are plaintext.
-            None if is_controller && !keys.protocols_given => {}
-            None => {
-                let problem = format!("has no protocol for the listener {name}; add {name}:PLAINTEXT");
-                return Err((key, problem));
-            }
-        }
-    }
-    Ok(())
+        None => Err((key, format!("has no protocol for the listener {name}; add {name}:PLAINTEXT"))),
+    });
+    mapped.collect()
 }
 
 #[cfg(test)]
@@ -375,8 +381,6 @@ mod tests {
         );
         assert!(refusal("A://a:1", None, None, &[]).contains("add A:PLAINTEXT"));
         assert!(refusal("A://a:1", None, Some("A:TLS"), &[]).contains("TLS is no protocol"));
-        assert!(refusal("A://a:1", None, Some("A:SSL"), &[]).contains("A asks for SSL"));
-        assert!(refusal("SASL_SSL://a:1", None, None, &[]).contains("asks for SASL_SSL"));
         assert!(
             refusal("PLAINTEXT://a:1", Some("B://a:1"), None, &[]).contains("B is not among the listeners")
         );

@@ -6,8 +6,8 @@
 use std::{collections::BTreeMap, fmt};
 
 use klamm_cluster::config::{
-    ConfigError, Definition, Support, broker_definition, broker_definitions, nearest_key, parse_value,
-    topic_definitions, without_listener_prefix,
+    ConfigError, Definition, Support, broker_definition, broker_definitions, is_security_of_a_listener,
+    nearest_key, parse_value, topic_definitions, without_listener_prefix,
 };
 
 use super::{
@@ -72,6 +72,14 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, Config
         match BrokerConfig::build(&given, host_name) {
             Ok((mut config, more)) => {
                 warnings.extend(more);
+                warnings.extend(given.iter().filter_map(|(key, given)| {
+                    Some(format!(
+                        "{}: {key} has no effect without {}",
+                        given.origin,
+                        lacking(&config, key, given)?
+                    ))
+                }));
+                config.jaas_file = sources.jaas_file();
                 match sources.cluster_id() {
                     Ok(id) => config.cluster_id = id,
                     Err(warning) => warnings.push(warning),
@@ -87,6 +95,25 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, Config
     Err(ConfigProblems::Values(problems))
 }
 
+/// What a key of security would need to guard anything.
+fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static str> {
+    let definition = broker_definition(key)
+        .filter(|it| it.support == Support::Honoured && !is_neutral(it, &given.value))?;
+    let mut protocols = config.protocols.values();
+    match definition.name {
+        "super.users" | "allow.everyone.if.no.acl.found" if !config.has_authorizer => {
+            Some("authorizer.class.name")
+        }
+        name if name.starts_with("ssl.") && !protocols.any(|it| it.has_tls()) => {
+            Some("a listener with SSL or SASL_SSL")
+        }
+        name if name.starts_with("sasl.") && !protocols.any(|it| it.has_sasl()) => {
+            Some("a listener with SASL")
+        }
+        _ => None,
+    }
+}
+
 fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
     given.get(key).map(|given| given.origin.to_string()).unwrap_or_default()
 }
@@ -98,7 +125,11 @@ fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
     };
     parse_value(definition, &given.value).map_err(|error| about_value(definition, &given.value, &error))?;
     Ok(match definition.support {
-        Support::Honoured if without_listener_prefix(key).is_some() => {
+        Support::Honoured
+            if without_listener_prefix(key)
+                .is_some_and(|key| !["max.connections", "max.connection.creation.rate"].contains(&key))
+                && !is_security_of_a_listener(key) =>
+        {
             Some("is not honoured yet for a single listener; it has no effect".to_owned())
         }
         Support::Honoured => None,
@@ -193,11 +224,9 @@ mod tests {
             ]
         );
         assert_eq!(
-            warnings("listener.name.plaintext.max.connections=5"),
-            [
-                "server.properties:1: listener.name.plaintext.max.connections is not honoured yet for a single \
-              listener; it has no effect"
-            ]
+            warnings("listener.name.plaintext.num.partitions=5"),
+            ["server.properties:1: listener.name.plaintext.num.partitions is not honoured yet for a single \
+              listener; it has no effect"]
         );
     }
 
@@ -228,18 +257,17 @@ mod tests {
 
     #[test]
     fn what_guards_stops_the_start() {
-        for guard in [
-            "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-            "ssl.client.auth=required",
-            "listener.name.plaintext.ssl.client.auth=required",
-            "create.topic.policy.class.name=Policy",
-            "config.providers=file",
-        ] {
+        for guard in ["create.topic.policy.class.name=Policy", "config.providers=file"] {
             assert!(refusal(guard).contains("would weaken"), "{guard}");
         }
-        assert!(refusal("listeners=SASL_SSL://a:1").contains("SASL_SSL"));
-        // Without an authorizer they guard nothing, in Kafka either.
-        for idle in ["super.users=User:admin", "allow.everyone.if.no.acl.found=true"] {
+
+        // Without an authorizer, or a listener for them, they guard nothing, in Kafka either.
+        for idle in [
+            "super.users=User:admin",
+            "allow.everyone.if.no.acl.found=true",
+            "ssl.client.auth=required",
+            "sasl.enabled.mechanisms=PLAIN",
+        ] {
             assert!(warnings(idle)[0].contains("no effect"), "{idle}");
         }
         assert!(warnings("ssl.client.auth=none\nauthorizer.class.name=\n").is_empty());

@@ -20,9 +20,9 @@ mod page;
 pub use klamm_cluster::config::Durability;
 
 pub use self::{
-    broker::{BrokerConfig, FetchCheckCrcs, InternalTopicConfig},
+    broker::{BrokerConfig, FetchCheckCrcs, FirstUsers, InternalTopicConfig},
     joining::{ControllerQuorum, VoterConfig},
-    listeners::{HostPort, Listener},
+    listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, Loaded, load},
     properties::{MalformedEscape, Property, decode_text, parse_properties},
     sources::{Given, Origin, SourceError, Sources, is_cluster_id, key_of_variable},

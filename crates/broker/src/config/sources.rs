@@ -77,6 +77,15 @@ pub fn is_cluster_id(text: &str) -> bool {
 }
 
 impl Sources {
+    /// The JAAS file that `KAFKA_OPTS` names, as Kafka's images have it.
+    pub(super) fn jaas_file(&self) -> Option<std::path::PathBuf> {
+        let (_, options) = self.environment.iter().find(|(name, _)| name == "KAFKA_OPTS")?;
+        let path = options
+            .split_whitespace()
+            .find_map(|it| it.strip_prefix("-Djava.security.auth.login.config="))?;
+        Some(path.trim_start_matches('=').trim_matches(['"', '\'']).into())
+    }
+
     /// `CLUSTER_ID`, by which Kafka's container images format a directory. Others use the name for things of their own.
     pub(super) fn cluster_id(&self) -> Result<Option<String>, String> {
         let given =

@@ -11,8 +11,9 @@ use klamm_protocol::messages::api_versions::{
 
 use super::{ControllerNode, deciding, envelope, quorum, voters};
 use crate::handlers::api_versions::features;
-use crate::handlers::{ADMINISTERED, answer};
+use crate::handlers::{ADMINISTERED, answer, sasl};
 use crate::request::{CloseReason, Frame, Handled};
+use crate::security::Access;
 use klamm_host::Host;
 
 /// Each API with its handler: what is listed here is advertised and dispatched.
@@ -20,16 +21,16 @@ macro_rules! serve {
     ($($api:ident => $handler:path;)*) => {
         const OWN: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
 
-        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, frame: Frame) -> Handled {
+        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, access: Option<Access>, frame: Frame) -> Handled {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
-                ApiKey::Envelope => envelope::handle(node, frame),
+                ApiKey::Envelope => envelope::handle(node, access, frame),
                 ApiKey::DescribeQuorum => {
                     let version = frame.header.api_version;
-                    answer(node.clone(), frame, |node, request| quorum::describe::<H>(node, request, version))
+                    answer(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
                 }
-                $(ApiKey::$api => answer(node.clone(), frame, $handler),)*
-                api if ADMINISTERED.contains(&api) => match envelope::administer(node, frame) {
+                $(ApiKey::$api => answer(node.clone(), access, frame, $handler),)*
+                api if ADMINISTERED.contains(&api) => match envelope::administer(node, access, frame) {
                     Some(handled) => handled,
                     None => Handled::Close(CloseReason::NoController("another one leads".to_owned())),
                 },
@@ -40,6 +41,8 @@ macro_rules! serve {
 }
 
 serve! {
+    SaslHandshake => sasl::handshake::<Arc<ControllerNode<H>>>;
+    SaslAuthenticate => sasl::authenticate::<Arc<ControllerNode<H>>>;
     Fetch => quorum::fetch;
     FetchSnapshot => quorum::fetch_snapshot;
     Vote => quorum::vote;
@@ -64,7 +67,7 @@ pub(super) fn served() -> &'static [ApiKey] {
     &ALL
 }
 
-fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) -> Handled {
+pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) -> Handled {
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {
         meta.version = 0;

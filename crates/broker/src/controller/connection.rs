@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::BytesMut;
+use klamm_cluster::acl::Operation;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::broker_heartbeat::BrokerHeartbeatRequest;
 
 use super::{ACCEPT_RETRY_MS, CONNECTIONS_MAX, ControllerNode, PeerAddress, apis};
 use crate::framing::{read_frame, send_all};
-use crate::request::{CloseReason, Frame, Handled};
+use crate::request::{CloseReason, Frame};
+use crate::security::Entrance;
 use klamm_host::{Host, Listener, OutQueue};
 
 /// Accepts connections until the node stops.
@@ -40,53 +42,59 @@ pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: 
     }
 }
 
-async fn serve<H: Host>(node: &Arc<ControllerNode<H>>, mut transport: H::Transport, peer: PeerAddress) {
+async fn serve<H: Host>(node: &Arc<ControllerNode<H>>, socket: H::Transport, peer: PeerAddress) {
+    // Users are among a cluster's first records, which its controllers agree on by this listener.
+    let image = || {
+        let observed = node.observed.borrow();
+        (observed.has_caught_up && !observed.image.is_empty()).then(|| Arc::new(observed.image.clone()))
+    };
+    let entrance = Entrance {
+        host: &node.host,
+        security: &node.security,
+        listener: &node.config.controller_listeners[0].name,
+        peer: peer.ip(),
+        image: &image,
+        api_versions: &|frame| apis::api_versions(node, frame),
+    };
     let mut heard = None;
     let reason = tokio::select! { biased;
         () = node.asked.closed() => CloseReason::Stopping,
-        reason = answer_all(node, &mut transport, &mut heard) => reason,
+        ended = answer_all(node, &entrance, socket, &mut heard) => ended.err().unwrap_or(CloseReason::PeerClosed),
     };
     if let Some(broker) = heard {
         node.close(broker);
     }
+    entrance.tell(&reason);
     tracing::debug!(%peer, %reason, "connection to the controller closed");
 }
 
 /// `heard` is the broker whose heartbeats come by this connection.
 async fn answer_all<H: Host>(
     node: &Arc<ControllerNode<H>>,
-    transport: &mut H::Transport,
+    entrance: &Entrance<'_, H>,
+    socket: H::Transport,
     heard: &mut Option<NodeId>,
-) -> CloseReason {
+) -> Result<(), CloseReason> {
+    let (mut channel, session) = entrance.enter(socket).await?;
     let bytes_max = usize::try_from(node.config.socket_request_max_bytes).unwrap_or(0);
     let mut input = BytesMut::new();
-    loop {
-        let frame = match read_frame(transport, &mut input, bytes_max).await {
-            Ok(Some(frame)) => frame.freeze(),
-            Ok(None) => return CloseReason::PeerClosed,
-            Err(error) => return CloseReason::Io(error.to_string()),
-        };
-        let mut handled = match Frame::parse(frame, apis::served()) {
-            Ok(frame) => {
-                if frame.api == ApiKey::BrokerHeartbeat {
-                    let heartbeat = frame.clone().decode::<BrokerHeartbeatRequest>();
-                    *heard = heartbeat.ok().map(|heartbeat| NodeId(heartbeat.broker_id));
-                }
-                apis::handle(node, frame)
-            }
-            Err(reason) => return reason,
-        };
-        let response = loop {
-            match handled {
-                Handled::Reply(response) => break response,
-                Handled::Later(rest) => handled = rest.await,
-                Handled::Close(reason) => return reason,
-            }
-        };
-        let mut output = OutQueue::default();
-        response.parts.into_iter().for_each(|part| output.push(part));
-        if let Err(error) = send_all(transport, output).await {
-            return CloseReason::Io(error.to_string());
+    while let Some(frame) = read_frame(&mut channel, &mut input, bytes_max).await? {
+        let frame = Frame::parse(frame.freeze(), apis::served())?;
+        session.check(|user| (entrance.image)().is_none_or(|image| image.scram().contains_key(user)))?;
+        let access = node.access(&session.asker, &frame)?;
+        let is_nodes =
+            access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction));
+        if frame.api == ApiKey::BrokerHeartbeat && is_nodes {
+            *heard = Some(NodeId(frame.clone().decode::<BrokerHeartbeatRequest>()?.broker_id));
         }
+        let mut output = OutQueue::default();
+        apis::handle(node, access, frame)
+            .finish()
+            .await?
+            .parts
+            .into_iter()
+            .for_each(|part| output.push(part));
+        send_all(&mut channel, output).await?;
     }
+    Ok(())
 }

@@ -3,12 +3,17 @@
 //! Where this node does not lead, or has ceased to before the answer was certain, the envelope itself says NOT_CONTROLLER:
 //! the broker asks the next one.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use klamm_cluster::acl::Operation;
 use klamm_cluster::image::ConfigResource;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
+use klamm_protocol::messages::security_data::DefaultPrincipalData;
+use klamm_protocol::wire::decode_versioned;
+use klamm_security::acl::Asker;
 
 use super::{ControllerNode, apis};
 use crate::handlers::context::AdminContext;
@@ -16,9 +21,14 @@ use crate::handlers::{ADMINISTERED, FORWARDED, administer as answer};
 use crate::metadata::applier::values;
 use crate::metadata::client::ControllerClient;
 use crate::request::{Frame, Handled, Response};
+use crate::security::Access;
 use klamm_host::{Host, OutPart};
 
-pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, mut frame: Frame) -> Handled {
+pub(super) fn handle<H: Host>(
+    node: &Arc<ControllerNode<H>>,
+    access: Option<Access>,
+    mut frame: Frame,
+) -> Handled {
     let meta = frame.meta();
     let request: EnvelopeRequest = match frame.decode() {
         Ok(request) => request,
@@ -27,6 +37,11 @@ pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, mut frame: Frame) -
     let refused = move |error: ErrorCode| {
         meta.reply(&EnvelopeResponse { error_code: error.code(), ..Default::default() })
     };
+    // Who sends an envelope says whose rights count.
+    if let Some(Err(error)) = access.map(|access| access.cluster(Operation::ClusterAction)) {
+        return refused(error);
+    }
+    let Some(asker) = asker_of(&request) else { return refused(ErrorCode::PrincipalDeserializationFailure) };
     let Ok(embedded) = Frame::parse(request.request_data, apis::served()) else {
         return refused(ErrorCode::UnsupportedVersion);
     };
@@ -36,21 +51,18 @@ pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, mut frame: Frame) -
     // The quorum's own answers hold whoever leads: a leader that is removed ends with its answer.
     let is_decided = ADMINISTERED.contains(&embedded.api);
     let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
-    let mut handled = match is_decided {
-        true => match administer(node, embedded) {
+    let Ok(access) = node.access(&Arc::new(asker), &embedded) else {
+        return refused(ErrorCode::NotController);
+    };
+    let handled = match is_decided {
+        true => match administer(node, access, embedded) {
             Some(handled) => handled,
             None => return refused(ErrorCode::NotController),
         },
-        false => apis::handle(node, embedded),
+        false => apis::handle(node, access, embedded),
     };
     Handled::Later(Box::pin(async move {
-        let response = loop {
-            match handled {
-                Handled::Reply(response) => break response,
-                Handled::Later(rest) => handled = rest.await,
-                Handled::Close(_) => return refused(ErrorCode::UnknownServerError),
-            }
-        };
+        let Ok(response) = handled.finish().await else { return refused(ErrorCode::UnknownServerError) };
         if is_decided && active.has_ended() {
             return refused(ErrorCode::NotController);
         }
@@ -60,7 +72,11 @@ pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, mut frame: Frame) -
 }
 
 /// Answers what a controller decides for clients; `None` if another one does.
-pub(super) fn administer<H: Host>(node: &ControllerNode<H>, frame: Frame) -> Option<Handled> {
+pub(super) fn administer<H: Host>(
+    node: &ControllerNode<H>,
+    access: Option<Access>,
+    frame: Frame,
+) -> Option<Handled> {
     let image = node.observed.borrow().image.clone();
     let mut layers = node.config.layers.clone();
     layers.cluster = Arc::new(values(&image, &ConfigResource::broker_default()));
@@ -72,7 +88,17 @@ pub(super) fn administer<H: Host>(node: &ControllerNode<H>, frame: Frame) -> Opt
         image: Arc::new(image),
         version: frame.header.api_version,
     };
-    Some(answer(cx, frame))
+    Some(answer(cx, access, frame))
+}
+
+fn asker_of(request: &EnvelopeRequest) -> Option<Asker> {
+    let (_, principal): (_, DefaultPrincipalData) =
+        decode_versioned(request.request_principal.clone()?).ok()?;
+    let address = &request.client_host_address[..];
+    let ip = <[u8; 4]>::try_from(address)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from));
+    Some(Asker::new(format!("{}:{}", principal.r#type, principal.name), ip.ok()?))
 }
 
 fn without_length(response: Response) -> Bytes {

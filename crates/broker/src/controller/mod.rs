@@ -21,6 +21,7 @@ use klamm_cluster::controller::liveness::Liveness;
 use klamm_cluster::controller::{NodeRegistration, questions};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
+use klamm_security::acl::Asker;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::BrokerConfig;
@@ -28,6 +29,8 @@ use crate::metadata::active::ActiveController;
 use crate::metadata::member::{Asked, MemberHandle};
 use crate::metadata::observed::Observed;
 use crate::metadata::remote::RemoteController;
+use crate::request::{CloseReason, Frame};
+use crate::security::{Access, Authorizing, Caller, Security};
 use klamm_host::Host;
 
 /// The pause after a failed accept, as on other listeners.
@@ -42,6 +45,7 @@ pub(crate) struct QuorumIdentity {
     pub(crate) voter: Voter,
     /// It asks for a vote if it has none.
     pub(crate) joins: bool,
+    pub(crate) security: Arc<Security>,
     /// As what this process registers.
     pub(crate) own: NodeRegistration,
 }
@@ -51,6 +55,8 @@ pub(crate) struct ControllerNode<H: Host> {
     host: H,
     cluster_id: String,
     config: Arc<BrokerConfig>,
+    security: Arc<Security>,
+    authorizing: Option<Authorizing>,
     asked: mpsc::Sender<Asked>,
     active: watch::Receiver<Option<ActiveController>>,
     observed: watch::Receiver<Observed>,
@@ -70,10 +76,12 @@ impl<H: Host> ControllerNode<H> {
         observed: watch::Receiver<Observed>,
         listener: H::Listener,
     ) {
-        let QuorumIdentity { cluster_id, voter, joins, own } = quorum;
+        let QuorumIdentity { cluster_id, voter, joins, own, security } = quorum;
         let node = Arc::new(Self {
             host: host.clone(),
             cluster_id,
+            security,
+            authorizing: Authorizing::of(&config),
             config,
             asked: member.asked(),
             active: member.active(),
@@ -112,10 +120,35 @@ impl<H: Host> ControllerNode<H> {
         self.connection_closed.notify_one();
     }
 
+    fn caller(&self) -> Caller {
+        self.security.caller(self.config.controller_listener_name.as_deref())
+    }
+
+    /// The rights of a request. Before the ACLs are known only super users have any (S12); others are to come again.
+    fn access(&self, asker: &Arc<Asker>, frame: &Frame) -> Result<Option<Access>, CloseReason> {
+        let Some(authorizing) = &self.authorizing else { return Ok(None) };
+        let observed = self.observed.borrow();
+        let access = authorizing.access(asker.clone(), Arc::new(observed.image.clone()), frame);
+        if !observed.has_caught_up && !access.is_super_user() {
+            return Err(CloseReason::Refused(format!(
+                "no ACL is known yet, and super.users does not name {:?}",
+                asker.principal
+            )));
+        }
+        Ok(Some(access))
+    }
+
     /// Asks whichever controller leads, as brokers do.
     fn remote(&self, answer_timeout_ms: u64) -> RemoteController<H> {
         let (cluster_id, observed) = (self.cluster_id.clone(), self.observed.clone());
-        RemoteController::new(self.host.clone(), self.config.node_id, cluster_id, observed, answer_timeout_ms)
+        RemoteController::new(
+            self.host.clone(),
+            self.config.node_id,
+            &self.caller(),
+            cluster_id,
+            observed,
+            answer_timeout_ms,
+        )
     }
 
     /// Has the controller decide the same again and again, while it is this one (C6).

@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use super::ControllerNode;
 use crate::metadata::member::Asked;
 use crate::peer::{Peer, within};
+use crate::request::told;
 use klamm_host::Host;
 
 /// So long who is to vote may take to answer.
@@ -50,7 +51,8 @@ impl<H: Host> ControllerNode<H> {
         let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| is_ours(name)) else {
             return Ok(());
         };
-        let connecting = Peer::connect(&self.host, host, *port, "klamm".to_owned());
+        let caller = self.caller();
+        let connecting = Peer::connect(&self.host, host, *port, &caller);
         let (code, why) = match within(&self.host, REACH_MS_MAX, connecting).await {
             Ok(peer) if peer.feature_level(KLAMM_CONTROLLER).is_some() => return Ok(()),
             Ok(_) => (ErrorCode::InvalidRequest, "it is no controller of Klamm's".to_owned()),
@@ -73,10 +75,6 @@ impl<H: Host> ControllerNode<H> {
         }
         self.decide(questions::update_features(command)).await?
     }
-}
-
-fn told(result: Result<(), ApiError>) -> (i16, Option<WireStr>) {
-    result.map_or_else(|error| (error.code.code(), error.message.map(Into::into)), |()| (0, None))
 }
 
 pub(super) async fn add<H: Host>(

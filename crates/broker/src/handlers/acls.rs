@@ -1,39 +1,125 @@
-//! DescribeAcls, CreateAcls and DeleteAcls, versions 1 to 3: SECURITY_DISABLED, as Kafka answers without an authorizer.
+//! DescribeAcls, CreateAcls and DeleteAcls, versions 1 to 3 (KIP-140, KIP-290). Without an authorizer: SECURITY_DISABLED.
 
+use std::collections::BTreeMap;
+
+use klamm_cluster::controller::{AclFilter, ApiError, questions};
+use klamm_cluster::image::AclEntry;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::create_acls::{AclCreationResult, CreateAclsRequest, CreateAclsResponse};
-use klamm_protocol::messages::delete_acls::{DeleteAclsFilterResult, DeleteAclsRequest, DeleteAclsResponse};
-use klamm_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
+use klamm_protocol::messages::delete_acls::{
+    DeleteAclsFilterResult, DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse,
+};
+use klamm_protocol::messages::describe_acls::{
+    AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse,
+};
 
-use super::context::Context;
+use super::context::AdminContext;
+use crate::request::{CloseReason, told};
 use klamm_host::Host;
 
-const NO_AUTHORIZER: &str = "No Authorizer is configured.";
+/// Of either request that has one.
+macro_rules! filter {
+    ($of:expr) => {
+        AclFilter {
+            resource_type: $of.resource_type_filter,
+            resource_name: $of.resource_name_filter.as_deref().map(str::to_owned),
+            pattern_type: $of.pattern_type_filter,
+            principal: $of.principal_filter.as_deref().map(str::to_owned),
+            host: $of.host_filter.as_deref().map(str::to_owned),
+            operation: $of.operation,
+            permission_type: $of.permission_type,
+        }
+    };
+}
 
-pub(super) async fn describe<H: Host>(_: Context<H>, _: DescribeAclsRequest) -> DescribeAclsResponse {
-    DescribeAclsResponse {
-        error_code: ErrorCode::SecurityDisabled.code(),
-        error_message: Some("No Authorizer is configured on the broker".into()),
-        ..Default::default()
+pub(super) async fn describe<H: Host>(
+    cx: AdminContext<H>,
+    request: DescribeAclsRequest,
+) -> DescribeAclsResponse {
+    if !cx.config.has_authorizer {
+        return DescribeAclsResponse {
+            error_code: ErrorCode::SecurityDisabled.code(),
+            error_message: Some("No Authorizer is configured on the broker".into()),
+            ..Default::default()
+        };
     }
+    let (filter, mut found) = (filter!(request), BTreeMap::<_, Vec<_>>::new());
+    for acl in cx.image.acls().values().filter(|acl| filter.matches(acl)) {
+        let DeleteAclsMatchingAcl {
+            resource_type,
+            resource_name,
+            pattern_type,
+            principal,
+            host,
+            operation,
+            permission_type,
+            ..
+        } = shown(acl);
+        found.entry((resource_type, resource_name, pattern_type)).or_default().push(AclDescription {
+            principal,
+            host,
+            operation,
+            permission_type,
+        });
+    }
+    let resources = found.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| {
+        DescribeAclsResource { resource_type, resource_name, pattern_type, acls }
+    });
+    DescribeAclsResponse { resources: resources.collect(), ..Default::default() }
 }
 
-pub(super) async fn create<H: Host>(_: Context<H>, request: CreateAclsRequest) -> CreateAclsResponse {
-    let refused = AclCreationResult {
-        error_code: ErrorCode::SecurityDisabled.code(),
-        error_message: Some(NO_AUTHORIZER.into()),
-        ..Default::default()
-    };
-    let results = vec![refused; request.creations.len()];
-    CreateAclsResponse { results, ..Default::default() }
+pub(super) async fn create<H: Host>(
+    cx: AdminContext<H>,
+    request: CreateAclsRequest,
+) -> Result<CreateAclsResponse, CloseReason> {
+    let acls = request.creations.iter().map(|it| AclEntry {
+        resource_type: it.resource_type,
+        resource_name: (*it.resource_name).into(),
+        pattern_type: it.resource_pattern_type,
+        principal: (*it.principal).into(),
+        host: (*it.host).into(),
+        operation: it.operation,
+        permission_type: it.permission_type,
+    });
+    let question = questions::create_acls(acls.collect());
+    let results =
+        if cx.config.has_authorizer { cx.decide(question).await? } else { disabled(request.creations.len()) };
+    let results = results
+        .into_iter()
+        .map(told)
+        .map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
+    Ok(CreateAclsResponse { results: results.collect(), ..Default::default() })
 }
 
-pub(super) async fn delete<H: Host>(_: Context<H>, request: DeleteAclsRequest) -> DeleteAclsResponse {
-    let refused = DeleteAclsFilterResult {
-        error_code: ErrorCode::SecurityDisabled.code(),
-        error_message: Some(NO_AUTHORIZER.into()),
-        ..Default::default()
-    };
-    let filter_results = vec![refused; request.filters.len()];
-    DeleteAclsResponse { filter_results, ..Default::default() }
+pub(super) async fn delete<H: Host>(
+    cx: AdminContext<H>,
+    request: DeleteAclsRequest,
+) -> Result<DeleteAclsResponse, CloseReason> {
+    let question = questions::delete_acls(request.filters.iter().map(|it| filter!(it)).collect());
+    let results =
+        if cx.config.has_authorizer { cx.decide(question).await? } else { disabled(request.filters.len()) };
+    let results = results.into_iter().map(|result| {
+        let matching_acls = result.iter().flatten().map(|acl| shown(acl)).collect();
+        let (error_code, error_message) = told(result.map(drop));
+        DeleteAclsFilterResult { error_code, error_message, matching_acls }
+    });
+    Ok(DeleteAclsResponse { filter_results: results.collect(), ..Default::default() })
+}
+
+fn disabled<T: Clone>(count: usize) -> Vec<Result<T, ApiError>> {
+    vec![Err(ApiError::new(ErrorCode::SecurityDisabled, "No Authorizer is configured.")); count]
+}
+
+fn shown(acl: &AclEntry) -> DeleteAclsMatchingAcl {
+    DeleteAclsMatchingAcl {
+        error_code: ErrorCode::None.code(),
+        error_message: None,
+        resource_type: acl.resource_type,
+        resource_name: acl.resource_name.to_string().into(),
+        pattern_type: acl.pattern_type,
+        principal: acl.principal.to_string().into(),
+        host: acl.host.to_string().into(),
+        operation: acl.operation,
+        permission_type: acl.permission_type,
+    }
 }

@@ -26,7 +26,7 @@ use klamm_host::Host;
 /// A client that does not yet know whom it speaks to.
 const NO_NODE: i32 = -1;
 
-pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
+pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let broker = &cx.broker;
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {

@@ -6,13 +6,15 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use klamm_cluster::config::ConfigLayers;
+use klamm_cluster::controller::questions::Question;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::wire::WireStr;
 
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::metadata::client::ControllerClient;
-use crate::request::Frame;
+use crate::request::{CloseReason, Frame};
+use crate::security::{Access, Session};
 use klamm_host::Host;
 
 /// What the requests of one connection have in common.
@@ -20,6 +22,7 @@ use klamm_host::Host;
 pub(crate) struct ConnectionContext<H: Host> {
     pub(crate) broker: Arc<Broker<H>>,
     pub(crate) listener_name: Arc<str>,
+    pub(crate) session: Session,
     /// The peer's address as Java writes it: `/127.0.0.1`.
     pub(crate) client_host: WireStr,
     /// As the last request had it; empty without one.
@@ -27,14 +30,17 @@ pub(crate) struct ConnectionContext<H: Host> {
 }
 
 impl<H: Host> ConnectionContext<H> {
-    pub(crate) fn new(broker: Arc<Broker<H>>, listener_name: Arc<str>, client_host: WireStr) -> Self {
-        Self { broker, listener_name, client_host, client_id: WireStr::default() }
+    pub(crate) fn new(broker: Arc<Broker<H>>, listener_name: Arc<str>, session: Session) -> Self {
+        let client_host = format!("/{}", session.asker.host()).into();
+        Self { broker, listener_name, client_host, session, client_id: WireStr::default() }
     }
 }
 
 /// The context of one request.
 pub(crate) struct Context<H: Host> {
     connection: Arc<ConnectionContext<H>>,
+    /// `None` where everybody may do everything.
+    pub(crate) access: Option<Access>,
     /// Of the request, and so of its response.
     pub(crate) version: i16,
 }
@@ -47,7 +53,12 @@ impl<H: Host> Context<H> {
         if *connection.client_id != *client_id {
             Arc::make_mut(connection).client_id = client_id.to_owned().into();
         }
-        Self { connection: connection.clone(), version: frame.header.api_version }
+        let ConnectionContext { broker, session, .. } = &**connection;
+        let access = broker
+            .authorizing
+            .as_ref()
+            .map(|it| it.access(session.asker.clone(), broker.image.load_full(), frame));
+        Self { connection: connection.clone(), access, version: frame.header.api_version }
     }
 }
 
@@ -68,6 +79,13 @@ pub(crate) struct AdminContext<H: Host> {
     pub(crate) image: Arc<MetadataImage>,
     /// Of the request, and so of its response.
     pub(crate) version: i16,
+}
+
+impl<H: Host> AdminContext<H> {
+    /// The controller's answer; without one the connection ends, and the client asks again.
+    pub(super) async fn decide<A>(&self, question: Question<A>) -> Result<A, CloseReason> {
+        self.controller.ask(question).await.map_err(|error| CloseReason::NoController(error.to_string()))
+    }
 }
 
 impl<H: Host> From<Context<H>> for AdminContext<H> {

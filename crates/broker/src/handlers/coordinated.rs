@@ -1,7 +1,9 @@
 //! What the requests of groups share.
 
+use std::sync::Arc;
+
 use klamm_cluster::features::GROUP_VERSION;
-use klamm_coordinator::group::Client;
+use klamm_coordinator::group::{Client, Sight};
 
 use super::context::Context;
 use crate::broker::Broker;
@@ -9,7 +11,11 @@ use klamm_host::Host;
 
 /// Who asks.
 pub(super) fn client<H: Host>(cx: &Context<H>) -> Client {
-    Client { id: cx.client_id.clone(), host: cx.client_host.clone() }
+    Client {
+        id: cx.client_id.clone(),
+        host: cx.client_host.clone(),
+        sight: cx.access.as_ref().map(|access| Sight(Arc::new(access.sight()))),
+    }
 }
 
 /// Whether consumer groups (KIP-848) are switched on, here and in the cluster.

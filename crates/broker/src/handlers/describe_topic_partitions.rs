@@ -27,12 +27,16 @@ pub(super) async fn handle<H: Host>(
     if request.cursor.as_ref().is_some_and(|cursor| cursor.partition_index < 0) {
         return Err(CloseReason::Malformed("a cursor with a negative partition".into()));
     }
-    Ok(answer(&cx.broker.image.load(), &request))
+    // What is hidden must neither fill a page nor stand in its cursor.
+    Ok(answer(&cx.broker.image.load(), &request, |name| {
+        cx.access.as_ref().is_none_or(|access| access.sees(name))
+    }))
 }
 
 fn answer(
     image: &MetadataImage,
     request: &DescribeTopicPartitionsRequest,
+    sees: impl Fn(&str) -> bool,
 ) -> DescribeTopicPartitionsResponse {
     let wants_all = request.topics.is_empty();
     let names: BTreeSet<&str> = match wants_all {
@@ -44,7 +48,7 @@ fn answer(
     let asked_max = usize::try_from(request.response_partition_limit).unwrap_or(0).max(1);
     let mut left = asked_max.min(PARTITIONS_MAX);
     let mut response = DescribeTopicPartitionsResponse::default();
-    for name in names.range(first_topic..) {
+    for name in names.range(first_topic..).filter(|name| sees(name)) {
         let Some(topic) = image.topic_by_name(name) else {
             // A topic of the cursor that has gone since is simply not there any more.
             if !wants_all {
@@ -84,6 +88,7 @@ fn unknown(name: &str) -> DescribeTopicPartitionsResponseTopic {
         error_code: error.code(),
         name: Some(name.to_owned().into()),
         is_internal: is_internal(name),
+        topic_authorized_operations: authorized::TOPIC,
         ..Default::default()
     }
 }

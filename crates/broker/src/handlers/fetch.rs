@@ -29,6 +29,7 @@ use crate::broker::Broker;
 use crate::config::FetchCheckCrcs;
 use crate::fetch_sessions::{Answer, FetchContext, SessionError, SessionRequest, each_once};
 use crate::request::{Frame, Handled, Meta};
+use crate::rights;
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
 use klamm_storage::read::plan::{
@@ -62,7 +63,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let max_wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
     let session = session_request(broker, &request, cx.version);
     let draw = || (broker.host.random() & 0x7fff_ffff) as i32;
-    let (context, wanted) = match broker.fetch_sessions.resolve(broker.host.mono(), session, draw) {
+    let (context, mut wanted) = match broker.fetch_sessions.resolve(broker.host.mono(), session, draw) {
         Ok(resolved) => resolved,
         Err(error) => {
             let code = match error {
@@ -74,8 +75,13 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
         }
     };
     let is_replica = replica_id >= 0;
-    let refused = match is_replica {
-        false => BTreeMap::new(),
+    let denied = cx
+        .access
+        .as_ref()
+        .map(|access| rights::fetched_partitions(access, is_replica, &mut wanted))
+        .unwrap_or_default();
+    let refused = match is_replica && denied.is_empty() {
+        false => denied,
         true => {
             let epoch = BrokerEpoch(request.replica_state.replica_epoch);
             replica_fetch::note(broker, NodeId(replica_id), epoch, &wanted, limits.uses_topic_ids)
@@ -288,14 +294,17 @@ fn partition_data(key: &FetchKey, read: PartitionRead, regions: &mut VecDeque<Ou
         high_watermark: read.limits.map_or(-1, |limits| limits.high_watermark.offset.0),
         last_stable_offset: read.limits.map_or(-1, |limits| limits.last_stable.offset.0),
         log_start_offset: read.limits.map_or(-1, |limits| limits.log_start.0),
-        aborted_transactions: read.aborted.map(|aborted| {
-            let entry = |(producer_id, first_offset)| AbortedTransaction {
-                producer_id,
-                first_offset,
-                ..Default::default()
-            };
-            aborted.into_iter().map(entry).collect()
-        }),
+        aborted_transactions: read
+            .aborted
+            .or((error == ErrorCode::TopicAuthorizationFailed).then(Vec::new))
+            .map(|aborted| {
+                let entry = |(producer_id, first_offset)| AbortedTransaction {
+                    producer_id,
+                    first_offset,
+                    ..Default::default()
+                };
+                aborted.into_iter().map(entry).collect()
+            }),
         records: Some(records),
         ..Default::default()
     };

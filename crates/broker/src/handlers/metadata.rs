@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use klamm_cluster::acl::Operation;
 use klamm_cluster::controller::NewTopic;
 use klamm_cluster::image::{MetadataImage, PartitionImage, TopicImage};
 use klamm_protocol::error_code::ErrorCode;
@@ -35,12 +36,24 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
         topics.retain(|topic| seen.insert((topic.topic_id, topic.name.clone())));
     }
     let image = cx.broker.image.load_full();
-    let to_create = topics_to_create(&cx.broker, &image, &request);
+    let mut to_create = topics_to_create(&cx.broker, &image, &request);
+    let is_denied = |name: &str| {
+        cx.access.as_ref().is_some_and(|access| {
+            !access.sees(name) || access.cluster_or_topic(Operation::Create, name).is_err()
+        })
+    };
+    to_create.retain(|topic| !is_denied(&topic.name));
     if !to_create.is_empty() {
         create_topics::auto_create(&cx.broker, to_create).await;
     }
     // By the image from before: what was created is not known yet.
-    answer(&cx.broker, &image, &cx.listener_name, &request, cx.version)
+    let mut response = answer(&cx.broker, &image, &cx.listener_name, &request, cx.version);
+    let creates = request.allow_auto_topic_creation && cx.broker.config.auto_create_topics_enable;
+    let absent = response.topics.iter_mut().filter(|topic| creates && topic.topic_id == Uuid::ZERO);
+    for topic in absent.filter(|topic| topic.name.as_deref().is_some_and(is_denied)) {
+        topic.error_code = ErrorCode::TopicAuthorizationFailed.code();
+    }
+    response
 }
 
 fn topics_to_create<H: Host>(
@@ -148,7 +161,9 @@ fn one(
         true => ErrorCode::UnknownTopicOrPartition,
         false => ErrorCode::InvalidTopicException,
     };
-    failed(error, Some(name), Uuid::ZERO)
+    let topic_authorized_operations =
+        if wants_operations { authorized::TOPIC } else { authorized::NOT_ASKED };
+    MetadataResponseTopic { topic_authorized_operations, ..failed(error, Some(name), Uuid::ZERO) }
 }
 
 fn failed(error: ErrorCode, name: Option<WireStr>, topic_id: Uuid) -> MetadataResponseTopic {

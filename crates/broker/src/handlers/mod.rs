@@ -15,6 +15,7 @@ mod add_offsets_to_txn;
 mod add_partitions_to_txn;
 mod alter_configs;
 mod alter_replica_log_dirs;
+mod alter_user_scram_credentials;
 pub(crate) mod api_versions;
 mod authorized;
 mod consumer_group_describe;
@@ -50,6 +51,7 @@ mod list_config_resources;
 mod list_groups;
 mod list_offsets;
 mod list_transactions;
+mod listener_changes;
 mod metadata;
 mod offset_commit;
 mod offset_delete;
@@ -57,6 +59,7 @@ mod offset_fetch;
 mod offset_for_leader_epoch;
 mod partition_reassignments;
 mod replica_fetch;
+pub(crate) mod sasl;
 mod sync_group;
 mod txn_offset_commit;
 mod unregister_broker;
@@ -67,14 +70,26 @@ use std::sync::LazyLock;
 use std::task::{self, Poll, Waker};
 
 use klamm_protocol::api_key::ApiKey;
-use klamm_protocol::wire::{Message, Request};
+use klamm_protocol::wire::Message;
 
 use crate::broker::Broker;
 use crate::peer::ServedVersions;
 use crate::request::{CloseReason, Frame, Handled};
+use crate::rights::Guarded;
+use crate::security::Access;
 use context::{AdminContext, Context};
 pub(crate) use forwarding::FORWARDED;
 use klamm_host::Host;
+
+/// Starts a request that is a barrier: everything but Produce.
+pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
+    match frame.api {
+        ApiKey::IncrementalAlterConfigs if cx.broker.security.can_reload() => {
+            listener_changes::around(cx, frame, dispatch)
+        }
+        _ => dispatch(cx, frame),
+    }
+}
 
 /// Each API with its handler: what is listed here is advertised and dispatched.
 macro_rules! serve {
@@ -82,8 +97,7 @@ macro_rules! serve {
         /// Every API that this node answers itself, if it is a controller, too.
         pub(crate) const SERVED: &[ApiKey] = &[ApiKey::Produce, $(ApiKey::$api),*];
 
-        /// Starts a request that is a barrier: everything but Produce.
-        pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
+        fn dispatch<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
             if let Some(controller) = cx.broker.controller.remote()
                 && FORWARDED.contains(&frame.api)
                 && is_forwarded(frame.api, &controller.served())
@@ -97,7 +111,10 @@ macro_rules! serve {
             }
         }
     };
-    (@start $cx:ident, $frame:ident, $handler:path) => { answer($cx, $frame, $handler) };
+    (@start $cx:ident, $frame:ident, $handler:path) => {{
+        let access = $cx.access.clone();
+        answer($cx, access, $frame, $handler)
+    }};
     (@start $cx:ident, $frame:ident, $handler:path, own_form) => { $handler($cx, $frame) };
 }
 
@@ -114,6 +131,7 @@ serve! {
     SyncGroup => sync_group::handle;
     DescribeGroups => describe_groups::handle;
     ListGroups => list_groups::handle;
+    SaslHandshake => sasl::handshake::<Context<H>>;
     ApiVersions => api_versions::handle, own_form;
     CreateTopics => create_topics::handle;
     DeleteTopics => delete_topics::handle;
@@ -132,6 +150,7 @@ serve! {
     AlterConfigs => alter_configs::handle_full;
     AlterReplicaLogDirs => alter_replica_log_dirs::handle;
     DescribeLogDirs => describe_log_dirs::handle;
+    SaslAuthenticate => sasl::authenticate::<Context<H>>;
     CreatePartitions => create_partitions::handle;
     CreateDelegationToken => delegation_tokens::create;
     RenewDelegationToken => delegation_tokens::renew;
@@ -145,6 +164,7 @@ serve! {
     OffsetDelete => offset_delete::handle;
     DescribeClientQuotas => describe_client_quotas::handle;
     DescribeUserScramCredentials => describe_user_scram_credentials::handle;
+    AlterUserScramCredentials => alter_user_scram_credentials::handle;
     DescribeQuorum => describe_quorum::handle;
     DescribeCluster => describe_cluster::handle;
     DescribeProducers => describe_producers::handle;
@@ -167,20 +187,28 @@ pub(crate) const ADMINISTERED: &[ApiKey] = &[
     ApiKey::AlterPartitionReassignments,
     ApiKey::ListPartitionReassignments,
     ApiKey::UnregisterBroker,
+    ApiKey::DescribeAcls,
+    ApiKey::CreateAcls,
+    ApiKey::DeleteAcls,
+    ApiKey::AlterUserScramCredentials,
 ];
 
 /// Starts a request of one of them.
-pub(crate) fn administer<H: Host>(cx: AdminContext<H>, frame: Frame) -> Handled {
+pub(crate) fn administer<H: Host>(cx: AdminContext<H>, access: Option<Access>, frame: Frame) -> Handled {
     match frame.api {
-        ApiKey::CreateTopics => answer(cx, frame, create_topics::handle),
-        ApiKey::DeleteTopics => answer(cx, frame, delete_topics::handle),
-        ApiKey::CreatePartitions => answer(cx, frame, create_partitions::handle),
-        ApiKey::AlterConfigs => answer(cx, frame, alter_configs::handle_full),
-        ApiKey::IncrementalAlterConfigs => answer(cx, frame, alter_configs::handle_incremental),
-        ApiKey::ElectLeaders => answer(cx, frame, elect_leaders::handle),
-        ApiKey::AlterPartitionReassignments => answer(cx, frame, partition_reassignments::alter),
-        ApiKey::ListPartitionReassignments => answer(cx, frame, partition_reassignments::list),
-        ApiKey::UnregisterBroker => answer(cx, frame, unregister_broker::handle),
+        ApiKey::CreateTopics => answer(cx, access, frame, create_topics::handle),
+        ApiKey::DeleteTopics => answer(cx, access, frame, delete_topics::handle),
+        ApiKey::CreatePartitions => answer(cx, access, frame, create_partitions::handle),
+        ApiKey::AlterConfigs => answer(cx, access, frame, alter_configs::handle_full),
+        ApiKey::IncrementalAlterConfigs => answer(cx, access, frame, alter_configs::handle_incremental),
+        ApiKey::ElectLeaders => answer(cx, access, frame, elect_leaders::handle),
+        ApiKey::AlterPartitionReassignments => answer(cx, access, frame, partition_reassignments::alter),
+        ApiKey::ListPartitionReassignments => answer(cx, access, frame, partition_reassignments::list),
+        ApiKey::DescribeAcls => answer(cx, access, frame, acls::describe),
+        ApiKey::CreateAcls => answer(cx, access, frame, acls::create),
+        ApiKey::DeleteAcls => answer(cx, access, frame, acls::delete),
+        ApiKey::AlterUserScramCredentials => answer(cx, access, frame, alter_user_scram_credentials::handle),
+        ApiKey::UnregisterBroker => answer(cx, access, frame, unregister_broker::handle),
         other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
     }
 }
@@ -195,7 +223,7 @@ pub(crate) fn served<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
 }
 
 /// Whether a controller that serves `theirs` answers `api`. What it lacks and a node alone refuses in due form, such as
-/// ACLs, is refused so in a cluster, too.
+/// tokens, is refused so in a cluster, too.
 fn is_forwarded(api: ApiKey, theirs: &ServedVersions) -> bool {
     FORWARDED.contains(&api) && (theirs.contains_key(&api.code()) || !SERVED.contains(&api))
 }
@@ -217,19 +245,31 @@ impl<R: Message> Answer<R> for Result<R, CloseReason> {
     }
 }
 
-/// Decodes a request, has its handler answer it, and encodes that.
-pub(crate) fn answer<C, R, F>(cx: impl Into<C>, mut frame: Frame, handler: impl FnOnce(C, R) -> F) -> Handled
+/// Decodes a request, has its handler answer what its rights leave of it, and encodes that.
+pub(crate) fn answer<C, R, F>(
+    cx: impl Into<C>,
+    access: Option<Access>,
+    mut frame: Frame,
+    handler: impl FnOnce(C, R) -> F,
+) -> Handled
 where
-    R: Request,
+    R: Guarded,
     F: Future<Output: Answer<R::Response>> + Send + 'static,
 {
-    let request = match frame.decode() {
+    let mut request: R = match frame.decode() {
         Ok(request) => request,
         Err(reason) => return Handled::Close(reason),
     };
     let meta = frame.meta();
+    let amend = match access.map(|access| request.guard(access)).transpose() {
+        Ok(amend) => amend.flatten(),
+        Err(refusal) => return meta.reply(&refusal),
+    };
     let encode = move |answer: F::Output| match answer.into_result() {
-        Ok(response) => meta.reply(&response),
+        Ok(mut response) => {
+            amend.into_iter().for_each(|amend| amend(&mut response));
+            meta.reply(&response)
+        }
         Err(reason) => Handled::Close(reason),
     };
     match begin(handler(cx.into(), request)) {

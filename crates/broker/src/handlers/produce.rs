@@ -26,6 +26,7 @@ mod transactional;
 
 use std::sync::Arc;
 
+use klamm_cluster::acl::Operation;
 use klamm_coordinator::transaction::Producer;
 use klamm_log::AppendOrigin;
 use klamm_protocol::error_code::ErrorCode;
@@ -45,6 +46,7 @@ use super::context::{ConnectionContext, Context};
 use super::leader_hints;
 use crate::broker::Broker;
 use crate::request::{self, CloseReason, Frame, Meta, Response};
+use crate::rights;
 use crate::slots::Slots;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dir::DirState;
@@ -139,6 +141,8 @@ fn collect_within<H: Host>(
     let slot = if is_answered { slot } else { NO_SLOT };
     let may_write_internal = cx.client_id == ADMIN_CLIENT_ID;
     let are_acks_valid = (-1..=1).contains(&request.acks);
+    let may_transact =
+        cx.access.as_ref().map_or(Ok(()), |access| rights::transactional_batches(access, &request));
     let index = broker.topics.load();
     let first_entry = group.entries.len();
     let mut has_failed = false;
@@ -154,6 +158,12 @@ fn collect_within<H: Host>(
             false => Ok(topic),
         });
         let topic = if are_acks_valid { topic } else { Err(ErrorCode::InvalidRequiredAcks) };
+        let topic = match &cx.access {
+            Some(access) => may_transact
+                .and_then(|()| access.topic_by_either(Operation::Write, &data.name, data.topic_id))
+                .and(topic),
+            None => topic,
+        };
         let mut partition_responses = Vec::with_capacity(data.partition_data.len());
         for (partition_place, partition_data) in data.partition_data.into_iter().enumerate() {
             let mut response = failed(partition_data.index, ErrorCode::None);

@@ -7,7 +7,7 @@
 //!
 //! **Invariants:** one task calls it; a partition's directory exists durably before the
 //! partition is published; a topic that cannot be opened is published as offline; topics that did not change are not
-//! looked at, unless a configuration of all of them did.
+//! looked at, unless a configuration of all of them did (`broker/src/metadata/applier/tests.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

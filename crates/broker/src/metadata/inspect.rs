@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use klamm_cluster::features::METADATA_VERSION;
 use klamm_cluster::image::MetadataImage;
-use klamm_cluster::metadata_log::admission::admit;
+use klamm_cluster::metadata_log::admission::{CannotLead, admit};
 use klamm_cluster::metadata_log::batches::{BatchContent, BatchDecodeError, DecodedBatch, decode_batches};
 use klamm_cluster::metadata_log::checkpoint::{BOOTSTRAP_CHECKPOINT, Checkpoint, CheckpointId};
 use klamm_cluster::metadata_log::control::Voter;
@@ -62,7 +62,12 @@ pub(crate) struct Inspected {
 
 impl Inspected {
     /// Reads the log in `dir`; `own` is who would lead it.
-    pub(crate) fn read(disk: &dyn Disk, dir: PathBuf, own: &Voter) -> Result<Self, MetadataError> {
+    pub(crate) fn read(
+        disk: &dyn Disk,
+        dir: PathBuf,
+        own: &Voter,
+        has_authorizer: bool,
+    ) -> Result<Self, MetadataError> {
         let (found, unreadable) = newest_checkpoint(disk, &dir)?;
         let has_checkpoint = found.is_some();
         let (id, mut checkpoint) = found.unwrap_or((
@@ -105,7 +110,7 @@ impl Inspected {
             && this.quorum_state.is_none()
             && this.bootstrap.is_none();
         if !this.is_new {
-            this.admit(own)?;
+            this.admit(own, has_authorizer)?;
         }
         Ok(this)
     }
@@ -120,12 +125,15 @@ impl Inspected {
         self.bootstrap.take()
     }
 
-    fn admit(&self, own: &Voter) -> Result<(), MetadataError> {
+    fn admit(&self, own: &Voter, has_authorizer: bool) -> Result<(), MetadataError> {
         let formatted = self.bootstrap.as_ref().map(|records| snapshot::image_of(Offset(0), records));
         [Some(self.image()), formatted.as_ref()]
             .into_iter()
             .flatten()
-            .try_for_each(|image| admit(&self.quorum, image, own.node, own.directory))
+            .try_for_each(|image| match admit(&self.quorum, image, own.node, own.directory) {
+                Err(CannotLead::Acls { .. }) if has_authorizer => Ok(()),
+                admitted => admitted,
+            })
             .map_err(|source| MetadataError::Refused { path: self.dir.clone(), source })
     }
 

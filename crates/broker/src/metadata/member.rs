@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ApiError, Controller, ControllerSettings};
+use klamm_cluster::controller::{ApiError, Controller, ControllerSettings, ScramChange, with_first_users};
 use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
@@ -34,6 +34,7 @@ use super::error::MetadataError;
 use super::observed::Observed;
 use super::replica::Replica;
 use crate::peer::IdlePeers;
+use crate::security::Caller;
 use asking::{Asking, Missing, Told};
 use klamm_host::{Host, Pool};
 pub(crate) use standing::{QuorumStanding, ReplicaStanding};
@@ -48,6 +49,8 @@ const QUESTIONS_MAX: usize = 1_024;
 pub(crate) struct LogSettings {
     /// The log's directory.
     pub(crate) dir: PathBuf,
+    /// How controllers are reached.
+    pub(crate) caller: Caller,
     /// Of its log directory.
     pub(crate) reserve: Arc<Reserve>,
     /// `metadata.log.max.record.bytes.between.snapshots`.
@@ -63,6 +66,8 @@ pub(crate) struct ControllerPart {
     pub(crate) voters: Vec<Voter>,
     /// For the controller that decides while this node leads.
     pub(crate) settings: ControllerSettings,
+    /// Who is there from the beginning, if this node is the first to lead.
+    pub(crate) first_users: Vec<ScramChange>,
 }
 
 /// Follows the quorum that `settings` names, with its log in `dir`. Ends when nobody looks at what is published.
@@ -76,7 +81,8 @@ pub async fn observe<H: Host>(
     snapshot_after_bytes: u64,
 ) -> Result<watch::Receiver<Observed>, MetadataError> {
     let reserve = Arc::new(Reserve::find(host.disk(), &dir));
-    let log = LogSettings { dir, reserve, snapshot_after_bytes, request_ms_max: REQUEST_MS_MAX };
+    let caller = Caller::plain(format!("raft-client-{}", settings.node));
+    let log = LogSettings { dir, caller, reserve, snapshot_after_bytes, request_ms_max: REQUEST_MS_MAX };
     let (member, observed) = MemberTask::open(host, observing(settings), log, None).await?;
     let (published, closing) = (member.published.clone(), host.clone());
     let (_, asked) = mpsc::channel(1);
@@ -162,7 +168,6 @@ struct MemberTask<H: Host> {
     replay: Replay,
     log: LogSettings,
     cluster_id: Arc<str>,
-    client_id: String,
     last_written_at: WallMs,
     /// For the controller, if this node is one.
     controller: Option<ControllerPart>,
@@ -215,8 +220,7 @@ impl<H: Host> MemberTask<H> {
             Ok::<_, MetadataError>((replica, image, start, bootstrap))
         };
         let (replica, image, start, bootstrap) = host.offload(Pool::Flush, open).await?;
-        let ObserverSettings { node, cluster_id, .. } = &settings.observer;
-        let (node, cluster_id) = (*node, cluster_id.as_str().into());
+        let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
         let member = Member::new(settings, start, &replica.facts(), host.mono(), seed);
         let (published, observed) =
@@ -228,7 +232,7 @@ impl<H: Host> MemberTask<H> {
             replay: Replay::from_image(image),
             log,
             cluster_id,
-            client_id: format!("raft-client-{node}"),
+
             last_written_at: now,
             controller,
             bootstrap,
@@ -360,7 +364,7 @@ impl<H: Host> MemberTask<H> {
                 let asking = Asking {
                     host: self.host.clone(),
                     peers: self.peers.clone(),
-                    client_id: self.client_id.clone(),
+                    caller: self.log.caller.clone(),
                     cluster_id: self.cluster_id.clone(),
                 };
                 let (answers, ms_max) = (self.answers.0.clone(), self.log.request_ms_max);
@@ -423,8 +427,13 @@ impl<H: Host> MemberTask<H> {
         let knows_all = self.member.watermark() == Some(self.replica.end());
         let Some((epoch, part)) = leads.filter(|_| knows_all).zip(self.controller.as_ref()) else { return };
         let controller = Controller::new(part.settings.clone(), self.replay.clone());
-        let active =
-            ActiveController::start(&self.host, controller, epoch, committed, self.bootstrap.clone());
+        let active = ActiveController::start(
+            &self.host,
+            controller,
+            epoch,
+            committed,
+            Some(with_first_users(self.bootstrap.clone(), &part.first_users)),
+        );
         self.active.send_replace(Some(active));
     }
 

@@ -36,6 +36,7 @@ use tokio::sync::{Notify, watch};
 use super::error::Unanswered;
 use super::observed::Observed;
 use crate::peer::{IdlePeers, Peer, PeerError, ServedVersions};
+use crate::security::Caller;
 use klamm_host::Host;
 
 /// Before the same question is asked again.
@@ -79,7 +80,7 @@ impl ControllerRequest for CreateTopicsRequest {
 /// Asks whoever leads the quorum.
 pub(crate) struct RemoteController<H: Host> {
     host: H,
-    client_id: String,
+    caller: Caller,
     cluster_id: String,
     answer_timeout_ms: u64,
     observed: watch::Receiver<Observed>,
@@ -93,13 +94,14 @@ impl<H: Host> RemoteController<H> {
     pub(crate) fn new(
         host: H,
         node: NodeId,
+        caller: &Caller,
         cluster_id: String,
         observed: watch::Receiver<Observed>,
         answer_timeout_ms: u64,
     ) -> Self {
         Self {
             host,
-            client_id: format!("broker-{node}-to-controller"),
+            caller: caller.named(format!("broker-{node}-to-controller")),
             cluster_id,
             answer_timeout_ms,
             observed,
@@ -184,8 +186,7 @@ impl<H: Host> RemoteController<H> {
         let peer = match self.idle.take(&place) {
             Some(peer) => peer,
             None => {
-                let peer =
-                    Peer::connect(&self.host, &address.host, address.port, self.client_id.clone()).await?;
+                let peer = Peer::connect(&self.host, &address.host, address.port, &self.caller).await?;
                 self.served.store(Arc::new(peer.versions().clone()));
                 peer
             }

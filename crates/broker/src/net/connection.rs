@@ -21,7 +21,6 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
 use super::input::Input;
-use super::java_text;
 use super::rare_events::RareEvents;
 use crate::broker::Broker;
 use crate::handlers;
@@ -32,6 +31,7 @@ use crate::limits::memory::MemoryClaim;
 use crate::limits::unfinished::{Dismissal, UnfinishedRequest};
 use crate::request::CloseReason;
 use crate::request::{Frame, Handled, Response};
+use crate::security::{Channel, Entrance, Session};
 use crate::slots::Slots;
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_storage::log_dir::DirState;
@@ -72,8 +72,41 @@ pub(crate) async fn serve<H: Host>(
     peer: SocketAddr,
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
-    permit: ConnectionPermit,
+    permits: [ConnectionPermit; 2],
 ) {
+    let context = |session| Arc::new(ConnectionContext::new(broker.clone(), listener_name.clone(), session));
+    let entrance = Entrance {
+        host: &broker.host,
+        security: &broker.security,
+        listener: &listener_name,
+        peer: peer.ip(),
+        image: &|| Some(broker.image.load_full()),
+        api_versions: &|frame| {
+            handlers::api_versions::handle(
+                Context::of(&mut context(Session::anonymous(peer.ip())), &frame),
+                frame,
+            )
+        },
+    };
+    let entered = tokio::select! { biased;
+        entered = entrance.enter(transport) => entered,
+        _ = stop.wait_for(|stop| *stop) => Err(CloseReason::Stopping),
+    };
+    let reason = match entered {
+        Ok((channel, session)) => connection(channel, context(session), stop).run().await,
+        Err(reason) => reason,
+    };
+    entrance.tell(&reason);
+    tracing::debug!(%peer, %reason, "connection closed");
+    drop(permits);
+}
+
+fn connection<H: Host>(
+    transport: Channel<H::Transport>,
+    context: Arc<ConnectionContext<H>>,
+    mut stop: watch::Receiver<bool>,
+) -> Connection<H> {
+    let broker = context.broker.clone();
     let now = broker.host.mono();
     let input = Input::new(
         broker.memory.clone(),
@@ -81,7 +114,7 @@ pub(crate) async fn serve<H: Host>(
     );
     let waker = Arc::<ProduceWaker>::default();
     let mut connection = Connection {
-        context: Arc::new(ConnectionContext::new(broker.clone(), listener_name, java_text(peer.ip()).into())),
+        context,
         rare_events: RareEvents::new(waker.clone()),
         waker,
         input,
@@ -108,14 +141,12 @@ pub(crate) async fn serve<H: Host>(
         let _ = stop.wait_for(|stop| *stop).await;
         Notice::Stop
     });
-    let reason = connection.run().await;
-    tracing::debug!(%peer, %reason, "connection closed");
-    drop(permit);
+    connection
 }
 
 struct Connection<H: Host> {
     broker: Arc<Broker<H>>,
-    transport: H::Transport,
+    transport: Channel<H::Transport>,
     context: Arc<ConnectionContext<H>>,
     waker: Arc<ProduceWaker>,
     input: Input,
@@ -386,6 +417,7 @@ impl<H: Host> Connection<H> {
 
     fn parse(&mut self, bytes: Bytes) -> Result<Frame, CloseReason> {
         let frame = Frame::parse(bytes, handlers::served(&self.broker))?;
+        self.context.session.check(|user| self.broker.image.load().scram().contains_key(user))?;
         self.broker.metrics.requests.inc();
         Ok(frame)
     }

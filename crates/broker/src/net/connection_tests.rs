@@ -234,6 +234,40 @@ fn connections_begin_no_faster_than_they_may() {
     });
 }
 
+#[test]
+fn p2_who_does_not_log_in_has_ten_seconds() {
+    sim::run(1, |host| async move {
+        let settings = [
+            "listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT",
+            "sasl.enabled.mechanisms=SCRAM-SHA-256",
+            "max.connections=1",
+        ];
+        let running = start_with(&host, &settings.map(str::to_owned)).await.expect("starts");
+        let (began, _silent) = (host.mono(), Client::connect(&host, &running));
+        Client::connect(&host, &running).call(&ApiVersionsRequest::default(), 2).await;
+        assert_eq!(host.mono().since_ms(began) / 1_000, 10);
+    });
+}
+
+#[test]
+fn o3_a_listener_has_limits_of_its_own() {
+    for limit in ["max.connections=1", "max.connection.creation.rate=1"] {
+        sim::run(1, |host| async move {
+            let settings =
+                [format!("listener.name.plaintext.{limit}"), "connections.max.idle.ms=1000".to_owned()];
+            let running = start_with(&host, &settings).await.expect("starts");
+            let (began, mut clients) = (host.mono(), Vec::new());
+            for _ in 0..5 {
+                let mut client = Client::connect(&host, &running);
+                client.call(&ApiVersionsRequest::default(), 2).await;
+                clients.push(client);
+            }
+            let took_ms = host.mono().since_ms(began);
+            assert!((3_000..=4_500).contains(&took_ms), "{limit}: {took_ms}");
+        });
+    }
+}
+
 /// They announce it all, send a part, and stall: nobody else would ever get memory again.
 #[test]
 fn who_stalls_in_a_large_request_makes_room_for_others() {

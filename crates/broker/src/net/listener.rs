@@ -1,8 +1,8 @@
 //! Accepts connections on one listening socket.
 //!
-//! A connection over `max.connections` waits, and with it whoever comes next, until another one ends; one over the limit
-//! of its address is closed. A failed accept (out of file descriptors, say) is logged and tried again after a pause; it
-//! never ends the loop.
+//! A connection over `max.connections`, the broker's or its listener's, waits, and with it whoever comes next, until
+//! another one ends; one over the limit of its address is closed. A failed accept (out of file descriptors, say) is logged
+//! and tried again after a pause; it never ends the loop.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use tokio::sync::watch;
 
 use super::connection;
 use crate::broker::Broker;
-use crate::limits::connections::{ConnectionPermit, Full};
+use crate::limits::connections::{Allowed, ConnectionLimits, ConnectionPermit, Full};
 use klamm_host::{Host, Listener};
+use klamm_storage::throttle::Throttle;
 
 /// The pause after a failed accept: long enough not to spin, short enough not to be noticed.
 const ACCEPT_RETRY_MS: u64 = 100;
@@ -28,6 +29,7 @@ pub(crate) async fn accept_loop<H: Host>(
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
 ) {
+    let (own_limits, mut own_beginnings) = (Arc::default(), Throttle::default());
     loop {
         let accepted = tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -37,9 +39,10 @@ pub(crate) async fn accept_loop<H: Host>(
             Ok((transport, peer)) => {
                 let admitted = tokio::select! { biased;
                     _ = stop.wait_for(|stop| *stop) => return,
-                    admitted = admit(&broker, &listener_name, peer.ip()) => admitted,
+                    admitted = admit(&broker, &own_limits, &listener_name, peer.ip()) => admitted,
                 };
-                let until = broker.may_begin_at();
+                let own_rate = own_limit(&broker, &listener_name, "max.connection.creation.rate");
+                let until = broker.may_begin_at(&mut own_beginnings, own_rate);
                 if until > broker.host.mono() {
                     tokio::select! { biased;
                         _ = stop.wait_for(|stop| *stop) => return,
@@ -47,7 +50,7 @@ pub(crate) async fn accept_loop<H: Host>(
                     }
                 }
                 match admitted {
-                    Some(permit) => {
+                    Some(permits) => {
                         broker.metrics.connections_accepted.inc();
                         let task = connection::serve(
                             broker.clone(),
@@ -55,7 +58,7 @@ pub(crate) async fn accept_loop<H: Host>(
                             peer,
                             listener_name.clone(),
                             stop.clone(),
-                            permit,
+                            permits,
                         );
                         broker.host.spawn("connection", task);
                     }
@@ -74,18 +77,44 @@ pub(crate) async fn accept_loop<H: Host>(
     }
 }
 
-/// A permit once there is one; `None` if the address has its share.
-async fn admit<H: Host>(broker: &Broker<H>, listener: &str, ip: IpAddr) -> Option<ConnectionPermit> {
+/// What `listener.name.NAME.key` says, which counts beside the plain key.
+fn own_limit<H: Host>(broker: &Broker<H>, listener: &str, key: &str) -> usize {
+    let key = format!("listener.name.{}.{key}", listener.to_lowercase());
+    broker.layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
+}
+
+/// The listener's permit and the broker's, once there are both; `None` if the address has its share.
+async fn admit<H: Host>(
+    broker: &Broker<H>,
+    own: &Arc<ConnectionLimits>,
+    listener: &str,
+    ip: IpAddr,
+) -> Option<[ConnectionPermit; 2]> {
+    let here =
+        || Allowed { count_max: own_limit(broker, listener, "max.connections"), per_ip_max: usize::MAX };
+    let in_all = || broker.allowed_connections(listener, ip);
+    Some([
+        permit(&broker.host, own, ip, here).await?,
+        permit(&broker.host, &broker.limits, ip, in_all).await?,
+    ])
+}
+
+async fn permit<H: Host>(
+    host: &H,
+    limits: &Arc<ConnectionLimits>,
+    ip: IpAddr,
+    allowed: impl Fn() -> Allowed,
+) -> Option<ConnectionPermit> {
     loop {
-        match broker.limits.admit(ip, broker.allowed_connections(listener, ip)) {
+        match limits.admit(ip, allowed()) {
             Ok(permit) => return Some(permit),
             Err(Full::Ip) => return None,
             Err(Full::All) => {}
         }
-        let again = broker.host.mono().plus_ms(LIMIT_CHECK_INTERVAL_MS);
+        let again = host.mono().plus_ms(LIMIT_CHECK_INTERVAL_MS);
         tokio::select! {
-            () = broker.limits.freed() => {}
-            () = broker.host.sleep_until(again) => {}
+            () = limits.freed() => {}
+            () = host.sleep_until(again) => {}
         }
     }
 }

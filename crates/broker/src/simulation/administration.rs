@@ -3,6 +3,7 @@
 use klamm_protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
+use klamm_protocol::messages::alter_user_scram_credentials::AlterUserScramCredentialsRequest;
 use klamm_protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequest;
 use klamm_protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
@@ -20,6 +21,8 @@ use klamm_protocol::messages::expire_delegation_token::ExpireDelegationTokenRequ
 use klamm_protocol::messages::list_config_resources::ListConfigResourcesRequest;
 use klamm_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use klamm_protocol::messages::renew_delegation_token::RenewDelegationTokenRequest;
+use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 
 use super::versions::all_versions;
 use super::*;
@@ -53,6 +56,13 @@ pub(super) async fn administration(client: &mut Client, tried: &mut Vec<i16>) {
     for users in [None, Some(vec![UserName { name: "a".into() }])] {
         all_versions(client, tried, |_| DescribeUserScramCredentialsRequest { users: users.clone() }).await;
     }
+    let users = AlterUserScramCredentialsRequest {
+        deletions: vec![Default::default()],
+        upsertions: vec![Default::default()],
+    };
+    all_versions(client, tried, |_| users.clone()).await;
+    all_versions(client, tried, |_| SaslHandshakeRequest::default()).await;
+    all_versions(client, tried, |_| SaslAuthenticateRequest::default()).await;
     for topic in ["__cluster_metadata", "t"] {
         all_versions(client, tried, |_| quorum_of(topic)).await;
     }

@@ -47,8 +47,12 @@ pub fn validate_broker_configs(
     if !per_broker {
         fail_on(keys_where(&of_one_broker), ConfigError::PerBrokerOnly)?;
     }
-    let is_refused =
-        |name: &str| of_one_broker(name) && !name.starts_with("sasl.kerberos.") && name != CORDONED;
+    let is_refused = |name: &str| {
+        of_one_broker(name)
+            && !name.starts_with("sasl.kerberos.")
+            && name != CORDONED
+            && !is_security_of_a_listener(name)
+    };
     fail_on(keys_where(&is_refused), ConfigError::NotDynamic)?;
     let mut next = layers.clone();
     let layer = if per_broker { &mut next.broker } else { &mut next.cluster };
@@ -61,6 +65,12 @@ pub fn validate_broker_configs(
 
 /// Log directories that take no new replicas (KIP-1066).
 const CORDONED: &str = "cordoned.log.dirs";
+
+/// Whether `name` is a key of TLS or SASL for one listener, which counts for it before the plain one.
+#[must_use]
+pub fn is_security_of_a_listener(name: &str) -> bool {
+    without_listener_prefix(name).is_some_and(|key| key.starts_with("ssl.") || key.starts_with("sasl."))
+}
 
 /// Only what is a log directory can be cordoned.
 fn validate_cordons(layers: &ConfigLayers) -> Result<(), ConfigError> {

@@ -33,8 +33,8 @@ pub use self::{
         describe_client_metrics, describe_group, describe_topic,
     },
     dynamic::{
-        group_number, validate_broker_configs, validate_client_metrics_configs, validate_group_configs,
-        validate_log_times,
+        group_number, is_security_of_a_listener, validate_broker_configs, validate_client_metrics_configs,
+        validate_group_configs, validate_log_times,
     },
     error::ConfigError,
     group_bounds::validate_group_bounds,

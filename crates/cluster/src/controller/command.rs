@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{
     BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, PartitionIndex, ProducerId, TopicId, Uuid,
 };
 
+use super::{AclFilter, ScramChange};
 use crate::config::ConfigChange;
-use crate::image::{ConfigResource, Endpoint, FeatureRange, RecoveryState};
+use crate::image::{AclEntry, ConfigResource, Endpoint, FeatureRange, RecoveryState};
 use crate::record::MetadataRecord;
 
 /// An error as clients see it.
@@ -89,6 +91,12 @@ pub enum ControllerCommand {
     IncrementalAlterConfigs(AlterConfigs<Vec<ConfigChange>>),
     /// AlterConfigs: each resource gets exactly the values given.
     AlterConfigs(AlterConfigs<Vec<(String, Option<String>)>>),
+    /// CreateAcls.
+    CreateAcls(Vec<AclEntry>),
+    /// DeleteAcls.
+    DeleteAcls(Vec<AclFilter>),
+    /// AlterUserScramCredentials.
+    AlterScram(Vec<ScramChange>),
     /// AllocateProducerIds (KIP-730).
     AllocateProducerIds(BrokerIdentity),
 }
@@ -108,6 +116,12 @@ pub enum ControllerReply {
     CreatePartitions(Vec<(String, Result<(), ApiError>)>),
     /// Per resource, in the order asked; of either way to alter configuration.
     AlterConfigs(Vec<(ConfigResource, Result<(), ApiError>)>),
+    /// Per ACL, in the order asked.
+    CreateAcls(Vec<Result<(), ApiError>>),
+    /// What each filter has found, in the order asked.
+    DeleteAcls(Vec<Result<Vec<Arc<AclEntry>>, ApiError>>),
+    /// Per user.
+    AlterScram(Vec<(String, Result<(), ApiError>)>),
     /// The block of ids.
     AllocateProducerIds(Result<ProducerIdBlock, ApiError>),
     /// Per partition, in the order asked, of [`ControllerCommand::ReassignPartitions`] and

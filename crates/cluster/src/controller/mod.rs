@@ -11,6 +11,7 @@
 //! records it is a metadata transaction. Records are of versions which the finalized
 //! `metadata.version` allows. One bad topic or resource fails alone.
 
+mod acls;
 mod command;
 mod configs;
 mod decision;
@@ -26,6 +27,7 @@ mod placement;
 pub mod questions;
 mod reassignment;
 mod registration;
+mod scram;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -38,6 +40,7 @@ use crate::image::MetadataImage;
 use crate::record::MetadataRecord;
 use crate::replay::Replay;
 
+pub use acls::AclFilter;
 pub use command::{
     AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
     CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, ElectLeaders, FeatureUpdate, IsrAnswer,
@@ -46,7 +49,9 @@ pub use command::{
 };
 pub use decision::{Decision, DecisionContext};
 pub use names::{METADATA_TOPIC, check_topic_name, collision_key, is_internal};
+pub use nodes::with_first_users;
 pub use placement::check_assignment;
+pub use scram::{SCRAM_ITERATIONS, ScramChange};
 
 /// Records in one batch of the metadata log, and partitions in one request: Kafka's limit.
 pub const RECORDS_PER_BATCH_MAX: usize = 10_000;
@@ -145,6 +150,9 @@ impl Controller {
             ControllerCommand::ReassignPartitions(command) => self.reassign_partitions(command),
             ControllerCommand::ElectLeaders(command) => self.elect_leaders(command),
             ControllerCommand::BalanceLeaders => self.balance_leaders(),
+            ControllerCommand::CreateAcls(acls) => self.create_acls(cx, &acls),
+            ControllerCommand::DeleteAcls(filters) => self.delete_acls(&filters),
+            ControllerCommand::AlterScram(changes) => self.alter_scram(&changes),
             ControllerCommand::ElectUncleanLeaders => self.elect_unclean_leaders(),
             ControllerCommand::UpdateFeatures(command) => self.update_features(command),
             ControllerCommand::CreateTopics(command) => self.create_topics(cx, command),

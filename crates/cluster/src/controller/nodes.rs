@@ -12,12 +12,26 @@ use super::decision::Decision;
 use super::election::{NodeEvent, partition_changes};
 use super::{
     ApiError, BrokerIdentity, Controller, ControllerReply, NodeRegistration, PRODUCER_IDS_PER_BLOCK,
-    ProducerIdBlock, in_transaction,
+    ProducerIdBlock, ScramChange, in_transaction,
 };
 use crate::features::{BOOTSTRAP_FEATURE_LEVELS, METADATA_VERSION};
 use crate::image::{BrokerRegistration, ConfigResource};
 use crate::record::MetadataRecord;
 use crate::snapshot::image_of;
+
+/// What a new cluster begins with: what formatting left, or would have, and these users.
+#[must_use]
+pub fn with_first_users(
+    formatted: Option<Vec<MetadataRecord>>,
+    users: &[ScramChange],
+) -> Vec<MetadataRecord> {
+    let level = |(name, level): &(&'static str, i16)| {
+        FeatureLevelRecord { name: (*name).into(), feature_level: *level }.into()
+    };
+    let mut records = formatted.unwrap_or_else(|| BOOTSTRAP_FEATURE_LEVELS.iter().map(level).collect());
+    records.extend(users.iter().map(ScramChange::record));
+    records
+}
 
 impl Controller {
     /// Writes what formatting a directory and the first start of Kafka 4.3.1 write together.
@@ -25,14 +39,7 @@ impl Controller {
         if self.image().features().contains_key(METADATA_VERSION) {
             return Decision::read(ControllerReply::Done(Ok(())));
         }
-        let mut records = formatted.unwrap_or_else(|| {
-            BOOTSTRAP_FEATURE_LEVELS
-                .iter()
-                .map(|(name, level)| {
-                    FeatureLevelRecord { name: (*name).into(), feature_level: *level }.into()
-                })
-                .collect()
-        });
+        let mut records = with_first_users(formatted, &[]);
         let image = image_of(Offset(0), &records);
         let of_cluster = ConfigResource::broker_default();
         // With eligible leader replicas the minimum is a matter of the cluster (KIP-966), so it

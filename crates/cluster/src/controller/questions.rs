@@ -1,5 +1,7 @@
 //! What a controller can be asked, each with the type of its answer: the [`ControllerCommand`] of that name.
 
+use std::sync::Arc;
+
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
 
 use super::command::{
@@ -8,8 +10,9 @@ use super::command::{
     NodeRegistration, ProducerIdBlock, ReassignPartitions, RegisterBroker, ReplicaPlace, TopicRef,
     UpdateFeatures,
 };
+use super::{AclFilter, ScramChange};
 use crate::config::ConfigChange;
-use crate::image::ConfigResource;
+use crate::image::{AclEntry, ConfigResource};
 use crate::question::questions;
 use crate::record::MetadataRecord;
 
@@ -129,6 +132,21 @@ questions! {
     alter_configs(command: AlterConfigs<Vec<(String, Option<String>)>>) -> Each<ConfigResource, ()> {
         ControllerCommand::AlterConfigs(command);
         ControllerReply::AlterConfigs(results) => results
+    }
+    /// CreateAcls.
+    create_acls(acls: Vec<AclEntry>) -> Vec<Result<(), ApiError>> {
+        ControllerCommand::CreateAcls(acls);
+        ControllerReply::CreateAcls(results) => results
+    }
+    /// DeleteAcls.
+    delete_acls(filters: Vec<AclFilter>) -> Vec<Result<Vec<Arc<AclEntry>>, ApiError>> {
+        ControllerCommand::DeleteAcls(filters);
+        ControllerReply::DeleteAcls(results) => results
+    }
+    /// AlterUserScramCredentials.
+    alter_scram(changes: Vec<ScramChange>) -> Each<String, ()> {
+        ControllerCommand::AlterScram(changes);
+        ControllerReply::AlterScram(results) => results
     }
     /// AllocateProducerIds.
     allocate_producer_ids(broker: BrokerIdentity) -> Result<ProducerIdBlock, ApiError> {

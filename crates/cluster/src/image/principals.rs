@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::metadata_records::{
     AccessControlEntryRecord, DelegationTokenRecord, UserScramCredentialRecord,
 };
@@ -23,7 +24,7 @@ impl fmt::Debug for Secret {
 }
 
 /// An access control entry, with Kafka's numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AclEntry {
     /// `ResourceType`.
     pub resource_type: i8,
@@ -42,6 +43,19 @@ pub struct AclEntry {
 }
 
 impl AclEntry {
+    pub(crate) fn to_record(&self, id: Uuid) -> AccessControlEntryRecord {
+        AccessControlEntryRecord {
+            id,
+            resource_type: self.resource_type,
+            resource_name: self.resource_name.to_string().into(),
+            pattern_type: self.pattern_type,
+            principal: self.principal.to_string().into(),
+            host: self.host.to_string().into(),
+            operation: self.operation,
+            permission_type: self.permission_type,
+        }
+    }
+
     pub(super) fn from_record(record: &AccessControlEntryRecord) -> Self {
         Self {
             resource_type: record.resource_type,
@@ -69,6 +83,17 @@ pub struct ScramCredential {
 }
 
 impl ScramCredential {
+    pub(crate) fn to_record(&self, mechanism: i8, user: &str) -> UserScramCredentialRecord {
+        UserScramCredentialRecord {
+            name: user.to_owned().into(),
+            mechanism,
+            salt: self.salt.0.clone(),
+            stored_key: self.stored_key.0.clone(),
+            server_key: self.server_key.0.clone(),
+            iterations: self.iterations,
+        }
+    }
+
     pub(super) fn from_record(record: &UserScramCredentialRecord) -> Self {
         // Copies, so that the credential does not pin the batch it came in.
         let secret = |bytes: &Bytes| Secret(Bytes::copy_from_slice(bytes));

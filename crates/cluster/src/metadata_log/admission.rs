@@ -64,8 +64,8 @@ pub enum CannotLead {
     },
     /// Rules that nobody would enforce.
     #[error(
-        "the cluster has {count} ACLs, and no authorizer is served: everybody could do everything; with Kafka, \
-         remove them (kafka-acls.sh --remove) if that is meant"
+        "the cluster has {count} ACLs, and without an authorizer everybody could do everything; set \
+         authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer, or start with --secure"
     )]
     Acls {
         /// How many.
@@ -80,7 +80,7 @@ pub enum CannotLead {
 /// directory `directory`.
 ///
 /// # Errors
-/// [`CannotLead`], the first there is.
+/// [`CannotLead`], the first there is; ACLs come last, for who has an authorizer to pass over.
 pub fn admit(
     quorum: &Quorum,
     image: &MetadataImage,

@@ -56,13 +56,39 @@ pub type GroupCtx<'a> = Ctx<'a, GroupSettings>;
 pub type GroupOutcome = Outcome<GroupCoordinator>;
 
 /// Who sent a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Client {
     /// Its client id; empty without one.
     pub id: WireStr,
     /// Its address as Java writes it: `/127.0.0.1`.
     pub host: WireStr,
+    /// Which topics its expressions find, where that is not all.
+    pub sight: Option<Sight>,
 }
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("id", &self.id).field("host", &self.host).finish()
+    }
+}
+
+/// Whether somebody may describe the topic of a name.
+#[derive(Clone)]
+pub struct Sight(pub Arc<dyn Fn(&str) -> bool + Send + Sync>);
+
+impl std::fmt::Debug for Sight {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Sight")
+    }
+}
+
+impl PartialEq for Sight {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Sight {}
 
 /// What a group coordinator is asked. All but the lists concern one group; the topics of offsets have
 /// their names, and ids where they are known.

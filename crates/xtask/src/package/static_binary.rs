@@ -26,6 +26,8 @@ pub fn build(root: &Path, machine: &str) -> Result<PathBuf> {
     cargo.args(["build", "--release", "--locked", "--package", "klamm", "--target", &target]);
     cargo.arg("--target-dir").arg(root.join("target")).current_dir(root);
     cargo.env_remove("RUSTFLAGS").env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+    // Or a copy that this machine happens to have is linked.
+    cargo.env("AWS_LC_SYS_USE_SYSTEM", "0");
     ensure!(cargo.status().context("run cargo build")?.success(), "the static binary does not build");
     Ok(root.join("target").join(target).join("release/klamm"))
 }

@@ -11,7 +11,7 @@ const FILE_LINES_MAX: usize = 800;
 const FILE_LINES_LONG: usize = 500;
 
 /// Crates (folders under `crates/`) without I/O, clock, threads or randomness of their own.
-const PURE: &[&str] = &["cluster", "coordinator", "quorum"];
+const PURE: &[&str] = &["cluster", "coordinator", "quorum", "security"];
 
 /// What a pure crate may not name, and what it does instead.
 const IMPURE: &[(&str, &str)] = &[

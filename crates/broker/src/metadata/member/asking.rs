@@ -8,6 +8,7 @@ use klamm_quorum::member::{Lost, Request, Response};
 use klamm_quorum::observer::{Address, Answer, Question};
 
 use crate::peer::{IdlePeers, Peer, PeerError, within};
+use crate::security::Caller;
 use klamm_host::Host;
 
 /// The first version that names where the leader listens.
@@ -21,7 +22,7 @@ pub(super) struct Missing(pub(super) Lost, pub(super) String);
 pub(super) struct Asking<H: Host> {
     pub(super) host: H,
     pub(super) peers: Arc<IdlePeers<H::Transport>>,
-    pub(super) client_id: String,
+    pub(super) caller: Caller,
     pub(super) cluster_id: Arc<str>,
 }
 
@@ -38,7 +39,7 @@ impl<H: Host> Asking<H> {
         let place = (to.host.clone(), to.port);
         let peer = match self.peers.take(&place) {
             Some(peer) => peer,
-            None => Peer::connect(&self.host, &to.host, to.port, self.client_id.clone()).await?,
+            None => Peer::connect(&self.host, &to.host, to.port, &self.caller).await?,
         };
         let id = &*self.cluster_id;
         let (peer, response) = match request {

@@ -16,6 +16,7 @@ use klamm_protocol::wire::Request;
 
 use super::{Cluster, NODES, name};
 use crate::peer::{Peer, within};
+use crate::security::Caller;
 use crate::simulation::{batch, fetch_request, produce_request, values};
 
 pub(super) const TOPIC: &str = "t";
@@ -24,8 +25,12 @@ pub(super) const ANSWER_MS_MAX: u64 = 5_000;
 
 /// The answer of a node; `None` if it has none in time.
 pub(super) async fn ask<R: Request>(client: &SimHost, node: i32, request: &R) -> Option<R::Response> {
-    let asking =
-        async { Peer::connect(client, &name(node), 9092, "client".to_owned()).await?.ask(request, 0).await };
+    let asking = async {
+        Peer::connect(client, &name(node), 9092, &Caller::plain("client".to_owned()))
+            .await?
+            .ask(request, 0)
+            .await
+    };
     within(client, ANSWER_MS_MAX, asking).await.ok().map(|(_, answer)| answer)
 }
 

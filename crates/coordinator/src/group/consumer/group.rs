@@ -60,6 +60,8 @@ pub struct ConsumerGroup {
 pub(super) struct Soft {
     /// The version of the topics' metadata that the hash was last compared with.
     pub checked_topics: Option<u64>,
+    /// Of the member whose heartbeat came last: expressions find what that one may describe, as in Kafka.
+    pub sight: Option<crate::group::Sight>,
     /// By member id.
     pub sessions: BTreeMap<Arc<str>, Session>,
     /// Classic members that were told to join again.

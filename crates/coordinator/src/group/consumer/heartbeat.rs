@@ -113,6 +113,7 @@ impl GroupCoordinator {
             // A static member may come back under its own id: its timer went with the process before it.
             group.soft.sessions.remove(&member_id);
         }
+        group.soft.sight.clone_from(&client.sight);
         group.soft.touch(cx, &id, &member_id, configs.session_timeout_ms, out);
 
         if let Some(Group::Classic(upgraded)) = self.groups.get_mut(&id) {

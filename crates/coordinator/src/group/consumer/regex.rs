@@ -4,7 +4,7 @@
 //! a group's, so that a heartbeat never looks at all topics. They are resolved again when topics were
 //! created since, and now and then.
 //!
-//! What it deliberately does not do: leave out topics that the member may not describe; there is no authorizer.
+//! They stand only for topics that the member whose heartbeat had them resolved may describe.
 
 use std::sync::Arc;
 
@@ -90,10 +90,15 @@ impl GroupCoordinator {
     /// Resolves all expressions of a group.
     pub(super) fn resolve_regexes(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(Group::Consumer(group)) = self.groups.get_mut(id) else { return };
+        if group.soft.sight.is_none() && !cx.image.acls().is_empty() {
+            // The group is new or was just loaded, and nobody knows what is hidden: the next heartbeat brings it about.
+            return;
+        }
         let mut names = group.topic_names().clone();
         let mut must_bump = false;
         for regex in group.regexes().keys() {
-            let resolved = resolve(cx.image, regex, cx.wall.0);
+            let mut resolved = resolve(cx.image, regex, cx.wall.0);
+            resolved.topics.retain(|name| group.soft.sight.as_ref().is_none_or(|sees| sees.0(name)));
             let known = group.resolved().get(regex);
             if known.map_or(!resolved.topics.is_empty(), |known| known.topics != resolved.topics) {
                 must_bump = true;

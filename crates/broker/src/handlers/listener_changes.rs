@@ -1,0 +1,74 @@
+//! IncrementalAlterConfigs of this broker's own listeners: only here can their stores be opened, wherever the controller is.
+//! What would not work is refused before it is stored; the same values again have the files read anew (T8).
+
+use std::sync::Arc;
+
+use klamm_cluster::acl::Operation;
+use klamm_cluster::config::{AlterOp, ConfigLayers, is_security_of_a_listener};
+use klamm_cluster::image::{ConfigResource, ConfigResourceType};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResourceResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+};
+
+use super::context::Context;
+use crate::request::{Frame, Handled};
+use klamm_host::Host;
+
+/// Has `alter` answer, unless a listener could not follow.
+pub(super) fn around<H: Host>(
+    cx: Context<H>,
+    frame: Frame,
+    alter: fn(Context<H>, Frame) -> Handled,
+) -> Handled {
+    // No file is opened for who has no right to ask (CVE-2026-112375).
+    let may = cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::AlterConfigs));
+    let request = frame.clone().decode().ok().filter(|_| may);
+    let Some((layers, request)) =
+        request.as_ref().and_then(|request| layers_after(&cx, request)).zip(request)
+    else {
+        return alter(cx, frame);
+    };
+    Handled::Later(Box::pin(async move {
+        let broker = cx.broker.clone();
+        if let Err(error) = broker.security.check(&broker.host, layers).await {
+            let responses = request.resources.into_iter().map(|resource| AlterConfigsResourceResponse {
+                error_code: ErrorCode::InvalidRequest.code(),
+                error_message: Some(error.to_string().into()),
+                resource_type: resource.resource_type,
+                resource_name: resource.resource_name,
+            });
+            return frame.meta().reply(&IncrementalAlterConfigsResponse {
+                responses: responses.collect(),
+                ..Default::default()
+            });
+        }
+        let answer = alter(cx, frame).finish().await;
+        let layers = ConfigLayers::clone(&broker.layers.load());
+        broker.security.reload(&broker.host, layers).await;
+        answer.map_or_else(Handled::Close, Handled::Reply)
+    }))
+}
+
+/// `None` if no listener of this broker is meant.
+fn layers_after<H: Host>(cx: &Context<H>, request: &IncrementalAlterConfigsRequest) -> Option<ConfigLayers> {
+    let own = ConfigResource::broker(cx.broker.config.node_id);
+    let resources = request.resources.iter().filter(|it| {
+        ConfigResource::new(ConfigResourceType::from_code(it.resource_type), &*it.resource_name) == own
+    });
+    let mut layers = None;
+    for change in resources
+        .flat_map(|resource| &resource.configs)
+        .filter(|change| is_security_of_a_listener(&change.name))
+    {
+        let values = Arc::make_mut(
+            &mut layers.get_or_insert_with(|| ConfigLayers::clone(&cx.broker.layers.load())).broker,
+        );
+        match (AlterOp::from_code(change.config_operation), &change.value) {
+            (Some(AlterOp::Set), Some(value)) => values.insert(change.name.to_string(), value.to_string()),
+            (Some(AlterOp::Delete), _) => values.remove(&*change.name),
+            _ => None,
+        };
+    }
+    layers
+}

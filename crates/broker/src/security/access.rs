@@ -1,0 +1,156 @@
+//! The rights of one request: who asks, under the ACLs of one image.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use klamm_cluster::acl::{CLUSTER_NAME, Operation, ResourceType};
+use klamm_cluster::config::ConfigValue;
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{TopicId, Uuid};
+use klamm_security::acl::{Asker, Authorizer};
+
+use crate::config::BrokerConfig;
+use crate::request::Frame;
+
+/// The authorizer that `config` asks for, without ACLs.
+pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
+    let allows = config.layers.value("allow.everyone.if.no.acl.found") == Some(ConfigValue::Boolean(true));
+    config
+        .has_authorizer
+        .then(|| Authorizer::new(config.layers.text("super.users").unwrap_or_default(), allows))
+}
+
+/// An authorizer that follows the images which it is shown.
+pub(crate) struct Authorizing(ArcSwap<Authorizer>);
+
+impl Authorizing {
+    /// `None` where everybody may do everything.
+    pub(crate) fn of(config: &BrokerConfig) -> Option<Self> {
+        authorizer_of(config).map(|authorizer| Self(ArcSwap::from_pointee(authorizer)))
+    }
+
+    pub(crate) fn access(&self, asker: Arc<Asker>, image: Arc<MetadataImage>, frame: &Frame) -> Access {
+        let mut authorizer = self.0.load_full();
+        if !authorizer.follows(image.acls()) {
+            authorizer = Arc::new(authorizer.following(image.acls()));
+            self.0.store(authorizer.clone());
+        }
+        Access { authorizer, asker, image, api: frame.api, version: frame.header.api_version }
+    }
+}
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct Access {
+    authorizer: Arc<Authorizer>,
+    asker: Arc<Asker>,
+    pub(crate) image: Arc<MetadataImage>,
+    api: ApiKey,
+    /// Of the request.
+    pub(crate) version: i16,
+}
+
+impl Access {
+    /// For what is left out or has another way: nothing is logged.
+    pub(crate) fn allows(&self, operation: Operation, kind: ResourceType, name: &str) -> bool {
+        self.authorizer.check(&self.asker, operation, kind, name).is_ok()
+    }
+
+    pub(crate) fn allows_on_cluster(&self, operation: Operation) -> bool {
+        self.allows(operation, ResourceType::Cluster, CLUSTER_NAME)
+    }
+
+    /// Whether it may know that a topic is there.
+    pub(crate) fn sees(&self, topic: &str) -> bool {
+        self.allows(Operation::Describe, ResourceType::Topic, topic)
+    }
+
+    /// The same for later, without this image.
+    pub(crate) fn sight(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+        let (authorizer, asker) = (self.authorizer.clone(), self.asker.clone());
+        move |topic| authorizer.check(&asker, Operation::Describe, ResourceType::Topic, topic).is_ok()
+    }
+
+    /// For what was asked for: a denial is logged (A8), and is Kafka's error for such a resource.
+    pub(crate) fn check(
+        &self,
+        operation: Operation,
+        kind: ResourceType,
+        name: &str,
+    ) -> Result<(), ErrorCode> {
+        self.authorizer.check(&self.asker, operation, kind, name).map_err(|rule| {
+            let (principal, host, api) = (&self.asker.principal, self.asker.host(), self.api.name());
+            tracing::info!(target: "klamm::audit", principal, host, ?operation, resource = ?kind, name, api, ?rule, "denied");
+            match kind {
+                ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,
+                ResourceType::Group => ErrorCode::GroupAuthorizationFailed,
+                ResourceType::TransactionalId => ErrorCode::TransactionalIdAuthorizationFailed,
+                ResourceType::Cluster => ErrorCode::ClusterAuthorizationFailed,
+                ResourceType::DelegationToken | ResourceType::User => ErrorCode::DelegationTokenAuthorizationFailed,
+            }
+        })
+    }
+
+    pub(crate) fn cluster(&self, operation: Operation) -> Result<(), ErrorCode> {
+        self.check(operation, ResourceType::Cluster, CLUSTER_NAME)
+    }
+
+    pub(crate) fn group(&self, operation: Operation, id: &str) -> Result<(), ErrorCode> {
+        self.check(operation, ResourceType::Group, id)
+    }
+
+    pub(crate) fn transactional_id(&self, operation: Operation, id: &str) -> Result<(), ErrorCode> {
+        self.check(operation, ResourceType::TransactionalId, id)
+    }
+
+    pub(crate) fn topic(&self, operation: Operation, name: &str) -> Result<(), ErrorCode> {
+        self.check(operation, ResourceType::Topic, name)
+    }
+
+    /// For a topic that older versions call by `name` and newer ones by `id`. An id that is not known here passes nowhere.
+    pub(crate) fn topic_by_either(
+        &self,
+        operation: Operation,
+        name: &str,
+        id: Uuid,
+    ) -> Result<(), ErrorCode> {
+        self.topic(operation, self.name_of(name, id)?)
+    }
+
+    pub(crate) fn name_of<'a>(&'a self, name: &'a str, id: Uuid) -> Result<&'a str, ErrorCode> {
+        match id {
+            Uuid::ZERO => Ok(name),
+            _ => self.image.topic(TopicId(id)).map(|topic| &*topic.name).ok_or(ErrorCode::UnknownTopicId),
+        }
+    }
+
+    /// On the cluster, or else on this topic.
+    pub(crate) fn cluster_or_topic(&self, operation: Operation, name: &str) -> Result<(), ErrorCode> {
+        if self.allows_on_cluster(operation) { Ok(()) } else { self.topic(operation, name) }
+    }
+
+    /// What an idempotent producer needs (A6).
+    pub(crate) fn idempotent_write(&self) -> Result<(), ErrorCode> {
+        if self.authorizer.may_write_some_topic(&self.asker) {
+            Ok(())
+        } else {
+            self.cluster(Operation::IdempotentWrite)
+        }
+    }
+
+    pub(crate) fn is_super_user(&self) -> bool {
+        self.authorizer.is_super_user(&self.asker.principal)
+    }
+
+    /// Leaves of a resource's authorized operations (KIP-430) those that are; a field that was not asked for stays.
+    pub(crate) fn narrow(&self, operations: &mut i32, kind: ResourceType, name: &str) {
+        if *operations > 0 {
+            let is_told = kind != ResourceType::Cluster || self.allows_on_cluster(Operation::Describe);
+            let allowed =
+                kind.operations().iter().filter(|operation| is_told && self.allows(**operation, kind, name));
+            *operations = allowed.fold(0, |bits, operation| bits | 1 << *operation as i32);
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! A connection with TLS or without, as one kind of [`Transport`].
+//!
+//! **Invariants** (T9): what is sealed stays in its owner's queue until the socket has taken all of it, so that nobody
+//! has to ask about a second queue; and while anything is read and not handed on, the channel is ready.
+
+use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write as _};
+
+use bytes::{Buf as _, BytesMut};
+use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, Sent, Transport};
+use klamm_security::rustls::Connection;
+
+use crate::framing::send_all;
+
+/// Sealed, or read, at once: it stays in the processor's cache between the steps.
+const PIECE_BYTES: usize = 64 << 10;
+/// Read at once of a handshake.
+const HANDSHAKE_PIECE_BYTES: usize = 4 << 10;
+/// The first byte of a record of a handshake, and of an alert.
+const FIRST_BYTES: [u8; 2] = [0x16, 0x15];
+const READ: Interest = Interest { read: true, write: false };
+
+/// See the module.
+pub(crate) struct Channel<T> {
+    socket: T,
+    tls: Option<Box<Tls>>,
+}
+
+struct Tls {
+    connection: Connection,
+    /// From the socket, not yet opened.
+    received: BytesMut,
+    /// For the socket.
+    sealed: OutQueue,
+    /// How much of the owner's queue that stands for.
+    sealed_bytes: usize,
+}
+
+impl<T: Transport> Channel<T> {
+    pub(crate) fn plain(socket: T) -> Self {
+        Self { socket, tls: None }
+    }
+
+    /// Shakes hands; off this thread where a signature `is_slow`. `may_take` is asked for each piece that arrives.
+    pub(crate) async fn secure<H: Host>(
+        host: &H,
+        mut socket: T,
+        connection: Connection,
+        is_slow: bool,
+        mut may_take: impl FnMut(usize) -> io::Result<()>,
+    ) -> io::Result<Self> {
+        let mut tls = Box::new(Tls {
+            connection,
+            received: BytesMut::new(),
+            sealed: OutQueue::default(),
+            sealed_bytes: 0,
+        });
+        tls.connection.set_buffer_limit(None);
+        let (mut is_first, mut opened) = (true, Ok(()));
+        loop {
+            // An alert, too.
+            tls.take_records()?;
+            let sent = send_all(&mut socket, std::mem::take(&mut tls.sealed)).await;
+            opened.and(sent)?;
+            if !tls.connection.is_handshaking() {
+                return Ok(Self { socket, tls: Some(tls) });
+            }
+            while tls.received.is_empty() {
+                match tls.receive(&mut socket, HANDSHAKE_PIECE_BYTES) {
+                    Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                    Ok(count) => may_take(count)?,
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => socket.ready(READ).await?,
+                    Err(error) => return Err(error),
+                }
+            }
+            // Who speaks no TLS would read an alert as the length of a frame (P6).
+            if std::mem::take(&mut is_first) && !FIRST_BYTES.contains(&tls.received[0]) {
+                return Err(io::Error::new(
+                    ErrorKind::InvalidData,
+                    "the other end speaks plaintext, and this is TLS",
+                ));
+            }
+            let may_sign = is_slow && tls.connection.negotiated_key_exchange_group().is_none();
+            let open = move || (tls.open(), tls);
+            (opened, tls) = if may_sign { host.offload(Pool::Cpu, open).await } else { open() };
+        }
+    }
+
+    /// The other end's certificate, which is verified.
+    pub(super) fn certificate(&self) -> Option<&[u8]> {
+        Some(self.tls.as_ref()?.connection.peer_certificates()?.first()?)
+    }
+}
+
+impl<T: Transport> Transport for Channel<T> {
+    fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.socket.try_read(into) };
+        let before = into.len();
+        let filled = tls.fill(&mut self.socket, into);
+        match (filled, into.len() - before) {
+            (Err(error), count) if count == 0 || error.kind() != ErrorKind::WouldBlock => Err(error),
+            (_, count) => Ok(count),
+        }
+    }
+
+    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent> {
+        let Some(tls) = &mut self.tls else { return self.socket.try_send(queue, bytes_max) };
+        let mut sent = Sent::default();
+        while !queue.is_empty() && sent.bytes < bytes_max && !sent.is_full {
+            if tls.sealed.is_empty() {
+                tls.seal(queue)?;
+            }
+            sent.is_full = self.socket.try_send(&mut tls.sealed, usize::MAX)?.is_full;
+            if tls.sealed.is_empty() {
+                queue.advance(tls.sealed_bytes);
+                sent.bytes += tls.sealed_bytes;
+            }
+        }
+        Ok(sent)
+    }
+
+    async fn ready(&mut self, interest: Interest) -> io::Result<()> {
+        match &self.tls {
+            Some(tls) if interest.read && tls.has_unread() => Ok(()),
+            _ => self.socket.ready(interest).await,
+        }
+    }
+}
+
+impl Tls {
+    fn has_unread(&self) -> bool {
+        !self.received.is_empty() || !self.connection.wants_read()
+    }
+
+    /// Until `into` has no room, or the connection has ended.
+    fn fill(&mut self, socket: &mut impl Transport, into: &mut BytesMut) -> io::Result<()> {
+        while let room @ 1.. = into.capacity() - into.len() {
+            let mut reader = self.connection.reader();
+            match reader.fill_buf() {
+                Ok([]) => break,
+                Ok(opened) => {
+                    let count = opened.len().min(room);
+                    into.extend_from_slice(&opened[..count]);
+                    reader.consume(count);
+                }
+                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
+                Err(_) => {
+                    if self.received.is_empty()
+                        && self.receive(socket, room.clamp(HANDSHAKE_PIECE_BYTES, PIECE_BYTES))? == 0
+                    {
+                        break;
+                    }
+                    self.open()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// An idle connection keeps no buffer.
+    fn receive(&mut self, socket: &mut impl Transport, bytes: usize) -> io::Result<usize> {
+        self.received.reserve(bytes);
+        socket.try_read(&mut self.received).inspect_err(|_| self.received = BytesMut::new())
+    }
+
+    fn open(&mut self) -> io::Result<()> {
+        let count = self.connection.read_tls(&mut &self.received[..])?;
+        self.received.advance(count);
+        match self.connection.process_new_packets() {
+            Ok(state) if count > 0 && state.tls_bytes_to_write() <= PIECE_BYTES => Ok(()),
+            // It has said farewell, or asks for answers of TLS's own without end.
+            Ok(_) => Err(ErrorKind::ConnectionAborted.into()),
+            Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("TLS: {error}"))),
+        }
+    }
+
+    /// Seals the front of `queue`: bytes up to and with one region of a file, which sendfile cannot carry here (T10).
+    fn seal(&mut self, queue: &OutQueue) -> io::Result<()> {
+        let (mut slices, mut room, mut of_file) = (Vec::new(), PIECE_BYTES, Vec::new());
+        for part in queue.parts() {
+            match part {
+                _ if room == 0 => break,
+                OutPart::Bytes(bytes) => {
+                    let count = bytes.len().min(room);
+                    slices.push(IoSlice::new(&bytes[..count]));
+                    room -= count;
+                }
+                OutPart::File(region) => {
+                    of_file = vec![0; (region.len_bytes as usize).min(room)];
+                    match region.read_at(&mut of_file, region.position)? {
+                        0 => return Err(io::Error::other("the segment ends before the region")),
+                        count => of_file.truncate(count),
+                    }
+                    break;
+                }
+            }
+        }
+        slices.push(IoSlice::new(&of_file));
+        self.sealed_bytes = self.connection.writer().write_vectored(&slices)?;
+        self.take_records()
+    }
+
+    fn take_records(&mut self) -> io::Result<()> {
+        while self.connection.wants_write() {
+            let mut records = Vec::new();
+            self.connection.write_tls(&mut records)?;
+            self.sealed.push(OutPart::Bytes(records.into()));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::sync::{Arc, Mutex};
+
+    use klamm_host::{RealHost, sim};
+    use klamm_security::rustls::{ClientConnection, ServerConnection};
+    use klamm_security::tls::{Ciphers, Identity};
+    use klamm_security::{authority, stores::Store};
+
+    use super::*;
+    use crate::framing::read_frame;
+
+    /// One end of two pipes that give so many bytes at once, and hold few more: in a handshake both ends write at once.
+    struct Narrow([Arc<Mutex<VecDeque<u8>>>; 2], usize);
+
+    impl Transport for Narrow {
+        fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
+            let mut pipe = self.0[0].lock().unwrap();
+            let count = pipe.len().min(self.1).min(into.capacity() - into.len());
+            into.extend(pipe.drain(..count));
+            if count == 0 { Err(ErrorKind::WouldBlock.into()) } else { Ok(count) }
+        }
+
+        fn try_send(&mut self, queue: &mut OutQueue, _: usize) -> io::Result<Sent> {
+            let mut pipe = self.0[1].lock().unwrap();
+            let Some(OutPart::Bytes(first)) = queue.parts().next() else { return Ok(Sent::default()) };
+            let bytes = first.len().min(self.1 + 8 - pipe.len());
+            pipe.extend(&first[..bytes]);
+            queue.advance(bytes);
+            Ok(Sent { bytes, is_full: !queue.is_empty() })
+        }
+
+        async fn ready(&mut self, interest: Interest) -> io::Result<()> {
+            for _ in 0..1_000 {
+                let [come, going] = self.0.each_ref().map(|pipe| pipe.lock().unwrap().len());
+                if interest.read && come > 0 || interest.write && going < self.1 + 8 {
+                    return Ok(());
+                }
+                tokio::task::yield_now().await;
+            }
+            panic!("both ends wait")
+        }
+    }
+
+    #[test]
+    fn t9_records_arrive_wherever_they_are_cut() {
+        // rustls checks certificates by the machine's clock.
+        let now = RealHost::new().wall();
+        let (key, authority) = authority::found(now).unwrap();
+        let issued = authority::issue(&key, "a", vec!["a".to_owned()], now).unwrap();
+        let [trusted, own] =
+            [authority, issued].map(|pem| Store::read(pem.as_bytes(), None, Some("")).unwrap());
+        for (protocol, width, bytes) in [
+            ("TLSv1.3", 1, 17_000),
+            ("TLSv1.2", 1, 300),
+            ("TLSv1.3", 5_001, 200_000),
+            ("TLSv1.3", 1 << 20, 200_000),
+        ] {
+            let ciphers = Ciphers::new(&[protocol.to_owned()], &[]).unwrap();
+            let server =
+                ServerConnection::new(ciphers.server(&Identity::of(&own, now).unwrap(), None).unwrap());
+            let client =
+                ClientConnection::new(ciphers.client(None, &trusted, true).unwrap(), "a".try_into().unwrap());
+            let body: Vec<u8> = (0..bytes).map(|at: u32| (at % 251) as u8).collect();
+            let (up, down) = (Arc::default(), Arc::default());
+            let ends = (Narrow([Arc::clone(&up), Arc::clone(&down)], width), Narrow([down, up], width));
+            sim::run(0, |host| async move {
+                let talk = async |end, connection: Connection, turns: [bool; 2]| {
+                    let mut channel =
+                        Channel::secure(&host, end, connection, false, |_| Ok(())).await.unwrap();
+                    for sends in turns {
+                        if sends {
+                            let mut output = OutQueue::default();
+                            output.push(OutPart::Bytes([&bytes.to_be_bytes(), &body[..]].concat().into()));
+                            send_all(&mut channel, output).await.unwrap();
+                        } else {
+                            let frame =
+                                read_frame(&mut channel, &mut BytesMut::new(), 1 << 20).await.unwrap();
+                            assert!(frame.unwrap() == body);
+                        }
+                    }
+                };
+                tokio::join!(
+                    talk(ends.0, server.unwrap().into(), [false, true]),
+                    talk(ends.1, client.unwrap().into(), [true, false])
+                );
+            });
+        }
+    }
+}

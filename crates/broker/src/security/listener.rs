@@ -1,0 +1,294 @@
+//! From a listener's keys to what its two ends need, or to the one line that says what is wrong.
+//!
+//! **Invariant:** what is asked for and not served is an error, never a weaker listener.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_cluster::config::broker_definitions;
+use klamm_cluster::image::ScramCredential;
+use klamm_protocol::time::WallMs;
+use klamm_security::acl::Asker;
+use klamm_security::jaas::{self, Module, PLAIN_MODULE, SCRAM_MODULE};
+use klamm_security::mapping::MappingRules;
+use klamm_security::rustls::{ClientConfig, ServerConfig};
+use klamm_security::sasl::{Login, Mechanism};
+use klamm_security::stores::Store;
+use klamm_security::tls::{Ciphers, Identity};
+
+use super::keys::{Keys, SecurityError};
+use crate::config::{SecurityProtocol, decode_text};
+
+const CLIENT_AUTH: &str = "ssl.client.auth";
+const JAAS: &str = "sasl.jaas.config";
+const KEY_STORE: &str = "ssl.keystore.location";
+const TRUST_STORE: &str = "ssl.truststore.location";
+const SERVED: &str = "served are PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512";
+/// What changes a login, and is not there.
+const UNSERVED_OF_SASL: [&str; 5] = [
+    "connections.max.reauth.ms",
+    "sasl.client.callback.handler.class",
+    "sasl.login.callback.handler.class",
+    "sasl.login.class",
+    "sasl.server.callback.handler.class",
+];
+
+/// What this node does with a listener.
+#[derive(Clone, Copy)]
+pub(super) struct Uses {
+    pub(super) protocol: SecurityProtocol,
+    /// It opens it; with whether only this machine reaches it.
+    pub(super) opens: Option<bool>,
+    /// It connects to that of other nodes; with the key that names its mechanism.
+    pub(super) connects: Option<&'static str>,
+}
+
+/// One listener's TLS and SASL, replaced as a whole.
+#[derive(Default)]
+pub(crate) struct ListenerSecurity {
+    pub(super) identity: Option<Identity>,
+    pub(super) server: Option<Arc<ServerConfig>>,
+    pub(crate) client: Option<Arc<ClientConfig>>,
+    /// Where a certificate says who a client is.
+    pub(super) rules: Option<MappingRules>,
+    /// None where nobody logs in.
+    pub(super) mechanisms: Vec<Mechanism>,
+    pub(super) plain_users: BTreeMap<String, String>,
+    /// As whom this node logs in to others.
+    pub(crate) login: Option<Login>,
+    /// What a server would keep of that, for SCRAM.
+    pub(super) own_credential: Option<ScramCredential>,
+    pub(super) frame_bytes_max: usize,
+}
+
+impl ListenerSecurity {
+    /// Opening a store takes milliseconds.
+    pub(super) fn new(keys: &Keys, uses: Uses, now: WallMs, random: u128) -> Result<Self, SecurityError> {
+        let mut this = Self::default();
+        if uses.protocol != SecurityProtocol::Plaintext || keys.get("authorizer.class.name").is_some() {
+            refuse_unless_default(keys, "", "principal.builder.class")?;
+        }
+        if uses.protocol.has_tls() {
+            this.add_tls(keys, uses, now)?;
+        }
+        if uses.protocol.has_sasl() {
+            this.add_sasl(keys, uses, random)?;
+        }
+        Ok(this)
+    }
+
+    /// Whom other nodes take this one for.
+    pub(super) fn own_principal(&self) -> String {
+        let by_certificate = || self.rules.as_ref()?.name_of(&self.identity.as_ref()?.certificate.subject);
+        let name = self.login.as_ref().map(|login| login.user.clone()).or_else(by_certificate);
+        name.map_or_else(|| Asker::ANONYMOUS.to_owned(), |name| format!("User:{name}"))
+    }
+
+    /// Clients and ACLs know a certificate by its names, which a renewal keeps (T8).
+    pub(super) fn check_successor(&self, next: &Self, keys: &Keys) -> Result<(), SecurityError> {
+        let Some((old, new)) = self.identity.as_ref().zip(next.identity.as_ref()) else { return Ok(()) };
+        let (old, new) = (&old.certificate, &new.certificate);
+        let problem = if old.subject != new.subject && !keys.is("ssl.allow.dn.changes", "true") {
+            format!(
+                "the subject was {} and is {}; restart, with ssl.allow.dn.changes for next time",
+                old.subject, new.subject
+            )
+        } else if !old.names.is_subset(&new.names) && !keys.is("ssl.allow.san.changes", "true") {
+            format!(
+                "the names were {:?} and are {:?}; restart, with ssl.allow.san.changes for next time",
+                old.names, new.names
+            )
+        } else {
+            return Ok(());
+        };
+        Err(keys.error(KEY_STORE, problem))
+    }
+
+    fn add_tls(&mut self, keys: &Keys, uses: Uses, now: WallMs) -> Result<(), SecurityError> {
+        refuse_unless_default(keys, "", "ssl.engine.factory.class")?;
+        let ciphers = Ciphers::new(&keys.list("ssl.enabled.protocols"), &keys.list("ssl.cipher.suites"));
+        let ciphers = ciphers.map_err(|(key, problem)| keys.error(key, problem))?;
+        let key_password = keys.get("ssl.key.password").or(keys.get("ssl.keystore.password")).or(Some(""));
+        self.identity = store(keys, "keystore", &["key", "certificate.chain"], key_password, |store| {
+            Identity::of(&store, now)
+        })?;
+        let trusted = store(keys, "truststore", &["certificates"], None, Ok)?;
+        // Java would trust every public authority (T6).
+        let trust = |what: &str| {
+            trusted.as_ref().ok_or_else(|| {
+                keys.error(TRUST_STORE, format!("is missing; name who signs the certificates of {what}"))
+            })
+        };
+        let unusable = |error| keys.error(TRUST_STORE, error);
+        if uses.opens.is_some() {
+            let identity = self
+                .identity
+                .as_ref()
+                .ok_or_else(|| keys.error(KEY_STORE, "is missing; TLS needs a key and its certificate"))?;
+            // Beside logins only the listener's own key counts (T5).
+            let wish = if uses.protocol.has_sasl() { keys.own(CLIENT_AUTH) } else { keys.get(CLIENT_AUTH) };
+            let clients = match wish.filter(|wish| !wish.eq_ignore_ascii_case("none")) {
+                Some(wish) => Some((trust("clients")?, !wish.eq_ignore_ascii_case("requested"))),
+                None => None,
+            };
+            self.server = Some(ciphers.server(identity, clients).map_err(unusable)?);
+            if clients.is_some() && !uses.protocol.has_sasl() {
+                let key = "ssl.principal.mapping.rules";
+                self.rules = Some(
+                    MappingRules::parse(keys.get(key).unwrap_or("DEFAULT"))
+                        .map_err(|why| keys.error(key, why))?,
+                );
+            }
+        }
+        if uses.connects.is_some() {
+            let checks_name = keys.get("ssl.endpoint.identification.algorithm").is_some();
+            self.client = Some(
+                ciphers
+                    .client(self.identity.as_ref(), trust("the other nodes")?, checks_name)
+                    .map_err(unusable)?,
+            );
+        }
+        Ok(())
+    }
+
+    fn add_sasl(&mut self, keys: &Keys, uses: Uses, random: u128) -> Result<(), SecurityError> {
+        let named = |key, name: &str| {
+            Mechanism::named(name).ok_or_else(|| keys.error(key, format!("names {name:?}; {SERVED}")))
+        };
+        if let Some(is_loopback) = uses.opens {
+            let key = "sasl.enabled.mechanisms";
+            for name in keys.get(key).unwrap_or_default().split(',') {
+                let mechanism = named(key, name.trim())?;
+                let options = options(keys, mechanism)?;
+                if mechanism == Mechanism::Plain {
+                    self.plain_users = plain_users(keys, options, is_loopback || uses.protocol.has_tls())?;
+                }
+                self.mechanisms.push(mechanism);
+            }
+            self.frame_bytes_max =
+                keys.get("sasl.server.max.receive.size").and_then(|text| text.parse().ok()).unwrap_or(0);
+        }
+        if let Some(key) = uses.connects {
+            let mechanism = named(key, keys.get(key).unwrap_or_default())?;
+            let mut options = options(keys, mechanism)?;
+            let (user, password) =
+                options.remove("username").zip(options.remove("password")).ok_or_else(|| {
+                    jaas_error(
+                        keys,
+                        mechanism,
+                        "needs the username and the password by which this node logs in to others",
+                    )
+                })?;
+            if let Mechanism::Scram(hash) = mechanism {
+                self.own_credential = Some(hash.credential_of(&password, random));
+            }
+            self.login = Some(Login { mechanism, user, password });
+        }
+        Ok(())
+    }
+}
+
+/// What `take` makes of `ssl.KIND.*`, which is in a file or in the `inline` keys (T3).
+fn store<T>(
+    keys: &Keys,
+    kind: &str,
+    inline: &[&str],
+    key_password: Option<&str>,
+    take: impl FnOnce(Store) -> Result<T, String>,
+) -> Result<Option<T>, SecurityError> {
+    let key = |last: &str| format!("ssl.{kind}.{last}");
+    let texts: Vec<&str> = inline.iter().filter_map(|last| keys.get(&key(last))).collect();
+    let joined = texts.join("\n");
+    let (blamed, place, bytes) = match (keys.get(&key("location")), texts.len()) {
+        (None, 0) => return Ok(None),
+        (Some(path), 0) => (key("location"), format!("{path}: "), keys.file(&key("location"), path)?),
+        (None, count) if count == inline.len() => (key(inline[0]), String::new(), joined.as_bytes()),
+        (None, _) => {
+            return Err(keys.error(&key(inline[0]), "a key and its certificate.chain are given together"));
+        }
+        (Some(_), _) => {
+            return Err(
+                keys.error(&key("location"), format!("is given beside {}; remove one", key(inline[0])))
+            );
+        }
+    };
+    let store =
+        Store::read(bytes, keys.get(&key("password")), key_password).map_err(|error| error.to_string());
+    store.and_then(take).map(Some).map_err(|why| keys.error(&blamed, format!("{place}{why}")))
+}
+
+fn plain_users(
+    keys: &Keys,
+    options: BTreeMap<String, String>,
+    is_private: bool,
+) -> Result<BTreeMap<String, String>, SecurityError> {
+    let allow = "klamm.sasl.plain.allow.cleartext";
+    if !is_private && !keys.is(allow, "true") {
+        let problem = format!(
+            "PLAIN would send passwords over the network as they are; use SASL_SSL or SCRAM, or set {allow}=true"
+        );
+        return Err(keys.error("sasl.enabled.mechanisms", problem));
+    }
+    let users = options
+        .into_iter()
+        .filter_map(|(key, password)| Some((key.strip_prefix("user_")?.to_owned(), password)));
+    let users: BTreeMap<_, _> = users.collect();
+    if users.is_empty() {
+        return Err(jaas_error(
+            keys,
+            Mechanism::Plain,
+            format!("names no user; write {PLAIN_MODULE} required user_NAME=\"PASSWORD\";"),
+        ));
+    }
+    Ok(users)
+}
+
+/// Of the JAAS text for a mechanism: the listener's, else the file's.
+fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>, SecurityError> {
+    let prefix = format!("{}.", mechanism.name().to_lowercase());
+    UNSERVED_OF_SASL.iter().try_for_each(|key| refuse_unless_default(keys, &prefix, key))?;
+    let modules: Vec<Module> = match (keys.own(&format!("{prefix}{JAAS}")), &keys.jaas_file) {
+        (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(keys, mechanism, error))?,
+        (None, Some(path)) => {
+            let sections = jaas::parse_file(&decode_text(keys.file("KAFKA_OPTS", path)?));
+            let mut sections =
+                sections.map_err(|error| keys.error("KAFKA_OPTS", format!("{path} {error}")))?;
+            let own = sections.remove(&format!("{}.KafkaServer", keys.name.to_lowercase()));
+            own.or_else(|| sections.remove("KafkaServer")).unwrap_or_default()
+        }
+        (None, None) => Vec::new(),
+    };
+    if let Some(other) =
+        modules.iter().find(|module| ![PLAIN_MODULE, SCRAM_MODULE].contains(&module.class.as_str()))
+    {
+        return Err(jaas_error(
+            keys,
+            mechanism,
+            format!("{} is a class that Klamm does not have", other.class),
+        ));
+    }
+    let class = if mechanism == Mechanism::Plain { PLAIN_MODULE } else { SCRAM_MODULE };
+    Ok(modules
+        .into_iter()
+        .find(|module| module.class == class)
+        .map(|module| module.options)
+        .unwrap_or_default())
+}
+
+fn jaas_error(keys: &Keys, mechanism: Mechanism, problem: impl ToString) -> SecurityError {
+    SecurityError {
+        key: keys.prefixed(&format!("{}.{JAAS}", mechanism.name().to_lowercase())),
+        problem: problem.to_string(),
+    }
+}
+
+/// `prefix` is that of a mechanism, or none.
+fn refuse_unless_default(keys: &Keys, prefix: &str, key: &str) -> Result<(), SecurityError> {
+    let of_mechanism = format!("{prefix}{key}");
+    let given = if keys.own(&of_mechanism).is_some() { &of_mechanism } else { key };
+    match keys.get(given).filter(|value| Some(*value) != broker_definitions().get(key).and_then(|it| it.default)) {
+        None => Ok(()),
+        Some(class) if key.ends_with(".class") => Err(keys.error(given, format!("{class} is a class that Klamm does not have"))),
+        Some(_) => Err(keys.error(given, "is not served yet: a login lasts as long as its connection and its user; remove it if that will do")),
+    }
+}

@@ -1,0 +1,299 @@
+//! From an accepted socket to a principal: the TLS handshake, then SASL.
+//!
+//! **Invariants:** before that nothing is decoded but ApiVersions, SaslHandshake and SaslAuthenticate (P1); it takes ten
+//! seconds at most (P2), and memory of a budget of its own (P3).
+
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use klamm_cluster::image::MetadataImage;
+use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+use klamm_security::acl::Asker;
+use klamm_security::certificate::Certificate;
+use klamm_security::rustls::ServerConnection;
+use klamm_security::sasl::{Mechanism, Server, Step, Users};
+
+use super::channel::Channel;
+use super::listener::ListenerSecurity;
+use super::node::{Secured, Security};
+use crate::config::SecurityProtocol;
+use crate::framing::send_all;
+use crate::limits::memory::MemoryClaim;
+use crate::request::{CloseReason, Frame, Handled, Response};
+
+const LOGIN_MS_MAX: u64 = 10_000;
+/// What each connection may send whatever others have: enough for a hello, a chain of certificates and any login.
+const GRANTED_BYTES: usize = 12 << 10;
+const PIECE_BYTES: usize = 2 << 10;
+
+/// Who is at the other end of a connection.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pub(crate) asker: Arc<Asker>,
+    /// By which it has logged in.
+    user: Option<User>,
+}
+
+#[derive(Clone)]
+enum User {
+    Plain(Arc<Secured>, String),
+    Scram((i8, Arc<str>)),
+}
+
+impl Session {
+    pub(crate) fn anonymous(ip: IpAddr) -> Self {
+        Self { asker: Arc::new(Asker::new(Asker::ANONYMOUS.to_owned(), ip)), user: None }
+    }
+
+    /// A user who is deleted is let go at the next request; Kafka serves such a connection on.
+    pub(crate) fn check(&self, has_user: impl FnOnce(&(i8, Arc<str>)) -> bool) -> Result<(), CloseReason> {
+        let is_there = match &self.user {
+            None => true,
+            Some(User::Plain(listener, name)) => listener.in_force.load().plain_users.contains_key(name),
+            Some(User::Scram(key)) => has_user(key),
+        };
+        if is_there { Ok(()) } else { Err(CloseReason::Refused("its user is deleted".to_owned())) }
+    }
+}
+
+/// A listener, as one who connects meets it.
+pub(crate) struct Entrance<'a, H> {
+    pub(crate) host: &'a H,
+    pub(crate) security: &'a Security,
+    pub(crate) listener: &'a str,
+    pub(crate) peer: IpAddr,
+    /// The metadata with its users; `None` for a controller that has none yet, and knows its own login alone.
+    pub(crate) image: &'a (dyn Fn() -> Option<Arc<MetadataImage>> + Sync),
+    pub(crate) api_versions: &'a (dyn Fn(Frame) -> Handled + Sync),
+}
+
+impl<H: Host> Entrance<'_, H> {
+    /// The connection, and who is at its other end.
+    pub(crate) async fn enter(
+        &self,
+        socket: H::Transport,
+    ) -> Result<(Channel<H::Transport>, Session), CloseReason> {
+        let listener = &self.security.listeners[self.listener];
+        if listener.uses.protocol == SecurityProtocol::Plaintext {
+            return Ok((Channel::plain(socket), Session::anonymous(self.peer)));
+        }
+        tokio::select! { biased;
+            // On the heap: a connection that serves has no use for this room.
+            entered = Box::pin(self.admit(listener, socket)) => entered,
+            () = self.host.sleep_until(self.host.mono().plus_ms(LOGIN_MS_MAX)) => Err(CloseReason::Idle),
+        }
+    }
+
+    /// Says why a connection has ended, aloud where somebody has made a mistake.
+    pub(crate) fn tell(&self, reason: &CloseReason) {
+        let complain = |what| self.security.complain(self.listener, self.peer, self.host.mono(), what);
+        match reason {
+            CloseReason::Refused(_) => complain(reason),
+            CloseReason::FrameLength(length) if length >> 16 == 0x1603 => {
+                complain(&"the other end speaks TLS, and this is plaintext")
+            }
+            _ => {}
+        }
+    }
+
+    async fn admit(
+        &self,
+        listener: &Arc<Secured>,
+        socket: H::Transport,
+    ) -> Result<(Channel<H::Transport>, Session), CloseReason> {
+        let settings = listener.in_force.load_full();
+        let mut allowance =
+            Allowance { claim: MemoryClaim::new(self.security.strangers_memory.clone()), bytes: 0 };
+        let channel = match settings.server.clone().zip(settings.identity.as_ref()) {
+            None => Channel::plain(socket),
+            Some((server, identity)) => {
+                let connection =
+                    ServerConnection::new(server).map_err(|error| CloseReason::Io(error.to_string()))?;
+                Channel::secure(self.host, socket, connection.into(), identity.is_slow(), |bytes| {
+                    allowance.take(bytes)
+                })
+                .await?
+            }
+        };
+        let session = |name: &str, user| Session {
+            asker: Arc::new(Asker::new(format!("User:{name}"), self.peer)),
+            user,
+        };
+        if listener.uses.protocol.has_sasl() {
+            let mut stranger = Stranger { channel, allowance, frame_bytes_max: settings.frame_bytes_max };
+            let (mechanism, name) = self.log_in(&settings, &mut stranger).await?;
+            let user = match mechanism {
+                Mechanism::Plain => User::Plain(listener.clone(), name.clone()),
+                Mechanism::Scram(hash) => User::Scram((hash as i8, name.as_str().into())),
+            };
+            return Ok((stranger.channel, session(&name, Some(user))));
+        }
+        let Some((der, rules)) = channel.certificate().zip(settings.rules.as_ref()) else {
+            return Ok((channel, Session::anonymous(self.peer)));
+        };
+        let subject = Certificate::parse(der).map(|certificate| certificate.subject);
+        match subject.as_ref().and_then(|subject| rules.name_of(subject)) {
+            Some(name) => Ok((channel, session(&name, None))),
+            None => Err(CloseReason::Refused(format!(
+                "none of ssl.principal.mapping.rules matches {:?}",
+                subject.unwrap_or_default()
+            ))),
+        }
+    }
+
+    /// The mechanism that the client asks for, and whether its tokens come in requests or bare (S1).
+    async fn agree(
+        &self,
+        settings: &ListenerSecurity,
+        stranger: &mut Stranger<H::Transport>,
+    ) -> Result<(Mechanism, bool), CloseReason> {
+        let mut expected = &[ApiKey::ApiVersions, ApiKey::SaslHandshake][..];
+        let mut frame = loop {
+            let frame = stranger.request(expected).await?;
+            if frame.api == ApiKey::SaslHandshake {
+                break frame;
+            }
+            if frame.api.versions().contains(&frame.header.api_version) {
+                expected = &expected[1..];
+            }
+            stranger.answer((self.api_versions)(frame)).await?;
+        };
+        let asked: SaslHandshakeRequest = frame.decode()?;
+        let mechanism =
+            Mechanism::named(&asked.mechanism).filter(|mechanism| settings.mechanisms.contains(mechanism));
+        let error_code = mechanism.map_or(ErrorCode::UnsupportedSaslMechanism.code(), |_| 0);
+        let mechanisms = settings.mechanisms.iter().map(|mechanism| mechanism.name().into()).collect();
+        stranger.answer(frame.meta().reply(&SaslHandshakeResponse { error_code, mechanisms })).await?;
+        let refused =
+            || CloseReason::Refused("its mechanism is not among sasl.enabled.mechanisms".to_owned());
+        Ok((mechanism.ok_or_else(refused)?, frame.header.api_version > 0))
+    }
+
+    async fn log_in(
+        &self,
+        settings: &ListenerSecurity,
+        stranger: &mut Stranger<H::Transport>,
+    ) -> Result<(Mechanism, String), CloseReason> {
+        let (mechanism, has_requests) = self.agree(settings, stranger).await?;
+        let mut server = Server::new(mechanism);
+        loop {
+            let (meta, token) = if has_requests {
+                let mut frame = stranger.request(&[ApiKey::SaslAuthenticate]).await?;
+                (Some(frame.meta()), frame.decode::<SaslAuthenticateRequest>()?.auth_bytes)
+            } else {
+                (None, stranger.frame().await?)
+            };
+            let image = (self.image)();
+            let own = settings.login.as_ref().filter(|login| image.is_none() && login.mechanism == mechanism);
+            let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
+            let users = Users { plain: &settings.plain_users, image: &image.unwrap_or_default(), extra };
+            let (user, token) = match server.step(&token, users, self.host.random()) {
+                Step::More(token) => (None, token),
+                Step::Done(user, token) => (Some(user), token),
+                Step::Failed => {
+                    self.security.failed_logins.inc();
+                    self.host.sleep_until(self.host.mono().plus_ms(self.security.failure_delay_ms)).await;
+                    let (error_code, error_message) =
+                        (ErrorCode::SaslAuthenticationFailed.code(), Some(mechanism.failure().into()));
+                    if let Some(meta) = meta {
+                        stranger
+                            .answer(meta.reply(&SaslAuthenticateResponse {
+                                error_code,
+                                error_message,
+                                ..Default::default()
+                            }))
+                            .await?;
+                    }
+                    return Err(CloseReason::Refused(format!(
+                        "wrong user or password for {}",
+                        mechanism.name()
+                    )));
+                }
+            };
+            let answer = match meta {
+                Some(meta) => {
+                    meta.reply(&SaslAuthenticateResponse { auth_bytes: token.into(), ..Default::default() })
+                }
+                None => Handled::Reply(Response::framed(token.into())),
+            };
+            stranger.answer(answer).await?;
+            if let Some(user) = user {
+                return Ok((mechanism, user));
+            }
+        }
+    }
+}
+
+/// What a connection has sent before its login.
+struct Allowance {
+    claim: MemoryClaim,
+    bytes: usize,
+}
+
+impl Allowance {
+    fn take(&mut self, bytes: usize) -> io::Result<()> {
+        self.bytes += bytes;
+        if self.claim.resize(self.bytes.saturating_sub(GRANTED_BYTES)) {
+            Ok(())
+        } else {
+            Err(ErrorKind::OutOfMemory.into())
+        }
+    }
+}
+
+/// A connection that has not logged in.
+struct Stranger<T> {
+    channel: Channel<T>,
+    allowance: Allowance,
+    frame_bytes_max: usize,
+}
+
+impl<T: Transport> Stranger<T> {
+    async fn request(&mut self, expected: &[ApiKey]) -> Result<Frame, CloseReason> {
+        Frame::parse(self.frame().await?, expected).map_err(|reason| match reason {
+            CloseReason::NotServed(what) => {
+                CloseReason::Refused(format!("it sends {what} without a login, which this listener asks for"))
+            }
+            other => other,
+        })
+    }
+
+    async fn frame(&mut self) -> Result<Bytes, CloseReason> {
+        let length = self.read(4).await?.get_i32();
+        let bytes = usize::try_from(length).ok().filter(|bytes| *bytes <= self.frame_bytes_max);
+        self.read(bytes.ok_or(CloseReason::FrameLength(length))?).await
+    }
+
+    /// Not a byte more: what comes behind a login is for others to read.
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, CloseReason> {
+        let mut all = Vec::new();
+        while all.len() < bytes {
+            let mut piece = BytesMut::with_capacity((bytes - all.len()).min(PIECE_BYTES));
+            match self.channel.try_read(&mut piece) {
+                Ok(0) => return Err(CloseReason::PeerClosed),
+                Ok(count) => {
+                    self.allowance.take(count)?;
+                    all.extend_from_slice(&piece);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    drop(piece);
+                    self.channel.ready(Interest { read: true, write: false }).await?;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(all.into())
+    }
+
+    async fn answer(&mut self, handled: Handled) -> Result<(), CloseReason> {
+        let mut output = OutQueue::default();
+        handled.finish().await?.parts.into_iter().for_each(|part: OutPart| output.push(part));
+        Ok(send_all(&mut self.channel, output).await?)
+    }
+}

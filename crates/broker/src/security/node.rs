@@ -1,0 +1,178 @@
+//! All listeners of a node, each with the settings in force.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use klamm_cluster::config::ConfigLayers;
+use klamm_host::{Host, Pool};
+use klamm_protocol::time::MonoMs;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Notify;
+
+use super::access::authorizer_of;
+use super::keys::{Keys, SecurityError};
+use super::listener::{ListenerSecurity, Uses};
+use crate::config::{BrokerConfig, Listener, SecurityProtocol};
+use crate::limits::memory::MemoryBudget;
+
+/// What all together may take who have not logged in (P3).
+const STRANGERS_BYTES_MAX: usize = 32 << 20;
+/// Of what strangers do wrong one line is written in so long, for each listener.
+const COMPLAINT_MS_MIN: u64 = 10_000;
+
+/// Opens the stores of `config` and judges its listeners as a start does; gives what a start would warn of. May block.
+///
+/// # Errors
+/// [`SecurityError`], for which a start would end.
+pub fn check_security<H: Host>(host: &H, config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
+    Security::read(host, config).map(|(_, warnings)| warnings)
+}
+
+/// A node's listeners.
+pub(crate) struct Security {
+    pub(super) listeners: BTreeMap<String, Arc<Secured>>,
+    pub(super) jaas_file: Option<PathBuf>,
+    pub(super) strangers_memory: Arc<MemoryBudget>,
+    /// `connection.failed.authentication.delay.ms`.
+    pub(super) failure_delay_ms: u64,
+    pub(super) reload_asked: Notify,
+    pub(crate) failed_logins: Counter,
+    pub(crate) failed_reloads: Counter,
+}
+
+/// One of them.
+pub(super) struct Secured {
+    pub(super) uses: Uses,
+    pub(super) in_force: ArcSwap<ListenerSecurity>,
+    /// What was tried last, and how often it has failed.
+    pub(super) tried: Mutex<(Keys, u32)>,
+    quiet_until_ms: AtomicU64,
+}
+
+/// As whom, and how, this node connects to a listener of others.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) client_id: String,
+    listener: Option<Arc<Secured>>,
+}
+
+impl Caller {
+    /// Without TLS or a login.
+    pub(crate) fn plain(client_id: String) -> Self {
+        Self { client_id, listener: None }
+    }
+
+    /// The same under another client id.
+    pub(crate) fn named(&self, client_id: String) -> Self {
+        Self { client_id, listener: self.listener.clone() }
+    }
+
+    pub(crate) fn security(&self) -> Arc<ListenerSecurity> {
+        self.listener.as_ref().map(|listener| listener.in_force.load_full()).unwrap_or_default()
+    }
+}
+
+impl Security {
+    pub(crate) async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<Arc<Self>, SecurityError> {
+        let (security, warnings) = if config.protocols.values().all(|it| *it == SecurityProtocol::Plaintext) {
+            Self::read(host, config)?
+        } else {
+            let (own, config) = (host.clone(), config.clone());
+            host.offload(Pool::Flush, move || Self::read(&own, &config)).await?
+        };
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        Ok(Arc::new(security))
+    }
+
+    /// For the listener of other nodes that has this name.
+    pub(crate) fn caller(&self, listener: Option<&str>) -> Caller {
+        Caller {
+            client_id: "klamm".to_owned(),
+            listener: listener.and_then(|name| self.listeners.get(name)).cloned(),
+        }
+    }
+
+    /// Tells what a stranger has done wrong on a listener, unless something was told a moment ago.
+    pub(crate) fn complain(&self, listener: &str, peer: IpAddr, now: MonoMs, what: &dyn std::fmt::Display) {
+        let next = |until| (now.0 >= until).then_some(now.0 + COMPLAINT_MS_MIN);
+        if self.listeners[listener]
+            .quiet_until_ms
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .is_ok()
+        {
+            tracing::warn!(listener, %peer, "connection closed: {what}");
+        }
+    }
+
+    pub(super) fn keys<H: Host>(&self, host: &H, name: &str, layers: &ConfigLayers) -> Keys {
+        Keys::read(name, layers, self.jaas_file.as_deref(), &*host.disk())
+    }
+
+    fn read<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Self, Vec<String>), SecurityError> {
+        let mut this = Self {
+            listeners: BTreeMap::new(),
+            jaas_file: config.jaas_file.clone(),
+            strangers_memory: MemoryBudget::new(STRANGERS_BYTES_MAX),
+            failure_delay_ms: config
+                .layers
+                .integer("connection.failed.authentication.delay.ms")
+                .map_or(0, i64::unsigned_abs),
+            reload_asked: Notify::new(),
+            failed_logins: Counter::default(),
+            failed_reloads: Counter::default(),
+        };
+        let mut warnings = Vec::new();
+        for (name, protocol) in &config.protocols {
+            let Some(uses) = uses_of(config, name, *protocol) else { continue };
+            let keys = this.keys(host, name, &config.layers);
+            let salt = if protocol.has_sasl() { host.random() } else { 0 };
+            let security = ListenerSecurity::new(&keys, uses, host.wall(), salt)?;
+            let key = "ssl.client.auth";
+            if *protocol == SecurityProtocol::SaslSsl && keys.own(key).is_none() && !keys.is(key, "none") {
+                warnings.push(format!(
+                    "{key} does not count on {name}, where clients log in; {} would",
+                    keys.prefixed(key)
+                ));
+            }
+            let own = security.own_principal();
+            let is_voters = uses.opens.is_some() && config.controller_listener_name.as_ref() == Some(name);
+            if is_voters && authorizer_of(config).is_some_and(|it| !it.is_super_user(&own)) {
+                return Err(keys.error(
+                    "super.users",
+                    format!(
+                        "does not name {own}, as whom controllers ask each other before they know any ACL"
+                    ),
+                ));
+            }
+            let (in_force, tried) = (ArcSwap::from_pointee(security), Mutex::new((keys, 0)));
+            this.listeners.insert(
+                name.clone(),
+                Arc::new(Secured { uses, in_force, tried, quiet_until_ms: AtomicU64::new(0) }),
+            );
+        }
+        Ok((this, warnings))
+    }
+}
+
+/// `None` for a listener that is only named.
+fn uses_of(config: &BrokerConfig, name: &str, protocol: SecurityProtocol) -> Option<Uses> {
+    let has_others = config.controller_quorum.is_some();
+    let is_loopback = |Listener { bind, .. }: &Listener| {
+        bind.host == "localhost" || bind.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    let mut opened =
+        config.listeners.iter().chain(config.controller_listeners.first().filter(|_| has_others));
+    let opens = opened.find(|listener| listener.name == name).map(is_loopback);
+    let connects = match name {
+        _ if !has_others => None,
+        _ if config.controller_listener_name.as_deref() == Some(name) => {
+            Some("sasl.mechanism.controller.protocol")
+        }
+        _ => (config.inter_broker_listener_name == name).then_some("sasl.mechanism.inter.broker.protocol"),
+    };
+    (opens.is_some() || connects.is_some()).then_some(Uses { protocol, opens, connects })
+}

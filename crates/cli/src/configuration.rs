@@ -1,0 +1,56 @@
+//! A node's settings from file, environment and options; and `klamm config check`, which says what a start would.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use klamm_broker::config::{self, Loaded, Sources};
+use klamm_broker::host::RealHost;
+
+use crate::host_name;
+
+/// What `klamm config` does.
+#[derive(Subcommand)]
+pub enum ConfigCommand {
+    /// Say what a start would say of the settings and their stores; no port is opened, no data read, nothing written.
+    Check {
+        /// Kafka's server.properties.
+        file: PathBuf,
+        /// Set one property, over the environment (KAFKA_*) and the file; may be repeated.
+        #[arg(long = "set", value_name = "KEY=VALUE")]
+        set: Vec<String>,
+    },
+}
+
+/// Fails where a start would; warnings change nothing.
+pub fn run(ConfigCommand::Check { file, set }: ConfigCommand) -> anyhow::Result<ExitCode> {
+    let Loaded { config, warnings } = load(&sources(Some(&file), &set)?)?;
+    let warn = |warning| eprintln!("warning: {warning}");
+    warnings.into_iter().for_each(warn);
+    klamm_broker::check_security(&RealHost::new(), &config)?.into_iter().for_each(warn);
+    println!("{}: nothing in it would stop a start", file.display());
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The text of the file that `option` names, however it was saved.
+pub fn read(option: &str, path: &Path) -> anyhow::Result<String> {
+    Ok(config::decode_text(
+        &std::fs::read(path).with_context(|| format!("cannot read {option} {}", path.display()))?,
+    ))
+}
+
+/// With this process's environment.
+pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
+    let file =
+        file.map(|path| anyhow::Ok((path.display().to_string(), read("--config", path)?))).transpose()?;
+    let environment = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    Ok(Sources { file, environment, set: set.to_vec() })
+}
+
+/// Only who listens on every interface and does not say as whom needs this machine's name, which may take a while.
+pub fn load(sources: &Sources) -> anyhow::Result<Loaded> {
+    Ok(config::load(sources, None).or_else(|_| config::load(sources, host_name::canonical().as_deref()))?)
+}

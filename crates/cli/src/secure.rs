@@ -1,0 +1,204 @@
+//! `klamm serve --secure`: an authority, a certificate and an admin of the broker's own, and files for clients.
+//!
+//! **Invariants:** the password stands in `client.properties` and `kcat.conf`, and nowhere else. Each file is replaced
+//! whole, and before the record that rests on it: a start that broke off goes on.
+#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real files and timers")]
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, File};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use klamm_broker::config::{BrokerConfig, HostPort, SecurityProtocol, Sources, parse_properties};
+use klamm_broker::host::{Host as _, RealHost};
+use klamm_security::jaas::SCRAM_MODULE;
+use klamm_security::stores::Store;
+use klamm_security::tls::Identity;
+use klamm_security::{authority, scram};
+
+use crate::host_name;
+
+const ADMIN: &str = "admin";
+const MECHANISM: &str = "SCRAM-SHA-512";
+const AUTHORITY: &str = "ca.pem";
+const AUTHORITY_KEY: &str = "ca-key.pem";
+const SERVER: &str = "server.pem";
+const OF_JAVA: &str = "client.properties";
+const OF_KCAT: &str = "kcat.conf";
+/// There from a new password on until the metadata has it.
+const PENDING: &str = "password-is-new";
+/// A certificate is replaced so long before its end.
+const RENEWAL_MS: i64 = 30 * 86_400_000;
+
+/// The directory of these files.
+#[derive(Clone)]
+pub struct Secure {
+    dir: PathBuf,
+    /// What the certificate has to be for.
+    names: BTreeSet<String>,
+    password: String,
+}
+
+impl Secure {
+    /// Adds to `sources` what they do not say themselves. Nothing is written yet.
+    pub fn configure(dir: &Path, sources: &mut Sources) -> anyhow::Result<Self> {
+        let dir = std::path::absolute(dir)?;
+        let (given, _) = sources.merge()?;
+        let defaults = [
+            ("listeners", "SASL_SSL://127.0.0.1:9092"),
+            ("sasl.enabled.mechanisms", MECHANISM),
+            ("ssl.keystore.location", &dir.join(SERVER).display().to_string()),
+            ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
+            ("super.users", &format!("User:{ADMIN}")),
+        ];
+        let missing = defaults.iter().filter(|(key, _)| !given.contains_key(*key));
+        sources.set.extend(missing.map(|(key, value)| format!("{key}={value}")));
+        Ok(Self { dir, names: BTreeSet::new(), password: String::new() })
+    }
+
+    /// Makes what is missing of the files, and has the start bring the admin.
+    pub fn prepare(&mut self, config: &mut BrokerConfig) -> anyhow::Result<()> {
+        ensure!(
+            config.controller_quorum.is_none(),
+            "--secure is for one node; several share an authority: set ssl.keystore.location, ssl.truststore.location, \
+             sasl.* and super.users on each, as docs/security.md shows"
+        );
+        ensure!(config.has_authorizer, "--secure checks ACLs; remove authorizer.class.name");
+        if let Some(open) =
+            config.listeners.iter().find(|it| config.protocols[&it.name] != SecurityProtocol::SaslSsl)
+        {
+            bail!(
+                "--secure lets nobody in without TLS and a login, and {} would; set listeners=SASL_SSL://{}",
+                open.name,
+                open.bind
+            );
+        }
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        made.with_context(|| format!("cannot make {}", self.dir.display()))?;
+        let host = RealHost::new();
+        if self.read(AUTHORITY)?.is_none() {
+            let (key, certificate) = authority::found(host.wall())?;
+            self.write(SERVER, "")?;
+            self.write(AUTHORITY_KEY, &key)?;
+            self.write(AUTHORITY, &certificate)?;
+        }
+        let told =
+            config.listeners.iter().filter_map(|listener| Some(listener.advertised.as_ref()?.host.clone()));
+        self.names = ["localhost", "127.0.0.1", "::1"]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(host_name::canonical())
+            .chain(told)
+            .collect();
+        self.renew()?;
+        let known = parse_properties(&self.read(OF_KCAT)?.unwrap_or_default())?
+            .into_iter()
+            .find(|it| it.key == "sasl.password");
+        if let Some(known) = known {
+            self.password = known.value;
+        } else {
+            self.password = format!("{:032x}", host.random());
+            self.write(PENDING, "")?;
+            self.write(OF_KCAT, &format!("sasl.password={}\n", self.password))?;
+        }
+        let admin = scram::Hash::Sha512.user(ADMIN, &self.password, host.random());
+        config.first_users.admin = Some((admin, self.read(PENDING)?.is_some()));
+        Ok(())
+    }
+
+    /// For a broker that serves at `address`: writes the clients' files, keeps the certificate young from here on, and
+    /// gives the lines to print.
+    pub fn finish(self, address: &HostPort) -> anyhow::Result<Vec<(&'static str, String)>> {
+        let [authority, java, kcat] =
+            [AUTHORITY, OF_JAVA, OF_KCAT].map(|name| self.dir.join(name).display().to_string());
+        let (password, inline) =
+            (&self.password, self.read(AUTHORITY)?.unwrap_or_default().trim().replace('\n', " \\\n  "));
+        let both =
+            format!("bootstrap.servers={address}\nsecurity.protocol=SASL_SSL\nsasl.mechanism={MECHANISM}\n");
+        self.write(
+            OF_KCAT,
+            &format!("{both}sasl.username={ADMIN}\nsasl.password={password}\nssl.ca.location={authority}\n"),
+        )?;
+        let login =
+            format!("sasl.jaas.config={SCRAM_MODULE} required username=\"{ADMIN}\" password=\"{password}\";");
+        self.write(
+            OF_JAVA,
+            &format!("{both}{login}\nssl.truststore.type=PEM\nssl.truststore.certificates={inline}\n"),
+        )?;
+        let _ = fs::remove_file(self.dir.join(PENDING));
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_hours(24)).await;
+                if let Err(error) = tokio::task::block_in_place(|| self.renew()) {
+                    tracing::error!("cannot renew the certificate: {error:#}");
+                }
+            }
+        });
+        let (tool, port) = (format!("--bootstrap-server {address} --command-config {java}"), address.port);
+        Ok(vec![
+            ("try", format!("echo hello | kcat -F {kcat} -t greetings -P")),
+            ("", format!("kafka-topics.sh {tool} --list")),
+            (
+                "add a user",
+                format!(
+                    "kafka-configs.sh {tool} --alter --user app --add-config '{MECHANISM}=[password=SECRET]'"
+                ),
+            ),
+            (
+                "",
+                format!("kafka-acls.sh {tool} --add --allow-principal User:app --producer --topic greetings"),
+            ),
+            (
+                "for others",
+                format!(
+                    "add --set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
+                ),
+            ),
+        ])
+    }
+
+    /// Issues a certificate unless there is one for all names that lasts.
+    fn renew(&self) -> anyhow::Result<()> {
+        let now = RealHost::new().wall();
+        let mut later = now;
+        later.0 += RENEWAL_MS;
+        let store = Store::read(self.read(SERVER)?.unwrap_or_default().as_bytes(), None, Some(""))
+            .unwrap_or_default();
+        if Identity::of(&store, later).is_ok_and(|it| it.certificate.names == self.names) {
+            return Ok(());
+        }
+        let key = self
+            .read(AUTHORITY_KEY)?
+            .with_context(|| format!("{AUTHORITY_KEY} is missing; remove {AUTHORITY} for a new authority"))?;
+        self.write(SERVER, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?)
+    }
+
+    fn read(&self, name: &str) -> anyhow::Result<Option<String>> {
+        let path = self.dir.join(name);
+        match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
+        let (path, next) = (self.dir.join(name), self.dir.join("next.tmp"));
+        let write = || {
+            let _ = fs::remove_file(&next);
+            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&next)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&next, &path)?;
+            File::open(&self.dir)?.sync_all()
+        };
+        // Nothing is written for nothing: a start on a full disk needs no room here.
+        if self.read(name)?.as_deref() == Some(text) {
+            Ok(())
+        } else {
+            write().with_context(|| format!("cannot write {}", path.display()))
+        }
+    }
+}

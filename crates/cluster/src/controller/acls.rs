@@ -1,0 +1,107 @@
+//! CreateAcls and DeleteAcls (A7). Who is let through by them is the authorizer's business.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::metadata_records::RemoveAccessControlEntryRecord;
+
+use super::decision::{Decision, DecisionContext};
+use super::{ApiError, Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
+use crate::acl::{ALLOW, ANY, CLUSTER_NAME, DENY, LITERAL, MATCH, Operation, PREFIXED, ResourceType};
+use crate::image::AclEntry;
+use crate::record::MetadataRecord;
+
+/// Which ACLs are meant: `None` and [`ANY`] stand for all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "as in AclEntry")]
+pub struct AclFilter {
+    pub resource_type: i8,
+    pub resource_name: Option<String>,
+    pub pattern_type: i8,
+    pub principal: Option<String>,
+    pub host: Option<String>,
+    pub operation: i8,
+    pub permission_type: i8,
+}
+
+impl AclFilter {
+    /// Whether `acl` is meant.
+    #[must_use]
+    pub fn matches(&self, acl: &AclEntry) -> bool {
+        let is_code = |wanted: i8, code: i8| wanted == ANY || wanted == code;
+        let is_text =
+            |wanted: &Option<String>, text: &str| wanted.as_deref().is_none_or(|wanted| wanted == text);
+        let is_resource = match (&self.resource_name, self.pattern_type) {
+            (None, MATCH) => true,
+            (Some(name), MATCH) if acl.pattern_type == PREFIXED => name.starts_with(&*acl.resource_name),
+            (Some(name), MATCH) => [name, "*"].contains(&&*acl.resource_name),
+            (name, pattern) => is_code(pattern, acl.pattern_type) && is_text(name, &acl.resource_name),
+        };
+        is_resource
+            && is_code(self.resource_type, acl.resource_type)
+            && is_code(self.operation, acl.operation)
+            && is_code(self.permission_type, acl.permission_type)
+            && is_text(&self.principal, &acl.principal)
+            && is_text(&self.host, &acl.host)
+    }
+}
+
+impl Controller {
+    pub(super) fn create_acls(&self, cx: &mut DecisionContext<'_>, acls: &[AclEntry]) -> Decision {
+        let mut known: BTreeSet<&AclEntry> = self.image().acls().values().map(|acl| &**acl).collect();
+        let results: Vec<_> = acls.iter().map(|acl| self.check_acl(acl)).collect();
+        let new = acls.iter().zip(&results).filter(|(acl, result)| result.is_ok() && known.insert(acl));
+        let records = new.map(|(acl, _)| {
+            let id = Uuid::from_random(u128::from((cx.random)()) << 64 | u128::from((cx.random)()));
+            MetadataRecord::from(acl.to_record(id))
+        });
+        self.write(records.collect(), ControllerReply::CreateAcls(results))
+    }
+
+    pub(super) fn delete_acls(&self, filters: &[AclFilter]) -> Decision {
+        let (mut ids, mut count) = (BTreeSet::new(), 0);
+        let results = filters.iter().map(|filter| {
+            let found: Vec<_> = self.image().acls().iter().filter(|(_, acl)| filter.matches(acl)).collect();
+            if count + found.len() > RECORDS_PER_BATCH_MAX {
+                let message = format!(
+                    "Cannot remove more than {RECORDS_PER_BATCH_MAX} acls in a single delete operation."
+                );
+                return Err(ApiError::new(ErrorCode::InvalidRequest, message));
+            }
+            count += found.len();
+            ids.extend(found.iter().map(|(id, _)| **id));
+            Ok(found.into_iter().map(|(_, acl)| Arc::clone(acl)).collect())
+        });
+        let reply = ControllerReply::DeleteAcls(results.collect());
+        self.write(ids.into_iter().map(|id| RemoveAccessControlEntryRecord { id }.into()).collect(), reply)
+    }
+
+    fn check_acl(&self, acl: &AclEntry) -> Result<(), ApiError> {
+        let is_known = (ResourceType::Topic as i8..=ResourceType::User as i8).contains(&acl.resource_type)
+            && (Operation::All as i8..=Operation::TwoPhaseCommit as i8).contains(&acl.operation)
+            && [LITERAL, PREFIXED].contains(&acl.pattern_type)
+            && [ALLOW, DENY].contains(&acl.permission_type);
+        let is_range = acl.host.contains('/');
+        let why = if acl.resource_type == ResourceType::Cluster as i8 && &*acl.resource_name != CLUSTER_NAME {
+            "The only valid name for the CLUSTER resource is kafka-cluster"
+        } else if acl.resource_name.is_empty() {
+            "Invalid empty resource name"
+        } else if !is_known {
+            "An ACL needs one resource type, pattern type, operation and permission type"
+        } else if !acl.principal.contains(':') {
+            "A principal is TYPE:NAME, such as User:alice"
+        } else if is_range && !self.image().metadata_version().has_address_ranges() {
+            return Err(ApiError::new(
+                ErrorCode::UnsupportedVersion,
+                "Ranges of addresses need metadata.version 4.4-IV1",
+            ));
+        } else if is_range && acl.host.parse::<ipnet::IpNet>().is_err() {
+            "A range of addresses is written as 10.0.0.0/8"
+        } else {
+            return Ok(());
+        };
+        Err(ApiError::new(ErrorCode::InvalidRequest, why))
+    }
+}

@@ -1,0 +1,86 @@
+//! AlterUserScramCredentials (KIP-554): each user fails alone, in the order of Kafka's checks (S5).
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::metadata_records::RemoveUserScramCredentialRecord;
+
+use super::command::duplicates;
+use super::decision::Decision;
+use super::{ApiError, Controller, ControllerReply};
+use crate::image::ScramCredential;
+use crate::record::MetadataRecord;
+
+/// How often a password may have been hashed, as in Kafka.
+pub const SCRAM_ITERATIONS: RangeInclusive<i32> = 4_096..=16_384;
+
+/// A user's credential for one mechanism is set, or taken away.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScramChange {
+    /// The name.
+    pub user: String,
+    /// 1 for SCRAM-SHA-256, 2 for SCRAM-SHA-512.
+    pub mechanism: i8,
+    /// `None` takes it away.
+    pub credential: Option<ScramCredential>,
+}
+
+impl ScramChange {
+    /// As the metadata log has it.
+    #[must_use]
+    pub fn record(&self) -> MetadataRecord {
+        match &self.credential {
+            Some(credential) => credential.to_record(self.mechanism, &self.user).into(),
+            None => {
+                RemoveUserScramCredentialRecord { name: self.user.clone().into(), mechanism: self.mechanism }
+                    .into()
+            }
+        }
+    }
+}
+
+impl Controller {
+    pub(super) fn alter_scram(&self, changes: &[ScramChange]) -> Decision {
+        let twice = duplicates(changes.iter().map(|change| change.user.as_str()));
+        let (mut records, mut results) = (Vec::new(), BTreeMap::new());
+        for change in changes {
+            let checked = self.check_scram(change, twice.contains(change.user.as_str()));
+            results.insert(change.user.clone(), checked.map(|()| records.push(change.record())));
+        }
+        self.write(records, ControllerReply::AlterScram(results.into_iter().collect()))
+    }
+
+    fn check_scram(&self, change: &ScramChange, is_twice: bool) -> Result<(), ApiError> {
+        use ErrorCode::{
+            DuplicateResource, ResourceNotFound, UnacceptableCredential, UnsupportedSaslMechanism,
+            UnsupportedVersion,
+        };
+        let ScramChange { user, mechanism, credential } = change;
+        let (code, why) = match credential {
+            _ if is_twice => {
+                (DuplicateResource, "A user credential cannot be altered twice in the same request")
+            }
+            _ if !self.image().metadata_version().has_scram() => {
+                (UnsupportedVersion, "Users need metadata.version 3.5-IV2")
+            }
+            _ if user.is_empty() => (UnacceptableCredential, "Username must not be empty"),
+            _ if !(1..=2).contains(mechanism) => (UnsupportedSaslMechanism, "Unknown SCRAM mechanism"),
+            Some(new) if new.iterations < *SCRAM_ITERATIONS.start() => {
+                (UnacceptableCredential, "Too few iterations")
+            }
+            Some(new) if new.iterations > *SCRAM_ITERATIONS.end() => {
+                (UnacceptableCredential, "Too many iterations")
+            }
+            // It is sent to whoever asks.
+            Some(new) if new.salt.0.len() > 1_024 => {
+                (UnacceptableCredential, "A salt has at most 1024 bytes")
+            }
+            None if !self.image().scram().contains_key(&(*mechanism, user.as_str().into())) => {
+                (ResourceNotFound, "Attempt to delete a user credential that does not exist")
+            }
+            _ => return Ok(()),
+        };
+        Err(ApiError::new(code, why))
+    }
+}

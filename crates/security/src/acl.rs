@@ -1,0 +1,300 @@
+//! Rights as Kafka's StandardAuthorizer decides them.
+//!
+//! **Invariant:** an answer depends on the ACLs as they are, not on how the index got there (CVE-2024-27309).
+
+use core::net::IpAddr;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use ipnet::IpNet;
+use klamm_cluster::acl::{ALLOW, LITERAL, Operation, PREFIXED, ResourceType};
+use klamm_cluster::image::AclEntry;
+use klamm_protocol::ids::Uuid;
+
+/// ACLs by their id, as the metadata has them.
+pub type Acls = OrdMap<Uuid, Arc<AclEntry>>;
+
+/// The ACLs of one name or prefix, by principal.
+type Bucket = OrdMap<Arc<str>, Vec<Arc<AclEntry>>>;
+
+/// Who asks, and from where.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Asker {
+    /// `TYPE:NAME`.
+    pub principal: String,
+    ip: IpAddr,
+    host: String,
+}
+
+impl Asker {
+    /// The principal of who has not said who they are.
+    pub const ANONYMOUS: &str = "User:ANONYMOUS";
+
+    /// `principal` at `ip`.
+    #[must_use]
+    pub fn new(principal: String, ip: IpAddr) -> Self {
+        let ip = ip.to_canonical();
+        let host = match ip {
+            IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join(":"),
+        };
+        Self { principal, ip, host }
+    }
+
+    /// The address.
+    #[must_use]
+    pub fn ip(&self) -> IpAddr {
+        self.ip
+    }
+
+    /// The address as Java writes it, which is what ACLs are written for (A3).
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    fn rules<'a>(&'a self, bucket: &'a Bucket) -> impl Iterator<Item = &'a AclEntry> {
+        let own = [&*self.principal, "User:*"].into_iter().filter_map(|principal| bucket.get(principal));
+        own.flatten().map(|acl| &**acl).filter(|acl| {
+            &*acl.host == "*"
+                || *acl.host == self.host
+                || acl.host.parse().is_ok_and(|range: IpNet| range.contains(&self.ip))
+        })
+    }
+}
+
+/// Decides by a set of ACLs. A clone is cheap.
+#[derive(Clone)]
+pub struct Authorizer {
+    super_users: Arc<BTreeSet<String>>,
+    allows_without_acl: bool,
+    acls: Acls,
+    /// By resource type and by the length of the prefix; a name that is literal has none.
+    index: OrdMap<(i8, Option<usize>), OrdMap<Arc<str>, Bucket>>,
+}
+
+impl Authorizer {
+    /// Without ACLs, by `super.users` and `allow.everyone.if.no.acl.found`.
+    #[must_use]
+    pub fn new(super_users: &str, allows_without_acl: bool) -> Self {
+        let super_users =
+            super_users.split(';').map(|user| user.trim().to_owned()).filter(|user| !user.is_empty());
+        Self {
+            super_users: Arc::new(super_users.collect()),
+            allows_without_acl,
+            acls: Acls::new(),
+            index: OrdMap::new(),
+        }
+    }
+
+    /// Whether it decides by exactly these ACLs; a copy of them counts for others.
+    #[must_use]
+    pub fn follows(&self, acls: &Acls) -> bool {
+        self.acls.ptr_eq(acls) || self.acls.is_empty() && acls.is_empty()
+    }
+
+    /// The same for other ACLs, at the cost of what they differ in.
+    #[must_use]
+    pub fn following(&self, acls: &Acls) -> Self {
+        let mut next = Self { acls: acls.clone(), ..self.clone() };
+        for item in self.acls.diff(acls) {
+            let (old, new) = match item {
+                DiffItem::Add(_, new) => (None, Some(new)),
+                DiffItem::Remove(_, old) => (Some(old), None),
+                DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+            };
+            if let Some(old) = old {
+                next.change(old, |all| drop(all.iter().position(|acl| acl == old).map(|at| all.remove(at))));
+            }
+            if let Some(new) = new {
+                next.change(new, |all| all.push(new.clone()));
+            }
+        }
+        next
+    }
+
+    /// Whether `super.users` names this principal.
+    #[must_use]
+    pub fn is_super_user(&self, principal: &str) -> bool {
+        self.super_users.contains(principal)
+    }
+
+    /// Whether `asker` may do `operation` to a resource (A1 to A5).
+    ///
+    /// # Errors
+    /// The ACL that denies it, or none if nothing allows it.
+    pub fn check<'a>(
+        &'a self,
+        asker: &'a Asker,
+        operation: Operation,
+        kind: ResourceType,
+        name: &str,
+    ) -> Result<(), Option<&'a AclEntry>> {
+        if self.is_super_user(&asker.principal) {
+            return Ok(());
+        }
+        let (mut is_covered, mut is_allowed) = (false, false);
+        for bucket in self.covering(kind, name) {
+            is_covered = true;
+            for acl in asker.rules(bucket) {
+                if acl.permission_type == ALLOW {
+                    is_allowed |= names(acl, operation) || implies(acl.operation, operation);
+                } else if names(acl, operation) {
+                    return Err(Some(acl));
+                }
+            }
+        }
+        if is_allowed || !is_covered && self.allows_without_acl { Ok(()) } else { Err(None) }
+    }
+
+    /// Whether there may be any topic that `asker` can write to (A6).
+    #[must_use]
+    pub fn may_write_some_topic(&self, asker: &Asker) -> bool {
+        let (kind, write) = (ResourceType::Topic, Operation::Write);
+        let is_dominated = |allow: &AclEntry| {
+            let rules = self.covering(kind, &allow.resource_name).flat_map(|bucket| asker.rules(bucket));
+            rules.filter(|acl| acl.permission_type != ALLOW && names(acl, write)).any(|deny| {
+                allow.pattern_type == LITERAL || deny.pattern_type == PREFIXED || &*deny.resource_name == "*"
+            })
+        };
+        let mut own = self
+            .of_kind(kind)
+            .flat_map(|(_, buckets)| buckets.values())
+            .flat_map(|bucket| asker.rules(bucket));
+        // The name that Kafka asks for, which settles super users and resources without an ACL.
+        self.check(asker, write, kind, "hardcode").is_ok()
+            || own.any(|acl| acl.permission_type == ALLOW && names(acl, write) && !is_dominated(acl))
+    }
+
+    fn of_kind(
+        &self,
+        kind: ResourceType,
+    ) -> impl Iterator<Item = (Option<usize>, &OrdMap<Arc<str>, Bucket>)> {
+        self.index
+            .range((kind as i8, None)..=(kind as i8, Some(usize::MAX)))
+            .map(|((_, length), buckets)| (*length, buckets))
+    }
+
+    fn covering(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &Bucket> {
+        let found = self.of_kind(kind).flat_map(move |(length, buckets)| match length {
+            None => [buckets.get(name), buckets.get("*")],
+            Some(length) => [name.get(..length).and_then(|prefix| buckets.get(prefix)), None],
+        });
+        found.flatten()
+    }
+
+    /// What is left empty goes: a bucket by itself closes a resource (A5).
+    fn change(&mut self, acl: &AclEntry, change: impl FnOnce(&mut Vec<Arc<AclEntry>>)) {
+        let key = (acl.resource_type, (acl.pattern_type == PREFIXED).then_some(acl.resource_name.len()));
+        let buckets = self.index.entry(key).or_default();
+        let bucket = buckets.entry(acl.resource_name.clone()).or_default();
+        let all = bucket.entry(acl.principal.clone()).or_default();
+        change(all);
+        if all.is_empty() {
+            bucket.remove(&acl.principal);
+        }
+        if bucket.is_empty() {
+            buckets.remove(&acl.resource_name);
+        }
+        if buckets.is_empty() {
+            self.index.remove(&key);
+        }
+    }
+}
+
+fn names(acl: &AclEntry, operation: Operation) -> bool {
+    acl.operation == operation as i8 || acl.operation == Operation::All as i8
+}
+
+fn implies(allowed: i8, asked: Operation) -> bool {
+    use Operation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
+    match asked {
+        Describe => [Read, Write, Delete, Alter].iter().any(|more| *more as i8 == allowed),
+        DescribeConfigs => allowed == AlterConfigs as i8,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_cluster::acl::DENY;
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::*;
+
+    fn acl() -> impl Strategy<Value = Arc<AclEntry>> {
+        let (who, from) = (
+            select(&["User:a", "User:b", "User:*"][..]),
+            select(&["*", "10.0.0.1", "10.0.0.9/24", "::/0"][..]),
+        );
+        (2..=3i8, "[aä*]{1,3}", LITERAL..=PREFIXED, who, from, 2..=11i8, DENY..=ALLOW).prop_map(|it| {
+            let (resource_type, name, pattern_type, principal, host, operation, permission_type) = it;
+            let (resource_name, principal, host) = (name.into(), principal.into(), host.into());
+            Arc::new(AclEntry {
+                resource_type,
+                resource_name,
+                pattern_type,
+                principal,
+                host,
+                operation,
+                permission_type,
+            })
+        })
+    }
+
+    /// For `User:a` at 10.0.0.2.
+    fn by_a_plain_list(acls: &Acls, by_default: bool, operation: i8, name: &str) -> bool {
+        let covering = || {
+            acls.values().filter(|acl| acl.resource_type == 2).filter(|acl| match acl.pattern_type {
+                LITERAL => [name, "*"].contains(&&*acl.resource_name),
+                _ => name.starts_with(&*acl.resource_name),
+            })
+        };
+        let has = |permission, operations: &[i8]| {
+            let mut own = covering()
+                .filter(|acl| &*acl.principal != "User:b" && ["*", "10.0.0.9/24"].contains(&&*acl.host));
+            own.any(|acl| acl.permission_type == permission && operations.contains(&acl.operation))
+        };
+        let is_implied = operation == 8 && has(ALLOW, &[3, 4, 6, 7]) || operation == 10 && has(ALLOW, &[11]);
+        !has(DENY, &[2, operation])
+            && (has(ALLOW, &[2, operation]) || is_implied || by_default && covering().count() == 0)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+        #[test]
+        fn a2_a4_a5_a9_cve_2024_27309_the_index_says_what_a_plain_list_says(
+            changes in prop::collection::vec((0..12u128, prop::option::weighted(0.7, acl()), "[aä*]{0,4}"), 0..80),
+            by_default: bool,
+            other in acl(),
+        ) {
+            let asker = Asker::new("User:a".to_owned(), "::ffff:10.0.0.2".parse().unwrap());
+            let (mut acls, mut authorizer) = (Acls::new(), Authorizer::new("User:root", by_default));
+            // Others between them, so that the maps have several levels.
+            for id in 0..600 {
+                acls.insert(Uuid(2 * id + 1), Arc::new(AclEntry { resource_type: 5, ..AclEntry::clone(&other) }));
+            }
+            for (id, acl, name) in changes {
+                acls = acls.alter(|_| acl, Uuid(100 * id));
+                authorizer = authorizer.following(&acls);
+                for operation in ResourceType::Topic.operations() {
+                    let decided = authorizer.check(&asker, *operation, ResourceType::Topic, &name).is_ok();
+                    prop_assert_eq!(decided, by_a_plain_list(&acls, by_default, *operation as i8, &name));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a1_a3_super_users_are_text_and_hosts_are_javas() {
+        let authorizer = Authorizer::new(" User:CN=a,O=b ; User:c;", false);
+        assert_eq!(
+            ["User:CN=a,O=b", "User:c", "User:C", ""].map(|user| authorizer.is_super_user(user)),
+            [true, true, false, false]
+        );
+        assert_eq!(Asker::new(String::new(), "::1".parse().unwrap()).host(), "0:0:0:0:0:0:0:1");
+    }
+}

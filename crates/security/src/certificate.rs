@@ -1,0 +1,121 @@
+//! What a certificate says: whose it is, in Java's words, and for how long.
+
+use std::collections::BTreeSet;
+
+use klamm_protocol::time::WallMs;
+use x509_parser::asn1_rs::{Tag, ToDer};
+use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate, X509Name};
+use x509_parser::time::ASN1Time;
+
+/// The facts of one certificate. Nothing here is verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    /// In the form of RFC 2253, as Java writes it (T7).
+    pub subject: String,
+    /// The subject's last common name.
+    pub common_name: Option<String>,
+    /// Host names and addresses among its alternative names.
+    pub names: BTreeSet<String>,
+    pub(crate) issuer: String,
+    pub(crate) public_key: Vec<u8>,
+    not_before: ASN1Time,
+    not_after: ASN1Time,
+}
+
+impl Certificate {
+    /// `None` if `der` is no certificate.
+    #[must_use]
+    pub fn parse(der: &[u8]) -> Option<Self> {
+        let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        let alternatives = parsed.subject_alternative_name().ok()?;
+        let names =
+            alternatives.iter().flat_map(|it| &it.value.general_names).filter_map(|name| match name {
+                GeneralName::DNSName(name) => Some((*name).to_owned()),
+                GeneralName::IPAddress(bytes) => match <[u8; 4]>::try_from(*bytes) {
+                    Ok(short) => Some(core::net::IpAddr::from(short).to_string()),
+                    Err(_) => Some(core::net::IpAddr::from(<[u8; 16]>::try_from(*bytes).ok()?).to_string()),
+                },
+                _ => None,
+            });
+        Some(Self {
+            subject: distinguished(parsed.subject()),
+            common_name: parsed.subject().iter_common_name().last().and_then(text_of),
+            names: names.collect(),
+            issuer: distinguished(parsed.issuer()),
+            public_key: parsed.public_key().raw.to_vec(),
+            not_before: parsed.validity().not_before,
+            not_after: parsed.validity().not_after,
+        })
+    }
+
+    /// Whether it counts at `now`.
+    ///
+    /// # Errors
+    /// When it does.
+    pub fn check_dates(&self, now: WallMs) -> Result<(), String> {
+        match now.0 / 1_000 {
+            now if now > self.not_after.timestamp() => {
+                Err(format!("the certificate of {} expired on {}", self.subject, self.not_after))
+            }
+            now if now < self.not_before.timestamp() => {
+                Err(format!("the certificate of {} counts from {} on", self.subject, self.not_before))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn distinguished(name: &X509Name<'_>) -> String {
+    let mut parts: Vec<String> =
+        name.iter().map(|part| part.iter().map(attribute).collect::<Vec<_>>().join("+")).collect();
+    parts.reverse();
+    parts.join(",")
+}
+
+fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let id = attribute.attr_type().to_id_string();
+    let keyword = match id.as_str() {
+        "2.5.4.3" => "CN",
+        "2.5.4.6" => "C",
+        "2.5.4.7" => "L",
+        "2.5.4.8" => "ST",
+        "2.5.4.9" => "STREET",
+        "2.5.4.10" => "O",
+        "2.5.4.11" => "OU",
+        "0.9.2342.19200300.100.1.1" => "UID",
+        "0.9.2342.19200300.100.1.25" => "DC",
+        other => other,
+    };
+    let mut written = format!("{keyword}=");
+    let Some(text) = text_of(attribute).filter(|_| keyword != id) else {
+        written.push('#');
+        written.extend(
+            attribute.attr_value().to_der_vec().unwrap_or_default().iter().map(|byte| format!("{byte:02x}")),
+        );
+        return written;
+    };
+    let inner =
+        text.len() - text.trim_start_matches([' ', '\r']).len()..text.trim_end_matches([' ', '\r']).len();
+    for (at, character) in text.char_indices() {
+        match character {
+            '\0' => written.push_str("\\00"),
+            _ if ",=+<>#;\"\\".contains(character) || !inner.contains(&at) => {
+                written.extend(['\\', character])
+            }
+            _ => written.push(character),
+        }
+    }
+    written
+}
+
+fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let value = attribute.attr_value();
+    match value.tag() {
+        Tag::BmpString => String::from_utf16(
+            &value.data.as_chunks().0.iter().map(|pair| u16::from_be_bytes(*pair)).collect::<Vec<_>>(),
+        )
+        .ok(),
+        Tag::T61String => Some(value.data.iter().copied().map(char::from).collect()),
+        _ => attribute.as_str().ok().map(str::to_owned),
+    }
+}

@@ -1,0 +1,16 @@
+//! Who is at the other end, and what they may do: key stores, TLS, SASL, ACLs.
+//!
+//! No I/O: files come as bytes, nonces and the time as arguments. Each exchange has both halves here, since nodes log in to
+//! each other. Nothing is ever loaded by a class name. Rules by number are those of the tests that name them.
+
+pub mod acl;
+pub mod authority;
+pub mod certificate;
+pub mod jaas;
+pub mod mapping;
+pub mod sasl;
+pub mod scram;
+pub mod stores;
+pub mod tls;
+
+pub use rustls;

@@ -1,0 +1,134 @@
+//! `ssl.principal.mapping.rules`: from a certificate's subject to a user's name, as Java computes it (T7).
+//!
+//! Patterns take linear time, since strangers choose the names: look-around and back references are refused.
+
+use regex::{Captures, Regex};
+
+/// The rules, in their order; `None` is DEFAULT.
+#[derive(Clone, Debug)]
+pub struct MappingRules(Vec<Option<Rule>>);
+
+#[derive(Clone, Debug)]
+struct Rule {
+    whole: Regex,
+    part: Regex,
+    replacement: String,
+    case: fn(&str) -> String,
+}
+
+impl MappingRules {
+    /// Reads rules.
+    ///
+    /// # Errors
+    /// Which one is wrong, and why.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let form = Regex::new(r"^(?:DEFAULT|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,\s*|$)")
+            .expect("valid");
+        let (mut rest, mut rules) = (text.trim(), Vec::new());
+        while !rest.is_empty() {
+            let found = form.captures(rest).ok_or_else(|| {
+                format!("cannot read {rest:?}; write RULE:pattern/replacement/[LU], or DEFAULT")
+            })?;
+            rules.push(
+                found.get(1).map(|pattern| Rule::new(pattern.as_str(), &found[2], &found[3])).transpose()?,
+            );
+            rest = &rest[found[0].len()..];
+        }
+        Ok(Self(rules))
+    }
+
+    /// The name by the first rule that matches all of `subject`.
+    #[must_use]
+    pub fn name_of(&self, subject: &str) -> Option<String> {
+        self.0.iter().find_map(|rule| match rule {
+            None => Some(subject.to_owned()),
+            Some(rule) => rule.whole.is_match(subject).then(|| (rule.case)(&rule.replace_all(subject))),
+        })
+    }
+}
+
+impl Rule {
+    fn new(pattern: &str, replacement: &str, case: &str) -> Result<Self, String> {
+        let compile = |text: &str| {
+            Regex::new(text).map_err(|error| {
+                format!("{pattern}: {}", error.to_string().lines().last().unwrap_or_default())
+            })
+        };
+        let case = match case {
+            "L" => str::to_lowercase,
+            "U" => str::to_uppercase,
+            _ => str::to_owned,
+        };
+        Ok(Self {
+            part: compile(pattern)?,
+            whole: compile(&format!("^(?:{pattern})$"))?,
+            replacement: replacement.to_owned(),
+            case,
+        })
+    }
+
+    /// Java also replaces an empty match right behind another one, and ACLs are written for what it gives.
+    fn replace_all(&self, subject: &str) -> String {
+        let (mut name, mut copied, mut from) = (String::new(), 0, 0);
+        while from <= subject.len()
+            && let Some(found) = self.part.captures_at(subject, from)
+        {
+            let whole = found.get_match();
+            name.push_str(&subject[copied..whole.start()]);
+            self.expand(&found, &mut name);
+            copied = whole.end();
+            from = copied
+                + if whole.is_empty() {
+                    subject[copied..].chars().next().map_or(1, char::len_utf8)
+                } else {
+                    0
+                };
+        }
+        name + &subject[copied..]
+    }
+
+    fn expand(&self, found: &Captures<'_>, name: &mut String) {
+        let mut rest = self.replacement.chars();
+        while let Some(character) = rest.next() {
+            let text = rest.as_str();
+            let by_number = |length| {
+                let number = text.get(..length)?.parse().ok().filter(|number| *number < found.len())?;
+                Some((found.get(number), &text[length..]))
+            };
+            let by_name =
+                || text.strip_prefix('{')?.split_once('}').map(|(group, behind)| (found.name(group), behind));
+            match (character, by_number(2).or_else(|| by_number(1)).or_else(by_name)) {
+                ('\\', _) => name.extend(rest.next()),
+                ('$', Some((group, behind))) => {
+                    name.push_str(group.map_or("", |group| group.as_str()));
+                    rest = behind.chars();
+                }
+                _ => name.push(character),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn t7_names_are_those_of_java() {
+        for (rules, expected) in [
+            ("DEFAULT", Some("CN=Anna,OU=a/b")),
+            (r"RULE:^CN=x,.*$/x/, RULE:^CN=(.*?),OU=a\/b$/$1/L,DEFAULT", Some("anna")),
+            (r"RULE:CN=(.*),OU=(?<unit>.*)/$10\/${unit}$3/U", Some("ANNA0/A/B$3")),
+            ("RULE:.*/x/", Some("xx")),
+            ("RULE:CN=Anna/x/", None),
+        ] {
+            assert_eq!(
+                MappingRules::parse(rules).unwrap().name_of("CN=Anna,OU=a/b").as_deref(),
+                expected,
+                "{rules}"
+            );
+        }
+        assert!(MappingRules::parse("RULE:(?!a).*/x/").unwrap_err().contains("look-around"));
+        assert!(MappingRules::parse("RULE:a/b").is_err());
+    }
+}

@@ -1,0 +1,113 @@
+//! Key stores and trust stores: PEM, PKCS12 and JKS, told apart by their first bytes, whatever a setting says (T2).
+
+mod jks;
+
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+use p12_keystore::Pkcs12Archive;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+/// What a store holds, in no particular order.
+#[derive(Default)]
+pub struct Store {
+    /// The private keys.
+    pub keys: Vec<PrivateKeyDer<'static>>,
+    /// The certificates.
+    pub certificates: Vec<CertificateDer<'static>>,
+}
+
+/// Why a store cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// Its own password.
+    #[error("the store's password is wrong or missing, or the store is damaged")]
+    Password,
+    /// That of a key in it.
+    #[error("ssl.key.password does not open its key")]
+    KeyPassword,
+    /// Its bytes.
+    #[error("it is no PEM, PKCS12 or JKS: {0}")]
+    Malformed(String),
+}
+
+impl Store {
+    /// Reads a store. Keys are left alone without a `key_password`, which may be empty.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn read(
+        bytes: &[u8],
+        password: Option<&str>,
+        key_password: Option<&str>,
+    ) -> Result<Self, StoreError> {
+        match bytes {
+            [0xfe, 0xed, 0xfe, 0xed, ..] => {
+                let (keys, certificates) = jks::read(bytes, password, key_password)?;
+                Self::of(keys, certificates)
+            }
+            [0x30, 0x80..=0x84, ..] => {
+                let archive = Pkcs12Archive::from_pkcs12(bytes, password.unwrap_or_default())
+                    .map_err(|_| StoreError::Password)?;
+                let keys = archive.keys.iter().map(|bag| bag.key.as_der().to_vec()).collect();
+                Self::of(keys, archive.certs.iter().map(|bag| bag.cert.as_der().to_vec()).collect())
+            }
+            _ => Self::of_pem(&String::from_utf8_lossy(bytes), key_password),
+        }
+    }
+
+    /// Lines may have become spaces or `\n`, as in properties files and the environment (T4).
+    fn of_pem(text: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
+        let (mut keys, mut certificates) = (Vec::new(), Vec::new());
+        for block in text.replace("\\n", " ").split("-----BEGIN ").skip(1) {
+            let (label, body) = block
+                .split_once("-----END ")
+                .and_then(|(block, _)| block.split_once("-----"))
+                .ok_or_else(|| malformed("a block has no end"))?;
+            if body.contains("Proc-Type:") {
+                return Err(malformed(
+                    "its key is encrypted as before PKCS#8; convert it by openssl pkcs8 -topk8",
+                ));
+            }
+            let der = BASE64
+                .decode(body.split_whitespace().collect::<String>())
+                .map_err(|_| malformed("a block is not in base64"))?;
+            match (label, key_password) {
+                ("CERTIFICATE", _) => certificates.push(der),
+                ("ENCRYPTED PRIVATE KEY", Some(password)) => {
+                    keys.push(decrypt(&der, password).ok_or(StoreError::KeyPassword)?)
+                }
+                ("PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY", Some(_)) => keys.push(der),
+                _ => {}
+            }
+        }
+        Self::of(keys, certificates)
+    }
+
+    fn of(keys: Vec<Vec<u8>>, certificates: Vec<Vec<u8>>) -> Result<Self, StoreError> {
+        if certificates.is_empty() {
+            return Err(malformed("there is no certificate in it"));
+        }
+        let keys =
+            keys.into_iter().map(PrivateKeyDer::try_from).collect::<Result<_, _>>().map_err(malformed)?;
+        Ok(Self { keys, certificates: certificates.into_iter().map(Into::into).collect() })
+    }
+}
+
+fn malformed(why: &str) -> StoreError {
+    StoreError::Malformed(why.to_owned())
+}
+
+/// Java reads keys under the ciphers of PKCS12, which only the reader of such stores has: the key is put into one.
+fn decrypt(encrypted: &[u8], password: &str) -> Option<Vec<u8>> {
+    const DATA: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x01";
+    const SHROUDED_KEY: &[u8] = b"\x06\x0b\x2a\x86\x48\x86\xf7\x0d\x01\x0c\x0a\x01\x02";
+    const VERSION_3: &[u8] = b"\x02\x01\x03";
+    let element = |tag: u8, content: &[u8]| {
+        let length: Vec<u8> = content.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
+        let head: &[u8] = if content.len() < 0x80 { &[tag] } else { &[tag, 0x80 | length.len() as u8] };
+        [head, &length, content].concat()
+    };
+    let typed = |id: &[u8], content: &[u8]| element(0x30, &[id, &element(0xa0, content)].concat());
+    let data_of = |one: &[u8]| typed(DATA, &element(0x04, &element(0x30, one)));
+    let store = element(0x30, &[VERSION_3, &data_of(&data_of(&typed(SHROUDED_KEY, encrypted)))].concat());
+    Some(Pkcs12Archive::from_pkcs12(&store, password).ok()?.keys.first()?.key.as_der().to_vec())
+}

@@ -1,0 +1,270 @@
+//! From stores and Kafka's settings to those of rustls, for both ends.
+//!
+//! Sessions are never resumed: connections live long, and a trust store that changes then counts at once (T8).
+
+use std::sync::Arc;
+
+use klamm_protocol::time::WallMs;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
+    SignatureAlgorithm, SignatureScheme, SupportedProtocolVersion, version,
+};
+
+use crate::certificate::Certificate;
+use crate::stores::Store;
+
+/// A private key with its chain.
+#[derive(Clone)]
+pub struct Identity {
+    key: Arc<CertifiedKey>,
+    /// The first of the chain.
+    pub certificate: Certificate,
+}
+
+impl Identity {
+    /// The first key of `store` that has a certificate which counts at `now`.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn of(store: &Store, now: WallMs) -> Result<Self, String> {
+        let all: Vec<_> =
+            store.certificates.iter().filter_map(|der| Some((der, Certificate::parse(der)?))).collect();
+        let mut why = "there is no private key in it".to_owned();
+        for key in &store.keys {
+            let Ok(key) = aws_lc_rs::sign::any_supported_type(key) else {
+                "its key is none of RSA from 2048 bits on, ECDSA and Ed25519".clone_into(&mut why);
+                continue;
+            };
+            "its key and its certificates do not belong together".clone_into(&mut why);
+            for own in
+                all.iter().filter(|(_, it)| key.public_key().is_some_and(|public| *public == *it.public_key))
+            {
+                if let Err(dates) = own.1.check_dates(now) {
+                    why = dates;
+                    continue;
+                }
+                let chain = std::iter::successors(Some(own), |(_, last)| {
+                    let issuers =
+                        all.iter().filter(|(_, it)| it.subject == last.issuer && last.subject != last.issuer);
+                    issuers.min_by_key(|(_, it)| it.check_dates(now).is_err())
+                });
+                let chain = chain.take(all.len()).map(|(der, _)| (*der).clone()).collect();
+                return Ok(Self {
+                    key: Arc::new(CertifiedKey::new(chain, key.clone())),
+                    certificate: own.1.clone(),
+                });
+            }
+        }
+        Err(why)
+    }
+
+    /// Whether a signature takes about a millisecond (T11).
+    #[must_use]
+    pub fn is_slow(&self) -> bool {
+        self.key.key.algorithm() == SignatureAlgorithm::RSA
+    }
+}
+
+/// The versions and cipher suites that may be used.
+pub struct Ciphers {
+    provider: Arc<CryptoProvider>,
+    versions: Vec<&'static SupportedProtocolVersion>,
+}
+
+impl Ciphers {
+    /// By `ssl.enabled.protocols` and `ssl.cipher.suites`; an empty list is all that there is (T1).
+    ///
+    /// # Errors
+    /// The key that is wrong, and why.
+    pub fn new(protocols: &[String], suites: &[String]) -> Result<Self, (&'static str, String)> {
+        let versions = protocols.iter().map(|name| match name.as_str() {
+            "TLSv1.2" => Ok(&version::TLS12),
+            "TLSv1.3" => Ok(&version::TLS13),
+            other => {
+                Err(("ssl.enabled.protocols", format!("{other} is not served; allowed: TLSv1.2, TLSv1.3")))
+            }
+        });
+        let mut versions = versions.collect::<Result<Vec<_>, _>>()?;
+        if versions.is_empty() {
+            versions = rustls::ALL_VERSIONS.to_vec();
+        }
+        let mut provider = aws_lc_rs::default_provider();
+        provider.cipher_suites.retain(|suite| versions.contains(&suite.version()));
+        let name =
+            |suite: &rustls::SupportedCipherSuite| format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
+        let known: Vec<String> = provider.cipher_suites.iter().map(name).collect();
+        provider.cipher_suites.retain(|suite| suites.is_empty() || suites.contains(&name(suite)));
+        versions.retain(|version| provider.cipher_suites.iter().any(|suite| suite.version() == *version));
+        if versions.is_empty() {
+            return Err((
+                "ssl.cipher.suites",
+                format!("names none that is served; allowed: {}", known.join(", ")),
+            ));
+        }
+        Ok(Self { provider: Arc::new(provider), versions })
+    }
+
+    /// For a listener, which asks clients for certificates if it has a `trust` for them; with whether it insists.
+    ///
+    /// # Errors
+    /// The trust store has nothing that can be used.
+    pub fn server(
+        &self,
+        identity: &Identity,
+        trust: Option<(&Store, bool)>,
+    ) -> Result<Arc<ServerConfig>, Error> {
+        let builder = ServerConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&self.versions)?;
+        let builder = match trust {
+            Some((store, is_required)) => builder.with_client_cert_verifier(self.trust(store, is_required)?),
+            None => builder.with_no_client_auth(),
+        };
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key.clone())));
+        (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        Ok(Arc::new(config))
+    }
+
+    /// For who connects (T12).
+    ///
+    /// # Errors
+    /// The trust store has nothing that can be used.
+    pub fn client(
+        &self,
+        identity: Option<&Identity>,
+        trust: &Store,
+        checks_name: bool,
+    ) -> Result<Arc<ClientConfig>, Error> {
+        let builder = ClientConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&self.versions)?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(self.trust(trust, checks_name)?);
+        let mut config = match identity {
+            Some(identity) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key.clone())))
+            }
+            None => builder.with_no_client_auth(),
+        };
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
+    }
+
+    fn trust(&self, store: &Store, is_strict: bool) -> Result<Arc<Trust>, Error> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(store.certificates.iter().cloned());
+        let roots = Arc::new(roots);
+        let of_clients =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), self.provider.clone()).build();
+        Ok(Arc::new(Trust {
+            of_clients: of_clients.map_err(|error| Error::General(error.to_string()))?,
+            roots,
+            listed: store.certificates.clone(),
+            algorithms: self.provider.signature_verification_algorithms,
+            is_strict,
+        }))
+    }
+}
+
+/// The checks of the web's PKI, and what Java adds: a certificate that the store itself has needs no authority, and one
+/// without alternative names counts for its common name.
+#[derive(Debug)]
+struct Trust {
+    of_clients: Arc<dyn ClientCertVerifier>,
+    roots: Arc<RootCertStore>,
+    listed: Vec<CertificateDer<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+    /// A client must have a certificate; a server's must have its name.
+    is_strict: bool,
+}
+
+impl Trust {
+    fn is_listed(&self, der: &CertificateDer<'_>, now: UnixTime) -> bool {
+        let now = WallMs(now.as_secs().cast_signed() * 1_000);
+        self.listed.iter().any(|listed| listed == der)
+            && Certificate::parse(der).is_some_and(|it| it.check_dates(now).is_ok())
+    }
+}
+
+/// That the other end has the certificate's key is checked alike for both.
+macro_rules! verify_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            of: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls12_signature(message, of, signature, &self.algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            of: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, of, signature, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
+impl ClientCertVerifier for Trust {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_strict
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.of_clients.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if self.is_listed(own, now) {
+            Ok(ClientCertVerified::assertion())
+        } else {
+            self.of_clients.verify_client_cert(own, chain, now)
+        }
+    }
+
+    verify_signatures!();
+}
+
+impl ServerCertVerifier for Trust {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(own)?;
+        if !self.is_listed(own, now) {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)?;
+        }
+        let common_name =
+            Certificate::parse(own).filter(|it| it.names.is_empty()).and_then(|it| it.common_name);
+        let is_named = matches!((name, common_name), (ServerName::DnsName(name), Some(own)) if own.eq_ignore_ascii_case(name.as_ref()));
+        if self.is_strict && !is_named {
+            verify_server_name(&parsed, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
