@@ -87,6 +87,8 @@ impl Finished {
 /// When it does not start or does not end within `limit`; it is killed first.
 pub fn run(command: &mut Command, stdin: &[u8], limit: Duration) -> Finished {
     let deadline = Instant::now() + limit;
+    // Cargo names the librdkafka that it has built there, and kcat would take that for its own.
+    command.env_remove("LD_LIBRARY_PATH");
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
