@@ -120,6 +120,13 @@ impl Options {
         start(self.command())
     }
 
+    /// As [`Options::start`], with this `KLAMM_LOG`.
+    pub fn start_logging(&self, level: &str) -> Broker {
+        let mut command = self.command();
+        command.env("KLAMM_LOG", level);
+        start(command)
+    }
+
     /// The same where `disk` is mounted.
     ///
     /// # Panics

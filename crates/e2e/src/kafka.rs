@@ -68,6 +68,19 @@ impl<'a> Node<'a> {
         Self { tools, properties, layout, port }
     }
 
+    /// One more listener, named as its protocol.
+    ///
+    /// # Panics
+    /// When the file cannot be written.
+    pub fn add_listener(&self, protocol: &str, address: SocketAddr) {
+        let text = std::fs::read_to_string(&self.properties).expect("read server.properties");
+        let own = format!("=PLAINTEXT://{}", self.address());
+        let text = text
+            .replace(&own, &format!("{own},{protocol}://{address}"))
+            .replace(".map=", &format!(".map={protocol}:{protocol},"));
+        std::fs::write(&self.properties, text).expect("write server.properties");
+    }
+
     /// Where clients begin, whoever runs.
     pub fn bootstrap(&self) -> String {
         self.address().to_string()

@@ -1,7 +1,10 @@
 //! Bytes on a socket, for tests of what no well-behaved client sends.
 //!
-//! Frames are built by hand here: a broken message must not depend on an encoder that refuses to make one.
+//! Broken frames are built by hand here: a broken message must not depend on an encoder that refuses to make one.
 
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_protocol::wire::{Request, decode_response, encode_request};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -30,6 +33,36 @@ pub fn connect(address: SocketAddr) -> TcpStream {
     stream.set_write_timeout(Some(ANSWER_TIMEOUT)).expect("a write timeout");
     stream.set_nodelay(true).expect("no delay");
     stream
+}
+
+/// A well-formed request and its answer; `None` if the connection ends instead.
+///
+/// # Panics
+/// When the version cannot carry the request, or the answer is malformed.
+pub fn ask<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> Option<R::Response> {
+    stream.set_read_timeout(Some(crate::wait::DEADLINE)).expect("a read timeout");
+    write(stream, &encode_request(request, version, 1, None).expect(R::NAME));
+    let Answer::Frame(frame) = read(stream) else { return None };
+    Some(decode_response(frame.into(), R::API_KEY, version).expect(R::NAME).1)
+}
+
+/// Connects and logs in by PLAIN.
+///
+/// # Errors
+/// The answer that refuses.
+///
+/// # Panics
+/// When there is none.
+pub fn log_in(
+    address: SocketAddr,
+    user: &str,
+    password: &str,
+) -> Result<TcpStream, SaslAuthenticateResponse> {
+    let mut stream = connect(address);
+    ask(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 1);
+    let request = SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0{password}").into() };
+    let answer = ask(&mut stream, &request, 2).expect("an answer to a login");
+    if answer.error_code == 0 { Ok(stream) } else { Err(answer) }
 }
 
 /// Writes all; a broker that closes in the middle is no failure.

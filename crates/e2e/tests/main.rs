@@ -20,3 +20,5 @@ mod observer;
 mod package;
 mod produce_and_consume;
 mod proof;
+mod rights;
+mod security;

@@ -1,0 +1,333 @@
+//! Rights beside Kafka's: the same ACLs and the same requests get the same answers.
+//!
+//! Users have no right, one, all but one, or all. Where Kafka answers a user as it answers a super user, Klamm must do so
+//! too; every other answer equals Kafka's, but for the order of lists and the fields of [`UNSTEADY`].
+//! `KLAMM_RIGHTS_LONG=1` asks every version in place of the lowest and the highest, and a million random questions.
+
+/// A request whose fields have their defaults, but for `field = value`, `list [fields of one more element]` and
+/// `if (condition) { fields }`.
+macro_rules! request {
+    (@ $it:ident) => { let _ = &mut *$it; };
+    (@ $it:ident if ($when:expr) { $($inner:tt)* } $(, $($rest:tt)*)?) => {
+        if $when { request!(@ $it $($inner)*); }
+        request!(@ $it $($($rest)*)?);
+    };
+    (@ $it:ident $field:ident = $value:expr $(, $($rest:tt)*)?) => {
+        $it.$field = $value;
+        request!(@ $it $($($rest)*)?);
+    };
+    (@ $it:ident $field:ident [$($inner:tt)*] $(, $($rest:tt)*)?) => {
+        let one = $crate::rights::List::add(&mut $it.$field);
+        request!(@ one $($inner)*);
+        request!(@ $it $($($rest)*)?);
+    };
+    ($api:ty { $($fields:tt)* }) => {{
+        let mut request = <$api>::default();
+        let it = &mut request;
+        request!(@ it $($fields)*);
+        request
+    }};
+}
+
+mod questions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, TcpStream};
+
+use klamm_e2e::broker::{self, reserve_port};
+use klamm_e2e::java::Tools;
+use klamm_e2e::kafka::{Layout, Node};
+use klamm_e2e::random::Random;
+use klamm_e2e::raw::{self, ask};
+use klamm_e2e::wait;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use klamm_protocol::messages::*;
+use klamm_protocol::wire::{Request, WireStr};
+
+use crate::security::{AUTHORIZER, PLAIN};
+
+/// A topic, a group and a transactional id have this name.
+const THERE: &str = "x-there";
+const ABSENT: &str = "x-absent";
+/// Types of resources with their operations: topic, group, cluster, transactional id.
+const RIGHTS: [(i8, &[i8]); 4] =
+    [(2, &[3, 4, 5, 6, 7, 8, 10, 11]), (3, &[3, 6, 8, 10, 11]), (4, &[5, 7, 8, 9, 10, 11, 12]), (5, &[4, 8])];
+const ALL: i8 = 2;
+const DENY: i8 = 2;
+const ALLOW: i8 = 3;
+/// Fields that differ between brokers or moments.
+const UNSTEADY: [&str; 8] = [
+    "base_offset",
+    "error_message",
+    "last_caught_up_timestamp",
+    "last_fetch_timestamp",
+    "log_end_offset",
+    "port",
+    "timestamp",
+    "usable_bytes",
+];
+
+#[test]
+fn cve_2018_17196_every_api_is_checked_as_kafka_checks_it() {
+    let Some(tools) = Tools::need("cve_2018_17196_every_api_is_checked_as_kafka_checks_it") else { return };
+    let [ours, kafkas] = std::thread::scope(|scope| {
+        let tools = &tools;
+        [false, true]
+            .map(|is_kafka| scope.spawn(move || answers_of(tools, is_kafka)))
+            .map(|it| it.join().unwrap())
+    });
+    let mut told = BTreeSet::new();
+    for (question, theirs) in kafkas.iter().filter(|(question, theirs)| ours[*question] != **theirs) {
+        let only = |one: &[String], other: &[String]| {
+            one.iter().filter(|it| !other.contains(it)).take(12).cloned().collect::<Vec<_>>()
+        };
+        let (here, there) = (only(&ours[question], theirs), only(theirs, &ours[question]));
+        if told.insert((question.split(' ').next(), here.clone(), there.clone())) {
+            eprintln!("{question}: Klamm {here:?}, Kafka {there:?}");
+        }
+    }
+    println!("{} answers compared", kafkas.len());
+    assert!(told.is_empty(), "answers differ");
+}
+
+fn is_long() -> bool {
+    std::env::var_os("KLAMM_RIGHTS_LONG").is_some()
+}
+
+/// With their types, operations and permissions.
+fn users() -> Vec<(String, Vec<[i8; 3]>)> {
+    let all = RIGHTS.map(|(kind, _)| [kind, ALL, ALLOW]).to_vec();
+    let mut users = vec![("none".to_owned(), Vec::new()), ("all".to_owned(), all.clone())];
+    for (kind, operations) in RIGHTS {
+        for &operation in operations {
+            users.push((format!("only_{kind}_{operation}"), vec![[kind, operation, ALLOW]]));
+            users.push((format!("not_{kind}_{operation}"), [&all[..], &[[kind, operation, DENY]]].concat()));
+        }
+    }
+    users
+}
+
+fn acl(user: &str, [resource_type, operation, permission_type]: [i8; 3]) -> AclCreation {
+    let (name, resource_pattern_type) = if resource_type == 4 { ("kafka-cluster", 3) } else { ("x-", 4) };
+    let (resource_name, principal, host) = (name.into(), format!("User:{user}").into(), "*".into());
+    AclCreation {
+        resource_type,
+        resource_name,
+        resource_pattern_type,
+        principal,
+        host,
+        operation,
+        permission_type,
+    }
+}
+
+fn answers_of(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
+    let (folder, address) = (broker::folder(), SocketAddr::from(([127, 0, 0, 1], reserve_port())));
+    let passwords: String = users().iter().map(|(name, _)| format!(" user_{name}=\"pw\"")).collect();
+    let settings = [
+        ("log.dirs", &*folder.path().join("data").display().to_string()),
+        ("authorizer.class.name", AUTHORIZER),
+        ("super.users", "User:ANONYMOUS"),
+        ("sasl.enabled.mechanisms", "PLAIN"),
+        ("listener.name.sasl_plaintext.plain.sasl.jaas.config", &format!("{PLAIN} required{passwords};")),
+    ];
+    let node = Node::new(tools, folder.path(), Layout::Static, 1, &settings);
+    node.add_listener("SASL_PLAINTEXT", address);
+    node.format();
+    let _running = (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
+    let connections =
+        users().into_iter().map(|(name, _)| (raw::log_in(address, &name, "pw").expect("a user"), name));
+    let mut matrix =
+        Matrix { root: raw::connect(node.address()), users: connections.collect(), answers: BTreeMap::new() };
+    matrix
+        .set_acls(users().iter().flat_map(|(name, rights)| rights.iter().map(|it| acl(name, *it))).collect());
+    matrix.provide("hidden");
+    questions::ask_all(&mut matrix);
+    (0..if is_long() { 300 } else { 3 }).for_each(|seed| matrix.ask_of_random_acls(seed));
+    matrix.answers
+}
+
+/// What one request is about.
+struct Case {
+    version: i16,
+    name: &'static str,
+    topic_id: Uuid,
+}
+
+impl Case {
+    fn name(&self) -> WireStr {
+        self.name.into()
+    }
+}
+
+struct Matrix {
+    root: TcpStream,
+    users: Vec<(TcpStream, String)>,
+    /// Empty for that of a super user.
+    answers: BTreeMap<String, Vec<String>>,
+}
+
+impl Matrix {
+    /// Everybody asks, of what is there and what is not.
+    fn row<R: Request>(&mut self, build: impl Fn(&Case) -> R) {
+        let row = self.answers.len();
+        let (api, versions) = (R::API_KEY.name(), R::API_KEY.versions());
+        let (first, last) = (*versions.start().max(R::VERSIONS.start()), *versions.end());
+        let removes = ["DeleteTopics", "DeleteGroups", "OffsetDelete"].contains(&api);
+        for version in (first..=last).filter(|version| is_long() || [first, last].contains(version)) {
+            for name in [THERE, ABSENT] {
+                let (mut case, mut of_root) = (Case { version, name, topic_id: Uuid(77) }, Vec::new());
+                for user in [None].into_iter().chain((0..self.users.len()).map(Some)) {
+                    if name == THERE && (user.is_none() || removes) {
+                        case.topic_id = self.provide(THERE);
+                    }
+                    let stream = user.map_or(&mut self.root, |user| &mut self.users[user].0);
+                    let answer = ask(stream, &build(&case), version)
+                        .unwrap_or_else(|| panic!("{api} {version}: closed"));
+                    let answer = steady_lines(api, &format!("{answer:#?}"));
+                    match user {
+                        None => of_root = answer,
+                        Some(user) => {
+                            let question =
+                                format!("{api} v{version} (row {row}) of {name} by {}", self.users[user].1);
+                            self.answers
+                                .insert(question, if answer == of_root { Vec::new() } else { answer });
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sees to it that there are a topic, a group with an offset in it, and a transactional id.
+    fn provide(&mut self, name: &'static str) -> Uuid {
+        let root = &mut self.root;
+        let create = request! { create_topics::CreateTopicsRequest {
+            timeout_ms = 30_000, topics [name = name.into(), num_partitions = 1, replication_factor = 1]
+        }};
+        let created = ask(root, &create, 7).expect("answered").topics[0].topic_id;
+        wait::until("a topic, a group and a transactional id", || {
+            let look = request! { metadata::MetadataRequest {
+                allow_auto_topic_creation = false, topics [name = Some(name.into())]
+            }};
+            let id = ask(root, &look, 12)?.topics[0].topic_id;
+            for key_type in [0, 1] {
+                let find = request! { find_coordinator::FindCoordinatorRequest { key = name.into(), key_type = key_type }};
+                ask(root, &find, 3).filter(|answer| answer.error_code == 0)?;
+            }
+            let commit = request! { offset_commit::OffsetCommitRequest {
+                group_id = name.into(), topics [name = name.into(), partitions []]
+            }};
+            let init = request! { init_producer_id::InitProducerIdRequest {
+                transactional_id = Some(name.into()), transaction_timeout_ms = 60_000
+            }};
+            let errors = [
+                ask(root, &commit, 8)?.topics[0].partitions[0].error_code,
+                ask(root, &init, 4)?.error_code,
+                ask(
+                    root,
+                    &request! { init_producer_id::InitProducerIdRequest { transactional_id = None }},
+                    4,
+                )?
+                .error_code,
+            ];
+            (errors == [0; 3] && [Uuid::ZERO, id].contains(&created)).then_some(id)
+        })
+    }
+
+    /// These and no others, in force when it returns.
+    fn set_acls(&mut self, creations: Vec<AclCreation>) {
+        let wait_for = |root: &mut TcpStream, count: usize| {
+            let all = request! { describe_acls::DescribeAclsRequest {
+                resource_type_filter = 1, pattern_type_filter = 1, operation = 1, permission_type = 1,
+                resource_name_filter = None, principal_filter = None, host_filter = None
+            }};
+            wait::until("the ACLs", || {
+                (ask(root, &all, 3)?.resources.iter().flat_map(|it| &it.acls).count() == count).then_some(())
+            });
+        };
+        let all = request! { delete_acls::DeleteAclsRequest { filters [
+            resource_type_filter = 1, pattern_type_filter = 1, operation = 1, permission_type = 1,
+            resource_name_filter = None, principal_filter = None, host_filter = None
+        ]}};
+        ask(&mut self.root, &all, 3);
+        wait_for(&mut self.root, 0);
+        let distinct: BTreeMap<_, _> = creations.into_iter().map(|it| (format!("{it:?}"), it)).collect();
+        let request = CreateAclsRequest { creations: distinct.into_values().collect() };
+        ask(&mut self.root, &request, 3);
+        wait_for(&mut self.root, request.creations.len());
+    }
+
+    /// Four users ask what they may do with 120 names, eight operations each, and whether they may write anywhere (A6).
+    fn ask_of_random_acls(&mut self, seed: u64) {
+        let mut random = Random::of(seed);
+        let mut below = |count: usize| random.draw() as usize % count;
+        let mut names = vec![String::new()];
+        for stem in 0..40 {
+            names.extend(["a", "b", "c"].map(|last| format!("{}{last}", names[stem])));
+        }
+        names[0] = "*".to_owned();
+        let acls = (0..60).map(|_| {
+            let user = self.users[..4].get(below(6)).map_or("*", |(_, name)| name);
+            let operation = RIGHTS[0].1.get(below(9)).copied().unwrap_or(ALL);
+            let among = [4, 13, 40][below(3)];
+            AclCreation {
+                resource_name: names[below(among)].clone().into(),
+                resource_pattern_type: [3, 4][below(2)],
+                host: ["*", "*", "127.0.0.1", "127.0.0.2", "127.0.0.0/8", "10.0.0.0/8"][below(6)].into(),
+                ..acl(user, [2, operation, [ALLOW, ALLOW, ALLOW, DENY][below(4)]])
+            }
+        });
+        self.set_acls(acls.collect());
+        let mut look = request! { metadata::MetadataRequest {
+            allow_auto_topic_creation = false, include_topic_authorized_operations = true
+        }};
+        names.into_iter().skip(1).for_each(|name| look.topics.add().name = Some(name.into()));
+        let init = request! { init_producer_id::InitProducerIdRequest { transactional_id = None }};
+        for (stream, user) in &mut self.users[..4] {
+            let topics = ask(stream, &look, 12).expect("answered").topics.into_iter();
+            let mut lines: Vec<_> = topics
+                .map(|it| format!("{:?} {} {}", it.name, it.error_code, it.topic_authorized_operations))
+                .collect();
+            lines.push(format!(
+                "refused an id: {}",
+                ask(stream, &init, 4).expect("answered").error_code == 31
+            ));
+            lines.sort();
+            self.answers.insert(format!("random ACLs of seed {seed} by {user}"), lines);
+        }
+    }
+}
+
+/// One a field, sorted; of ids only whether there is one.
+fn steady_lines(api: &str, pretty: &str) -> Vec<String> {
+    let joined = pretty.lines().map(str::trim).collect::<Vec<_>>().join("\n").replace("(\n", "(");
+    let steady = |(field, value): (&str, &str)| match field {
+        _ if UNSTEADY.contains(&field) || (api, field) == ("DescribeQuorum", "high_watermark") => None,
+        "topic_id" => Some(format!("{field}: {}", value.starts_with(&Uuid::ZERO.to_string()))),
+        "producer_id" | "producer_epoch" => Some(format!("{field}: {}", value.starts_with('-'))),
+        _ => Some(format!("{field}: {value}")),
+    };
+    let mut lines: Vec<_> = joined.lines().filter_map(|line| steady(line.split_once(": ")?)).collect();
+    lines.sort();
+    lines
+}
+
+/// What [`request`] adds elements to.
+trait List<T> {
+    fn add(&mut self) -> &mut T;
+}
+
+impl<T: Default> List<T> for Vec<T> {
+    fn add(&mut self) -> &mut T {
+        self.push(T::default());
+        self.last_mut().expect("pushed")
+    }
+}
+
+impl<T: Default> List<T> for Option<Vec<T>> {
+    fn add(&mut self) -> &mut T {
+        self.get_or_insert_default().add()
+    }
+}

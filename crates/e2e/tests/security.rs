@@ -1,0 +1,263 @@
+//! TLS and logins, with stores from openssl and keytool and clients that nobody here wrote.
+
+mod nodes;
+mod stores;
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use klamm_e2e::broker::{self, Broker, Options};
+use klamm_e2e::java::Tools;
+use klamm_e2e::process::{self, Finished};
+use klamm_e2e::raw::{self, Answer};
+use klamm_e2e::{python, skip, wait};
+use klamm_protocol::messages::metadata::MetadataRequest;
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use tempfile::TempDir;
+
+pub const AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+pub const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";
+const SCRAM: &str = "org.apache.kafka.common.security.scram.ScramLoginModule";
+const LIMIT: Duration = Duration::from_secs(240);
+/// `authority NAME`, and `issue NAME AUTHORITY SUBJECT [OPTION…]`, which leaves key and certificate in `NAME.pem`.
+const FUNCTIONS: &str = r#"
+ec='-newkey ec -pkeyopt ec_paramgen_curve:P-256'
+authority() { openssl req -x509 $ec -nodes -subj /CN=$1 -keyout $1.key -out $1.crt; }
+issue() {
+  openssl req -x509 ${4:-$ec} -nodes -CA $2.crt -CAkey $2.key -subj "$3" -keyout $1.key -out $1.crt \
+    -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1,DNS:localhost
+  cat $1.key $1.crt > next; mv next $1.pem
+}
+"#;
+
+/// A folder with the authority `ca` and the identity `server`, in which Kafka's tools are at hand.
+struct Desk {
+    folder: TempDir,
+    tools: Tools,
+}
+
+impl Desk {
+    fn new() -> Option<Self> {
+        let name = std::thread::current().name().unwrap_or_default().to_owned();
+        ["kcat", "openssl", "keytool"]
+            .into_iter()
+            .try_for_each(|program| skip::need(&name, program).map(drop))?;
+        let this = Self { folder: broker::folder(), tools: Tools::need(&name)? };
+        let classes = [("topics", "TopicCommand"), ("configs", "ConfigCommand"), ("acls", "AclCommand")];
+        for (tool, class) in classes {
+            this.write(
+                &format!("{tool}.txt"),
+                &this.tools.script(&format!("org.apache.kafka.tools.{class}")),
+            );
+            this.sh(&format!("install {tool}.txt kafka-{tool}.sh"));
+        }
+        this.sh("authority ca; issue server ca /CN=server");
+        Some(this)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.folder.path().join(name).display().to_string()
+    }
+
+    fn write(&self, name: &str, text: &str) -> PathBuf {
+        std::fs::write(self.path(name), text).expect("write a file");
+        self.path(name).into()
+    }
+
+    fn try_sh(&self, script: &str) -> Finished {
+        let mut bash = Command::new("bash");
+        bash.current_dir(self.folder.path()).args([
+            "-euo",
+            "pipefail",
+            "-c",
+            &format!("{FUNCTIONS}PATH=$PWD:$PATH\n{script}"),
+        ]);
+        process::run(&mut bash, b"", LIMIT)
+    }
+
+    fn sh(&self, script: &str) -> String {
+        self.try_sh(script).success()
+    }
+
+    fn assert_fails(&self, script: &str, with: &str) {
+        let ended = self.try_sh(script);
+        assert!(!ended.status.success() && format!("{ended:?}").contains(with), "{script}: {ended:?}");
+    }
+
+    fn options(&self, protocol: &str) -> Options {
+        Options::new(&self.folder.path().join("data")).set("listeners", format!("{protocol}://127.0.0.1:0"))
+    }
+
+    /// Writes `USER.properties`, for Java.
+    fn write_login(&self, user: &str, mechanism: &str) {
+        let module = if mechanism == "PLAIN" { PLAIN } else { SCRAM };
+        let text = format!(
+            "security.protocol=SASL_SSL\nssl.truststore.type=PEM\nssl.truststore.location=ca.crt\nsasl.mechanism={mechanism}\n\
+             sasl.jaas.config={module} required username=\"{user}\" password=\"{user}-secret\";\n"
+        );
+        self.write(&format!("{user}.properties"), &text);
+    }
+}
+
+fn kcat(address: impl std::fmt::Display, user: &str, mechanism: &str) -> String {
+    format!(
+        "kcat -m 30 -b {address} -X security.protocol=SASL_SSL -X ssl.ca.location=ca.crt -X sasl.mechanism={mechanism} \
+         -X sasl.username={user} -X sasl.password={user}-secret"
+    )
+}
+
+fn refusal(options: &Options) -> String {
+    let ended = process::run(&mut options.command(), b"", wait::DEADLINE);
+    assert!(!ended.status.success());
+    ended.stderr
+}
+
+#[test]
+fn o1_secure_is_used_by_what_it_prints() {
+    let Some(desk) = Desk::new() else { return };
+    let secure = format!("--secure={}", desk.path("secure"));
+    assert!(refusal(&desk.options("PLAINTEXT").argument(&secure)).contains("set listeners=SASL_SSL://"));
+    let options = desk.options("SASL_SSL").argument(&secure);
+    let broker = options.start();
+    let printed = |start: &str| {
+        let line = broker.line_with(&[start]);
+        desk.sh(&line[line.find(start).unwrap()..])
+    };
+    let said = ["echo hello", "kafka-topics.sh", "kafka-configs.sh", "kafka-acls.sh"].map(printed);
+    assert_eq!(said[1], "greetings\n");
+    assert!(!broker.output().contains(desk.sh("sed -n s/^sasl.password=//p secure/kcat.conf").trim()));
+    for file in std::fs::read_dir(desk.path("secure")).unwrap() {
+        assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    broker.kill_9();
+    assert!(refusal(&desk.options("PLAINTEXT")).contains("authorizer.class.name"));
+    let _broker = options.start();
+    desk.sh("sed 's/=admin/=app/; s/password=.*/password=SECRET/' secure/kcat.conf > app.conf");
+    desk.sh("echo again | kcat -F app.conf -t greetings -P");
+    desk.assert_fails("kcat -m 30 -F app.conf -t greetings -C -e", "Topic authorization failed");
+    assert_eq!(desk.sh("kcat -m 30 -F secure/kcat.conf -t greetings -C -e"), "hello\nagain\n");
+}
+
+#[test]
+fn cve_2026_33558_every_client_logs_in_by_every_mechanism_and_no_secret_is_logged() {
+    let Some((desk, python)) = Desk::new().zip(python::need("every_client_logs_in")) else { return };
+    let users = desk.write("users", "SCRAM-SHA-256=[name=ann,password=ann-secret]\r\nSCRAM-SHA-512=[name=\"ann\",password=\"ann-secret\"]\n");
+    let options = desk
+        .options("SASL_SSL")
+        .argument(&format!("--add-scram=@{}", users.display()))
+        .set("ssl.keystore.key", desk.sh("cat server.key"))
+        .set("ssl.keystore.certificate.chain", desk.sh("cat server.crt"))
+        .set("sasl.enabled.mechanisms", "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512")
+        .set(
+            "listener.name.sasl_ssl.plain.sasl.jaas.config",
+            format!("{PLAIN} required user_ann=\"ann-secret\";"),
+        );
+    let broker = options.start_logging("trace");
+    let address = broker.address();
+    for mechanism in ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] {
+        let kcat = kcat(address, "ann", mechanism);
+        desk.sh(&format!(
+            "seq 100000 | {kcat} -t {mechanism} -P; {kcat} -t {mechanism} -C -e | cmp - <(seq 100000)"
+        ));
+        desk.assert_fails(
+            &format!("echo no | {kcat} -X sasl.password=bad-secret -t t -P"),
+            "Authentication failed",
+        );
+        desk.write_login("ann", mechanism);
+        let listed = desk.sh(&format!(
+            "kafka-topics.sh --bootstrap-server {address} --command-config ann.properties --list"
+        ));
+        assert!(listed.contains(mechanism));
+        let program = format!(
+            "import kafka; print(kafka.KafkaAdminClient(bootstrap_servers='{address}', security_protocol='SASL_SSL', \
+             ssl_cafile='ca.crt', sasl_mechanism='{mechanism}', sasl_plain_username='ann', \
+             sasl_plain_password='ann-secret').list_topics())"
+        );
+        assert!(desk.sh(&format!("{} -c \"{program}\"", python.display())).contains(mechanism));
+    }
+    let shown = desk.sh(&format!("kafka-configs.sh --bootstrap-server {address} --command-config ann.properties --describe --broker 1 --all"));
+    let log = broker.output() + &shown;
+    assert!(
+        log.contains("DEBUG")
+            && !log.contains("-secret")
+            && !log.contains(desk.sh("sed -n 2p server.key").trim())
+    );
+}
+
+#[test]
+fn p1_p3_s1_cve_2022_34917_a_stranger_gets_nothing_but_a_login() {
+    let Some(desk) = Desk::new() else { return };
+    let options = desk.options("SASL_PLAINTEXT").set("sasl.enabled.mechanisms", "PLAIN").set(
+        "listener.name.sasl_plaintext.plain.sasl.jaas.config",
+        format!("{PLAIN} required user_a=\"b\";"),
+    );
+    let broker = options.start();
+    let (address, look) = (broker.address(), MetadataRequest::default());
+    assert_eq!(raw::ask(&mut raw::connect(address), &look, 12), None);
+    broker.line_with(&["WARN", "without a login"]);
+    assert_eq!(raw::exchange(address, &(1_i32 << 20).to_be_bytes()), Answer::Closed);
+    let handshake = |mechanism: &'static str, version| {
+        let mut stream = raw::connect(address);
+        (
+            raw::ask(&mut stream, &SaslHandshakeRequest { mechanism: mechanism.into() }, version).unwrap(),
+            stream,
+        )
+    };
+    let (answer, mut stream) = handshake("GSSAPI", 1);
+    assert_eq!((answer.error_code, answer.mechanisms), (33, vec!["PLAIN".into()]));
+    assert_eq!(raw::read(&mut stream), Answer::Closed);
+    assert_eq!(raw::ask(&mut handshake("PLAIN", 1).1, &look, 12), None);
+    assert_eq!(raw::log_in(address, "a", "c").unwrap_err(), raw::log_in(address, "c", "b").unwrap_err());
+    let (_, mut of_old) = handshake("PLAIN", 0);
+    raw::write(&mut of_old, &raw::framed(b"\0a\0b"));
+    assert_eq!(raw::read(&mut of_old), Answer::Frame(Vec::new()));
+    assert!(raw::ask(&mut of_old, &look, 12).is_some());
+}
+
+#[test]
+fn p6_who_speaks_the_other_protocol_is_closed_without_a_byte() {
+    let Some(desk) = Desk::new() else { return };
+    let broker = desk.options("SSL").set("ssl.keystore.location", desk.path("server.pem")).start();
+    let mut stream = raw::connect(broker.address());
+    raw::write(&mut stream, &raw::request(18, 0, 1, &[]));
+    assert_eq!(stream.peek(&mut [0]).unwrap(), 0);
+    broker.line_with(&["WARN", "speaks plaintext, and this is TLS"]);
+    broker.kill_9();
+    let broker: Broker = desk.options("PLAINTEXT").start();
+    desk.assert_fails(&format!("openssl s_client -connect {}", broker.address()), "read 0 bytes");
+    broker.line_with(&["WARN", "speaks TLS, and this is plaintext"]);
+}
+
+#[test]
+fn who_loses_a_right_or_its_user_does_not_read_on() {
+    let Some(desk) = Desk::new() else { return };
+    let mut options = desk
+        .options("SASL_SSL")
+        .set("ssl.keystore.location", desk.path("server.pem"))
+        .set("sasl.enabled.mechanisms", "SCRAM-SHA-256")
+        .set("authorizer.class.name", AUTHORIZER)
+        .set("super.users", "User:root;User:bob");
+    for user in ["root", "ann", "bob"] {
+        options =
+            options.argument(&format!("--add-scram=SCRAM-SHA-256=[name={user},password={user}-secret]"));
+    }
+    let broker = options.start_logging("warn,klamm::audit=info");
+    desk.write_login("root", "SCRAM-SHA-256");
+    let [root, ann, bob] = ["root", "ann", "bob"].map(|user| kcat(broker.address(), user, "SCRAM-SHA-256"));
+    let tool = format!("--bootstrap-server {} --command-config root.properties", broker.address());
+    // Each reader ends at its first error.
+    let read = desk.sh(&format!(
+        "kafka-acls.sh {tool} --add --allow-principal User:ann --operation Read --topic t >&2
+         echo early | {root} -t t -P
+         timeout 200 {ann} -t t -C -u > ann 2>> errors & timeout 200 {bob} -t t -C -u > bob 2>> errors &
+         until [ -s ann -a -s bob ]; do {root} -L > /dev/null; done
+         kafka-acls.sh {tool} --remove --force --topic t >&2
+         kafka-configs.sh {tool} --alter --user bob --delete-config SCRAM-SHA-256 >&2
+         wait; cat errors"
+    ));
+    assert!(read.contains("Topic authorization failed"), "{read}");
+    broker.line_with(&["its user is deleted"]);
+    broker.line_with(&["denied", "User:ann", "Fetch"]);
+}

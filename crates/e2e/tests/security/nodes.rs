@@ -1,0 +1,182 @@
+//! Nodes of both makes with SASL_SSL everywhere, from the same files.
+
+use std::path::Path;
+use std::time::Instant;
+
+use klamm_e2e::broker::reserve_port;
+use klamm_e2e::kafka::{self, CLUSTER_ID, Kafka};
+
+use klamm_protocol::messages::*;
+
+use super::*;
+
+const MECHANISM: &str = "SCRAM-SHA-512";
+const USERS: [&str; 2] = [
+    "--add-scram=SCRAM-SHA-512=[name=node,password=node-secret]",
+    "--add-scram=SCRAM-SHA-512=[name=ann,password=ann-secret]",
+];
+
+/// The file and the address of each node; the first `voters` vote, and are logged in to by `mechanism`.
+fn plan<const N: usize>(desk: &Desk, voters: usize, mechanism: &str) -> [(PathBuf, String); N] {
+    desk.sh("openssl pkcs12 -export -in server.pem -passout pass:secret -out server.p12
+        keytool -importkeystore -srckeystore server.p12 -srcstorepass secret -destkeystore server.jks -deststorepass secret \
+          -deststoretype JKS
+        keytool -importcert -noprompt -file ca.crt -keystore trust.jks -storepass secret");
+    desk.write_login("node", MECHANISM);
+    let address = || format!("127.0.0.1:{}", reserve_port());
+    let controllers: Vec<_> = (0..voters).map(|_| address()).collect();
+    let voters =
+        controllers.iter().zip(1..).map(|(at, id)| format!("{id}@{at}")).collect::<Vec<_>>().join(",");
+    std::array::from_fn(|index| {
+        let (id, own, folder) = (index + 1, address(), desk.path(""));
+        let (role, listener) = controllers
+            .get(index)
+            .map(|at| (",controller", format!(",CONTROLLER://{at}")))
+            .unwrap_or_default();
+        let login = "required username=\"node\" password=\"node-secret\"";
+        let text = format!(
+            "process.roles=broker{role}\nnode.id={id}\nlog.dirs={folder}data-{id}\ncontroller.quorum.voters={voters}
+             listeners=SASL_SSL://{own}{listener}\ncontroller.listener.names=CONTROLLER
+             listener.security.protocol.map=SASL_SSL:SASL_SSL,CONTROLLER:SASL_SSL\nsecurity.inter.broker.protocol=SASL_SSL
+             ssl.keystore.location={folder}server.jks\nssl.keystore.password=secret
+             ssl.truststore.location={folder}trust.jks\nssl.truststore.password=secret
+             sasl.enabled.mechanisms={MECHANISM},PLAIN\nsasl.mechanism.inter.broker.protocol={MECHANISM}
+             listener.name.controller.sasl.enabled.mechanisms={mechanism}\nsasl.mechanism.controller.protocol={mechanism}
+             listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config={SCRAM} {login};
+             listener.name.controller.scram-sha-512.sasl.jaas.config={SCRAM} {login};
+             listener.name.controller.plain.sasl.jaas.config={PLAIN} {login} user_node=\"node-secret\";
+             listener.name.sasl_ssl.plain.sasl.jaas.config={PLAIN} required user_ann=\"ann-secret\";
+             authorizer.class.name={AUTHORIZER}\nsuper.users=User:node\n"
+        );
+        (desk.write(&format!("{id}.properties"), &text), own)
+    })
+}
+
+/// By PLAIN: Kafka 4 refuses the SCRAM of librdkafka before 2.6.1.
+fn ann(address: &str) -> String {
+    kcat(address, "ann", "PLAIN")
+}
+
+/// Until Ann is told that at `address`.
+fn wait_for(desk: &Desk, address: &str, text: &str) {
+    let look = || desk.try_sh(&format!("{} -m 3 -L", ann(address)));
+    let seen = wait::until_by(Instant::now() + LIMIT, || look().stdout.contains(text).then_some(()));
+    assert!(seen.is_some(), "no {text:?} in {:?}", look());
+}
+
+fn tool(name: &str, address: &str, user: &str) -> String {
+    format!("kafka-{name}.sh --bootstrap-server {address} --command-config {user}.properties")
+}
+
+/// Ann gets two partitions with these replicas, writes to all of them, and can create nothing else by any node.
+fn work(desk: &Desk, addresses: [&str; 2], replicas: &str) {
+    let count = replicas.split([':', ',']).count() / 2;
+    desk.sh(&format!(
+        "{} --create --topic t --replica-assignment {replicas} --config min.insync.replicas={count}",
+        tool("topics", addresses[0], "node")
+    ));
+    desk.sh(&format!(
+        "{} --add --allow-principal User:ann --operation All --topic t",
+        tool("acls", addresses[1], "node")
+    ));
+    desk.write_login("ann", MECHANISM);
+    for address in addresses {
+        wait_for(desk, address, "topic \"t\"");
+        desk.assert_fails(
+            &format!("{} --create --topic other", tool("topics", address, "ann")),
+            "Authorization failed",
+        );
+    }
+    let ann = ann(addresses[0]);
+    desk.sh(&format!("for p in 0 1; do seq 1000 | {ann} -E -X enable.idempotence=true -t t -p $p -P; done"));
+}
+
+#[test]
+fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
+    let Some(desk) = Desk::new() else { return };
+    let [ours @ .., (properties, kafkas)] = &plan::<4>(&desk, 3, MECHANISM);
+    let start = |file: &Path| {
+        Options::of_file(file)
+            .argument("--cluster-id")
+            .argument(CLUSTER_ID)
+            .argument(USERS[0])
+            .argument(USERS[1])
+            .start()
+    };
+    let [first, _second, _third] = std::thread::scope(|scope| {
+        ours.each_ref().map(|(file, _)| scope.spawn(|| start(file))).map(|it| it.join().unwrap())
+    });
+    kafka::format(&desk.tools, properties, &[]);
+    let _kafka = Kafka::spawn(&desk.tools, properties);
+    wait_for(&desk, kafkas, "4 brokers");
+    work(&desk, [&ours[0].1, kafkas], "1:2:4,4:3:2");
+    first.kill_9();
+    let _first = Options::of_file(&ours[0].0).start();
+    assert_eq!(desk.sh(&format!("{} -E -t t -C -c 2000 | wc -l", ann(&ours[0].1))), "2000\n");
+}
+
+#[test]
+fn users_and_acls_go_from_kafka_to_klamm_and_back_and_a_broker_joins_them() {
+    let Some(desk) = Desk::new() else { return };
+    let [(properties, first), (joining, second)] = &plan(&desk, 1, "PLAIN");
+    kafka::format(&desk.tools, properties, &USERS);
+    let kafka = Kafka::spawn(&desk.tools, properties);
+    wait_for(&desk, first, "1 brokers");
+    let allow = |user: &str| {
+        format!(
+            "{} --add --allow-principal User:{user} --operation All --topic moved",
+            tool("acls", first, "node")
+        )
+    };
+    desk.sh(&allow("ann"));
+    kafka.stop();
+
+    let klamm = Options::of_file(properties).start();
+    let by_scram = kcat(first, "ann", MECHANISM);
+    desk.sh(&format!("echo kept | {by_scram} -t moved -P"));
+    desk.assert_fails(&format!("echo no | {by_scram} -t other -P"), "Topic authorization failed");
+    desk.sh(&format!(
+        "{} --alter --user bob --add-config '{MECHANISM}=[password=bob-secret]'; {}",
+        tool("configs", first, "node"),
+        allow("bob")
+    ));
+    assert!(klamm.stop_gracefully().success());
+
+    let _kafka = Kafka::spawn(&desk.tools, properties);
+    wait_for(&desk, first, "leader 1");
+    assert_eq!(desk.sh(&format!("{} -t moved -C -c 1", ann(first))), "kept\n");
+    desk.write_login("bob", MECHANISM);
+    assert_eq!(desk.sh(&format!("{} --list", tool("topics", first, "bob"))), "moved\n");
+    let _joined = Options::of_file(joining).start();
+    work(&desk, [first, second], "1:2,2:1");
+}
+
+#[test]
+fn b1_cve_2026_83525_a_controller_answers_nodes_alone_and_outlives_their_nonsense() {
+    let Some(desk) = Desk::new() else { return };
+    let address = std::net::SocketAddr::from(([127, 0, 0, 1], reserve_port()));
+    let text = format!(
+        "process.roles=controller\nnode.id=1\nlog.dirs={}\ncontroller.quorum.voters=1@{address}\nlisteners=C://{address}
+         controller.listener.names=C\nlistener.security.protocol.map=C:SASL_PLAINTEXT\nauthorizer.class.name={AUTHORIZER}
+         sasl.enabled.mechanisms=PLAIN\nsasl.mechanism.controller.protocol=PLAIN
+         listener.name.c.plain.sasl.jaas.config={PLAIN} required username=node password=a user_node=a user_ann=b;\n",
+desk.path("data"));
+    let options =
+        Options::of_file(&desk.write("1.properties", &text)).argument("--cluster-id").argument(CLUSTER_ID);
+    assert!(refusal(&options).contains("super.users: does not name User:node"));
+    let _controller = options.set("super.users", "User:node").start();
+    macro_rules! errors {
+        ($stream:expr; $($api:ty: $version:literal),*) => { [$(raw::ask($stream, &<$api>::default(), $version)?.error_code),*] };
+    }
+    let errors_of = |user, password| {
+        let mut stream = raw::log_in(address, user, password).ok()?;
+        Some(errors!(&mut stream;
+            fetch_snapshot::FetchSnapshotRequest: 0, fetch::FetchRequest: 13, vote::VoteRequest: 0,
+            envelope::EnvelopeRequest: 0, broker_heartbeat::BrokerHeartbeatRequest: 0,
+            describe_quorum::DescribeQuorumRequest: 0, remove_raft_voter::RemoveRaftVoterRequest: 0
+        ))
+    };
+    assert!(!wait::until("answers to a node", || errors_of("node", "a")).contains(&31));
+    assert_eq!(wait::until("answers to Ann", || errors_of("ann", "b")), [31; 7]);
+    assert_eq!(raw::ask(&mut raw::connect(address), &vote::VoteRequest::default(), 0), None);
+}

@@ -1,0 +1,137 @@
+//! Key stores: every kind is read, a bad one is named, a new one is taken while clients work.
+
+use rustix::process::Signal;
+
+use super::*;
+
+/// kcat over TLS, trusting `authority`.
+fn over_tls(broker: &Broker, authority: &str) -> String {
+    format!("kcat -m 30 -b {} -X security.protocol=SSL -X ssl.ca.location={authority}.crt", broker.address())
+}
+
+#[test]
+fn t1_t2_t4_stores_are_read_as_keytool_and_openssl_write_them() {
+    let Some(desk) = Desk::new() else { return };
+    desk.sh("issue rsa ca /CN=server '-newkey rsa:2048'
+        openssl pkcs12 -export -in rsa.pem -certfile ca.crt -name a -passout pass:secret -out openssl.p12
+        copy='keytool -importkeystore -srckeystore openssl.p12 -srcstorepass secret -deststorepass secret -destkeystore'
+        $copy default.jks; $copy legacy.p12 -J-Dkeystore.pkcs12.legacy
+        $copy old.jks -deststoretype JKS -srcalias a -destkeypass of-the-key
+        { cat ca.crt rsa.crt; openssl rsa -traditional -in rsa.key; } | sed 's/$/\\r/' > pkcs1.pem
+        { printf '\\xef\\xbb\\xbf'; openssl ec -in server.key; openssl x509 -text -in server.crt; } > sec1.pem
+        { openssl pkcs8 -topk8 -in rsa.key -passout pass:of-the-key; cat rsa.crt; } > aes.pem
+        { openssl pkcs8 -topk8 -v1 PBE-SHA1-3DES -in rsa.key -passout pass:of-the-key; cat rsa.crt; } > des.pem");
+    for store in
+        ["openssl.p12", "default.jks", "legacy.p12", "old.jks", "pkcs1.pem", "sec1.pem", "aes.pem", "des.pem"]
+    {
+        let options = desk.options("SSL").set("ssl.keystore.location", desk.path(store));
+        let broker =
+            options.set("ssl.keystore.password", "secret").set("ssl.key.password", "of-the-key").start();
+        desk.sh(&format!("{} -L", over_tls(&broker, "ca")));
+        desk.sh(&format!(
+            "openssl s_client -tls1_2 -CAfile ca.crt -verify_return_error -connect {}",
+            broker.address()
+        ));
+    }
+}
+
+#[test]
+fn o2_t3_t6_cve_2023_25194_what_would_not_be_safe_is_named_before_a_start() {
+    let Some(desk) = Desk::new() else { return };
+    desk.sh("cat ca.key server.crt > unfit.pem
+        keytool -genkeypair -keyalg EC -dname CN=old -startdate -9d -validity 1 -keystore expired.jks -storepass secret");
+    let jaas = "listener.name.sasl_ssl.scram-sha-256.sasl.jaas.config";
+    let check = |more: &str| {
+        let base = "listeners=SASL_SSL://127.0.0.1:0\nssl.keystore.location=server.pem\nsasl.enabled.mechanisms=SCRAM-SHA-256";
+        desk.write("server.properties", &format!("{base}\n{more}\n"));
+        format!("{} config check server.properties", klamm_e2e::binary::klamm().display())
+    };
+    desk.sh(&check(""));
+    for (more, said) in [
+        ("ssl.keystore.location=absent.jks", "ssl.keystore.location: cannot read absent.jks"),
+        (
+            "ssl.keystore.location=expired.jks\nssl.keystore.password=wrong",
+            "expired.jks: the store's password",
+        ),
+        ("ssl.keystore.location=expired.jks\nssl.keystore.password=secret", "CN=old"),
+        ("ssl.keystore.location=unfit.pem", "unfit.pem: "),
+        ("ssl.keystore.key=x", "remove one"),
+        ("ssl.enabled.protocols=TLSv1", "ssl.enabled.protocols"),
+        ("listener.name.sasl_ssl.ssl.client.auth=required", "ssl.truststore.location: is missing"),
+        ("sasl.enabled.mechanisms=OAUTHBEARER", "served are PLAIN"),
+        (
+            "listeners=SASL_PLAINTEXT://example.invalid:1\nsasl.enabled.mechanisms=PLAIN",
+            "klamm.sasl.plain.allow.cleartext",
+        ),
+        ("principal.builder.class=my.Builder", "my.Builder is a class"),
+        (
+            &format!("{jaas}=com.sun.security.auth.module.JndiLoginModule required;"),
+            "JndiLoginModule is a class",
+        ),
+    ] {
+        desk.assert_fails(&check(more), said);
+    }
+}
+
+#[test]
+fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_they_work() {
+    let Some(desk) = Desk::new() else { return };
+    desk.sh("issue ann ca '/O=A, B/CN=Ann'; issue bob ca '/O=A, B/CN=Bob'; authority new; issue later new '/O=A, B/CN=Ann'
+        cp ca.crt trusted.pem; cat ca.crt new.crt > both.crt");
+    let options = desk
+        .options("SSL")
+        .set("ssl.keystore.location", desk.path("server.pem"))
+        .set("ssl.truststore.location", desk.path("trusted.pem"))
+        .set("ssl.client.auth", "required")
+        .set("ssl.principal.mapping.rules", r"RULE:^CN=(.*),O=A\\, B$/$1/L")
+        .set("authorizer.class.name", AUTHORIZER)
+        .set("super.users", "User:ann");
+    let broker = options.start();
+    let send = |who: &str, trusted: &str| {
+        format!(
+            "{} -X ssl.key.location={who}.key -X ssl.certificate.location={who}.crt -t t -P",
+            over_tls(&broker, trusted)
+        )
+    };
+    let is_let_in = |who, trusted| desk.try_sh(&format!("echo x | {}", send(who, trusted))).status.success();
+    assert_eq!(["ann", "later", "server"].map(|who| is_let_in(who, "ca")), [true, false, false]);
+    desk.assert_fails(&format!("echo x | {}", send("bob", "ca")), "Topic authorization failed");
+    desk.assert_fails(&format!("echo x | {} -t t -P", over_tls(&broker, "ca")), "");
+
+    desk.write("server.pem", "half of a renewal");
+    broker.line_with(&["ERROR", "server.pem", "what was in force stays"]);
+    assert!(is_let_in("ann", "ca"));
+    // Ann's connection outlives the authority that let her in; kcat ends with an error if it does not.
+    desk.sh(&format!(
+        "{{ seq 200000; issue server new /CN=server; cp new.crt trusted.pem
+           until echo x | {} 2> /dev/null; do seq 100; done; seq 100; }} | {} -X queue.buffering.max.messages=5000",
+        send("later", "new"),
+        send("ann", "ca")
+    ));
+    broker.signal(Signal::HUP);
+    assert_eq!(["ann", "later"].map(|who| is_let_in(who, "new")), [false, true]);
+
+    let java = "security.protocol=SSL\nssl.truststore.type=PEM\nssl.truststore.location=both.crt\n\
+                ssl.keystore.type=PEM\nssl.keystore.location=later.pem\n";
+    desk.write("later.properties", java);
+    let change = |store: &str| {
+        format!(
+            "kafka-configs.sh --bootstrap-server {} --command-config later.properties --alter --broker 1 \
+             --add-config listener.name.ssl.ssl.keystore.location={}",
+            broker.address(),
+            desk.path(store)
+        )
+    };
+    desk.assert_fails(&change("bob.pem"), "the subject was CN=server");
+    // Who has no right does not learn which files there are.
+    desk.sh("issue eve new '/O=A, B/CN=Eve'; sed s/later/eve/ later.properties > eve.properties");
+    desk.assert_fails(&change("absent").replace("later.", "eve."), "Cluster authorization failed");
+    desk.sh(&format!("issue third ca /CN=server; {}", change("third.pem")));
+    assert!(is_let_in("later", "ca"));
+    broker.kill_9();
+    let broker = options.start();
+    desk.sh(&format!(
+        "{} -X ssl.key.location=later.key -X ssl.certificate.location=later.crt -L",
+        over_tls(&broker, "ca")
+    ));
+}
