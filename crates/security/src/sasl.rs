@@ -98,11 +98,12 @@ impl Server {
                         .get(&(hash as i8, user.into()))
                         .map(|credential| ScramCredential::clone(credential)),
                 };
-                let model = all.range((hash as i8, "".into())..).next().map(|(_, credential)| &**credential);
-                Challenge::new(hash, token, random, find, model).map(|(challenge, answer)| {
-                    self.challenge = Some(challenge);
-                    Step::More(answer)
-                })
+                Challenge::new(hash, token, random, find, scram::Decoys::of(hash, users.image)).map(
+                    |(challenge, answer)| {
+                        self.challenge = Some(challenge);
+                        Step::More(answer)
+                    },
+                )
             }
         };
         step.unwrap_or(Step::Failed)
@@ -151,7 +152,34 @@ impl Login {
 
 #[cfg(test)]
 mod tests {
+    use klamm_cluster::controller::with_first_users;
+    use klamm_protocol::ids::{Offset, Uuid};
+    use klamm_protocol::messages::metadata_records::RegisterBrokerRecord;
+
     use super::*;
+
+    #[test]
+    fn s4_a_strangers_salt_outlives_a_restart_and_says_nothing_of_any_password() {
+        let answer = |password, process, directory| {
+            let mut records = with_first_users(None, &[Hash::Sha256.user("admin", password, 1)]);
+            records.push(
+                RegisterBrokerRecord {
+                    incarnation_id: Uuid(process),
+                    log_dirs: vec![Uuid(directory)],
+                    ..Default::default()
+                }
+                .into(),
+            );
+            let image = &klamm_cluster::snapshot::image_of(Offset(0), &records);
+            Server::new(Mechanism::Scram(Hash::Sha256)).step(
+                b"n,,n=nobody,r=1",
+                Users { plain: &BTreeMap::new(), image, extra: None },
+                1,
+            )
+        };
+        assert_eq!(answer("one", 1, 1_000), answer("another", 2, 1_000));
+        assert_ne!(answer("one", 1, 1_000), answer("one", 1, 2_000));
+    }
 
     #[test]
     fn s3_cve_2017_12610_cve_2021_38153_plain_takes_three_fields_of_one_user() {

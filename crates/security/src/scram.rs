@@ -9,7 +9,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::{digest, hmac, pbkdf2};
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use klamm_cluster::controller::{SCRAM_ITERATIONS, ScramChange};
-use klamm_cluster::image::{ScramCredential, Secret};
+use klamm_cluster::image::{MetadataImage, ScramCredential, Secret};
 
 /// A first message names a user and a nonce; nothing of a longer one is kept.
 const FIRST_BYTES_MAX: usize = 2_048;
@@ -88,12 +88,12 @@ impl Hash {
         digest::digest(self.algorithms().0.digest_algorithm(), bytes).as_ref().to_vec()
     }
 
-    /// What no password opens, and looks like `model`; the same for a name as long as `model` is.
-    fn decoy(self, name: &str, model: Option<&ScramCredential>) -> ScramCredential {
-        let drawn = self.mac(model.map_or(&[], |model| &model.server_key.0), name.as_bytes());
+    /// What no password opens.
+    fn decoy(self, name: &str, Decoys { key, iterations }: Decoys) -> ScramCredential {
+        let drawn = self.mac(&key.to_be_bytes(), name.as_bytes());
         let salt = base_36(drawn[16] & 3, drawn.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes)));
         let zeros = Secret(vec![0; drawn.len()].into());
-        let iterations = model.map_or(*SCRAM_ITERATIONS.start(), |model| model.iterations);
+
         ScramCredential {
             salt: Secret(salt.into()),
             stored_key: zeros.clone(),
@@ -122,6 +122,28 @@ fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
     one.iter().zip(other).map(|(one, other)| one ^ other).collect()
 }
 
+/// What the credentials of users who do not exist are made of.
+#[derive(Clone, Copy)]
+pub(crate) struct Decoys {
+    /// Nothing of a password may go into it: strangers see what comes out, and could try guesses against that at home.
+    key: u128,
+    iterations: i32,
+}
+
+impl Decoys {
+    /// The id of a log directory is random, the same on all nodes and after a restart, and told to nobody before a login.
+    pub(crate) fn of(hash: Hash, image: &MetadataImage) -> Self {
+        let first = image.brokers().values().next();
+        let id =
+            first.map(|it| it.directories.iter().min().map_or(it.incarnation_id, |directory| directory.0));
+        let model = image.scram().range((hash as i8, "".into())..).next();
+        Self {
+            key: id.map_or(0, |id| id.0),
+            iterations: model.map_or(*SCRAM_ITERATIONS.start(), |(_, model)| model.iterations),
+        }
+    }
+}
+
 /// A server that has answered a client's first message.
 pub(crate) struct Challenge {
     hash: Hash,
@@ -136,13 +158,13 @@ pub(crate) struct Challenge {
 }
 
 impl Challenge {
-    /// Takes the first message, and gives the answer. `model` is any user's credential.
+    /// Takes the first message, and gives the answer.
     pub(crate) fn new(
         hash: Hash,
         first: &[u8],
         random: u128,
         find: impl FnOnce(&str) -> Option<ScramCredential>,
-        model: Option<&ScramCredential>,
+        decoys: Decoys,
     ) -> Option<(Self, String)> {
         let first = std::str::from_utf8(first).ok().filter(|first| first.len() <= FIRST_BYTES_MAX)?;
         let (acting_as, bare) = first.strip_prefix("n,")?.split_once(',')?;
@@ -156,7 +178,7 @@ impl Challenge {
         }
         let user = name.replace("=2C", ",").replace("=3D", "=");
         // Made for everybody, so that the time says nothing either.
-        let decoy = hash.decoy(&user, model);
+        let decoy = hash.decoy(&user, decoys);
         let credential = find(&user).unwrap_or(decoy);
         let nonce = format!("{client_nonce}{}", base_36(0, random));
         let answer = format!("r={nonce},s={},i={}", BASE64.encode(&credential.salt.0), credential.iterations);
@@ -264,7 +286,7 @@ mod tests {
             first.as_bytes(),
             random,
             |user| known.clone().filter(|_| user == "a,="),
-            known.as_ref(),
+            Decoys { key: 7, iterations: 5_000 },
         )
     }
 
