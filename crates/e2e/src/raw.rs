@@ -38,11 +38,15 @@ pub fn connect(address: SocketAddr) -> TcpStream {
 /// A well-formed request and its answer; `None` if the connection ends instead.
 ///
 /// # Panics
-/// When the version cannot carry the request, or the answer is malformed.
+/// When the version cannot carry the request, or the answer is malformed or does not come.
 pub fn ask<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> Option<R::Response> {
     stream.set_read_timeout(Some(crate::wait::DEADLINE)).expect("a read timeout");
     write(stream, &encode_request(request, version, 1, None).expect(R::NAME));
-    let Answer::Frame(frame) = read(stream) else { return None };
+    let frame = match read(stream) {
+        Answer::Frame(frame) => frame,
+        Answer::Closed => return None,
+        Answer::Silence => panic!("no answer to {}", R::NAME),
+    };
     Some(decode_response(frame.into(), R::API_KEY, version).expect(R::NAME).1)
 }
 

@@ -135,6 +135,8 @@ fn o1_secure_is_used_by_what_it_prints() {
     assert!(refusal(&desk.options("PLAINTEXT")).contains("authorizer.class.name"));
     let _broker = options.start();
     desk.sh("sed 's/=admin/=app/; s/password=.*/password=SECRET/' secure/kcat.conf > app.conf");
+    desk.assert_fails("echo no | kcat -F app.conf -t other -P", "Topic authorization failed");
+    assert!(desk.sh("kcat -m 30 -F secure/kcat.conf -L").contains(" 1 topics:"), "asking created a topic");
     desk.sh("echo again | kcat -F app.conf -t greetings -P");
     desk.assert_fails("kcat -m 30 -F app.conf -t greetings -C -e", "Topic authorization failed");
     assert_eq!(desk.sh("kcat -m 30 -F secure/kcat.conf -t greetings -C -e"), "hello\nagain\n");

@@ -268,3 +268,30 @@ impl ServerCertVerifier for Trust {
 
     verify_signatures!();
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::authority;
+
+    #[test]
+    fn t12_another_node_needs_the_authority_its_name_and_its_dates() {
+        let read = |pem: &str| Store::read(pem.as_bytes(), None, None).unwrap();
+        let issued_at = WallMs(1_800_000_000_000);
+        let [(key, ours), (_, other)] = [(); 2].map(|()| authority::found(issued_at).unwrap());
+        let node = authority::issue(&key, "b", vec!["a".to_owned()], issued_at).unwrap();
+        let passes = |trusted: &str, name: &str, checks_name, days: u64| {
+            let trust = Ciphers::new(&[], &[]).unwrap().trust(&read(trusted), checks_name).unwrap();
+            let now =
+                UnixTime::since_unix_epoch(core::time::Duration::from_secs(1_800_000_000 + days * 86_400));
+            trust
+                .verify_server_cert(&read(&node).certificates[0], &[], &name.try_into().unwrap(), &[], now)
+                .is_ok()
+        };
+        for trusted in [&ours, &node] {
+            assert!(passes(trusted, "a", true, 0) && passes(trusted, "b", false, 0));
+            assert!(!passes(trusted, "b", true, 0) && !passes(trusted, "a", true, 400));
+        }
+        assert!(!passes(&other, "a", false, 0));
+    }
+}

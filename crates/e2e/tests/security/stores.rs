@@ -96,7 +96,13 @@ fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_th
     let is_let_in = |who, trusted| desk.try_sh(&format!("echo x | {}", send(who, trusted))).status.success();
     assert_eq!(["ann", "later", "server"].map(|who| is_let_in(who, "ca")), [true, false, false]);
     desk.assert_fails(&format!("echo x | {}", send("bob", "ca")), "Topic authorization failed");
-    desk.assert_fails(&format!("echo x | {} -t t -P", over_tls(&broker, "ca")), "");
+    // Without a certificate, or a rule for it, nobody gets as far as the list of brokers, which needs no right.
+    for identity in ["", "-X ssl.key.location=server.key -X ssl.certificate.location=server.crt"] {
+        desk.assert_fails(
+            &format!("{} {identity} -m 2 -L", over_tls(&broker, "ca")),
+            "Failed to acquire metadata",
+        );
+    }
 
     desk.write("server.pem", "half of a renewal");
     broker.line_with(&["ERROR", "server.pem", "what was in force stays"]);
