@@ -50,7 +50,7 @@ pub enum Operation {
 impl ResourceType {
     /// What can be done to a resource of this type.
     #[must_use]
-    pub fn operations(self) -> &'static [Operation] {
+    pub const fn operations(self) -> &'static [Operation] {
         use Operation::*;
         match self {
             Self::Topic => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],

@@ -20,6 +20,7 @@ use klamm_protocol::messages::incremental_alter_configs::{
 
 use super::context::AdminContext;
 use crate::metadata::client::ControllerClient;
+use crate::request::told;
 use klamm_host::Host;
 
 type Outcome = (ConfigResource, Result<(), ApiError>);
@@ -48,10 +49,10 @@ pub(super) async fn handle_incremental<H: Host>(
     let outcomes = ask(&cx.controller, refused, command, questions::incremental_alter_configs).await;
     tell(&without_effect, &outcomes);
     let responses = outcomes.into_iter().map(|(resource, outcome)| {
-        let (error_code, error_message) = to_error(outcome);
+        let (error_code, error_message) = told(outcome);
         incremental::AlterConfigsResourceResponse {
             error_code,
-            error_message: error_message.map(Into::into),
+            error_message,
             resource_type: resource.resource_type.code(),
             resource_name: resource.name.to_string().into(),
             ..Default::default()
@@ -84,10 +85,10 @@ pub(super) async fn handle_full<H: Host>(
     let outcomes = ask(&cx.controller, refused, command, questions::alter_configs).await;
     tell(&without_effect, &outcomes);
     let responses = outcomes.into_iter().map(|(resource, outcome)| {
-        let (error_code, error_message) = to_error(outcome);
+        let (error_code, error_message) = told(outcome);
         full::AlterConfigsResourceResponse {
             error_code,
-            error_message: error_message.map(Into::into),
+            error_message,
             resource_type: resource.resource_type.code(),
             resource_name: resource.name.to_string().into(),
             ..Default::default()
@@ -209,11 +210,4 @@ fn to_op(config: &incremental::AlterableConfig) -> Result<ConfigChange, ApiError
         op,
         value: config.value.as_ref().map(ToString::to_string),
     })
-}
-
-fn to_error(outcome: Result<(), ApiError>) -> (i16, Option<String>) {
-    match outcome {
-        Ok(()) => (ErrorCode::None.code(), None),
-        Err(error) => (error.code.code(), error.message),
-    }
 }

@@ -1,22 +1,20 @@
 //! Authorized operations as bits (KIP-430). Without an authorizer everything that a resource knows is allowed.
 
+use klamm_cluster::acl::ResourceType;
+
 /// Not asked for.
 pub(crate) const NOT_ASKED: i32 = i32::MIN;
 
-/// READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS.
-pub(crate) const TOPIC: i32 = bits(&[3, 4, 5, 6, 7, 8, 10, 11]);
+pub(crate) const TOPIC: i32 = bits(ResourceType::Topic);
+pub(crate) const GROUP: i32 = bits(ResourceType::Group);
+pub(crate) const CLUSTER: i32 = bits(ResourceType::Cluster);
 
-/// READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS.
-pub(crate) const GROUP: i32 = bits(&[3, 6, 8, 10, 11]);
-
-/// CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS, IDEMPOTENT_WRITE.
-pub(crate) const CLUSTER: i32 = bits(&[5, 7, 8, 9, 10, 11, 12]);
-
-const fn bits(operations: &[u32]) -> i32 {
+const fn bits(kind: ResourceType) -> i32 {
+    let operations = kind.operations();
     let mut bits = 0;
     let mut index = 0;
     while index < operations.len() {
-        bits |= 1 << operations[index];
+        bits |= 1 << operations[index] as i32;
         index += 1;
     }
     bits

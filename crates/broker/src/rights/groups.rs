@@ -159,7 +159,7 @@ impl Guarded for offset_commit::OffsetCommitRequest {
                 }
             },
         );
-        if whole.is_err() || self.topics.is_empty() {
+        if self.topics.is_empty() {
             return Err(Self::Response { topics: denied, ..Default::default() });
         }
         amend(|response: &mut Self::Response| response.topics.extend(denied))

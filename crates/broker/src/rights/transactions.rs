@@ -94,7 +94,7 @@ impl Guarded for txn_offset_commit::TxnOffsetCommitRequest {
                 }
             },
         );
-        if whole.is_err() || self.topics.is_empty() {
+        if self.topics.is_empty() {
             return Err(Self::Response { topics: denied, ..Default::default() });
         }
         amend(|response: &mut Self::Response| response.topics.extend(denied))
