@@ -130,8 +130,10 @@ impl Secure {
         )?;
         let _ = fs::remove_file(self.dir.join(PENDING));
         tokio::spawn(async move {
+            let day = Duration::from_hours(24);
+            let mut daily = tokio::time::interval_at(tokio::time::Instant::now() + day, day);
             loop {
-                tokio::time::sleep(Duration::from_hours(24)).await;
+                daily.tick().await;
                 if let Err(error) = tokio::task::block_in_place(|| self.renew()) {
                     tracing::error!("cannot renew the certificate: {error:#}");
                 }
