@@ -41,7 +41,7 @@ pub(crate) enum PeerError {
     #[error("the connection was closed")]
     Closed,
     /// This node is not let in.
-    #[error("cannot log in: {0}")]
+    #[error("cannot log in: {0}; this node's sasl.jaas.config must name a user whom the other one has")]
     Login(String),
     /// It took too long.
     #[error("it does not answer")]

@@ -55,11 +55,12 @@ impl Certificate {
     pub fn check_dates(&self, now: WallMs) -> Result<(), String> {
         match now.0 / 1_000 {
             now if now > self.not_after.timestamp() => {
-                Err(format!("the certificate of {} expired on {}", self.subject, self.not_after))
+                Err(format!("the certificate of {} expired on {}; renew it", self.subject, self.not_after))
             }
-            now if now < self.not_before.timestamp() => {
-                Err(format!("the certificate of {} counts from {} on", self.subject, self.not_before))
-            }
+            now if now < self.not_before.timestamp() => Err(format!(
+                "the certificate of {} counts from {} on; look at this machine's clock",
+                self.subject, self.not_before
+            )),
             _ => Ok(()),
         }
     }

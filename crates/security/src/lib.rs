@@ -2,6 +2,7 @@
 //!
 //! No I/O: files come as bytes, nonces and the time as arguments. Each exchange has both halves here, since nodes log in to
 //! each other. Nothing is ever loaded by a class name. Rules by number are those of the tests that name them.
+//! Only rustls and new keys take the system's randomness and clock themselves.
 
 pub mod acl;
 pub mod authority;

@@ -30,7 +30,8 @@ pub enum StartError {
     Security(#[from] SecurityError),
     /// First users come with a cluster's first records.
     #[error(
-        "--add-scram is for the first start, and this cluster has begun without the user {0:?}; add it by kafka-configs.sh"
+        "--add-scram is for the first start, and this cluster has begun without the user {0:?}; leave the option out, \
+         and add users by kafka-configs.sh"
     )]
     NotFirst(String),
     /// The log directories.

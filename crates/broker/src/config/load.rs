@@ -99,11 +99,15 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, Config
 fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static str> {
     let definition = broker_definition(key)
         .filter(|it| it.support == Support::Honoured && !is_neutral(it, &given.value))?;
-    let mut protocols = config.protocols.values();
+    let meant = key.strip_prefix("listener.name.").and_then(|rest| rest.split('.').next());
+    let mut protocols = config.protocols.iter().filter_map(|(name, protocol)| {
+        meant.is_none_or(|meant| meant.eq_ignore_ascii_case(name)).then_some(protocol)
+    });
     match definition.name {
         "super.users" | "allow.everyone.if.no.acl.found" if !config.has_authorizer => {
             Some("authorizer.class.name")
         }
+        "sasl.jaas.config" if meant.is_none() => Some("listener.name.NAME.MECHANISM. before it"),
         name if name.starts_with("ssl.") && !protocols.any(|it| it.has_tls()) => {
             Some("a listener with SSL or SASL_SSL")
         }
@@ -269,6 +273,13 @@ mod tests {
             "sasl.enabled.mechanisms=PLAIN",
         ] {
             assert!(warnings(idle)[0].contains("no effect"), "{idle}");
+        }
+        for idle in ["listener.name.plaintext.ssl.client.auth=required", "sasl.jaas.config=a"] {
+            assert!(
+                warnings(&format!("listeners=PLAINTEXT://a:1,SASL_SSL://a:2\n{idle}"))[0]
+                    .contains("no effect"),
+                "{idle}"
+            );
         }
         assert!(warnings("ssl.client.auth=none\nauthorizer.class.name=\n").is_empty());
     }

@@ -204,7 +204,10 @@ fn store<T>(
         (Some(path), 0) => (key("location"), format!("{path}: "), keys.file(&key("location"), path)?),
         (None, count) if count == inline.len() => (key(inline[0]), String::new(), joined.as_bytes()),
         (None, _) => {
-            return Err(keys.error(&key(inline[0]), "a key and its certificate.chain are given together"));
+            return Err(keys.error(
+                &key(inline[0]),
+                "needs ssl.keystore.certificate.chain, and that needs it; give both",
+            ));
         }
         (Some(_), _) => {
             return Err(
@@ -264,7 +267,10 @@ fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>
         return Err(jaas_error(
             keys,
             mechanism,
-            format!("{} is a class that Klamm does not have", other.class),
+            format!(
+                "{} is a class that Klamm does not have; write {PLAIN_MODULE} or {SCRAM_MODULE}",
+                other.class
+            ),
         ));
     }
     let class = if mechanism == Mechanism::Plain { PLAIN_MODULE } else { SCRAM_MODULE };
@@ -288,7 +294,7 @@ fn refuse_unless_default(keys: &Keys, prefix: &str, key: &str) -> Result<(), Sec
     let given = if keys.own(&of_mechanism).is_some() { &of_mechanism } else { key };
     match keys.get(given).filter(|value| Some(*value) != broker_definitions().get(key).and_then(|it| it.default)) {
         None => Ok(()),
-        Some(class) if key.ends_with(".class") => Err(keys.error(given, format!("{class} is a class that Klamm does not have"))),
+        Some(class) if key.ends_with(".class") => Err(keys.error(given, format!("{class} is a class that Klamm does not have; remove it if the default will do"))),
         Some(_) => Err(keys.error(given, "is not served yet: a login lasts as long as its connection and its user; remove it if that will do")),
     }
 }

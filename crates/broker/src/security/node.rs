@@ -144,7 +144,7 @@ impl Security {
                 return Err(keys.error(
                     "super.users",
                     format!(
-                        "does not name {own}, as whom controllers ask each other before they know any ACL"
+                        "does not name {own}, as whom controllers ask each other before they know any ACL; add it"
                     ),
                 ));
             }
