@@ -4,10 +4,13 @@
 //! each other. Nothing is ever loaded by a class name. Rules by number are those of the tests that name them.
 //! Only rustls and new keys take the system's randomness and clock themselves.
 
+#[cfg(feature = "server")]
 pub mod acl;
+#[cfg(feature = "server")]
 pub mod authority;
 pub mod certificate;
 pub mod jaas;
+#[cfg(feature = "server")]
 pub mod mapping;
 pub mod sasl;
 pub mod scram;
