@@ -31,7 +31,7 @@ const COLD_READS_MAX: usize = 32;
 #[derive(Clone)]
 pub struct RealHost {
     started: Instant,
-    disk: Arc<RealDisk>,
+    disk: Arc<dyn Disk>,
     cold_reads: Arc<Semaphore>,
     /// More than cores would only take them from the network workers.
     computing: Arc<Semaphore>,
@@ -41,10 +41,16 @@ impl RealHost {
     /// A host whose monotonic clock starts now.
     #[must_use]
     pub fn new() -> Self {
+        Self::on(Arc::new(RealDisk))
+    }
+
+    /// The same with another disk, such as one in memory.
+    #[must_use]
+    pub fn on(disk: Arc<dyn Disk>) -> Self {
         let cold_reads = Arc::new(Semaphore::new(COLD_READS_MAX));
         let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let computing = Arc::new(Semaphore::new(cores));
-        Self { started: Instant::now(), disk: Arc::new(RealDisk), cold_reads, computing }
+        Self { started: Instant::now(), disk, cold_reads, computing }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Kafka's wire protocol: ids, time types, error codes, messages, record batches.
+//! Kafka's wire protocol: ids, time types, error codes, messages, record batches; and the properties format that
+//! brokers and clients are set up in.
 //!
 //! Bytes stay bytes: decoding slices the buffer it was given, and records are
 //! never copied on their way through. What this crate deliberately does not do:
@@ -8,6 +9,8 @@ pub mod api_key;
 pub mod error_code;
 pub mod ids;
 pub mod messages;
+pub mod nearest;
+pub mod properties;
 pub mod records;
 pub mod time;
 pub mod wire;

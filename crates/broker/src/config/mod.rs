@@ -10,7 +10,6 @@ mod joining;
 mod listeners;
 mod load;
 mod problem;
-mod properties;
 mod reader;
 mod sources;
 
@@ -18,12 +17,12 @@ mod sources;
 mod page;
 
 pub use klamm_cluster::config::Durability;
+pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, parse_properties};
 
 pub use self::{
     broker::{BrokerConfig, FetchCheckCrcs, FirstUsers, InternalTopicConfig},
     joining::{ControllerQuorum, VoterConfig},
     listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, Loaded, load},
-    properties::{MalformedEscape, Property, decode_text, parse_properties},
     sources::{Given, Origin, SourceError, Sources, is_cluster_id, key_of_variable},
 };

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt};
 use klamm_cluster::config::broker_synonyms;
 use klamm_protocol::ids::Uuid;
 
-use super::properties::{MalformedEscape, parse_properties};
+use klamm_protocol::properties::{MalformedEscape, parse_properties};
 
 /// Where a value was given.
 #[derive(Clone, Debug, PartialEq, Eq)]

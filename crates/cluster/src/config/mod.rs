@@ -16,10 +16,11 @@ mod dynamic;
 mod error;
 mod group_bounds;
 mod layers;
-mod nearest;
 mod scope;
 mod topic;
 mod value;
+
+pub use klamm_protocol::nearest::nearest_key;
 
 pub use self::{
     alter::{AlterOp, ConfigChange, apply_changes},
@@ -39,7 +40,6 @@ pub use self::{
     error::ConfigError,
     group_bounds::validate_group_bounds,
     layers::ConfigLayers,
-    nearest::nearest_key,
     scope::ConfigScope,
     topic::{
         CleanupPolicy, CompressionType, Durability, MessageTimestampType, TopicConfig,

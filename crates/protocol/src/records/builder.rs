@@ -262,7 +262,8 @@ pub(super) fn seal(attributes: Attributes, header: BatchHeader, mut batch: Vec<u
     Bytes::from(batch)
 }
 
-fn write_record(
+/// Appends one record to those of a batch, for a producer, which has buffers and headers of its own.
+pub fn write_record(
     out: &mut Vec<u8>,
     timestamp_delta: i64,
     offset_delta: i32,

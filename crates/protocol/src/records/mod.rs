@@ -21,7 +21,7 @@ mod validate;
 mod varint;
 
 pub use attributes::{Attributes, TimestampType, UnknownCodec};
-pub use builder::{BatchBuilder, HeaderRef};
+pub use builder::{BatchBuilder, HeaderRef, write_record};
 pub use codec::{Codec, CodecError, compress, decompress, decompressed_bytes_hint};
 pub use header::{
     BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, MAGIC_V2, NO_SEQUENCE, NO_TIMESTAMP,

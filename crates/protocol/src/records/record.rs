@@ -95,7 +95,8 @@ impl<'a> RecordIter<'a> {
     }
 
     /// Bytes of the payload up to the end of the record that came last.
-    pub(super) fn position(&self) -> usize {
+    #[must_use]
+    pub fn position(&self) -> usize {
         self.source.position
     }
 }
@@ -103,6 +104,7 @@ impl<'a> RecordIter<'a> {
 impl<'a> Iterator for RecordIter<'a> {
     type Item = Result<Record<'a>, RecordError>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.is_done {
             return None;

@@ -2,7 +2,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{DecodeError, Decoder, EncodeError, Encoder, Message, Part, Request, Sink, Source, WireStr};
+use super::{
+    DecodeError, Decoder, EncodeError, Encoder, Message, MessageSize, Part, Request, Sink, Source, WireStr,
+};
 use crate::api_key::ApiKey;
 
 /// What every request begins with. Version 1, or 2 with tagged fields; the API's version decides.
@@ -83,21 +85,45 @@ pub fn encode_request<R: Request>(
     correlation_id: i32,
     client_id: Option<&str>,
 ) -> Result<Bytes, EncodeError> {
-    let is_tagged = R::API_KEY.request_header_version(version) >= 2;
     let client_id = client_id.map(|text| WireStr::from(text.to_owned()));
-    let header_bytes = 10 + client_id.as_ref().map_or(0, |text| text.len()) + usize::from(is_tagged);
+    Ok(write_request(body, version, correlation_id, client_id.as_ref(), Encoder::in_one_buffer)?.into_bytes())
+}
+
+/// A whole frame with its length. Records above [`super::INLINE_RECORDS_BYTES_MAX`] are parts of their own, not copies.
+///
+/// # Errors
+/// When `version` cannot carry `body`.
+pub fn encode_request_parts<R: Request>(
+    body: &R,
+    version: i16,
+    correlation_id: i32,
+    client_id: &WireStr,
+) -> Result<Vec<Part>, EncodeError> {
+    let encoder = |header_bytes, size| Ok(Encoder::with_parts(header_bytes, size));
+    Ok(write_request(body, version, correlation_id, Some(client_id), encoder)?.into_parts())
+}
+
+fn write_request<R: Request>(
+    body: &R,
+    version: i16,
+    correlation_id: i32,
+    client_id: Option<&WireStr>,
+    encoder: fn(usize, MessageSize) -> Result<Encoder, EncodeError>,
+) -> Result<Encoder, EncodeError> {
+    let is_tagged = R::API_KEY.request_header_version(version) >= 2;
+    let header_bytes = 10 + client_id.map_or(0, |text| text.len()) + usize::from(is_tagged);
     let size = body.size(version)?;
-    let mut e = Encoder::in_one_buffer(4 + header_bytes, size)?;
+    let mut e = encoder(4 + header_bytes, size)?;
     e.i32(frame_length(header_bytes + size.total_bytes())?);
     e.i16(R::API_KEY.code());
     e.i16(version);
     e.i32(correlation_id);
-    e.nullable_string(client_id.as_ref(), false)?;
+    e.nullable_string(client_id, false)?;
     if is_tagged {
         e.tag_count([]);
     }
     body.encode(&mut e, version);
-    Ok(e.into_bytes())
+    Ok(e)
 }
 
 /// A request as it came, without the length: what an Envelope carries. Tagged fields of the header are left out.

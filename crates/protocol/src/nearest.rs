@@ -35,11 +35,11 @@ fn distance(a: &[u8], b: &[u8], most: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::broker_definitions;
 
     #[test]
     fn finds_what_was_meant() {
-        let nearest = |name: &str| nearest_key(name, broker_definitions().iter().map(|known| known.name));
+        let known = ["auto.create.topics.enable", "listeners", "log.dir", "node.id", "num.partitions"];
+        let nearest = |name: &str| nearest_key(name, known.into_iter());
         assert_eq!(nearest("log.dir "), Some("log.dir"));
         assert_eq!(nearest("lisetners"), Some("listeners"));
         assert_eq!(nearest("num.partition"), Some("num.partitions"));
