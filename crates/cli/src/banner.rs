@@ -15,31 +15,28 @@ pub struct Banner<'a> {
     pub log_dirs: &'a [String],
     pub durability: Durability,
     pub start_ms: u128,
-    /// What there is to write and read a record with.
-    pub has_kcat: bool,
     /// What to try where a client without settings is not let in: the name of each line, and its text.
     pub hints: Option<Vec<(&'static str, String)>>,
 }
 
-/// A record in and out, with what is at hand or easily had.
-fn first_commands(address: &str, has_kcat: bool) -> Vec<String> {
-    let produce = format!("echo hello | kcat -b {address} -t greetings -P");
-    let consume = format!("kcat -b {address} -t greetings -C -e");
-    if has_kcat {
-        return vec![produce, consume];
-    }
-    let of_kafka = format!("--bootstrap-server {address} --topic greetings");
-    vec![
-        format!("{produce}    (kcat: apt install kcat, brew install kcat)"),
-        consume,
-        format!("or Kafka's own: kafka-console-producer.sh {of_kafka}"),
-    ]
+/// This program as it was called, which is how the next command finds it.
+pub fn program() -> String {
+    std::env::args_os().next().map_or("klamm".to_owned(), |name| quoted(&name.to_string_lossy()))
 }
 
-/// Whether a shell would find it.
-pub fn has_kcat() -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|dir| dir.join("kcat").is_file())
+/// As one word for a shell.
+pub fn quoted(text: &str) -> String {
+    let is_plain = text.chars().all(|it| it.is_alphanumeric() || "/._-:".contains(it));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+/// A record in and out; `to` are the options that lead to the broker.
+pub fn first_commands(to: &str) -> Vec<(&'static str, String)> {
+    let klamm = program();
+    vec![
+        ("try", format!("echo hello | {klamm} produce greetings{to}")),
+        ("", format!("{klamm} consume greetings --from-beginning --exit{to}")),
+    ]
 }
 
 impl Banner<'_> {
@@ -74,9 +71,9 @@ impl Banner<'_> {
                 true => format!("localhost:{}", address.port()),
                 false => address.to_string(),
             };
-            for (index, command) in first_commands(&address, self.has_kcat).iter().enumerate() {
-                line(if index == 0 { "try" } else { "" }, command);
-            }
+            let to =
+                if address == "127.0.0.1:9092" { String::new() } else { format!(" -b {}", quoted(&address)) };
+            first_commands(&to).iter().for_each(|(name, text)| line(name, text));
         }
         format!(
             "klamm {} serves cluster {} as node {}, after {} ms\n{text}",
@@ -103,7 +100,7 @@ mod tests {
             log_dirs: &["/data".to_owned()],
             durability: Durability::Flushed,
             start_ms: 12,
-            has_kcat: true,
+
             hints: None,
         };
         let text = banner.render();
@@ -119,11 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_kcat_is_told_where_it_is_and_what_else_there_is() {
-        let with = first_commands("localhost:9092", true).join("\n");
-        let without = first_commands("localhost:9092", false).join("\n");
-        for word in ["apt install kcat", "kafka-console-producer.sh"] {
-            assert!(!with.contains(word) && without.contains(word), "{word}");
-        }
+    fn a_path_is_one_word_for_a_shell() {
+        assert_eq!(["./a-b", "it's here"].map(quoted), ["./a-b", r"'it'\''s here'"]);
     }
 }

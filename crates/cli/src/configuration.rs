@@ -13,6 +13,8 @@ use crate::host_name;
 /// What `klamm config` does.
 #[derive(Subcommand)]
 pub enum ConfigCommand {
+    #[command(flatten)]
+    OfCluster(Box<klamm_commands::ConfigCommand>),
     /// Say what a start would say of the settings and their stores; no port is opened, no data read, nothing written.
     Check {
         /// Kafka's server.properties.
@@ -24,7 +26,11 @@ pub enum ConfigCommand {
 }
 
 /// Fails where a start would; warnings change nothing.
-pub fn run(ConfigCommand::Check { file, set }: ConfigCommand) -> anyhow::Result<ExitCode> {
+pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
+    let (file, set) = match command {
+        ConfigCommand::OfCluster(command) => return Ok(command.run()),
+        ConfigCommand::Check { file, set } => (file, set),
+    };
     let Loaded { config, warnings } = load(&sources(Some(&file), &set)?)?;
     let warn = |warning| eprintln!("warning: {warning}");
     warnings.into_iter().for_each(warn);

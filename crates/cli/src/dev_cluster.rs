@@ -189,7 +189,7 @@ fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, too
         );
     }
     let all: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
-    let _ = writeln!(text, "  try      kcat -b {} -L", all.join(","));
+    let _ = writeln!(text, "  try      {} cluster describe -b {}", crate::banner::program(), all.join(","));
     let _ = writeln!(text, "           kill -9 one of the processes: the others go on, and it comes back");
     let _ = writeln!(text, "  Ctrl-C ends all of them; the data stays");
     text

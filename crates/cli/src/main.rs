@@ -5,14 +5,16 @@ mod configuration;
 mod dev_cluster;
 mod host_name;
 mod http_port;
+mod manual;
 mod memory;
 mod notify;
 mod secure;
 mod serve;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 /// Apache Kafka rebuilt in Rust: one small binary that speaks Kafka 4.4's protocol.
 #[derive(Parser)]
@@ -26,43 +28,52 @@ struct Cli {
 enum Command {
     /// Start a broker. Without any option: one node, loopback only, data in ./klamm-data.
     Serve(serve::ServeArgs),
-    /// Look at settings.
+    #[command(flatten)]
+    Client(Box<klamm_commands::Command>),
+    /// Read and change the settings of topics, brokers and groups; check a server.properties.
     #[command(subcommand)]
     Config(configuration::ConfigCommand),
+    /// Print the script that completes these commands: source <(klamm completion bash)
+    Completion { shell: clap_complete::Shell },
+    /// Write the man pages into a directory.
+    Man { directory: PathBuf },
 }
 
 const AFTER_HELP: &str = "\
 Start with:
   klamm serve
 then, in another terminal:
-  echo hello | kcat -b 127.0.0.1:9092 -t greetings -P
-  kcat -b 127.0.0.1:9092 -t greetings -C -e";
+  echo hello | klamm produce greetings
+  klamm consume greetings --from-beginning     follows the topic; --exit ends at its end
+  klamm group list                             who lags
+
+These work with any Kafka: -b HOST:PORT, or --command-config client.properties.
+Exit codes: 0 done, 1 refused or failed, 2 wrong use, 3 nobody reached or not let in, 4 done in part.";
 
 fn main() -> ExitCode {
     memory::limit_arenas();
     let outcome = match Cli::parse().command {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),
+        Command::Client(command) => Ok(command.run()),
+        Command::Completion { shell } => Ok(manual::completion(Cli::command(), shell)),
+        Command::Man { directory } => manual::pages(Cli::command(), &directory),
     };
     match outcome {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("klamm: {}", told(&error));
+            eprintln!("klamm: {}", klamm_commands::told(&error));
             ExitCode::FAILURE
         }
     }
 }
 
-/// An error with its causes, where the error does not tell of them itself.
-fn told(error: &anyhow::Error) -> String {
-    let mut text = String::new();
-    for cause in error.chain().map(ToString::to_string) {
-        if text.is_empty() {
-            text = cause;
-        } else if !text.contains(&cause) {
-            text.push_str(": ");
-            text.push_str(&cause);
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_options_collide() {
+        Cli::command().debug_assert();
     }
-    text
 }

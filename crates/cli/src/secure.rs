@@ -19,6 +19,8 @@ use klamm_security::stores::Store;
 use klamm_security::tls::Identity;
 use klamm_security::{authority, scram};
 
+use crate::banner;
+
 use crate::host_name;
 
 const ADMIN: &str = "admin";
@@ -139,27 +141,21 @@ impl Secure {
                 }
             }
         });
-        let (tool, port) = (format!("--bootstrap-server {address} --command-config {java}"), address.port);
-        Ok(vec![
-            ("try", format!("echo hello | kcat -F {kcat} -t greetings -P")),
-            ("", format!("kafka-topics.sh {tool} --list")),
-            (
-                "add a user",
-                format!(
-                    "kafka-configs.sh {tool} --alter --user app --add-config '{MECHANISM}=[password=SECRET]'"
-                ),
-            ),
-            (
-                "",
-                format!("kafka-acls.sh {tool} --add --allow-principal User:app --producer --topic greetings"),
-            ),
+        let (klamm, to, port) =
+            (banner::program(), format!(" --command-config {}", banner::quoted(&java)), address.port);
+        let mut hints = banner::first_commands(&to);
+        hints.extend([
+("add a user", format!("{klamm} user set app{to}")),
+("", format!("{klamm} acl add --allow app --as producer --topic greetings{to}")),
+("with kcat", format!("kcat -F {} -L", banner::quoted(&kcat))),
             (
                 "for others",
                 format!(
                     "add --set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
                 ),
             ),
-        ])
+]);
+        Ok(hints)
     }
 
     /// Issues a certificate unless there is one for all names that lasts.

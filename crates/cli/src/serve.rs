@@ -15,7 +15,7 @@ use klamm_broker::{Broker, Progress, RunningController, StartError, http, logger
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::banner::{self, Banner};
+use crate::banner::Banner;
 use crate::http_port::HttpPort;
 use crate::secure::Secure;
 use crate::{configuration, dev_cluster, notify};
@@ -132,7 +132,6 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         log_dirs: &log_dirs,
         durability: running.durability(),
         start_ms: started.elapsed().as_millis(),
-        has_kcat: banner::has_kcat(),
     };
     // Nobody may be reading; the broker serves all the same.
     let _ = std::io::stdout().write_all(banner.render().as_bytes());

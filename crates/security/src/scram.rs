@@ -78,6 +78,12 @@ fn base_36(high: u8, low: u128) -> String {
     digits.into_iter().rev().collect()
 }
 
+/// A new salt, in the form that Kafka's tools give it, so that it does not stand out from an unknown user's.
+#[must_use]
+pub fn salt(random: u128) -> String {
+    base_36(0, random)
+}
+
 fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
     one.iter().zip(other).map(|(one, other)| one ^ other).collect()
 }

@@ -1,0 +1,198 @@
+//! Rights.
+
+use klamm_protocol::messages::{create_acls, delete_acls, describe_acls};
+
+use super::scatter::{Route, item};
+use super::{Admin, Each, coded};
+use crate::error::Error;
+use crate::partition::text;
+
+coded! {
+    /// What a right is for. The one cluster is named `kafka-cluster`.
+    ResourceType {
+        Topic = 2 "TOPIC", Group = 3 "GROUP", Cluster = 4 "CLUSTER", TransactionalId = 5 "TRANSACTIONAL_ID",
+        DelegationToken = 6 "DELEGATION_TOKEN", User = 7 "USER",
+    }
+}
+
+coded! {
+    /// How a name is meant. `Match` is for filters: all patterns that cover the name.
+    PatternType { Match = 2 "MATCH", Literal = 3 "LITERAL", Prefixed = 4 "PREFIXED", }
+}
+
+coded! {
+    /// What may be done.
+    Operation {
+        All = 2 "ALL", Read = 3 "READ", Write = 4 "WRITE", Create = 5 "CREATE", Delete = 6 "DELETE", Alter = 7 "ALTER",
+        Describe = 8 "DESCRIBE", ClusterAction = 9 "CLUSTER_ACTION", DescribeConfigs = 10 "DESCRIBE_CONFIGS",
+        AlterConfigs = 11 "ALTER_CONFIGS", IdempotentWrite = 12 "IDEMPOTENT_WRITE", CreateTokens = 13 "CREATE_TOKENS",
+        DescribeTokens = 14 "DESCRIBE_TOKENS", TwoPhaseCommit = 15 "TWO_PHASE_COMMIT",
+    }
+}
+
+coded! {
+    /// A denial beats every grant.
+    Permission { Deny = 2 "DENY", Allow = 3 "ALLOW", }
+}
+
+/// The code of "any" in a filter, in all four.
+const ANY: i8 = 1;
+
+/// One grant or denial.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Acl {
+    /// What it is for.
+    pub resource_type: ResourceType,
+    /// A name, a prefix, or `*`.
+    pub name: String,
+    /// Which of them.
+    pub pattern_type: PatternType,
+    /// `User:alice`, `User:*`.
+    pub principal: String,
+    /// An address, or `*`.
+    pub host: String,
+    /// What it is about.
+    pub operation: Operation,
+    /// Yes or no.
+    pub permission: Permission,
+}
+
+impl std::fmt::Display for Acl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { resource_type, name, pattern_type, principal, host, operation, permission } = self;
+        write!(
+            f,
+            "{permission} {principal} from {host} to {operation} {resource_type} {name} ({pattern_type})"
+        )
+    }
+}
+
+/// Picks ACLs by the fields of [`Acl`]; `None` is any.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the fields of Acl")]
+pub struct AclFilter {
+    pub resource_type: Option<ResourceType>,
+    pub name: Option<String>,
+    pub pattern_type: Option<PatternType>,
+    pub principal: Option<String>,
+    pub host: Option<String>,
+    pub operation: Option<Operation>,
+    pub permission: Option<Permission>,
+}
+
+/// Just that one.
+impl From<Acl> for AclFilter {
+    fn from(it: Acl) -> Self {
+        Self {
+            resource_type: Some(it.resource_type),
+            name: Some(it.name),
+            pattern_type: Some(it.pattern_type),
+            principal: Some(it.principal),
+            host: Some(it.host),
+            operation: Some(it.operation),
+            permission: Some(it.permission),
+        }
+    }
+}
+
+// Two APIs have the same fields in types of their own.
+macro_rules! filter {
+    ($type:ident, $it:expr) => {
+        $type {
+            resource_type_filter: $it.resource_type.map_or(ANY, |it| it as i8),
+            resource_name_filter: $it.name.as_ref().map(text),
+            pattern_type_filter: $it.pattern_type.map_or(ANY, |it| it as i8),
+            principal_filter: $it.principal.as_ref().map(text),
+            host_filter: $it.host.as_ref().map(text),
+            operation: $it.operation.map_or(ANY, |it| it as i8),
+            permission_type: $it.permission.map_or(ANY, |it| it as i8),
+        }
+    };
+}
+
+macro_rules! acl {
+    ($resource:expr, $it:expr) => {
+        Acl {
+            resource_type: ResourceType::of($resource.resource_type),
+            name: $resource.resource_name.to_string(),
+            pattern_type: PatternType::of($resource.pattern_type),
+            principal: $it.principal.to_string(),
+            host: $it.host.to_string(),
+            operation: Operation::of($it.operation),
+            permission: Permission::of($it.permission_type),
+        }
+    };
+}
+
+impl Admin {
+    /// The ACLs that a filter picks, sorted.
+    pub async fn describe_acls(&self, filter: &AclFilter) -> Result<Vec<Acl>, Error> {
+        use describe_acls::DescribeAclsRequest;
+        self.one(Route::Any, filter!(DescribeAclsRequest, filter), |answer| {
+            let mut all: Vec<_> = answer
+                .resources
+                .iter()
+                .flat_map(|resource| resource.acls.iter().map(|it| acl!(resource, it)))
+                .collect();
+            all.sort();
+            item("ACLs", answer.error_code, answer.error_message.as_deref(), all).1
+        })
+        .await
+    }
+
+    /// Adds ACLs; one that is there already is no error.
+    pub async fn create_acls(&self, acls: impl IntoIterator<Item = Acl>) -> Result<Each<Acl, ()>, Error> {
+        let creation = |it: &Acl| create_acls::AclCreation {
+            resource_type: it.resource_type as i8,
+            resource_name: text(&it.name),
+            resource_pattern_type: it.pattern_type as i8,
+            principal: text(&it.principal),
+            host: text(&it.host),
+            operation: it.operation as i8,
+            permission_type: it.permission as i8,
+        };
+        let build =
+            |all: &[_]| create_acls::CreateAclsRequest { creations: all.iter().map(creation).collect() };
+        self.each(
+            acls.into_iter().collect(),
+            |_| Route::Any,
+            build,
+            |asked, answer| {
+                Ok(asked
+                    .iter()
+                    .zip(answer.results)
+                    .map(|(acl, it)| item(acl.clone(), it.error_code, it.error_message.as_deref(), ()))
+                    .collect())
+            },
+        )
+        .await
+    }
+
+    /// Deletes what the filters pick, and gives that.
+    pub async fn delete_acls(
+        &self,
+        filters: impl IntoIterator<Item = AclFilter>,
+    ) -> Result<Each<AclFilter, Vec<Acl>>, Error> {
+        use delete_acls::*;
+        let build = |all: &[AclFilter]| DeleteAclsRequest {
+            filters: all.iter().map(|it| filter!(DeleteAclsFilter, it)).collect(),
+        };
+        let deleted = |result: &DeleteAclsFilterResult| {
+            Error::check(result.error_code, "ACLs", result.error_message.as_deref())?;
+            result
+                .matching_acls
+                .iter()
+                .map(|it| item(&it.resource_name, it.error_code, it.error_message.as_deref(), acl!(it, it)).1)
+                .collect()
+        };
+        self.each(
+            filters.into_iter().collect(),
+            |_| Route::Any,
+            build,
+            |asked, answer| {
+                Ok(asked.iter().cloned().zip(answer.filter_results.iter().map(deleted)).collect())
+            },
+        )
+        .await
+    }
+}

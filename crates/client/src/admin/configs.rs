@@ -1,0 +1,234 @@
+//! The settings of topics, brokers, loggers, groups and subscriptions to client metrics.
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::messages::{describe_configs, incremental_alter_configs, list_config_resources};
+
+use super::scatter::{Route, item};
+use super::{Admin, DryRun, Each, coded};
+use crate::error::Error;
+use crate::partition::text;
+
+coded! {
+    /// What has settings.
+    ConfigKind { Topic = 2 "TOPIC", Broker = 4 "BROKER", BrokerLogger = 8 "BROKER_LOGGER", ClientMetrics = 16 "CLIENT_METRICS", Group = 32 "GROUP", }
+}
+
+coded! {
+    /// Where a value comes from.
+    ConfigSource {
+        Topic = 1 "DYNAMIC_TOPIC_CONFIG",
+        Broker = 2 "DYNAMIC_BROKER_CONFIG",
+        AllBrokers = 3 "DYNAMIC_DEFAULT_BROKER_CONFIG",
+        File = 4 "STATIC_BROKER_CONFIG",
+        Default = 5 "DEFAULT_CONFIG",
+        BrokerLogger = 6 "DYNAMIC_BROKER_LOGGER_CONFIG",
+        ClientMetrics = 7 "DYNAMIC_CLIENT_METRICS_CONFIG",
+        Group = 8 "DYNAMIC_GROUP_CONFIG",
+    }
+}
+
+/// One thing that has settings.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConfigResource {
+    /// Of which kind.
+    pub kind: ConfigKind,
+    /// Its name; of a broker its id, or empty for the default of all brokers.
+    pub name: String,
+}
+
+impl ConfigResource {
+    /// That one.
+    pub fn new(kind: ConfigKind, name: impl ToString) -> Self {
+        Self { kind, name: name.to_string() }
+    }
+
+    /// The source of the values that were set on this very thing.
+    #[must_use]
+    pub fn own_source(&self) -> ConfigSource {
+        match self.kind {
+            ConfigKind::Topic => ConfigSource::Topic,
+            ConfigKind::Broker if self.name.is_empty() => ConfigSource::AllBrokers,
+            ConfigKind::Broker => ConfigSource::Broker,
+            ConfigKind::BrokerLogger => ConfigSource::BrokerLogger,
+            ConfigKind::ClientMetrics => ConfigSource::ClientMetrics,
+            ConfigKind::Group => ConfigSource::Group,
+            ConfigKind::Unknown => ConfigSource::Unknown,
+        }
+    }
+
+    fn route(&self) -> Route {
+        let id = self
+            .name
+            .parse()
+            .ok()
+            .filter(|_| matches!(self.kind, ConfigKind::Broker | ConfigKind::BrokerLogger));
+        id.map_or(Route::Any, Route::Broker)
+    }
+}
+
+impl std::fmt::Display for ConfigResource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} {}",
+            self.kind.to_string().to_lowercase().replace('_', "-"),
+            if self.name.is_empty() { "default" } else { &self.name }
+        )
+    }
+}
+
+/// One setting.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ConfigEntry {
+    /// `None` where it has none, or is a secret.
+    pub value: Option<String>,
+    /// Where it comes from.
+    pub source: ConfigSource,
+    /// Whether it is a secret.
+    pub is_sensitive: bool,
+    /// Whether it takes a restart to change it.
+    pub is_read_only: bool,
+    /// Source, key and value of all that it could come from, the strongest first.
+    pub synonyms: Vec<(ConfigSource, String, Option<String>)>,
+}
+
+/// A change of one setting.
+#[derive(Clone)]
+pub enum ConfigChange {
+    /// To that value.
+    Set(String),
+    /// Back to its default.
+    Delete,
+    /// Adds to a list.
+    Append(String),
+    /// Takes from a list.
+    Subtract(String),
+}
+
+type Changes = BTreeMap<ConfigResource, BTreeMap<String, ConfigChange>>;
+
+impl Admin {
+    /// All settings of these, by key.
+    pub async fn describe_configs(
+        &self,
+        resources: impl IntoIterator<Item = ConfigResource>,
+    ) -> Result<Each<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
+        use describe_configs::*;
+        let resource = |it: &ConfigResource| DescribeConfigsResource {
+            resource_type: it.kind as i8,
+            resource_name: text(&it.name),
+            configuration_keys: None,
+        };
+        let entry = |it: &DescribeConfigsResourceResult| ConfigEntry {
+            value: it.value.as_ref().map(String::from),
+            source: ConfigSource::of(it.config_source),
+            is_sensitive: it.is_sensitive,
+            is_read_only: it.read_only,
+            synonyms: it
+                .synonyms
+                .iter()
+                .map(|it| {
+                    (ConfigSource::of(it.source), it.name.to_string(), it.value.as_ref().map(String::from))
+                })
+                .collect(),
+        };
+        let build = |all: &[_]| DescribeConfigsRequest {
+            resources: all.iter().map(resource).collect(),
+            include_synonyms: true,
+            ..Default::default()
+        };
+        self.each(resources.into_iter().collect(), ConfigResource::route, build, |_, answer| {
+            let all = answer.results.iter().map(|it| {
+                let entries = it.configs.iter().map(|it| (it.name.to_string(), entry(it))).collect();
+                item(
+                    ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
+                    it.error_code,
+                    it.error_message.as_deref(),
+                    entries,
+                )
+            });
+            Ok(all.collect())
+        })
+        .await
+    }
+
+    /// Changes these keys and leaves the others; for each resource all or nothing.
+    pub async fn alter_configs(&self, changes: Changes) -> Result<Each<ConfigResource, ()>, Error> {
+        self.configure(changes, false).await
+    }
+
+    async fn configure(
+        &self,
+        changes: Changes,
+        validate_only: bool,
+    ) -> Result<Each<ConfigResource, ()>, Error> {
+        use incremental_alter_configs::*;
+        let config = |(name, change): (&String, &ConfigChange)| {
+            let (config_operation, value) = match change {
+                ConfigChange::Set(value) => (0, Some(value)),
+                ConfigChange::Delete => (1, None),
+                ConfigChange::Append(value) => (2, Some(value)),
+                ConfigChange::Subtract(value) => (3, Some(value)),
+            };
+            AlterableConfig { name: text(name), config_operation, value: value.map(text) }
+        };
+        let resource = |it: &ConfigResource| AlterConfigsResource {
+            resource_type: it.kind as i8,
+            resource_name: text(&it.name),
+            configs: changes[it].iter().map(config).collect(),
+        };
+        let build = |all: &[_]| IncrementalAlterConfigsRequest {
+            resources: all.iter().map(resource).collect(),
+            validate_only,
+        };
+        self.each(changes.keys().cloned().collect(), ConfigResource::route, build, |_, answer| {
+            Ok(answer
+                .responses
+                .iter()
+                .map(|it| {
+                    item(
+                        ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
+                        it.error_code,
+                        it.error_message.as_deref(),
+                        (),
+                    )
+                })
+                .collect())
+        })
+        .await
+    }
+
+    /// All of one kind: topics, brokers, or those groups and subscriptions that have settings.
+    pub async fn list_config_resources(&self, kind: ConfigKind) -> Result<Vec<ConfigResource>, Error> {
+        let names: Vec<_> = match kind {
+            ConfigKind::Topic => self.list_topics().await?.into_keys().collect(),
+            ConfigKind::Broker | ConfigKind::BrokerLogger => {
+                self.describe_cluster().await?.brokers.iter().map(|it| it.id.to_string()).collect()
+            }
+            _ => {
+                let request =
+                    list_config_resources::ListConfigResourcesRequest { resource_types: vec![kind as i8] };
+                self.one(Route::Any, request, |answer| {
+                    item(
+                        kind,
+                        answer.error_code,
+                        None,
+                        answer.config_resources.iter().map(|it| it.resource_name.to_string()).collect(),
+                    )
+                    .1
+                })
+                .await?
+            }
+        };
+        Ok(names.into_iter().map(|name| ConfigResource { kind, name }).collect())
+    }
+}
+
+impl DryRun<'_> {
+    /// As [`Admin::alter_configs`].
+    pub async fn alter_configs(self, changes: Changes) -> Result<Each<ConfigResource, ()>, Error> {
+        self.0.configure(changes, true).await
+    }
+}

@@ -1,0 +1,332 @@
+//! Groups and their offsets.
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::{
+    consumer_group_describe, delete_groups, describe_groups, find_coordinator, list_groups, offset_delete,
+    offset_fetch,
+};
+
+use super::scatter::{Route, item, partitions};
+use super::{Admin, Broker, Each, owned};
+use crate::core::consumer::{commits, embedded};
+use crate::error::Error;
+use crate::partition::{Offsets, Partitions, TopicPartition, by_topic, of_topic, text};
+
+/// A group in a list.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct GroupListing {
+    /// Its name.
+    pub group_id: String,
+    /// `classic`, `consumer`, `share` or `streams`.
+    pub group_type: String,
+    /// `consumer`, `connect`; empty for a group that only keeps offsets.
+    pub protocol_type: String,
+    /// `Stable`, `Empty` and so on; empty before Kafka 2.6.
+    pub state: String,
+}
+
+/// A classic group, or one of KIP-848.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct GroupDescription {
+    /// `classic` or `consumer`.
+    pub group_type: String,
+    /// `Stable`, `Empty` and so on.
+    pub state: String,
+    /// What shares the partitions out.
+    pub assignor: String,
+    /// The group's epoch and that of its target assignment (KIP-848).
+    pub epochs: Option<(i32, i32)>,
+    /// All of them.
+    pub members: Vec<GroupMember>,
+}
+
+/// A member of a group.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct GroupMember {
+    /// Its id in the group.
+    pub member_id: String,
+    /// Its `group.instance.id`.
+    pub instance_id: Option<String>,
+    /// Its `client.id`.
+    pub client_id: String,
+    /// As the broker writes it: `/10.0.0.7`.
+    pub host: String,
+    /// What it has.
+    pub assignment: Partitions,
+    /// What it is to have (KIP-848).
+    pub target: Option<Partitions>,
+    /// Its epoch (KIP-848).
+    pub epoch: Option<i32>,
+    /// Whether it speaks the classic protocol, which it may in either type of group.
+    pub is_classic: bool,
+}
+
+impl Admin {
+    /// All groups that the caller may see, by the broker that coordinates them.
+    pub async fn list_groups(&self) -> Result<Each<i32, Vec<GroupListing>>, Error> {
+        self.everywhere(list_groups::ListGroupsRequest::default(), |id, answer| {
+            Error::check(answer.error_code, format_args!("broker {id}"), None)?;
+            let listing = |it: &list_groups::ListedGroup| GroupListing {
+                group_id: it.group_id.to_string(),
+                group_type: if it.group_type.is_empty() {
+                    "classic".to_owned()
+                } else {
+                    it.group_type.to_lowercase()
+                },
+                protocol_type: it.protocol_type.to_string(),
+                state: it.group_state.to_string(),
+            };
+            Ok(answer.groups.iter().map(listing).collect())
+        })
+        .await
+    }
+
+    /// The broker that coordinates a group, whether or not it exists.
+    pub async fn group_coordinator(&self, group_id: &str) -> Result<Broker, Error> {
+        let request = find_coordinator::FindCoordinatorRequest {
+            coordinator_keys: vec![text(group_id)],
+            ..Default::default()
+        };
+        self.one(Route::Any, request, |answer| {
+            let it = answer.coordinators.first().ok_or_else(|| Error::left_out(group_id))?;
+            item(
+                group_id,
+                it.error_code,
+                it.error_message.as_deref(),
+                Broker { id: it.node_id, host: it.host.to_string(), port: it.port, rack: None },
+            )
+            .1
+        })
+        .await
+    }
+
+    /// These groups with their members.
+    pub async fn describe_groups(
+        &self,
+        ids: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, GroupDescription>, Error> {
+        let build = |ids: &[String]| describe_groups::DescribeGroupsRequest {
+            groups: ids.iter().map(text).collect(),
+            ..Default::default()
+        };
+        let mut all = self
+            .each(
+                owned(ids),
+                |id| Route::group(id),
+                build,
+                |_, answer| Ok(answer.groups.into_iter().map(classic).collect()),
+            )
+            .await?;
+        let is_absent = |result: &Result<_, Error>| {
+            result.as_ref().is_err_and(|error| {
+                matches!(error.wire_code(), Code::GroupIdNotFound | Code::UnsupportedVersion)
+                    || matches!(error, Error::Unsupported { .. })
+            })
+        };
+        let others = all.iter().filter(|(_, result)| is_absent(result)).map(|(id, _)| id.clone()).collect();
+        let build = |ids: &[String]| consumer_group_describe::ConsumerGroupDescribeRequest {
+            group_ids: ids.iter().map(text).collect(),
+            ..Default::default()
+        };
+        match self
+            .each(
+                others,
+                |id| Route::group(id),
+                build,
+                |_, answer| Ok(answer.groups.into_iter().map(consumer).collect()),
+            )
+            .await
+        {
+            Err(Error::Unsupported { .. }) => {}
+            newer => all.0.extend(newer?.into_iter().filter(|(_, result)| !is_absent(result))),
+        }
+        Ok(all)
+    }
+
+    /// Deletes groups that have no members, with their offsets.
+    pub async fn delete_groups(
+        &self,
+        ids: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, ()>, Error> {
+        let build = |ids: &[String]| delete_groups::DeleteGroupsRequest {
+            groups_names: ids.iter().map(text).collect(),
+        };
+        self.each(
+            owned(ids),
+            |id| Route::group(id),
+            build,
+            |_, answer| {
+                Ok(answer
+                    .results
+                    .iter()
+                    .map(|it| item(it.group_id.to_string(), it.error_code, it.error_message.as_deref(), ()))
+                    .collect())
+            },
+        )
+        .await
+    }
+
+    /// What these groups have committed.
+    pub async fn group_offsets(
+        &self,
+        ids: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, Offsets>, Error> {
+        let build = |ids: &[String]| offset_fetch::OffsetFetchRequest {
+            groups: ids.iter().map(|id| commits::lookup(text(id), None)).collect(),
+            ..Default::default()
+        };
+        self.each(
+            owned(ids),
+            |id| Route::group(id),
+            build,
+            |ids, answer| {
+                let groups = answer.groups.iter().map(|group| {
+                    let id = if ids.len() == 1 { ids[0].clone() } else { group.group_id.to_string() };
+                    let offsets = commits::found(&id, group).map(|found| {
+                        found.into_iter().filter_map(|(at, it)| Some((at, it.ok()??))).collect()
+                    });
+                    (id, offsets)
+                });
+                Ok(groups.collect())
+            },
+        )
+        .await
+    }
+
+    /// Commits for a group that has no members.
+    pub async fn alter_group_offsets(
+        &self,
+        group_id: &str,
+        offsets: Offsets,
+    ) -> Result<Each<TopicPartition, ()>, Error> {
+        let build = |all: &[TopicPartition]| {
+            commits::commit_request(text(group_id), all.iter().map(|at| (at, &offsets[at])))
+        };
+        self.each(
+            offsets.keys().cloned().collect(),
+            |_| Route::group(group_id),
+            build,
+            |_, answer| {
+                let why = |code| {
+                    (code == Code::UnknownMemberId.code()).then_some("the group has members; stop them first")
+                };
+                partitions!(answer.topics, name, partitions, |it| it.partition_index, why(it.error_code), ())
+            },
+        )
+        .await
+    }
+
+    /// Forgets offsets of topics that no member of the group subscribes to.
+    pub async fn delete_group_offsets(
+        &self,
+        group_id: &str,
+        partitions: Partitions,
+    ) -> Result<Each<TopicPartition, ()>, Error> {
+        use offset_delete::*;
+        let build = |all: &[TopicPartition]| {
+            let partitions =
+                all.iter().map(|at| (at, OffsetDeleteRequestPartition { partition_index: at.partition }));
+            OffsetDeleteRequest {
+                group_id: text(group_id),
+                topics: by_topic(partitions, |name, partitions| OffsetDeleteRequestTopic {
+                    name,
+                    partitions,
+                }),
+            }
+        };
+        self.each(
+            partitions.into_iter().collect(),
+            |_| Route::group(group_id),
+            build,
+            |_, answer| {
+                Error::check(answer.error_code, group_id, None)?;
+                partitions!(answer.topics, name, partitions, |it| it.partition_index, None, ())
+            },
+        )
+        .await
+    }
+
+    /// For each offset the time of the first record from there on, by one small fetch; `None` where only markers of
+    /// transactions are left. Now minus that is a group's lag in time. It needs the right to read.
+    pub async fn record_times(
+        &self,
+        places: Vec<(TopicPartition, i64)>,
+    ) -> Result<Each<(TopicPartition, i64), Option<i64>>, Error> {
+        let mut open: BTreeMap<_, _> = places.into_iter().map(|place| (place.clone(), place.1)).collect();
+        let mut times = BTreeMap::new();
+        while !open.is_empty() {
+            // A request names a partition once.
+            let round: BTreeMap<_, _> =
+                open.iter().map(|(place, from)| (place.0.clone(), (place.1, *from))).collect();
+            for (at, peeked) in self.peek(round.iter().map(|(at, it)| (at.clone(), it.1)).collect()).await? {
+                let place = (at.clone(), round[&at].0);
+                open.remove(&place);
+                match peeked {
+                    Ok(super::peek::Peeked::GoOnAt(offset)) => _ = open.insert(place, offset),
+                    Ok(super::peek::Peeked::Time(time)) => _ = times.insert(place, Ok(time)),
+                    Err(error) => _ = times.insert(place, Err(error)),
+                }
+            }
+        }
+        Ok(Each(times))
+    }
+}
+
+fn classic(group: describe_groups::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+    let members = group.members.into_iter().map(|it| GroupMember {
+        member_id: it.member_id.to_string(),
+        instance_id: it.group_instance_id.as_ref().map(String::from),
+        client_id: it.client_id.to_string(),
+        host: it.client_host.to_string(),
+        assignment: embedded::decode_assignment(it.member_assignment)
+            .filter(|_| group.protocol_type == "consumer")
+            .unwrap_or_default(),
+        target: None,
+        epoch: None,
+        is_classic: true,
+    });
+    let described = GroupDescription {
+        group_type: "classic".to_owned(),
+        state: group.group_state.to_string(),
+        assignor: group.protocol_data.to_string(),
+        epochs: None,
+        members: members.collect(),
+    };
+    // Before Kafka 4.0 a group that is not there is called dead.
+    let code = if group.error_code == 0 && described.state == "Dead" {
+        Code::GroupIdNotFound.code()
+    } else {
+        group.error_code
+    };
+    item(group.group_id.to_string(), code, group.error_message.as_deref(), described)
+}
+
+fn consumer(group: consumer_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+    let flat = |it: consumer_group_describe::Assignment| {
+        it.topic_partitions.into_iter().flat_map(|it| of_topic(&it.topic_name, it.partitions)).collect()
+    };
+    let members = group.members.into_iter().map(|it| GroupMember {
+        member_id: it.member_id.to_string(),
+        instance_id: it.instance_id.as_ref().map(String::from),
+        client_id: it.client_id.to_string(),
+        host: it.client_host.to_string(),
+        assignment: flat(it.assignment),
+        target: Some(flat(it.target_assignment)),
+        epoch: Some(it.member_epoch),
+        is_classic: it.member_type == 0,
+    });
+    let epochs = Some((group.group_epoch, group.assignment_epoch));
+    let described = GroupDescription {
+        group_type: "consumer".to_owned(),
+        state: group.group_state.to_string(),
+        assignor: group.assignor_name.to_string(),
+        epochs,
+        members: members.collect(),
+    };
+    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
+}

@@ -1,0 +1,124 @@
+//! Administration: one call is one request to each broker that it concerns, and has a result for each item.
+
+mod acls;
+mod cluster;
+mod configs;
+mod each;
+mod groups;
+mod peek;
+mod quotas;
+mod replicas;
+mod scatter;
+mod topics;
+mod transactions;
+mod users;
+
+use std::sync::Arc;
+
+pub use self::acls::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
+pub use self::cluster::{
+    ApiVersion, Broker, ClusterDescription, Feature, Features, Quorum, QuorumReplica, Upgrade,
+};
+pub use self::configs::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
+pub use self::each::Each;
+pub use self::groups::{GroupDescription, GroupListing, GroupMember};
+pub use self::quotas::QuotaEntity;
+pub use self::replicas::{LogDir, Reassignment, ReplicaSize};
+pub use self::topics::{FoundOffset, NewPartitions, NewTopic, PartitionDescription, TopicDescription};
+pub use self::transactions::{HangingTransaction, ProducerState, TransactionDescription, TransactionListing};
+pub use self::users::{ScramChange, ScramMechanism};
+use crate::bootstrap::Bootstrap;
+use crate::config::Role;
+use crate::driver::cluster::Cluster;
+use crate::error::Error;
+
+/// Looks at a cluster and changes it. Clones share their connections.
+///
+/// What can pass is tried again within `default.api.timeout.ms`. A call fails as a whole when no broker has answered it,
+/// or none serves its API; what a broker says about single items is in [`Each`].
+#[derive(Clone)]
+pub struct Admin {
+    cluster: Arc<Cluster>,
+}
+
+impl Admin {
+    /// Asks a broker for metadata.
+    ///
+    /// # Errors
+    /// A wrong property; no broker answers, or none lets the client in.
+    pub async fn connect(to: impl Into<Bootstrap>) -> Result<Self, Error> {
+        let to = to.into();
+        let values = to.values(Role::Any)?;
+        to.connect(values).await.map(Self::over)
+    }
+
+    pub(crate) fn over(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// Calls that the broker only checks, and does not carry out.
+    #[must_use]
+    pub fn dry_run(&self) -> DryRun<'_> {
+        DryRun(self)
+    }
+}
+
+/// The calls of [`Admin`] that a broker can check without carrying them out.
+#[derive(Clone, Copy)]
+pub struct DryRun<'a>(&'a Admin);
+
+impl From<&Admin> for Bootstrap {
+    fn from(admin: &Admin) -> Self {
+        Self::of(&admin.cluster)
+    }
+}
+
+/// An enum for a code of the protocol, with Kafka's names.
+macro_rules! coded {
+    ($(#[$doc:meta])* $name:ident { $($variant:ident = $code:literal $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[non_exhaustive]
+        pub enum $name {
+            /// One that this client does not know.
+            Unknown = 0,
+            $(#[doc = concat!("Kafka's `", $text, "`.")] $variant = $code,)*
+        }
+
+        impl $name {
+            /// All that are known.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            pub(super) fn of(code: i8) -> Self {
+                Self::ALL.iter().copied().find(|it| *it as i8 == code).unwrap_or(Self::Unknown)
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(match self { Self::Unknown => "UNKNOWN", $(Self::$variant => $text,)* })
+            }
+        }
+
+        /// In any case of letters, with or without `_` and `-`.
+        impl std::str::FromStr for $name {
+            type Err = Error;
+
+            fn from_str(text: &str) -> Result<Self, Error> {
+                let plain = |text: &str| text.replace(['_', '-'], "").to_lowercase();
+                let found = Self::ALL.iter().copied().find(|it| plain(&it.to_string()) == plain(text));
+                found.ok_or_else(|| Error::Invalid(format!("allowed: {}", [$($text),*].join(", ").replace('_', "-").to_lowercase())))
+            }
+        }
+    };
+}
+use coded;
+
+fn owned(names: impl IntoIterator<Item: AsRef<str>>) -> Vec<String> {
+    names.into_iter().map(|name| name.as_ref().to_owned()).collect()
+}
+
+/// The protocol writes "none" as a negative number.
+fn known<T: PartialOrd + Default>(number: T) -> Option<T> {
+    Some(number).filter(|number| *number >= T::default())
+}

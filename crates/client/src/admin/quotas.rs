@@ -1,0 +1,125 @@
+//! Quotas of users, clients and addresses (KIP-546).
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::messages::{alter_client_quotas, describe_client_quotas};
+use klamm_protocol::wire::WireStr;
+
+use super::scatter::{Route, item};
+use super::{Admin, DryRun, Each};
+use crate::error::Error;
+use crate::partition::text;
+
+/// Whom a quota is for: for `user`, `client-id` or `ip` a name, or `None` for the default of that type.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QuotaEntity(pub BTreeMap<String, Option<String>>);
+
+impl QuotaEntity {
+    fn of<'a>(parts: impl Iterator<Item = (&'a WireStr, &'a Option<WireStr>)>) -> Self {
+        Self(parts.map(|(kind, name)| (kind.into(), name.as_ref().map(String::from))).collect())
+    }
+}
+
+impl std::fmt::Display for QuotaEntity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let parts = self
+            .0
+            .iter()
+            .rev()
+            .map(|(kind, name)| format!("{kind}={}", name.as_deref().unwrap_or("<default>")));
+        f.pad(&parts.collect::<Vec<_>>().join(","))
+    }
+}
+
+type Changes = BTreeMap<QuotaEntity, BTreeMap<String, Option<f64>>>;
+
+impl Admin {
+    /// The quotas of all entities that have the parts of `filter`, such as `producer_byte_rate`.
+    pub async fn describe_quotas(
+        &self,
+        filter: &QuotaEntity,
+    ) -> Result<BTreeMap<QuotaEntity, BTreeMap<String, f64>>, Error> {
+        use describe_client_quotas::*;
+        let components = filter
+            .0
+            .iter()
+            .map(|(kind, name)| ComponentData {
+                entity_type: text(kind),
+                match_type: name.is_none().into(),
+                r#match: name.as_ref().map(text),
+            })
+            .collect();
+        self.one(Route::Any, DescribeClientQuotasRequest { components, strict: false }, |answer| {
+            let entry = |it: &EntryData| {
+                (
+                    QuotaEntity::of(it.entity.iter().map(|it| (&it.entity_type, &it.entity_name))),
+                    it.values.iter().map(|it| (it.key.to_string(), it.value)).collect(),
+                )
+            };
+            item(
+                "quotas",
+                answer.error_code,
+                answer.error_message.as_deref(),
+                answer.entries.iter().flatten().map(entry).collect(),
+            )
+            .1
+        })
+        .await
+    }
+
+    /// Sets quotas, and removes those that are `None`.
+    pub async fn alter_quotas(&self, changes: Changes) -> Result<Each<QuotaEntity, ()>, Error> {
+        self.limit(changes, false).await
+    }
+
+    async fn limit(&self, changes: Changes, validate_only: bool) -> Result<Each<QuotaEntity, ()>, Error> {
+        use alter_client_quotas::*;
+        let entry = |it: &QuotaEntity| RequestEntryData {
+            entity: it
+                .0
+                .iter()
+                .map(|(kind, name)| RequestEntityData {
+                    entity_type: text(kind),
+                    entity_name: name.as_ref().map(text),
+                })
+                .collect(),
+            ops: changes[it]
+                .iter()
+                .map(|(key, value)| OpData {
+                    key: text(key),
+                    value: value.unwrap_or(0.0),
+                    remove: value.is_none(),
+                })
+                .collect(),
+        };
+        let build =
+            |all: &[_]| AlterClientQuotasRequest { entries: all.iter().map(entry).collect(), validate_only };
+        self.each(
+            changes.keys().cloned().collect(),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                Ok(answer
+                    .entries
+                    .iter()
+                    .map(|it| {
+                        item(
+                            QuotaEntity::of(it.entity.iter().map(|it| (&it.entity_type, &it.entity_name))),
+                            it.error_code,
+                            it.error_message.as_deref(),
+                            (),
+                        )
+                    })
+                    .collect())
+            },
+        )
+        .await
+    }
+}
+
+impl DryRun<'_> {
+    /// As [`Admin::alter_quotas`].
+    pub async fn alter_quotas(self, changes: Changes) -> Result<Each<QuotaEntity, ()>, Error> {
+        self.0.limit(changes, true).await
+    }
+}

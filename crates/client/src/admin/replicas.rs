@@ -1,0 +1,209 @@
+//! Where partitions lie and who leads them: log directories, elections, reassignments.
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::messages::{
+    alter_partition_reassignments, alter_replica_log_dirs, describe_log_dirs, elect_leaders,
+    list_partition_reassignments,
+};
+
+use super::scatter::{Route, item, partitions};
+use super::{Admin, Each, known};
+use crate::error::Error;
+use crate::partition::{Partitions, TopicPartition, by_topic, numbers_by_topic, text};
+
+/// One of a broker's `log.dirs`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LogDir {
+    /// Its path.
+    pub path: String,
+    /// Why it is offline.
+    pub error: Option<Error>,
+    /// Of its file system.
+    pub total_bytes: Option<i64>,
+    /// What is free of that.
+    pub usable_bytes: Option<i64>,
+    /// What lies in it.
+    pub replicas: BTreeMap<TopicPartition, ReplicaSize>,
+}
+
+/// One copy of a partition.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ReplicaSize {
+    /// Of its segments.
+    pub size_bytes: i64,
+    /// How far it is behind.
+    pub offset_lag: i64,
+    /// Whether it is the goal of a move between directories.
+    pub is_future: bool,
+}
+
+/// A partition that is moving.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Reassignment {
+    /// The brokers that have it meanwhile.
+    pub replicas: Vec<i32>,
+    /// Those that come.
+    pub adding: Vec<i32>,
+    /// Those that go.
+    pub removing: Vec<i32>,
+}
+
+impl Admin {
+    /// The directories of each broker.
+    pub async fn describe_log_dirs(&self) -> Result<Each<i32, Vec<LogDir>>, Error> {
+        use describe_log_dirs::*;
+        let size = |it: &DescribeLogDirsPartition| ReplicaSize {
+            size_bytes: it.partition_size,
+            offset_lag: it.offset_lag,
+            is_future: it.is_future_key,
+        };
+        let dir = |it: &DescribeLogDirsResult| LogDir {
+            path: it.log_dir.to_string(),
+            error: Error::check(it.error_code, &it.log_dir, None).err(),
+            total_bytes: known(it.total_bytes),
+            usable_bytes: known(it.usable_bytes),
+            replicas: it
+                .topics
+                .iter()
+                .flat_map(|topic| {
+                    topic
+                        .partitions
+                        .iter()
+                        .map(|it| (TopicPartition::new(&topic.name, it.partition_index), size(it)))
+                })
+                .collect(),
+        };
+        self.everywhere(DescribeLogDirsRequest { topics: None }, |id, answer| {
+            item(
+                format_args!("broker {id}"),
+                answer.error_code,
+                None,
+                answer.results.iter().map(dir).collect(),
+            )
+            .1
+        })
+        .await
+    }
+
+    /// Moves a broker's copies into one of its directories.
+    pub async fn move_to_log_dir(
+        &self,
+        broker_id: i32,
+        path: &str,
+        partitions: Partitions,
+    ) -> Result<Each<TopicPartition, ()>, Error> {
+        use alter_replica_log_dirs::*;
+        let build = |all: &[TopicPartition]| {
+            let topics =
+                numbers_by_topic(all, |name, partitions| AlterReplicaLogDirTopic { name, partitions });
+            AlterReplicaLogDirsRequest { dirs: vec![AlterReplicaLogDir { path: text(path), topics }] }
+        };
+        self.each(
+            partitions.into_iter().collect(),
+            |_| Route::Broker(broker_id),
+            build,
+            |_, answer| {
+                partitions!(answer.results, topic_name, partitions, |it| it.partition_index, None, ())
+            },
+        )
+        .await
+    }
+
+    /// Lets the preferred replica lead; or, unclean, any that lives where none in sync does, which loses records.
+    pub async fn elect_leaders(
+        &self,
+        partitions: Partitions,
+        is_unclean: bool,
+    ) -> Result<Each<TopicPartition, ()>, Error> {
+        use elect_leaders::*;
+        let build = |all: &[TopicPartition]| {
+            let topic_partitions =
+                Some(numbers_by_topic(all, |topic, partitions| TopicPartitions { topic, partitions }));
+            ElectLeadersRequest {
+                election_type: is_unclean.into(),
+                topic_partitions,
+                timeout_ms: self.timeout_ms(),
+            }
+        };
+        self.each(
+            partitions.into_iter().collect(),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                Error::check(answer.error_code, "the election", None)?;
+                partitions!(
+                    answer.replica_election_results,
+                    topic,
+                    partition_result,
+                    |it| it.partition_id,
+                    it.error_message.as_deref(),
+                    ()
+                )
+            },
+        )
+        .await
+    }
+
+    /// Begins to move partitions to these brokers; `None` takes a move back.
+    pub async fn reassign(
+        &self,
+        replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
+    ) -> Result<Each<TopicPartition, ()>, Error> {
+        use alter_partition_reassignments::*;
+        let build = |all: &[TopicPartition]| {
+            let partitions = all.iter().map(|at| {
+                (at, ReassignablePartition { partition_index: at.partition, replicas: replicas[at].clone() })
+            });
+            AlterPartitionReassignmentsRequest {
+                timeout_ms: self.timeout_ms(),
+                topics: by_topic(partitions, |name, partitions| ReassignableTopic { name, partitions }),
+                ..Default::default()
+            }
+        };
+        self.each(
+            replicas.keys().cloned().collect(),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                Error::check(answer.error_code, "the reassignment", answer.error_message.as_deref())?;
+                partitions!(
+                    answer.responses,
+                    name,
+                    partitions,
+                    |it| it.partition_index,
+                    it.error_message.as_deref(),
+                    ()
+                )
+            },
+        )
+        .await
+    }
+
+    /// The moves that are under way.
+    pub async fn list_reassignments(&self) -> Result<BTreeMap<TopicPartition, Reassignment>, Error> {
+        self.one(
+            Route::Any,
+            list_partition_reassignments::ListPartitionReassignmentsRequest::default(),
+            |answer| {
+                let all = answer.topics.into_iter().flat_map(|topic| {
+                    topic.partitions.into_iter().map(move |it| {
+                        (
+                            TopicPartition::new(&topic.name, it.partition_index),
+                            Reassignment {
+                                replicas: it.replicas,
+                                adding: it.adding_replicas,
+                                removing: it.removing_replicas,
+                            },
+                        )
+                    })
+                });
+                item("reassignments", answer.error_code, answer.error_message.as_deref(), all.collect()).1
+            },
+        )
+        .await
+    }
+}

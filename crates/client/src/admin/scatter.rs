@@ -1,0 +1,312 @@
+//! The one loop of all calls: find whom each item concerns, ask them side by side, ask again for what can pass.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+
+use futures_util::future::join_all;
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
+use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+
+use super::{Admin, Each};
+use crate::core::api::Ask;
+use crate::core::metadata::{Address, Hints};
+use crate::core::promise::lock;
+use crate::driver::cluster::{KeyType, Lane, Target};
+use crate::driver::runtime::BoxFuture;
+use crate::error::Error;
+use crate::partition::{TopicPartition, text};
+
+/// Whom an item concerns.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Route {
+    /// Under KRaft each broker passes on what is for the controller.
+    Any,
+    Broker(i32),
+    Leader(TopicPartition),
+    Coordinator(KeyType, String),
+}
+
+impl Route {
+    pub(super) fn group(id: &str) -> Self {
+        Self::Coordinator(KeyType::Group, id.to_owned())
+    }
+}
+
+/// What one answer says of its items; an error is for all of them.
+pub(super) type Told<K, T> = Result<Vec<(K, Result<T, Error>)>, Error>;
+
+/// Asks one broker about the items with these indexes, and gives the errors among them.
+type Attempt<'a> = dyn Fn(Target, Vec<usize>) -> BoxFuture<'a, Vec<Option<Error>>> + Sync + 'a;
+
+impl Admin {
+    pub(super) fn timeout_ms(&self) -> i32 {
+        self.cluster.values.number("request.timeout.ms")
+    }
+
+    /// `build` and `read` get the items of one broker, sorted.
+    pub(super) async fn each<K: Ord + Clone + Send + Sync, T: Send, R: Ask>(
+        &self,
+        keys: Vec<K>,
+        route: impl Fn(&K) -> Route,
+        build: impl Fn(&[K]) -> R + Sync,
+        read: impl Fn(&[K], R::Response) -> Told<K, T> + Sync,
+    ) -> Result<Each<K, T>, Error> {
+        let (keys, results) = (Vec::from_iter(BTreeSet::from_iter(keys)), Mutex::new(BTreeMap::new()));
+        let attempt = |target, indexes: Vec<usize>| -> BoxFuture<'_, _> {
+            let (asked, read, results) =
+                (indexes.iter().map(|index| keys[*index].clone()).collect::<Vec<_>>(), &read, &results);
+            let answer = self.cluster.ask(target, Lane::Other, build(&asked));
+            Box::pin(async move {
+                let mut told = answer.await.and_then(|answer| read(&asked, answer)).map(BTreeMap::from_iter);
+                let mut of = |key: &K| {
+                    told.as_mut()
+                        .map_err(|error| error.clone())?
+                        .remove(key)
+                        .unwrap_or_else(|| Err(Error::left_out("an item")))
+                };
+                asked
+                    .into_iter()
+                    .map(|key| of(&key).map(|value| lock(results).insert(key, Ok(value))).err())
+                    .collect()
+            })
+        };
+        let routes: Vec<_> = keys.iter().map(route).collect();
+        let failures = self.scatter(&routes, &attempt).await?;
+        let mut results = std::mem::take(&mut *lock(&results));
+        results.extend(failures.into_iter().map(|(index, error)| (keys[index].clone(), Err(error))));
+        Ok(Each(results))
+    }
+
+    pub(super) async fn one<T: Send, R: Ask + Clone + Sync>(
+        &self,
+        route: Route,
+        request: R,
+        read: impl Fn(R::Response) -> Result<T, Error> + Sync,
+    ) -> Result<T, Error> {
+        self.each(vec![()], |()| route.clone(), |_| request.clone(), |_, answer| Ok(vec![((), read(answer))]))
+            .await?
+            .one()
+    }
+
+    /// Asks each broker that lives.
+    pub(super) async fn everywhere<T: Send, R: Ask + Clone + Sync>(
+        &self,
+        request: R,
+        read: impl Fn(i32, R::Response) -> Result<T, Error> + Sync,
+    ) -> Result<Each<i32, T>, Error> {
+        let ids = self.describe_cluster().await?.brokers.iter().map(|broker| broker.id).collect();
+        self.each(
+            ids,
+            |id| Route::Broker(*id),
+            |_| request.clone(),
+            |ids, answer| Ok(vec![(ids[0], read(ids[0], answer))]),
+        )
+        .await
+    }
+
+    fn scatter<'a>(
+        &'a self,
+        routes: &'a [Route],
+        attempt: &'a Attempt<'_>,
+    ) -> BoxFuture<'a, Result<BTreeMap<usize, Error>, Error>> {
+        Box::pin(async move {
+            let (runtime, limit_ms) =
+                (&self.cluster.runtime, self.cluster.values.number("default.api.timeout.ms"));
+            let open = Mutex::new((0..routes.len()).map(|index| (index, None)).collect());
+            runtime.until(runtime.mono().plus_ms(limit_ms), self.rounds(routes, attempt, &open)).await;
+            let at_last = |last: Option<Error>| match last {
+                Some(error) if !can_pass(&error) => error,
+                last => Error::timed_out(
+                    "default.api.timeout.ms",
+                    limit_ms,
+                    last.or_else(|| self.cluster.view().failure.clone()),
+                ),
+            };
+            let failures: BTreeMap<_, _> = std::mem::take(&mut *lock(&open))
+                .into_iter()
+                .map(|(index, last)| (index, at_last(last)))
+                .collect();
+            let is_whole =
+                failures.len() == routes.len() && failures.values().all(|error| error.code().is_none());
+            failures.values().next().filter(|_| is_whole).cloned().map_or(Ok(failures), Err)
+        })
+    }
+
+    /// `open` has the items without a value, each with its last error.
+    async fn rounds(
+        &self,
+        routes: &[Route],
+        attempt: &Attempt<'_>,
+        open: &Mutex<BTreeMap<usize, Option<Error>>>,
+    ) {
+        let mut backoff = self.cluster.backoff("retry.backoff");
+        let note = |index, error: Option<Error>| {
+            if error.is_some() { lock(open).insert(index, error) } else { lock(open).remove(&index) }
+        };
+        loop {
+            let hopeful = |(index, last): (&usize, &Option<Error>)| {
+                last.as_ref().is_none_or(can_pass).then(|| (*index, last.as_ref().map(Error::wire_code)))
+            };
+            let items: Vec<_> = lock(open).iter().filter_map(hopeful).collect();
+            match items.first() {
+                None => return,
+                Some((_, None)) => {}
+                Some(_) => self.cluster.runtime.sleep_until(backoff.fail(self.cluster.runtime.mono())).await,
+            }
+            let (found, mut batches) = (
+                self.find(items.iter().map(|item| routes[item.0].clone()).collect()).await,
+                BTreeMap::<_, Vec<_>>::new(),
+            );
+            for (index, last) in items {
+                let target = match &routes[index] {
+                    // With ZooKeeper one of the brokers is the controller.
+                    Route::Any if last == Some(Code::NotController) => {
+                        self.cluster.hint(Hints { is_stale: true, ..Hints::default() });
+                        Ok(Target::Broker(self.cluster.view().controller))
+                    }
+                    Route::Any => Ok(Target::Any),
+                    Route::Broker(id) => Ok(Target::Broker(*id)),
+                    other => found[other].clone().map(Target::At),
+                };
+                match target {
+                    Ok(target) => batches.entry(target).or_default().push(index),
+                    Err(error) => _ = note(index, Some(error)),
+                }
+            }
+            let ask = |(target, indexes): (Target, Vec<usize>)| async move {
+                let mut errors = attempt(target.clone(), indexes.clone()).await;
+                // Old versions of some requests take one item only.
+                if let [Some(Error::Unsupported { .. }), _, ..] = errors[..] {
+                    errors = join_all(
+                        indexes.clone().into_iter().map(|index| attempt(target.clone(), vec![index])),
+                    )
+                    .await
+                    .concat();
+                }
+                indexes.into_iter().zip(errors).for_each(|(index, error)| _ = note(index, error));
+            };
+            join_all(batches.into_iter().map(ask)).await;
+        }
+    }
+
+    /// Leaders and coordinators, as they are at this moment.
+    async fn find(&self, routes: BTreeSet<Route>) -> BTreeMap<Route, Result<Address, Error>> {
+        let (mut partitions, mut keys, mut found) =
+            (Vec::new(), BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        for route in routes {
+            match route {
+                Route::Leader(at) => partitions.push(at),
+                Route::Coordinator(key_type, key) => keys.entry(key_type).or_default().push(key),
+                Route::Any | Route::Broker(_) => {}
+            }
+        }
+        if !partitions.is_empty() {
+            found = self.find_leaders(partitions).await;
+        }
+        for (key_type, keys) in keys {
+            let mut addresses = self.find_coordinators(key_type, &keys).await;
+            if let [Err(Error::Unsupported { .. }), _, ..] = addresses[..] {
+                let singly: Vec<_> =
+                    keys.chunks(1).map(|key| self.find_coordinators(key_type, key)).collect();
+                addresses = join_all(singly).await.concat();
+            }
+            found.extend(keys.into_iter().map(|key| Route::Coordinator(key_type, key)).zip(addresses));
+        }
+        found
+    }
+
+    async fn find_leaders(&self, partitions: Vec<TopicPartition>) -> BTreeMap<Route, Result<Address, Error>> {
+        let request = metadata_of(partitions.iter().map(|at| &at.topic).collect::<BTreeSet<_>>());
+        let answer = self.cluster.ask(Target::Any, Lane::Other, request).await;
+        let topics = answer.iter().flat_map(|answer| &answer.topics).map(|topic| {
+            let leaders: BTreeMap<_, _> =
+                topic.partitions.iter().map(|it| (it.partition_index, it.leader_id)).collect();
+            (topic.name.as_deref().unwrap_or_default(), (topic.error_code, leaders))
+        });
+        let topics: BTreeMap<_, _> = topics.collect();
+        let leader = |at: &TopicPartition| {
+            let brokers = &answer.as_ref().map_err(Clone::clone)?.brokers;
+            let (code, leaders) = topics.get(&*at.topic).ok_or_else(|| Error::left_out(at))?;
+            Error::check(*code, at, None)?;
+            let id = leaders
+                .get(&at.partition)
+                .ok_or_else(|| Error::refused(Code::UnknownTopicOrPartition, at, None))?;
+            let broker = brokers
+                .iter()
+                .find(|it| it.node_id == *id)
+                .ok_or_else(|| Error::refused(Code::LeaderNotAvailable, at, None))?;
+            Ok(Address::new(&broker.host, broker.port))
+        };
+        partitions.iter().map(|at| (Route::Leader(at.clone()), leader(at))).collect()
+    }
+
+    async fn find_coordinators(&self, key_type: KeyType, keys: &[String]) -> Vec<Result<Address, Error>> {
+        let request = FindCoordinatorRequest {
+            key_type: key_type as i8,
+            coordinator_keys: keys.iter().map(text).collect(),
+            ..Default::default()
+        };
+        let answer = self.cluster.ask(Target::Any, Lane::Other, request).await;
+        let all: BTreeMap<_, _> =
+            answer.iter().flat_map(|answer| &answer.coordinators).map(|it| (&*it.key, it)).collect();
+        let address = |key: &String| {
+            answer.as_ref().map_err(Clone::clone)?;
+            let found = all.get(&**key).or(all.get("")).ok_or_else(|| Error::left_out(key))?;
+            Error::check(found.error_code, key, found.error_message.as_deref())
+                .map(|()| Address::new(&found.host, found.port))
+        };
+        keys.iter().map(address).collect()
+    }
+}
+
+/// To an administrator a topic that is not there, or a disk that is broken, is an answer.
+fn can_pass(error: &Error) -> bool {
+    error.is_retriable()
+        && !matches!(
+            error.wire_code(),
+            Code::UnknownTopicOrPartition
+                | Code::UnknownTopicId
+                | Code::KafkaStorageError
+                | Code::RebalanceInProgress
+                | Code::ReplicaNotAvailable
+        )
+}
+
+/// Creates no topic.
+pub(super) fn metadata_of(topics: impl IntoIterator<Item: AsRef<str>>) -> MetadataRequest {
+    let topics =
+        topics.into_iter().map(|name| MetadataRequestTopic { name: Some(text(name)), ..Default::default() });
+    MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
+}
+
+/// One item of an answer.
+pub(super) fn item<K: std::fmt::Display, T>(
+    key: K,
+    code: i16,
+    message: Option<&str>,
+    value: T,
+) -> (K, Result<T, Error>) {
+    let result = Error::check(code, &key, message).map(|()| value);
+    (key, result)
+}
+
+/// The items of an answer with partitions within topics: the topics, their two fields, then index, message and value of each.
+macro_rules! partitions {
+    ($topics:expr, $name:ident, $partitions:ident, |$it:ident| $index:expr, $message:expr, $value:expr) => {
+        Ok($topics
+            .iter()
+            .flat_map(|topic| {
+                topic.$partitions.iter().map(|$it| {
+                    super::scatter::item(
+                        TopicPartition::new(&topic.$name, $index),
+                        $it.error_code,
+                        $message,
+                        $value,
+                    )
+                })
+            })
+            .collect())
+    };
+}
+pub(super) use partitions;

@@ -1,0 +1,448 @@
+//! Topics, and the offsets of their partitions.
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
+use klamm_protocol::messages::{
+    create_partitions, create_topics, delete_records, delete_topics, describe_topic_partitions, list_offsets,
+};
+
+use super::scatter::{Route, item, metadata_of, partitions};
+use super::{Admin, DryRun, Each, known, owned};
+use crate::error::Error;
+use crate::partition::{Position, TopicPartition, by_topic, of_topic, text};
+
+/// A topic to create; what is not given is the broker's default.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct NewTopic {
+    name: String,
+    partitions: Option<i32>,
+    replication_factor: Option<i16>,
+    replicas: Vec<Vec<i32>>,
+    configs: BTreeMap<String, String>,
+}
+
+impl NewTopic {
+    /// With that name.
+    pub fn new(name: impl AsRef<str>) -> Self {
+        Self { name: name.as_ref().to_owned(), ..Self::default() }
+    }
+
+    /// How many partitions.
+    pub fn partitions(self, count: impl Into<Option<i32>>) -> Self {
+        Self { partitions: count.into(), ..self }
+    }
+
+    /// How many copies of each.
+    pub fn replication_factor(self, count: impl Into<Option<i16>>) -> Self {
+        Self { replication_factor: count.into(), ..self }
+    }
+
+    /// The brokers of each partition, the preferred leader first; in place of the two counts.
+    pub fn replicas(self, replicas: Vec<Vec<i32>>) -> Self {
+        Self { replicas, ..self }
+    }
+
+    /// One of its settings, such as `retention.ms`.
+    pub fn config(mut self, key: &str, value: impl ToString) -> Self {
+        self.configs.insert(key.to_owned(), value.to_string());
+        self
+    }
+}
+
+/// More partitions for a topic.
+#[derive(Clone, Debug)]
+pub struct NewPartitions {
+    /// Its name.
+    pub topic: String,
+    /// How many it is to have in all.
+    pub count: i32,
+    /// The brokers of each new one; empty leaves them to the controller.
+    pub replicas: Vec<Vec<i32>>,
+}
+
+/// A topic as it is.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TopicDescription {
+    /// Its name.
+    pub name: String,
+    /// As Kafka's tools print it.
+    pub id: String,
+    /// Whether brokers keep it for themselves.
+    pub is_internal: bool,
+    /// By number.
+    pub partitions: Vec<PartitionDescription>,
+}
+
+impl TopicDescription {
+    /// The names of its partitions.
+    pub fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> + use<> {
+        of_topic(&self.name, 0..self.partitions.len() as i32)
+    }
+}
+
+/// A partition as it is.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PartitionDescription {
+    /// Its number.
+    pub partition: i32,
+    /// The broker that leads it.
+    pub leader: Option<i32>,
+    /// All that have it, the preferred leader first.
+    pub replicas: Vec<i32>,
+    /// Those that are in sync.
+    pub isr: Vec<i32>,
+}
+
+/// An offset that was looked up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FoundOffset {
+    /// The offset.
+    pub offset: i64,
+    /// The time of its record, if it was found by time.
+    pub timestamp_ms: Option<i64>,
+}
+
+/// A broker learns of a new topic from the controller's log, a moment after the controller has answered.
+const VISIBLE_WITHIN_MS: [u64; 8] = [2, 4, 10, 30, 100, 200, 500, 1_000];
+
+impl Admin {
+    /// Creates topics, and gives their ids. The broker that was asked knows them afterwards.
+    pub async fn create_topics(
+        &self,
+        topics: impl IntoIterator<Item = NewTopic>,
+    ) -> Result<Each<String, String>, Error> {
+        let created = self.create(topics.into_iter().collect(), false).await?;
+        let names: Vec<_> = created.clone().successes().into_keys().collect();
+        for ms in VISIBLE_WITHIN_MS {
+            if !self
+                .describe_topics(&names)
+                .await
+                .and_then(Each::all)
+                .is_err_and(|error| error.code().is_some() && error.is_retriable())
+            {
+                break;
+            }
+            self.cluster.runtime.sleep_until(self.cluster.runtime.mono().plus_ms(ms)).await;
+        }
+        Ok(created)
+    }
+
+    async fn create(
+        &self,
+        topics: Vec<NewTopic>,
+        validate_only: bool,
+    ) -> Result<Each<String, String>, Error> {
+        use create_topics::*;
+        let topic = |it: NewTopic| CreatableTopic {
+            name: it.name.into(),
+            num_partitions: it.partitions.unwrap_or(-1),
+            replication_factor: it.replication_factor.unwrap_or(-1),
+            assignments: it
+                .replicas
+                .into_iter()
+                .zip(0..)
+                .map(|(broker_ids, partition_index)| CreatableReplicaAssignment {
+                    partition_index,
+                    broker_ids,
+                })
+                .collect(),
+            configs: it
+                .configs
+                .into_iter()
+                .map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) })
+                .collect(),
+        };
+        let all: BTreeMap<_, _> = topics.into_iter().map(|it| (it.name.clone(), topic(it))).collect();
+        let build = |names: &[String]| CreateTopicsRequest {
+            topics: names.iter().map(|name| all[name].clone()).collect(),
+            timeout_ms: self.timeout_ms(),
+            validate_only,
+        };
+        self.each(
+            all.keys().cloned().collect(),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                Ok(answer
+                    .topics
+                    .iter()
+                    .map(|it| {
+                        item(
+                            it.name.to_string(),
+                            it.error_code,
+                            it.error_message.as_deref(),
+                            it.topic_id.to_string(),
+                        )
+                    })
+                    .collect())
+            },
+        )
+        .await
+    }
+
+    /// Deletes topics with all their records.
+    pub async fn delete_topics(
+        &self,
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, ()>, Error> {
+        let build = |names: &[String]| delete_topics::DeleteTopicsRequest {
+            topic_names: names.iter().map(text).collect(),
+            timeout_ms: self.timeout_ms(),
+            ..Default::default()
+        };
+        self.each(
+            owned(names),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                Ok(answer
+                    .responses
+                    .into_iter()
+                    .map(|it| {
+                        item(
+                            it.name.unwrap_or_default().to_string(),
+                            it.error_code,
+                            it.error_message.as_deref(),
+                            (),
+                        )
+                    })
+                    .collect())
+            },
+        )
+        .await
+    }
+
+    /// Adds partitions. Keys go to other partitions afterwards.
+    pub async fn create_partitions(
+        &self,
+        topics: impl IntoIterator<Item = NewPartitions>,
+    ) -> Result<Each<String, ()>, Error> {
+        self.grow(topics.into_iter().collect(), false).await
+    }
+
+    async fn grow(&self, topics: Vec<NewPartitions>, validate_only: bool) -> Result<Each<String, ()>, Error> {
+        use create_partitions::*;
+        let topic = |it: NewPartitions| CreatePartitionsTopic {
+            name: it.topic.into(),
+            count: it.count,
+            assignments: (!it.replicas.is_empty()).then(|| {
+                it.replicas.into_iter().map(|broker_ids| CreatePartitionsAssignment { broker_ids }).collect()
+            }),
+        };
+        let all: BTreeMap<_, _> = topics.into_iter().map(|it| (it.topic.clone(), topic(it))).collect();
+        let build = |names: &[String]| CreatePartitionsRequest {
+            topics: names.iter().map(|name| all[name].clone()).collect(),
+            timeout_ms: self.timeout_ms(),
+            validate_only,
+        };
+        self.each(
+            all.keys().cloned().collect(),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                Ok(answer
+                    .results
+                    .iter()
+                    .map(|it| item(it.name.to_string(), it.error_code, it.error_message.as_deref(), ()))
+                    .collect())
+            },
+        )
+        .await
+    }
+
+    /// All topics that the caller may see, internal ones too.
+    pub async fn list_topics(&self) -> Result<BTreeMap<String, TopicDescription>, Error> {
+        self.one(Route::Any, MetadataRequest { topics: None, ..Default::default() }, |answer| {
+            Ok(Each(described(answer).collect()).successes())
+        })
+        .await
+    }
+
+    /// These topics; none is created by it.
+    pub async fn describe_topics(
+        &self,
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, TopicDescription>, Error> {
+        self.each(
+            owned(names),
+            |_| Route::Any,
+            |names| metadata_of(names),
+            |_, answer| Ok(described(answer).collect()),
+        )
+        .await
+    }
+
+    /// For each partition of these topics the eligible leader replicas, and the last known ones (KIP-966).
+    pub async fn eligible_leaders(
+        &self,
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<BTreeMap<TopicPartition, [Vec<i32>; 2]>, Error> {
+        use describe_topic_partitions::*;
+        let topics = names.into_iter().map(|name| TopicRequest { name: text(name) }).collect();
+        let (mut request, mut all) =
+            (DescribeTopicPartitionsRequest { topics, ..Default::default() }, BTreeMap::new());
+        loop {
+            let (answer, before) = (self.one(Route::Any, request.clone(), Ok).await?, all.len());
+            for topic in answer.topics {
+                let at = |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
+                all.extend(topic.partitions.into_iter().map(|it| {
+                    (
+                        at(it.partition_index),
+                        [it.eligible_leader_replicas, it.last_known_elr].map(Option::unwrap_or_default),
+                    )
+                }));
+            }
+            let Some(next) = answer.next_cursor.filter(|_| all.len() > before) else { return Ok(all) };
+            request.cursor =
+                Some(RequestCursor { topic_name: next.topic_name, partition_index: next.partition_index });
+        }
+    }
+
+    /// The offset of one place in each of these partitions.
+    pub async fn offsets(
+        &self,
+        partitions: impl IntoIterator<Item = TopicPartition>,
+        place: Position,
+    ) -> Result<Each<TopicPartition, i64>, Error> {
+        let time = match place {
+            Position::Offset(offset) => {
+                return Ok(Each(partitions.into_iter().map(|at| (at, Ok(offset))).collect()));
+            }
+            Position::Beginning => -2,
+            Position::End => -1,
+            Position::Time(ms) => ms.max(0),
+        };
+        let mut found =
+            self.offsets_for_times(partitions.into_iter().map(|at| (at, time)).collect()).await?.0;
+        let without =
+            found.iter().filter(|(_, it)| **it == Ok(None)).map(|(at, _)| (at.clone(), -1)).collect();
+        found.extend(self.offsets_for_times(without).await?);
+        Ok(Each(
+            found
+                .into_iter()
+                .map(|(at, it)| {
+                    (at.clone(), it.and_then(|it| Ok(it.ok_or_else(|| Error::left_out(at))?.offset)))
+                })
+                .collect(),
+        ))
+    }
+
+    /// In each partition the first record of its time or later, if there is one. Times are milliseconds since 1970, or
+    /// the protocol's special ones: -1 the end, -2 the beginning, -3 the record with the highest time.
+    pub async fn offsets_for_times(
+        &self,
+        times: BTreeMap<TopicPartition, i64>,
+    ) -> Result<Each<TopicPartition, Option<FoundOffset>>, Error> {
+        use list_offsets::*;
+        let build = |all: &[TopicPartition]| {
+            let partitions = all.iter().map(|at| {
+                (
+                    at,
+                    ListOffsetsPartition {
+                        partition_index: at.partition,
+                        timestamp: times[at],
+                        ..Default::default()
+                    },
+                )
+            });
+            let isolation_level = (self.cluster.values.text("isolation.level") == "read_committed").into();
+            ListOffsetsRequest {
+                replica_id: -1,
+                isolation_level,
+                topics: by_topic(partitions, |name, partitions| ListOffsetsTopic { name, partitions }),
+                timeout_ms: self.timeout_ms(),
+            }
+        };
+        self.each(
+            times.keys().cloned().collect(),
+            |at| Route::Leader(at.clone()),
+            build,
+            |_, answer| {
+                let found =
+                    |offset, time| Some(FoundOffset { offset: known(offset)?, timestamp_ms: known(time) });
+                partitions!(
+                    answer.topics,
+                    name,
+                    partitions,
+                    |it| it.partition_index,
+                    None,
+                    found(it.offset, it.timestamp)
+                )
+            },
+        )
+        .await
+    }
+
+    /// Deletes the records before an offset, or with -1 all; gives where each partition begins then.
+    pub async fn delete_records(
+        &self,
+        before: BTreeMap<TopicPartition, i64>,
+    ) -> Result<Each<TopicPartition, i64>, Error> {
+        use delete_records::*;
+        let build = |all: &[TopicPartition]| {
+            let partitions = all
+                .iter()
+                .map(|at| (at, DeleteRecordsPartition { partition_index: at.partition, offset: before[at] }));
+            DeleteRecordsRequest {
+                topics: by_topic(partitions, |name, partitions| DeleteRecordsTopic { name, partitions }),
+                timeout_ms: self.timeout_ms(),
+            }
+        };
+        self.each(
+            before.keys().cloned().collect(),
+            |at| Route::Leader(at.clone()),
+            build,
+            |_, answer| {
+                partitions!(answer.topics, name, partitions, |it| it.partition_index, None, it.low_watermark)
+            },
+        )
+        .await
+    }
+}
+
+impl DryRun<'_> {
+    /// As [`Admin::create_topics`].
+    pub async fn create_topics(
+        self,
+        topics: impl IntoIterator<Item = NewTopic>,
+    ) -> Result<Each<String, String>, Error> {
+        self.0.create(topics.into_iter().collect(), true).await
+    }
+
+    /// As [`Admin::create_partitions`].
+    pub async fn create_partitions(
+        self,
+        topics: impl IntoIterator<Item = NewPartitions>,
+    ) -> Result<Each<String, ()>, Error> {
+        self.0.grow(topics.into_iter().collect(), true).await
+    }
+}
+
+fn described(answer: MetadataResponse) -> impl Iterator<Item = (String, Result<TopicDescription, Error>)> {
+    answer.topics.into_iter().map(|mut topic| {
+        topic.partitions.sort_by_key(|it| it.partition_index);
+        let partitions = topic.partitions.into_iter().map(|it| PartitionDescription {
+            partition: it.partition_index,
+            leader: known(it.leader_id),
+            replicas: it.replica_nodes,
+            isr: it.isr_nodes,
+        });
+        let name = topic.name.unwrap_or_default().to_string();
+        item(
+            name.clone(),
+            topic.error_code,
+            None,
+            TopicDescription {
+                name,
+                id: topic.topic_id.to_string(),
+                is_internal: topic.is_internal,
+                partitions: partitions.collect(),
+            },
+        )
+    })
+}

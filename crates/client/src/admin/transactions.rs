@@ -1,0 +1,244 @@
+//! Transactions as their coordinators see them, and producers as partitions do (KIP-664).
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::messages::{
+    describe_producers, describe_transactions, init_producer_id, list_transactions, write_txn_markers,
+};
+
+use super::scatter::{Route, item, partitions};
+use super::{Admin, Each, known, owned};
+use crate::driver::cluster::KeyType;
+use crate::error::{Error, ErrorCode};
+use crate::partition::{Partitions, TopicPartition, numbers_by_topic, of_topic, text};
+
+/// A transactional id in a list.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TransactionListing {
+    /// The id.
+    pub transactional_id: String,
+    /// Of the producer that has it.
+    pub producer_id: i64,
+    /// `Ongoing`, `CompleteCommit` and so on.
+    pub state: String,
+}
+
+/// The last transaction of an id.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TransactionDescription {
+    /// `Ongoing`, `CompleteCommit` and so on.
+    pub state: String,
+    /// Of the producer that has it.
+    pub producer_id: i64,
+    /// Its epoch.
+    pub producer_epoch: i16,
+    /// Its `transaction.timeout.ms`.
+    pub timeout_ms: i32,
+    /// When it began, in milliseconds since 1970.
+    pub start_time_ms: Option<i64>,
+    /// Where it is open.
+    pub partitions: Partitions,
+}
+
+/// What a partition remembers of a producer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProducerState {
+    /// Its id.
+    pub producer_id: i64,
+    /// Its epoch.
+    pub producer_epoch: i32,
+    /// Of its last record.
+    pub last_sequence: i32,
+    /// Of its last record, in milliseconds since 1970.
+    pub last_timestamp_ms: i64,
+    /// Of the last marker, or -1.
+    pub coordinator_epoch: i32,
+    /// Where its open transaction begins.
+    pub transaction_start_offset: Option<i64>,
+}
+
+/// A transaction that is open in a partition, and that no coordinator will end.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct HangingTransaction {
+    /// Where readers of committed records stand still.
+    pub partition: TopicPartition,
+    /// Whose it is.
+    pub producer: ProducerState,
+}
+
+fn coordinator(id: &str) -> Route {
+    Route::Coordinator(KeyType::Transaction, id.to_owned())
+}
+
+impl Admin {
+    /// All transactional ids that the caller may see, by the broker that coordinates them.
+    pub async fn list_transactions(&self) -> Result<Each<i32, Vec<TransactionListing>>, Error> {
+        self.everywhere(list_transactions::ListTransactionsRequest::default(), |id, answer| {
+            Error::check(answer.error_code, format_args!("broker {id}"), None)?;
+            Ok(answer
+                .transaction_states
+                .iter()
+                .map(|it| TransactionListing {
+                    transactional_id: it.transactional_id.to_string(),
+                    producer_id: it.producer_id,
+                    state: it.transaction_state.to_string(),
+                })
+                .collect())
+        })
+        .await
+    }
+
+    /// The last transactions of these ids.
+    pub async fn describe_transactions(
+        &self,
+        ids: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, TransactionDescription>, Error> {
+        let build = |ids: &[String]| describe_transactions::DescribeTransactionsRequest {
+            transactional_ids: ids.iter().map(text).collect(),
+        };
+        self.each(
+            owned(ids),
+            |id| coordinator(id),
+            build,
+            |_, answer| {
+                let all = answer.transaction_states.into_iter().map(|it| {
+                    let described = TransactionDescription {
+                        state: it.transaction_state.to_string(),
+                        producer_id: it.producer_id,
+                        producer_epoch: it.producer_epoch,
+                        timeout_ms: it.transaction_timeout_ms,
+                        start_time_ms: known(it.transaction_start_time_ms),
+                        partitions: it
+                            .topics
+                            .into_iter()
+                            .flat_map(|it| of_topic(&it.topic, it.partitions))
+                            .collect(),
+                    };
+                    item(it.transactional_id.to_string(), it.error_code, None, described)
+                });
+                Ok(all.collect())
+            },
+        )
+        .await
+    }
+
+    /// The producers that these partitions remember.
+    pub async fn describe_producers(
+        &self,
+        partitions: Partitions,
+    ) -> Result<Each<TopicPartition, Vec<ProducerState>>, Error> {
+        use describe_producers::{DescribeProducersRequest, TopicRequest};
+        let build = |all: &[TopicPartition]| DescribeProducersRequest {
+            topics: numbers_by_topic(all, |name, partition_indexes| TopicRequest { name, partition_indexes }),
+        };
+        let state = |it: &describe_producers::ProducerState| ProducerState {
+            producer_id: it.producer_id,
+            producer_epoch: it.producer_epoch,
+            last_sequence: it.last_sequence,
+            last_timestamp_ms: it.last_timestamp,
+            coordinator_epoch: it.coordinator_epoch,
+            transaction_start_offset: known(it.current_txn_start_offset),
+        };
+        self.each(
+            partitions.into_iter().collect(),
+            |at| Route::Leader(at.clone()),
+            build,
+            |_, answer| {
+                partitions!(
+                    answer.topics,
+                    name,
+                    partitions,
+                    |it| it.partition_index,
+                    it.error_message.as_deref(),
+                    it.active_producers.iter().map(state).collect()
+                )
+            },
+        )
+        .await
+    }
+
+    /// Transactions in these partitions that have been silent for `age_ms` and that their coordinator does not know of.
+    /// It needs the right to describe all transactional ids: one that the caller cannot see looks like hanging.
+    pub async fn hanging_transactions(
+        &self,
+        partitions: Partitions,
+        age_ms: i64,
+    ) -> Result<Vec<HangingTransaction>, Error> {
+        let (before_ms, mut open) = (self.cluster.runtime.wall().0.saturating_sub(age_ms), Vec::new());
+        for (partition, producers) in self.describe_producers(partitions).await?.all()? {
+            let old = producers
+                .into_iter()
+                .filter(|it| it.transaction_start_offset.is_some() && it.last_timestamp_ms <= before_ms);
+            open.extend(old.map(|producer| HangingTransaction { partition: partition.clone(), producer }));
+        }
+        let ids: BTreeMap<_, _> = self
+            .list_transactions()
+            .await?
+            .all()?
+            .into_values()
+            .flatten()
+            .map(|it| (it.producer_id, it.transactional_id))
+            .collect();
+        let suspects: Vec<_> =
+            open.iter().filter_map(|it| ids.get(&it.producer.producer_id).cloned()).collect();
+        for (_, described) in self.describe_transactions(suspects).await? {
+            match described {
+                Ok(known) => open.retain(|it| {
+                    it.producer.producer_id != known.producer_id || !known.partitions.contains(&it.partition)
+                }),
+                Err(error) if error.code() == Some(ErrorCode::TRANSACTIONAL_ID_NOT_FOUND) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // What has ended meanwhile is unknown to its coordinator too.
+        let still =
+            self.describe_producers(open.iter().map(|it| it.partition.clone()).collect()).await?.all()?;
+        open.retain(|it| still[&it.partition].contains(&it.producer));
+        Ok(open)
+    }
+
+    /// Writes an abort marker past the coordinator. For a hanging transaction only: any other would be torn.
+    pub async fn abort_transaction(
+        &self,
+        partition: &TopicPartition,
+        producer: ProducerState,
+    ) -> Result<(), Error> {
+        use write_txn_markers::*;
+        let marker = WritableTxnMarker {
+            producer_id: producer.producer_id,
+            producer_epoch: producer.producer_epoch as i16,
+            coordinator_epoch: producer.coordinator_epoch.max(0),
+            topics: numbers_by_topic([partition], |name, partition_indexes| WritableTxnMarkerTopic {
+                name,
+                partition_indexes,
+            }),
+            ..Default::default()
+        };
+        self.one(
+            Route::Leader(partition.clone()),
+            WriteTxnMarkersRequest { markers: vec![marker] },
+            |answer| {
+                let own =
+                    answer.markers.iter().flat_map(|it| &it.topics).flat_map(|it| &it.partitions).next();
+                Error::check(own.ok_or_else(|| Error::left_out(partition))?.error_code, partition, None)
+            },
+        )
+        .await
+    }
+
+    /// Fences the producer that has this id, and so aborts its open transaction.
+    pub async fn fence_producer(&self, transactional_id: &str) -> Result<(), Error> {
+        let request = init_producer_id::InitProducerIdRequest {
+            transactional_id: Some(text(transactional_id)),
+            transaction_timeout_ms: self.timeout_ms(),
+            ..Default::default()
+        };
+        self.one(coordinator(transactional_id), request, |answer| {
+            Error::check(answer.error_code, transactional_id, None)
+        })
+        .await
+    }
+}

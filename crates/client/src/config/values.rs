@@ -1,0 +1,243 @@
+//! Properties that were checked against the table, with its defaults behind them.
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::nearest::nearest_key;
+
+use super::properties::{Entry, Properties};
+use super::table::{ALIASES, CLASS_KEYS, Definition, Kind, Role, TABLE};
+use crate::error::Error;
+
+/// Finds what `${provider:argument}` stands for, or says why not; `None` for a provider that is none.
+pub(crate) type Provider<'a> = &'a dyn Fn(&str, &str) -> Option<Result<String, String>>;
+
+#[derive(Clone, Default)]
+pub(crate) struct Values {
+    given: BTreeMap<&'static str, Entry>,
+    /// Keys of files, each with its warning.
+    pub(crate) unknown: BTreeMap<String, Error>,
+}
+
+fn definitions() -> impl Iterator<Item = (Role, &'static Definition)> {
+    TABLE.into_iter().flat_map(|(role, all)| all.iter().map(move |definition| (role, definition)))
+}
+
+impl Values {
+    pub(crate) fn check(properties: &Properties, role: Role, provider: Provider<'_>) -> Result<Self, Error> {
+        let mut this = Self::default();
+        let mut last = BTreeMap::new();
+        for entry in &properties.entries {
+            last.insert(
+                ALIASES.iter().find(|alias| alias.0 == entry.key).map_or(&*entry.key, |alias| alias.1),
+                entry,
+            );
+        }
+        for (key, entry) in last {
+            let value = entry.value.trim();
+            if let Some((reader, (key, kind, _))) = definitions().find(|(_, definition)| definition.0 == key)
+            {
+                if [role, Role::Any].contains(&reader) {
+                    let value = substituted(value, provider).and_then(|value| normal(*kind, value));
+                    this.given.insert(
+                        key,
+                        Entry { value: value.map_err(|problem| entry.error(problem))?, ..entry.clone() },
+                    );
+                }
+            } else if let Some((_, reader, package)) = CLASS_KEYS.iter().find(|class_key| class_key.0 == key)
+            {
+                if [role, Role::Any].contains(reader) && !value.is_empty() && !value.starts_with(package) {
+                    return Err(entry.error(format!(
+                        "{value} is a Java class, and none is loaded here; leave the property out"
+                    )));
+                }
+            } else if !key.starts_with("config.providers") {
+                let nearest = nearest_key(key, definitions().map(|(_, definition)| definition.0));
+                let hint = nearest.map_or(String::new(), |key| format!("; did you mean {key}?"));
+                let error = entry.error(format!("this client has no such property{hint}"));
+                if entry.origin.is_none() {
+                    return Err(error);
+                }
+                this.unknown.insert(key.to_owned(), error);
+            }
+        }
+        Ok(this)
+    }
+
+    /// What another client takes over: how to reach the cluster and to log in.
+    pub(crate) fn common(&self) -> Properties {
+        let common = definitions().filter(|(role, _)| *role == Role::Any);
+        Properties {
+            entries: common.filter_map(|(_, definition)| self.given.get(definition.0).cloned()).collect(),
+        }
+    }
+
+    pub(crate) fn is_given(&self, key: &str) -> bool {
+        self.given.contains_key(key)
+    }
+
+    pub(crate) fn text(&self, key: &str) -> &str {
+        let default =
+            || definitions().find(|(_, definition)| definition.0 == key).expect("a key of the table").1.2;
+        match self.given.get(key) {
+            Some(entry) => &entry.value,
+            None => default(),
+        }
+    }
+
+    pub(crate) fn optional(&self, key: &str) -> Option<&str> {
+        Some(self.text(key)).filter(|text| !text.is_empty())
+    }
+
+    pub(crate) fn list(&self, key: &str) -> impl Iterator<Item = &str> {
+        items(self.text(key))
+    }
+
+    pub(crate) fn flag(&self, key: &str) -> bool {
+        self.text(key) == "true"
+    }
+
+    pub(crate) fn number<T: std::str::FromStr>(&self, key: &str) -> T {
+        self.text(key).parse().ok().expect("the table's range fits the type")
+    }
+
+    pub(crate) fn error(&self, key: &str, problem: impl ToString) -> Error {
+        match self.given.get(key) {
+            Some(entry) => entry.error(problem.to_string()),
+            None => Error::Config { origin: None, key: key.to_owned(), problem: problem.to_string() },
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(role: Role, text: &str) -> Result<Self, Error> {
+        let provider = |provider: &str, name: &str| (provider == "env").then(|| Ok(name.len().to_string()));
+        Self::check(&Properties::parse("f", text.replace(' ', "\n").as_bytes())?, role, &provider)
+    }
+}
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// The one spelling that the getters know. Text is never wrong here, so no secret gets into a message.
+fn normal(kind: Kind, value: String) -> Result<String, String> {
+    let refused = |allowed: String| format!("{value:?} is not allowed; allowed: {allowed}");
+    match kind {
+        Kind::Text => Ok(value),
+        Kind::Flag => normal(Kind::OneOf(&["true", "false"]), value),
+        Kind::Number(least, most) => match value.parse::<i64>() {
+            Ok(number) if (least..=most).contains(&number) => Ok(number.to_string()),
+            _ => Err(refused(format!("whole numbers from {least} to {most}"))),
+        },
+        Kind::OneOf(all) => {
+            let found = all.iter().find(|one| one.eq_ignore_ascii_case(&value));
+            found.map(|one| (*one).to_owned()).ok_or_else(|| refused(all.join(", ")))
+        }
+        Kind::Classes(all) => {
+            let name = |item: &str| {
+                let class = item.strip_prefix("org.apache.kafka.").and_then(|path| path.rsplit('.').next());
+                all.iter().find(|one| one.0 == item || class == Some(one.1)).map(|one| one.0)
+            };
+            let names: Option<Vec<_>> = items(&value).map(name).collect();
+            let allowed =
+                || all.iter().map(|one| one.0).collect::<Vec<_>>().join(", ") + ", or Kafka's class for it";
+            names.map(|names| names.join(",")).ok_or_else(|| refused(allowed()))
+        }
+    }
+}
+
+fn substituted(mut rest: &str, provider: Provider<'_>) -> Result<String, String> {
+    let mut out = String::new();
+    while let Some((before, after)) = rest.split_once("${") {
+        out.push_str(before);
+        let found = after.split_once('}').and_then(|(reference, after)| {
+            let (name, argument) = reference.split_once(':')?;
+            Some((provider(name, argument)?, after))
+        });
+        let (value, after) = found.unwrap_or((Ok("${".to_owned()), after));
+        out.push_str(&value?);
+        rest = after;
+    }
+    Ok(out + rest)
+}
+
+/// ISO 8601 as Java's `Duration` reads it: `P1DT2H`, `PT0.5S`.
+pub(crate) fn iso_duration_ms(text: &str) -> Option<u64> {
+    let text = text.to_ascii_uppercase();
+    let text = text.strip_prefix('P').filter(|rest| rest.ends_with(['D', 'H', 'M', 'S']))?;
+    let (days, time) = text.split_once('T').unwrap_or((text, ""));
+    let mut seconds = 0.0;
+    for (mut rest, units) in
+        [(days, &[('D', 86_400.0)][..]), (time, &[('H', 3_600.0), ('M', 60.0), ('S', 1.0)])]
+    {
+        for (unit, unit_seconds) in units {
+            if let Some((number, after)) = rest.split_once(*unit) {
+                seconds += number.parse::<f64>().ok().filter(|number| *number >= 0.0)? * unit_seconds;
+                rest = after;
+            }
+        }
+        if !rest.is_empty() {
+            return None;
+        }
+    }
+    Some((seconds * 1_000.0) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_property_is_told_with_its_line_and_what_is_allowed() {
+        let told = |text| {
+            Values::of(Role::Producer, text)
+                .map_or_else(|error| error, |values| values.unknown["linger.sm"].clone())
+                .to_string()
+        };
+        assert_eq!(told("retries=1 acks=2"), "f:2: acks: \"2\" is not allowed; allowed: all, -1, 0, 1");
+        assert_eq!(
+            told("linger.sm=2"),
+            "f:1: linger.sm: this client has no such property; did you mean linger.ms?"
+        );
+        assert!(
+            told("message.timeout.ms=1s")
+                .starts_with("f:1: message.timeout.ms: \"1s\" is not allowed; allowed: whole")
+        );
+        assert!(told("value.serializer=com.example.Avro").contains("com.example.Avro is a Java class"));
+        assert!(Values::check(&Properties::new().set("linger.sm", 2), Role::Producer, &|_, _| None).is_err());
+    }
+
+    #[test]
+    fn spellings_of_java_and_of_librdkafka_mean_the_same() {
+        let text = "partition.assignment.strategy=org.apache.kafka.clients.consumer.StickyAssignor,range check.crcs=FALSE acks=7 \
+                    fetch.wait.max.ms=1${env:AB} client.id=${x:y}${ security.protocol=sasl_ssl";
+        let values = Values::of(Role::Consumer, text).unwrap();
+        let keys = [
+            "partition.assignment.strategy",
+            "check.crcs",
+            "fetch.max.wait.ms",
+            "client.id",
+            "security.protocol",
+        ];
+        assert_eq!(keys.map(|key| values.text(key)), ["sticky,range", "false", "12", "${x:y}${", "SASL_SSL"]);
+        assert_eq!(
+            ["P1DT1H", "pt0.5s", "P1M", "PT", "PT-1S"].map(iso_duration_ms),
+            [Some(90_000_000), Some(500), None, None, None]
+        );
+    }
+
+    #[test]
+    fn the_documentation_has_every_property_with_its_default() {
+        let page = include_str!("../../PROPERTIES.md");
+        for (_, (key, kind, default)) in definitions() {
+            assert!(default.is_empty() || normal(*kind, (*default).to_owned()).as_deref() == Ok(default));
+            let row = page
+                .lines()
+                .find(|row| row.split('|').nth(1).is_some_and(|keys| keys.contains(&format!("`{key}`"))));
+            assert!(
+                row.and_then(|row| row.split('|').nth(2)).is_some_and(|cell| cell.contains(default)),
+                "{key}"
+            );
+        }
+        assert!(ALIASES.iter().all(|alias| page.contains(&format!("`{}`", alias.0))));
+    }
+}

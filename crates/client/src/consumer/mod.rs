@@ -1,0 +1,245 @@
+//! The consumer: a task of its own keeps the group and fetches; batches are checked and unpacked on the task that polls.
+
+mod builder;
+mod handle;
+mod task;
+
+use futures_util::Stream;
+use klamm_protocol::records::Scratch;
+
+pub use self::builder::ConsumerBuilder;
+pub use self::handle::{Commit, ConsumerHandle};
+use crate::bootstrap::Bootstrap;
+use crate::core::consumer::member::Subscription;
+use crate::core::consumer::state::Event;
+use crate::error::Error;
+use crate::partition::{Position, TopicPartition};
+use crate::records::Records;
+
+/// A poll ends with the batch that takes it beyond this, however few records that are.
+const POLL_BYTES: usize = 4 << 20;
+
+/// Reads records, alone or as a member of a group. It has all methods of [`ConsumerHandle`] too: `commit`, `pause`, `lag`.
+///
+/// The records of a poll count as handled when the next poll begins, and only then are they committed for you.
+/// [`close`](Self::close) commits and leaves the group; dropping leaves without a commit, since a panic must not commit.
+pub struct Consumer {
+    handle: ConsumerHandle,
+    scratch: std::sync::Mutex<Box<Scratch>>,
+}
+
+impl Consumer {
+    /// Says where from, in which group, and what to read.
+    pub fn builder(from: impl Into<Bootstrap>) -> ConsumerBuilder {
+        ConsumerBuilder::new(from.into())
+    }
+
+    /// The next records; `None` once it is [stopped](ConsumerHandle::stop). Rebalances happen inside. Cancel-safe: put it
+    /// into a `select!` or a timeout.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next).
+    pub async fn poll(&mut self) -> Result<Option<Records>, Error> {
+        while let Some(event) = self.next().await? {
+            if let Event::Records(records) = event {
+                return Ok(Some(records));
+            }
+        }
+        Ok(None)
+    }
+
+    /// As [`poll`](Self::poll), with rebalances as values.
+    ///
+    /// # Errors
+    /// A topic does not exist or may not be read, a partition cannot go on by itself, the group refuses. Polling may go on
+    /// after any error but [`Error::Failed`]. A broker that is away is waited for, and is no error.
+    pub async fn next(&mut self) -> Result<Option<Event>, Error> {
+        // On a runtime of one thread a caller that always finds records would starve heartbeats and fetches.
+        tokio::task::coop::consume_budget().await;
+        let Self { handle: ConsumerHandle(shared), scratch } = self;
+        let _polling = task::Polling(shared);
+        loop {
+            let Some(event) = shared
+                .quietly(|core| (!core.is_stopped).then(|| core.poll_event(shared.cluster.runtime.mono())))
+            else {
+                return Ok(None);
+            };
+            if let Some(event) = event? {
+                return Ok(Some(event));
+            }
+            match read(shared, scratch.get_mut().expect("never locked")) {
+                Some(records) if records.is_empty() => {}
+                Some(records) => return Ok(Some(Event::Records(records))),
+                None => shared.news.raised().await,
+            }
+        }
+    }
+
+    /// [`poll`](Self::poll) as a stream. When it is stopped, it closes the consumer and ends.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Records, Error>> + Send + Unpin {
+        Box::pin(futures_util::stream::unfold(Some(self), async |this| {
+            let mut this = this?;
+            match this.poll().await.transpose() {
+                Some(polled) => Some((polled, Some(this))),
+                None => Some((Err(this.close().await.err()?), None)),
+            }
+        }))
+    }
+
+    /// Reads these topics in place of those before: in a group its share of their partitions, without one all of them.
+    ///
+    /// # Errors
+    /// A name is no topic's name; partitions were assigned by hand.
+    pub fn subscribe(&mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Result<(), Error> {
+        let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect();
+        self.change(|core, _| core.subscribe(Subscription { topics, pattern: None }))
+    }
+
+    /// The same for all topics whose whole name matches; new ones are found within `metadata.max.age.ms`.
+    ///
+    /// # Errors
+    /// It is no regular expression; partitions were assigned by hand.
+    pub fn subscribe_matching(&mut self, pattern: &str) -> Result<(), Error> {
+        let anchored =
+            regex::Regex::new(pattern).and_then(|_| regex::Regex::new(&format!("^(?:{pattern})$")));
+        let pattern =
+            Some((pattern.to_owned(), anchored.map_err(|error| Error::Invalid(error.to_string()))?));
+        self.change(|core, _| core.subscribe(Subscription { pattern, ..Subscription::default() }))
+    }
+
+    /// Reads just these partitions, without joining a group; with a `group.id` it still begins at its offsets and commits.
+    ///
+    /// # Errors
+    /// It has subscribed.
+    pub fn assign(&mut self, partitions: impl IntoIterator<Item = TopicPartition>) -> Result<(), Error> {
+        let partitions = partitions.into_iter().collect();
+        self.change(|core, now| core.assign(now, partitions))
+    }
+
+    /// Where the next poll goes on in a partition.
+    ///
+    /// # Errors
+    /// It is not assigned.
+    pub fn seek(&mut self, partition: &TopicPartition, to: Position) -> Result<(), Error> {
+        self.change(|core, _| core.positions().seek(partition, to))
+    }
+
+    /// Hands out nothing from `offset` on, and gives [`Event::Ended`] when it is there, also where the last offsets before
+    /// it are markers of transactions or were compacted away. `i64::MAX` takes the end away.
+    ///
+    /// # Errors
+    /// It is not assigned.
+    pub fn end_at(&mut self, partition: &TopicPartition, offset: i64) -> Result<(), Error> {
+        self.change(|core, _| {
+            core.positions().cursor(partition)?.end = offset;
+            core.positions().refetch(partition);
+            Ok(())
+        })
+    }
+
+    /// The offset that is handed out next; waits while that is being looked up.
+    ///
+    /// # Errors
+    /// It is not assigned, or has no position within `default.api.timeout.ms`.
+    pub async fn position(&mut self, partition: &TopicPartition) -> Result<i64, Error> {
+        let shared = &self.handle.0;
+        let (runtime, limit_ms) = (&shared.cluster.runtime, shared.settings.api_timeout_ms);
+        let deadline = runtime.mono().plus_ms(limit_ms);
+        loop {
+            let known = shared.quietly(|core| {
+                core.place();
+                let next = core.positions().cursor(partition)?.next;
+                core.positions().errors.pop_front_if(|_| next.is_none()).map_or(Ok(next), Err)
+            });
+            if let Some(mark) = known? {
+                return Ok(mark.offset);
+            }
+            let late = || {
+                Error::timed_out(
+                    "default.api.timeout.ms",
+                    limit_ms,
+                    Some(shared.cluster.view().obstacle(partition)),
+                )
+            };
+            runtime.until(deadline, shared.news.raised()).await.ok_or_else(late)?;
+        }
+    }
+
+    /// To commit, pause and stop from other tasks.
+    #[must_use]
+    pub fn handle(&self) -> ConsumerHandle {
+        self.handle.clone()
+    }
+
+    /// Commits all that was handed out, if it commits by itself, and leaves the group; within `default.api.timeout.ms`.
+    ///
+    /// # Errors
+    /// That commit failed.
+    pub async fn close(self) -> Result<(), Error> {
+        let shared = self.handle.0.clone();
+        let committed = Commit::of(self.change(|core, now| {
+            core.positions().mark_handled();
+            core.check_member()
+                .map(|()| core.commit_handled(now))
+                .or_else(|error| core.auto_commit_ms.map_or(Ok(None), |_| Err(error)))
+        }));
+        drop(self);
+        shared.closed.wait().await;
+        committed.await
+    }
+}
+
+/// `None` if nothing is buffered; no records if it held none.
+fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<Records> {
+    let (settings, mut records, mut size_bytes) = (&shared.settings, Records::default(), 0);
+    let mut next = Some(shared.quietly(|core| core.positions().lend())?);
+    while let Some(mut lent) = next {
+        let (before, mut failure, mut has_room) = (records.len(), None, true);
+        while has_room && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
+            match lent.chunk.read(
+                &mut lent.next,
+                lent.end,
+                settings.poll_records_max - records.len(),
+                settings,
+                scratch,
+            ) {
+                Ok(run) => run.into_iter().for_each(|run| {
+                    size_bytes += run.bytes.len();
+                    records.push(run);
+                }),
+                Err(error) => failure = Some(error),
+            }
+            has_room = records.len() < settings.poll_records_max && size_bytes < POLL_BYTES;
+        }
+        next = shared.quietly(|core| {
+            let source = lent.chunk.source;
+            if !core.positions().give_back(lent, failure) {
+                records.truncate(before);
+            }
+            core.count("records-consumed-total", records.len() - before);
+            core.needs_poll |= core.fetcher.is_held_back && core.positions().is_consumed(source);
+            has_room.then(|| core.positions().lend())?
+        });
+    }
+    Some(records)
+}
+
+impl std::ops::Deref for Consumer {
+    type Target = ConsumerHandle;
+
+    fn deref(&self) -> &ConsumerHandle {
+        &self.handle
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        self.change(|core, _| core.is_closing = true);
+    }
+}
+
+impl From<&Consumer> for Bootstrap {
+    fn from(consumer: &Consumer) -> Self {
+        Self::of(&consumer.handle.0.cluster)
+    }
+}

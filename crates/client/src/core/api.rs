@@ -1,0 +1,294 @@
+//! The requests that the client sends, and their versions.
+//!
+//! Everybody else writes a request in its newest form and reads the answer in its newest form. What older brokers, from
+//! Kafka 2.1 on, want otherwise is changed here and nowhere else.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::*;
+use klamm_protocol::wire::Request;
+
+use crate::error::Error;
+
+/// A request that the client sends.
+pub(crate) trait Ask: Request<Response: Send> + Send + 'static {
+    /// The first release of Kafka with this API.
+    const SINCE: &'static str;
+
+    /// The versions that can say what this one says.
+    fn versions(&self) -> RangeInclusive<i16> {
+        ANY
+    }
+
+    /// Into the form of `version`.
+    fn fit(&mut self, _version: i16) {}
+
+    /// From the form of `version` into the newest.
+    fn lift(_answer: &mut Self::Response, _version: i16) {}
+
+    /// How long the broker may hold the answer back, beside `request.timeout.ms`.
+    fn patience_ms(&self) -> i32 {
+        0
+    }
+
+    /// How long the broker wants to be left alone (KIP-219).
+    fn throttle_ms(answer: &Self::Response) -> i32;
+
+    /// The code by which a coordinator says that it is none.
+    fn coordinator_code(_answer: &Self::Response) -> Option<i16> {
+        None
+    }
+}
+
+const ANY: RangeInclusive<i16> = 0..=i16::MAX;
+
+macro_rules! asks {
+    ($($request:ty, $since:literal $(, |$answer:ident| $code:expr)? $(=> { $($more:item)* })?;)*) => {$(
+        impl Ask for $request {
+            const SINCE: &'static str = $since;
+            fn throttle_ms(answer: &Self::Response) -> i32 {
+                answer.throttle_time_ms
+            }
+            $(fn coordinator_code($answer: &Self::Response) -> Option<i16> {
+                Some($code)
+            })?
+            $($($more)*)?
+        }
+    )*};
+}
+
+macro_rules! up_to {
+    ($version:literal) => {
+        fn versions(&self) -> RangeInclusive<i16> {
+            0..=$version
+        }
+    };
+}
+
+asks! {
+    metadata::MetadataRequest, "0.8";
+    produce::ProduceRequest, "0.8" => {
+        fn versions(&self) -> RangeInclusive<i16> {
+            if self.topic_data.iter().any(|topic| topic.topic_id == Uuid::ZERO) { 0..=12 } else { ANY }
+        }
+    };
+    fetch::FetchRequest, "0.8" => {
+        fn versions(&self) -> RangeInclusive<i16> {
+            if self.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) { 0..=12 } else { ANY }
+        }
+        fn patience_ms(&self) -> i32 {
+            self.max_wait_ms
+        }
+    };
+    list_offsets::ListOffsetsRequest, "0.8" => {
+        /// An older broker would take the special times of KIP-734, 405, 1005 and 1023 for times.
+        fn versions(&self) -> RangeInclusive<i16> {
+            let times = self.topics.iter().flat_map(|topic| &topic.partitions).map(|it| it.timestamp);
+            match times.min().unwrap_or(0) {
+                -2.. => ANY,
+                time @ -5..=-3 => 4 - time as i16..=i16::MAX,
+                _ => 11..=i16::MAX,
+            }
+        }
+    };
+    offset_for_leader_epoch::OffsetForLeaderEpochRequest, "2.3" => {
+        /// Version 2 wants a broker's rights.
+        fn versions(&self) -> RangeInclusive<i16> {
+            3..=i16::MAX
+        }
+    };
+    find_coordinator::FindCoordinatorRequest, "0.9" => {
+        fn fit(&mut self, version: i16) {
+            if version < 4 && self.coordinator_keys.len() == 1 {
+                self.key = self.coordinator_keys.remove(0);
+            }
+        }
+        fn lift(answer: &mut Self::Response, version: i16) {
+            if version < 4 {
+                let Self::Response { node_id, host, port, error_code, error_message, .. } = answer.clone();
+                let key = Default::default();
+                answer.coordinators.push(find_coordinator::Coordinator { key, node_id, host, port, error_code, error_message });
+            }
+        }
+    };
+    join_group::JoinGroupRequest, "0.9", |it| it.error_code => {
+        fn patience_ms(&self) -> i32 {
+            self.rebalance_timeout_ms
+        }
+    };
+    sync_group::SyncGroupRequest, "0.9", |it| it.error_code;
+    heartbeat::HeartbeatRequest, "0.9", |it| it.error_code;
+    leave_group::LeaveGroupRequest, "0.9", |it| it.error_code => {
+        fn fit(&mut self, version: i16) {
+            if version < 3 && self.members.len() == 1 {
+                self.member_id = self.members.remove(0).member_id;
+            }
+        }
+    };
+    consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, "4.0", |it| it.error_code;
+    // Offsets go by the topic's name, which the versions after these lack.
+    offset_commit::OffsetCommitRequest, "0.9", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(9); };
+    txn_offset_commit::TxnOffsetCommitRequest, "0.11", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(5); };
+    offset_fetch::OffsetFetchRequest, "0.9", |it| it.groups.first()?.error_code => {
+        up_to!(9);
+        fn fit(&mut self, version: i16) {
+            fit_offset_fetch(self, version);
+        }
+        fn lift(answer: &mut Self::Response, version: i16) {
+            lift_offset_fetch(answer, version);
+        }
+    };
+    init_producer_id::InitProducerIdRequest, "0.11", |it| it.error_code;
+    // From 4 on it is for brokers.
+    add_partitions_to_txn::AddPartitionsToTxnRequest, "0.11",
+        |it| it.results_by_topic_v3_and_below.first()?.results_by_partition.first()?.partition_error_code => { up_to!(3); };
+    add_offsets_to_txn::AddOffsetsToTxnRequest, "0.11", |it| it.error_code;
+    end_txn::EndTxnRequest, "0.11", |it| it.error_code;
+    create_topics::CreateTopicsRequest, "0.10.1";
+    delete_topics::DeleteTopicsRequest, "0.10.1" => { up_to!(5); };
+    create_partitions::CreatePartitionsRequest, "1.0";
+    describe_topic_partitions::DescribeTopicPartitionsRequest, "3.8";
+    delete_records::DeleteRecordsRequest, "0.11";
+    list_groups::ListGroupsRequest, "0.9";
+    describe_groups::DescribeGroupsRequest, "0.9";
+    consumer_group_describe::ConsumerGroupDescribeRequest, "4.0";
+    delete_groups::DeleteGroupsRequest, "1.1";
+    offset_delete::OffsetDeleteRequest, "2.4";
+    list_transactions::ListTransactionsRequest, "3.0";
+    describe_transactions::DescribeTransactionsRequest, "3.0";
+    describe_producers::DescribeProducersRequest, "2.8";
+    describe_configs::DescribeConfigsRequest, "0.11";
+    incremental_alter_configs::IncrementalAlterConfigsRequest, "2.3";
+    list_config_resources::ListConfigResourcesRequest, "4.1";
+    describe_client_quotas::DescribeClientQuotasRequest, "2.6";
+    alter_client_quotas::AlterClientQuotasRequest, "2.6";
+    describe_acls::DescribeAclsRequest, "0.11";
+    create_acls::CreateAclsRequest, "0.11";
+    delete_acls::DeleteAclsRequest, "0.11";
+    describe_user_scram_credentials::DescribeUserScramCredentialsRequest, "2.7";
+    alter_user_scram_credentials::AlterUserScramCredentialsRequest, "2.7";
+    describe_log_dirs::DescribeLogDirsRequest, "1.0";
+    alter_replica_log_dirs::AlterReplicaLogDirsRequest, "1.1";
+    update_features::UpdateFeaturesRequest, "2.7";
+    unregister_broker::UnregisterBrokerRequest, "3.3";
+    elect_leaders::ElectLeadersRequest, "2.2";
+    alter_partition_reassignments::AlterPartitionReassignmentsRequest, "2.4";
+    list_partition_reassignments::ListPartitionReassignmentsRequest, "2.4";
+    api_versions::ApiVersionsRequest, "0.10";
+}
+
+macro_rules! never_throttled {
+    ($($request:ty, $since:literal;)*) => {$(
+        impl Ask for $request {
+            const SINCE: &'static str = $since;
+            fn throttle_ms(_: &Self::Response) -> i32 {
+                0
+            }
+        }
+    )*};
+}
+
+never_throttled! {
+    sasl_handshake::SaslHandshakeRequest, "0.10";
+    sasl_authenticate::SaslAuthenticateRequest, "1.0";
+    describe_quorum::DescribeQuorumRequest, "3.3";
+    write_txn_markers::WriteTxnMarkersRequest, "2.8";
+}
+
+fn fit_offset_fetch(request: &mut offset_fetch::OffsetFetchRequest, version: i16) {
+    request.require_stable &= version >= 7;
+    if version < 8 && request.groups.len() == 1 {
+        let group = request.groups.remove(0);
+        let topic = |it: offset_fetch::OffsetFetchRequestTopics| offset_fetch::OffsetFetchRequestTopic {
+            name: it.name,
+            partition_indexes: it.partition_indexes,
+        };
+        request.group_id = group.group_id;
+        request.topics = group.topics.map(|topics| topics.into_iter().map(topic).collect());
+    }
+}
+
+fn lift_offset_fetch(answer: &mut offset_fetch::OffsetFetchResponse, version: i16) {
+    use offset_fetch::*;
+    if version >= 8 {
+        return;
+    }
+    let partition = |it: OffsetFetchResponsePartition| OffsetFetchResponsePartitions {
+        partition_index: it.partition_index,
+        committed_offset: it.committed_offset,
+        committed_leader_epoch: it.committed_leader_epoch,
+        metadata: it.metadata,
+        error_code: it.error_code,
+    };
+    let topics = answer.topics.drain(..).map(|it| OffsetFetchResponseTopics {
+        name: it.name,
+        partitions: it.partitions.into_iter().map(partition).collect(),
+        ..Default::default()
+    });
+    answer.groups = vec![OffsetFetchResponseGroup {
+        topics: topics.collect(),
+        error_code: answer.error_code,
+        ..Default::default()
+    }];
+}
+
+/// The first request of every connection.
+pub(crate) fn greeting() -> api_versions::ApiVersionsRequest {
+    api_versions::ApiVersionsRequest {
+        client_software_name: "klamm-client".into(),
+        client_software_version: env!("CARGO_PKG_VERSION").into(),
+        ..Default::default()
+    }
+}
+
+/// What one broker serves.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Served {
+    versions: BTreeMap<i16, RangeInclusive<i16>>,
+    /// The finalized feature `transaction.version`.
+    transaction_version: i16,
+}
+
+impl Served {
+    pub(crate) fn of(answer: &api_versions::ApiVersionsResponse) -> Self {
+        let feature = answer.finalized_features.iter().find(|feature| feature.name == "transaction.version");
+        Self {
+            versions: answer
+                .api_keys
+                .iter()
+                .map(|api| (api.api_key, api.min_version..=api.max_version))
+                .collect(),
+            transaction_version: feature.map_or(0, |feature| feature.max_version_level),
+        }
+    }
+
+    /// The highest version that both sides have, up to `version_max`.
+    pub(crate) fn choose<R: Ask>(&self, request: &R, version_max: i16) -> Result<i16, Error> {
+        let unsupported = |reason| Error::Unsupported { api: R::API_KEY.name(), reason };
+        let served = self.versions.get(&R::API_KEY.code());
+        let served = served.ok_or_else(|| unsupported(format!(", which Kafka has since {}", R::SINCE)))?;
+        let (known, fitting) = (R::API_KEY.versions(), request.versions());
+        let (least, most) =
+            (*known.start().max(fitting.start()), version_max.min(*known.end().min(fitting.end())));
+        let version = most.min(*served.end());
+        match version >= least.max(*served.start()) {
+            true => Ok(version),
+            false => Err(unsupported(format!(
+                " in versions {least} to {most}, only {} to {}",
+                served.start(),
+                served.end()
+            ))),
+        }
+    }
+
+    /// KIP-890.
+    pub(crate) fn has_transactions_v2(&self) -> bool {
+        let has = |api: ApiKey, version| {
+            self.versions.get(&api.code()).is_some_and(|served| *served.end() >= version)
+        };
+        self.transaction_version >= 2 && has(ApiKey::EndTxn, 5) && has(ApiKey::Produce, 12)
+    }
+}

@@ -1,0 +1,197 @@
+//! What one answer brought for one partition, and how it becomes records: CRC, aborted transactions, decompression.
+//!
+//! This runs on the task that polls, one batch at a time and outside the consumer's lock.
+
+use std::collections::BTreeSet;
+
+use bytes::{Buf, Bytes};
+use klamm_protocol::messages::fetch::AbortedTransaction;
+use klamm_protocol::records::{
+    self, BATCH_HEADER_BYTES, BatchHeader, RecordIter, ScanError, Scanned, Scratch,
+};
+
+use super::settings::Settings;
+use crate::error::Error;
+use crate::partition::TopicPartition;
+use crate::records::Run;
+
+/// An offset, with the leader epoch of the record before it or -1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mark {
+    pub(crate) offset: i64,
+    pub(crate) epoch: i32,
+}
+
+impl Mark {
+    /// Behind the batch, also where compaction or a marker has left nothing to hand out.
+    fn pass(&mut self, header: &BatchHeader, end: i64) {
+        if header.next_offset().0 > self.offset {
+            *self = Self { offset: header.next_offset().0.min(end), epoch: header.leader_epoch.0 };
+        }
+    }
+}
+
+pub(crate) struct Chunk {
+    pub(crate) partition: TopicPartition,
+    /// The broker, and the number of the fetch.
+    pub(crate) source: (i32, u64),
+    pub(crate) size_bytes: usize,
+    rest: Bytes,
+    /// Those that have not begun yet, the first last; then the producers of those that have.
+    aborted: Vec<AbortedTransaction>,
+    aborting: BTreeSet<i64>,
+    /// What is left of the batch that is being handed out.
+    open: Option<(BatchHeader, Bytes)>,
+}
+
+impl Chunk {
+    pub(crate) fn new(
+        partition: TopicPartition,
+        source: (i32, u64),
+        bytes: Bytes,
+        mut aborted: Vec<AbortedTransaction>,
+    ) -> Self {
+        aborted.sort_unstable_by_key(|it| std::cmp::Reverse(it.first_offset));
+        Self {
+            partition,
+            source,
+            size_bytes: bytes.len(),
+            rest: bytes,
+            aborted,
+            aborting: BTreeSet::new(),
+            open: None,
+        }
+    }
+
+    /// Moves `mark` behind the last whole batch, by their headers alone.
+    pub(crate) fn skim(&self, mark: &mut Mark) {
+        for entry in records::scan_batches(&self.rest) {
+            let Ok(Scanned::Batch(batch)) = entry else { break };
+            mark.pass(&batch.header, i64::MAX);
+        }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.rest.is_empty() && self.open.is_none()
+    }
+
+    /// Up to `count_max` records from `next` on and below `end`, out of one batch; moves `next` behind them.
+    pub(crate) fn read(
+        &mut self,
+        next: &mut Mark,
+        end: i64,
+        count_max: usize,
+        settings: &Settings,
+        scratch: &mut Scratch,
+    ) -> Result<Option<Run>, Error> {
+        if self.open.is_none() {
+            self.open = self.unpack(next, end, settings, scratch)?;
+        }
+        let Some((mut header, mut payload)) = self.open.take() else { return Ok(None) };
+        let (mut records, mut span, mut count, mut offset) =
+            (RecordIter::new(&header, &payload), 0..0, 0, next.offset);
+        while header.record_count > 0 && count < count_max {
+            let record = records
+                .next()
+                .expect("as many as the header counts")
+                .map_err(|error| self.corrupt(*next, &header, error))?;
+            if record.offset.0 >= end {
+                header.record_count = 0;
+                break;
+            }
+            (header.record_count, span.end) = (header.record_count - 1, records.position());
+            match record.offset.0 < offset && count == 0 {
+                true => span.start = span.end,
+                false => (count, offset) = (count + 1, offset.max(record.offset.0 + 1)),
+            }
+        }
+        let run = Run {
+            partition: self.partition.clone(),
+            header: BatchHeader { record_count: count as i32, ..header },
+            bytes: payload.slice(span.clone()),
+        };
+        *next = Mark { offset, epoch: header.leader_epoch.0 };
+        if header.record_count > 0 {
+            payload.advance(span.end);
+            self.open = Some((header, payload));
+        } else {
+            next.pass(&header, end);
+        }
+        Ok((count > 0).then_some(run))
+    }
+
+    /// The next batch, if it has records for this reader.
+    fn unpack(
+        &mut self,
+        next: &mut Mark,
+        end: i64,
+        settings: &Settings,
+        scratch: &mut Scratch,
+    ) -> Result<Option<(BatchHeader, Bytes)>, Error> {
+        let unreadable = |last: i64, reason| Error::Corrupt {
+            partition: self.partition.clone(),
+            offset: next.offset,
+            next_offset: last.max(next.offset).saturating_add(1),
+            reason,
+        };
+        let header = match records::scan_batches(&self.rest).next() {
+            Some(Ok(Scanned::Batch(batch))) => batch.header,
+            Some(Ok(Scanned::Legacy(entry))) => {
+                return Err(unreadable(
+                    entry.offset.0,
+                    "the format from before Kafka 0.11 is not read".to_owned(),
+                ));
+            }
+            Some(Err(error @ ScanError::Invalid { .. })) => return Err(unreadable(0, error.to_string())),
+            // A broker cuts its answer by bytes, but never within the first batch.
+            Some(Err(error)) if self.rest.len() == self.size_bytes => {
+                return Err(unreadable(0, error.to_string()));
+            }
+            Some(Err(_)) | None => {
+                self.rest.clear();
+                return Ok(None);
+            }
+        };
+        let mut batch = self.rest.split_to(header.batch_bytes as usize);
+        if settings.checks_crcs && !records::check_crc(&batch) {
+            return Err(self.corrupt(*next, &header, "the batch's CRC is wrong"));
+        }
+        batch.advance(BATCH_HEADER_BYTES);
+        if self.is_hidden(&header, &batch) || header.next_offset().0 <= next.offset {
+            next.pass(&header, end);
+            return Ok(None);
+        }
+        let codec = header.attributes.compression().map_err(|error| self.corrupt(*next, &header, error))?;
+        let payload = records::decompress(codec, &batch, settings.unpacked_bytes_max, scratch);
+        Ok(Some((header, payload.map_err(|error| self.corrupt(*next, &header, error))?)))
+    }
+
+    /// A marker, an empty batch, or one of an aborted transaction.
+    fn is_hidden(&mut self, header: &BatchHeader, payload: &[u8]) -> bool {
+        while let Some(begun) = self.aborted.pop_if(|it| it.first_offset <= header.last_offset().0) {
+            self.aborting.insert(begun.producer_id);
+        }
+        if header.attributes.is_control() {
+            // The key is a version and a type; type 0 aborts.
+            if let Some([_, _, 0, 0, ..]) =
+                RecordIter::new(header, payload).next().and_then(|record| record.ok()?.key)
+            {
+                self.aborting.remove(&header.producer_id.0);
+            }
+            return true;
+        }
+        header.record_count <= 0
+            || header.attributes.is_transactional() && self.aborting.contains(&header.producer_id.0)
+    }
+
+    fn corrupt(&self, next: Mark, header: &BatchHeader, reason: impl ToString) -> Error {
+        // The damage may be in this header, so the next one is asked first.
+        let behind = BatchHeader::parse(&self.rest).map_or(header.next_offset(), |next| next.base_offset).0;
+        Error::Corrupt {
+            partition: self.partition.clone(),
+            offset: next.offset,
+            next_offset: behind.max(next.offset.saturating_add(1)),
+            reason: reason.to_string(),
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Offsets on their way to the group, and the requests and answers that carry them.
+//!
+//! **Invariant:** one commit is in flight; later ones merge by partition, so that a retry never takes an offset back.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use klamm_protocol::messages::offset_fetch::{
+    OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponseGroup,
+};
+use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire::WireStr;
+
+use crate::core::promise::Promise;
+use crate::core::timing::{Backoff, Timer};
+use crate::error::Error;
+use crate::partition::{
+    CommittedOffset, Offsets, Partitions, TopicPartition, by_topic, numbers_by_topic, text,
+};
+
+pub(crate) type Done = Arc<Promise<Result<(), Error>>>;
+
+pub(crate) struct Commits {
+    waiting: Option<Merged>,
+    in_flight: Option<Merged>,
+    /// Also while the one in flight is given up.
+    is_busy: bool,
+    timeout_ms: u64,
+    backoff: Backoff,
+    last_error: Option<Error>,
+}
+
+struct Merged {
+    offsets: Offsets,
+    since: MonoMs,
+    done: Vec<Done>,
+}
+
+impl Merged {
+    fn finish(self, result: Result<(), Error>) -> Offsets {
+        if let Err(error) = &result
+            && self.done.iter().all(|done| Arc::strong_count(done) == 1)
+        {
+            tracing::warn!("offsets were not committed: {error}");
+        }
+        self.done.iter().for_each(|done| done.keep(result.clone()));
+        if result.is_ok() { self.offsets } else { Offsets::new() }
+    }
+}
+
+impl Commits {
+    pub(crate) fn new(timeout_ms: u64, backoff: Backoff) -> Self {
+        Self { waiting: None, in_flight: None, is_busy: false, timeout_ms, backoff, last_error: None }
+    }
+
+    /// `None` if there is nothing to wait for.
+    pub(crate) fn push(&mut self, now: MonoMs, offsets: Offsets) -> Option<Done> {
+        offsets.first_key_value()?;
+        let waiting = self.waiting.get_or_insert_with(|| Merged {
+            offsets: Offsets::new(),
+            since: now,
+            done: vec![Done::default()],
+        });
+        waiting.offsets.extend(offsets);
+        waiting.done.last().cloned()
+    }
+
+    /// The partitions with a commit that is not finished.
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = &TopicPartition> {
+        self.waiting.iter().chain(&self.in_flight).flat_map(|merged| merged.offsets.keys())
+    }
+
+    pub(crate) fn poll(&mut self, timer: &mut Timer, may_send: bool) -> Option<&Offsets> {
+        for slot in [&mut self.in_flight, &mut self.waiting] {
+            if let Some(late) = slot.take_if(|merged| timer.is_due(merged.since.plus_ms(self.timeout_ms))) {
+                let last = self
+                    .last_error
+                    .clone()
+                    .or((!may_send).then(|| Error::NotAssigned("the group is rebalancing".to_owned())));
+                late.finish(Err(Error::timed_out("default.api.timeout.ms", self.timeout_ms, last)));
+            }
+        }
+        let next = self.waiting.take_if(|_| may_send && !self.is_busy && timer.is_due(self.backoff.until))?;
+        self.is_busy = true;
+        Some(&self.in_flight.insert(next).offsets)
+    }
+
+    /// Gives what is committed.
+    pub(crate) fn finish(&mut self, result: Result<(), Error>) -> Offsets {
+        (self.is_busy, self.last_error) = (false, None);
+        self.backoff.reset();
+        self.in_flight.take().map(|merged| merged.finish(result)).unwrap_or_default()
+    }
+
+    pub(crate) fn retry(&mut self, now: MonoMs, error: Error) {
+        (self.is_busy, self.last_error) = (false, Some(error));
+        self.backoff.fail(now);
+        let Some(mut older) = self.in_flight.take() else { return };
+        if let Some(newer) = self.waiting.take() {
+            older.offsets.extend(newer.offsets);
+            older.done.extend(newer.done);
+        }
+        self.waiting = Some(older);
+    }
+
+    pub(crate) fn fail_all(&mut self, error: &Error) {
+        [self.in_flight.take(), self.waiting.take()]
+            .into_iter()
+            .flatten()
+            .for_each(|merged| _ = merged.finish(Err(error.clone())));
+    }
+}
+
+/// As from outside the group.
+pub(crate) fn commit_request<'a>(
+    group_id: WireStr,
+    offsets: impl IntoIterator<Item = (&'a TopicPartition, &'a CommittedOffset)>,
+) -> OffsetCommitRequest {
+    let partitions = offsets.into_iter().map(|(at, it)| {
+        (
+            at,
+            OffsetCommitRequestPartition {
+                partition_index: at.partition,
+                committed_offset: it.offset,
+                committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
+                committed_metadata: Some(text(&it.metadata)),
+            },
+        )
+    });
+    OffsetCommitRequest {
+        group_id,
+        topics: by_topic(partitions, |name, partitions| OffsetCommitRequestTopic {
+            name,
+            partitions,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Without `partitions`, for all.
+pub(crate) fn lookup(group_id: WireStr, partitions: Option<&Partitions>) -> OffsetFetchRequestGroup {
+    let topics = partitions.map(|all| {
+        numbers_by_topic(all, |name, partition_indexes| OffsetFetchRequestTopics {
+            name,
+            partition_indexes,
+            ..Default::default()
+        })
+    });
+    OffsetFetchRequestGroup { group_id, topics, ..Default::default() }
+}
+
+pub(crate) type Found = BTreeMap<TopicPartition, Result<Option<CommittedOffset>, Error>>;
+
+pub(crate) fn found(group_id: &str, answer: &OffsetFetchResponseGroup) -> Result<Found, Error> {
+    Error::check(answer.error_code, format_args!("group {group_id}"), None)?;
+    let partitions = answer.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|it| (TopicPartition::new(&topic.name, it.partition_index), it))
+    });
+    let each = partitions.map(|(at, it)| {
+        let (leader_epoch, metadata) = (
+            Some(it.committed_leader_epoch).filter(|epoch| *epoch >= 0),
+            it.metadata.as_deref().unwrap_or_default().to_owned(),
+        );
+        let offset = Some(CommittedOffset { offset: it.committed_offset, leader_epoch, metadata })
+            .filter(|it| it.offset >= 0);
+        (at.clone(), Error::check(it.error_code, at, None).map(|()| offset))
+    });
+    Ok(each.collect())
+}

@@ -1,0 +1,89 @@
+//! What the members of a classic group tell each other through their coordinator: subscriptions and assignments.
+
+use bytes::Bytes;
+use klamm_protocol::messages::consumer_protocol::{
+    ConsumerProtocolAssignment as Assignment, ConsumerProtocolAssignmentTopicPartition as Assigned,
+    ConsumerProtocolSubscription as Subscription, ConsumerProtocolSubscriptionTopicPartition as Owned,
+};
+use klamm_protocol::wire::{Decoder, Message, Source, WireStr, encode_versioned};
+
+use super::assignor::{Applicant, Assignor};
+use crate::partition::{Partitions, numbers_by_topic, of_topic, text};
+
+const VERSION: i16 = 3;
+
+/// `me.claims` is the last assignment; `owned` what is left of it.
+pub(crate) fn encode_subscription(
+    assignor: Assignor,
+    me: &Applicant,
+    owned: &Partitions,
+    rack_id: Option<WireStr>,
+) -> Bytes {
+    let generation = me.generation.to_be_bytes();
+    let user_data = match assignor {
+        Assignor::Range | Assignor::RoundRobin => None,
+        // An assignment's partitions, without its version and its user data.
+        Assignor::Sticky => {
+            Some(encode_assignment(&me.claims)).map(|all| [&all[2..all.len() - 4], &generation].concat())
+        }
+        Assignor::CooperativeSticky => Some(generation.to_vec()),
+    };
+    let subscription = Subscription {
+        topics: me.topics.iter().map(text).collect(),
+        user_data: user_data.map(Bytes::from),
+        owned_partitions: numbers_by_topic(owned, |topic, partitions| Owned { topic, partitions }),
+        generation_id: me.generation,
+        rack_id,
+    };
+    encode_versioned(&subscription, VERSION).unwrap_or_default()
+}
+
+/// A member that cannot be understood wants nothing.
+pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> Applicant {
+    let it: Subscription = decode(bytes).unwrap_or_default();
+    let mut claims: Partitions =
+        it.owned_partitions.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect();
+    let data = it.user_data.unwrap_or_default();
+    if assignor == Assignor::Sticky {
+        claims = flat(decoder(data.clone()).array(false, 0).unwrap_or_default());
+    }
+    // Before version 2 it ends the user data, in Java's and in librdkafka's.
+    let of_data = data.last_chunk().filter(|_| it.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
+    Applicant {
+        topics: it.topics.iter().map(|topic| topic.as_str().into()).collect(),
+        claims,
+        generation: of_data.unwrap_or(it.generation_id),
+        ..Applicant::default()
+    }
+}
+
+pub(crate) fn encode_assignment(partitions: &Partitions) -> Bytes {
+    let assigned_partitions =
+        numbers_by_topic(partitions, |topic, partitions| Assigned { topic, partitions });
+    encode_versioned(&Assignment { assigned_partitions, user_data: None }, VERSION).unwrap_or_default()
+}
+
+/// No bytes are no partitions.
+pub(crate) fn decode_assignment(bytes: Bytes) -> Option<Partitions> {
+    if bytes.is_empty() {
+        Some(Partitions::new())
+    } else {
+        decode(bytes).map(|it: Assignment| flat(it.assigned_partitions))
+    }
+}
+
+fn flat(topics: Vec<Assigned>) -> Partitions {
+    topics.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect()
+}
+
+/// Later versions only add fields at the end.
+fn decode<M: Message>(bytes: Bytes) -> Option<M> {
+    let mut decoder = decoder(bytes);
+    let version = decoder.i16().ok()?;
+    M::decode(&mut decoder, version.min(VERSION)).ok()
+}
+
+fn decoder(bytes: Bytes) -> Decoder {
+    let budget_bytes = 32 * bytes.len();
+    Decoder::new(bytes, budget_bytes)
+}

@@ -1,0 +1,108 @@
+//! What one broker remembers of a consumer's partitions, so that a request names only what has changed (KIP-227).
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
+
+use crate::partition::{TopicPartition, by_topic};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    pub(crate) topic_id: Uuid,
+    pub(crate) offset: i64,
+    pub(crate) leader_epoch: i32,
+}
+
+#[derive(Default)]
+pub(crate) struct Session {
+    pub(crate) id: i32,
+    /// 0 asks for a new session in place of this one.
+    epoch: i32,
+    pub(crate) partitions: BTreeMap<TopicPartition, Wanted>,
+    has_ids: bool,
+    turn: usize,
+}
+
+impl Session {
+    /// With the highest version that it may go in: from 13 on topics go by id.
+    pub(crate) fn request(
+        &mut self,
+        wanted: BTreeMap<TopicPartition, Wanted>,
+        partition_max_bytes: i32,
+    ) -> (FetchRequest, i16) {
+        let has_ids = wanted.values().all(|it| it.topic_id != Uuid::ZERO);
+        let mut changed: Vec<_> =
+            wanted.iter().filter(|(at, it)| self.partitions.get(at) != Some(it)).collect();
+        let is_new_topic = changed
+            .iter()
+            .any(|(at, it)| self.partitions.get(at).is_some_and(|old| old.topic_id != it.topic_id));
+        if self.epoch == 0 || is_new_topic || has_ids != self.has_ids {
+            (self.epoch, self.turn, changed) = (0, self.turn + 1, wanted.iter().collect());
+            self.partitions.clear();
+            // A broker fills its answer from the front, and without a session it does not rotate by itself.
+            changed.rotate_left(self.turn % wanted.len());
+        }
+        let partition = |(at, it): (&TopicPartition, &Wanted)| FetchPartition {
+            partition: at.partition,
+            current_leader_epoch: it.leader_epoch,
+            fetch_offset: it.offset,
+            partition_max_bytes,
+            ..Default::default()
+        };
+        let topics = by_topic(changed.into_iter().map(|it| (it.0, it)), |topic, all| FetchTopic {
+            topic,
+            topic_id: all[0].1.topic_id,
+            partitions: all.into_iter().map(partition).collect(),
+        });
+        let gone = self.partitions.iter().filter(|(at, _)| !wanted.contains_key(at)).map(|it| (it.0, it));
+        let forgotten_topics_data = by_topic(gone, |topic, all| ForgottenTopic {
+            topic,
+            topic_id: all[0].1.topic_id,
+            partitions: all.iter().map(|it| it.0.partition).collect(),
+        });
+        (self.partitions, self.has_ids) = (wanted, has_ids);
+        let request = FetchRequest {
+            session_id: self.id,
+            session_epoch: self.epoch,
+            topics,
+            forgotten_topics_data,
+            ..Default::default()
+        };
+        (request, if has_ids { i16::MAX } else { 12 })
+    }
+
+    /// `None` for a request that failed.
+    pub(crate) fn handle_answer(&mut self, session_id: Option<i32>) {
+        match session_id {
+            None | Some(0) => self.epoch = 0,
+            Some(id) => (self.id, self.epoch) = (id, self.epoch.checked_add(1).unwrap_or(1)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_broker_that_applies_the_changes_knows_what_is_wanted(
+            steps in prop::collection::vec((prop::collection::btree_map(0..5, 0..3_i64, 1..5), 1..3_u128, prop::option::of(0..3)), 1..20),
+        ) {
+            let (mut session, mut known) = (Session::default(), BTreeMap::new());
+            for (offsets, id, answer) in steps {
+                let wanted = offsets.iter().map(|(index, offset)| (TopicPartition::new("t", *index), Wanted { topic_id: Uuid(id), offset: *offset, leader_epoch: 0 }));
+                let (request, _) = session.request(wanted.collect(), 1);
+                known.retain(|(id, index), _| request.session_epoch != 0 && !request.forgotten_topics_data.iter().any(|it| it.topic_id == *id && it.partitions.contains(index)));
+                for (topic, it) in request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it))) {
+                    prop_assert_ne!(known.insert((topic.topic_id, it.partition), it.fetch_offset), Some(it.fetch_offset));
+                }
+                prop_assert_eq!(&known, &offsets.into_iter().map(|(index, offset)| ((Uuid(id), index), offset)).collect());
+                session.handle_answer(answer);
+            }
+        }
+    }
+}

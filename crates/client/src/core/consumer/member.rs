@@ -1,0 +1,284 @@
+//! Which partitions are the consumer's: by a classic group, by KIP-848, or all of them where there is no group.
+//!
+//! A protocol only sets the `target`. The task that polls makes `owned` equal to it, by events, and then clears it.
+//!
+//! **Invariant:** the group is never told that a partition is free while it is in `owned`.
+
+mod classic;
+mod consumer;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::{consumer_group_heartbeat, heartbeat, join_group, leave_group, sync_group};
+use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire::WireStr;
+
+use super::settings::Settings;
+use crate::core::metadata::View;
+use crate::core::timing::{Backoff, Timer};
+use crate::error::Error;
+use crate::partition::{Partitions, of_topic};
+
+#[derive(Debug)]
+pub(crate) enum Request {
+    Join(join_group::JoinGroupRequest),
+    Sync(sync_group::SyncGroupRequest),
+    Heartbeat(heartbeat::HeartbeatRequest),
+    Leave(leave_group::LeaveGroupRequest),
+    Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatRequest),
+}
+
+pub(crate) enum Answer {
+    Join(join_group::JoinGroupResponse),
+    Sync(sync_group::SyncGroupResponse),
+    /// Of Heartbeat or LeaveGroup.
+    Code(i16),
+    Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatResponse),
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Subscription {
+    pub(crate) topics: BTreeSet<Arc<str>>,
+    /// As it was given, and anchored.
+    pub(crate) pattern: Option<(String, regex::Regex)>,
+}
+
+pub(crate) struct Target {
+    pub(crate) partitions: Partitions,
+    /// False for what is kept while joining.
+    pub(crate) is_assignment: bool,
+}
+
+pub(crate) struct Member {
+    settings: Arc<Settings>,
+    pub(crate) subscription: Option<Subscription>,
+    /// The subscription's topics by the last view.
+    topics: BTreeSet<Arc<str>>,
+    pub(crate) member_id: WireStr,
+    /// Or member epoch; -1 outside the group.
+    pub(crate) generation: i32,
+    pub(crate) owned: Partitions,
+    pub(crate) target: Option<Target>,
+    /// The last target that was an assignment.
+    assigned: Option<Partitions>,
+    /// Partitions that are gone without having been revoked, for the consumer to take.
+    pub(crate) lost: Partitions,
+    pub(crate) error: Option<Error>,
+    /// From a poll until it leaves.
+    is_active: bool,
+    is_leaving: bool,
+    /// The number of the request whose answer counts, and when it was sent.
+    asked: Option<(u64, MonoMs)>,
+    request_count: u64,
+    /// When the last request was sent that the coordinator took as a sign of life.
+    seen_at: MonoMs,
+    backoff: Backoff,
+    classic: classic::State,
+    consumer: consumer::State,
+}
+
+/// A coordinator that has moved is found within these; else the session's end does the rest.
+const LEAVE_TRIES: u32 = 3;
+
+impl Member {
+    /// `own_id` is its member id for life under KIP-848 (KIP-1082).
+    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, own_id: String) -> Self {
+        Self {
+            member_id: if settings.is_classic { WireStr::default() } else { own_id.into() },
+            settings,
+            backoff,
+            subscription: None,
+            topics: BTreeSet::new(),
+            generation: -1,
+            owned: Partitions::new(),
+            target: None,
+            assigned: None,
+            lost: Partitions::new(),
+            error: None,
+            is_active: false,
+            is_leaving: false,
+            asked: None,
+            request_count: 0,
+            seen_at: MonoMs(0),
+            classic: classic::State::default(),
+            consumer: consumer::State::default(),
+        }
+    }
+
+    /// Whether that is news.
+    pub(crate) fn activate(&mut self) -> bool {
+        self.can_activate() && !std::mem::replace(&mut self.is_active, true)
+    }
+
+    pub(crate) fn can_activate(&self) -> bool {
+        self.subscription.is_some() && !self.is_leaving && !self.is_active
+    }
+
+    pub(crate) fn is_in_group(&self) -> bool {
+        self.settings.group_id.is_some() && (self.is_active || self.is_leaving)
+    }
+
+    pub(crate) fn leave(&mut self) {
+        if std::mem::take(&mut self.is_active) {
+            // A static member of a classic group keeps its place.
+            let is_silent =
+                self.member_id.is_empty() || self.settings.is_classic && self.settings.instance_id.is_some();
+            self.is_leaving = self.settings.group_id.is_some() && !is_silent;
+            self.backoff.reset();
+            self.lose();
+        }
+    }
+
+    pub(crate) fn lose(&mut self) {
+        self.lost.append(&mut self.owned);
+        (self.generation, self.target, self.assigned, self.asked) = (-1, None, None, None);
+        (self.classic, self.consumer) = Default::default();
+    }
+
+    /// Member id and generation for a commit; `None` while they are about to change.
+    pub(crate) fn credentials(&self) -> Option<(WireStr, i32)> {
+        match self.subscription {
+            None => Some((WireStr::default(), -1)),
+            Some(_) => (self.generation >= 0 && !self.classic.is_joining())
+                .then(|| (self.member_id.clone(), self.generation)),
+        }
+    }
+
+    /// The topics whose metadata it needs: a leader needs those of all members.
+    pub(crate) fn watched(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.subscription.iter().flat_map(|it| &it.topics).chain(self.classic.led.keys())
+    }
+
+    /// For a new view, and for a new subscription.
+    pub(crate) fn handle_view(&mut self, view: &View) {
+        let Some(Subscription { topics, pattern }) = &self.subscription else { return };
+        let visible =
+            view.topics.iter().filter(|(_, topic)| !(topic.is_internal && self.settings.excludes_internal));
+        let matching = visible
+            .map(|(name, _)| name)
+            .filter(|name| pattern.as_ref().is_some_and(|it| it.1.is_match(name)));
+        self.topics = topics.iter().chain(matching).cloned().collect();
+        match self.settings.group_id {
+            None if self.knows_topics(view) => {
+                let all =
+                    self.topics.iter().flat_map(|topic| of_topic(topic, 0..view.partition_count(topic)));
+                // A broker that lags may not know a topic yet: that must not cost its positions.
+                self.aim_at(
+                    all.chain(self.owned.iter().filter(|at| self.topics.contains(&at.topic)).cloned())
+                        .collect(),
+                );
+            }
+            Some(_) if !self.settings.is_classic => self.resolve(view),
+            _ => {}
+        }
+    }
+
+    fn knows_topics(&self, view: &View) -> bool {
+        let has_pattern = self.subscription.as_ref().is_some_and(|it| it.pattern.is_some());
+        (view.has_all_topics || !has_pattern) && self.watched().all(|topic| view.tells_of(topic))
+    }
+
+    pub(crate) fn lacks_metadata(&self, view: &View) -> bool {
+        self.consumer.has_unknown_ids || self.watched().any(|topic| !view.topics.contains_key(topic))
+    }
+
+    fn aim_at(&mut self, partitions: Partitions) {
+        if self.assigned.as_ref() != Some(&partitions) {
+            self.assigned = Some(partitions.clone());
+            self.target = Some(Target { partitions, is_assignment: true });
+        }
+    }
+
+    /// By now the coordinator may have given the partitions to another.
+    pub(crate) fn expire(&mut self, timer: &mut Timer) {
+        let waits_at_coordinator = self.classic.is_joining() && self.asked.is_some();
+        let session_ms = self.settings.session_timeout_ms.max(3 * self.consumer.interval_ms);
+        if self.generation >= 0 && !waits_at_coordinator && timer.is_due(self.seen_at.plus_ms(session_ms)) {
+            tracing::warn!(
+                "group {}: no heartbeat was answered for {session_ms} ms, so its partitions are lost",
+                self.group_id()
+            );
+            self.lose();
+        }
+    }
+
+    pub(crate) fn poll(&mut self, timer: &mut Timer, view: &View) -> Option<(u64, Request)> {
+        self.expire(timer);
+        if !self.is_in_group() || self.asked.is_some() || !timer.is_due(self.backoff.until) {
+            return None;
+        }
+        let request = if self.settings.is_classic {
+            self.poll_classic(timer, view)
+        } else {
+            self.poll_consumer(timer)
+        }?;
+        self.request_count += 1;
+        self.asked = Some((self.request_count, timer.now));
+        Some((self.request_count, request))
+    }
+
+    pub(crate) fn handle_answer(
+        &mut self,
+        now: MonoMs,
+        number: u64,
+        answer: Result<Answer, Error>,
+        view: &View,
+    ) {
+        let Some((_, sent_at)) = self.asked.take_if(|asked| asked.0 == number) else { return };
+        let outcome = answer.and_then(|answer| match answer {
+            Answer::Code(code) if self.is_leaving => self.check(code, None),
+            Answer::Consumer(answer) if self.is_leaving => self.check(answer.error_code, None),
+            Answer::Join(answer) => self.handle_joined(now, answer),
+            Answer::Sync(answer) => self.handle_synced(now, answer),
+            Answer::Code(code) => self.handle_heartbeat(code),
+            Answer::Consumer(answer) => self.handle_consumer(answer, view),
+        });
+        if self.is_leaving {
+            self.is_leaving =
+                outcome.is_err_and(|error| error.is_retriable()) && self.backoff.failures() + 1 < LEAVE_TRIES;
+            self.backoff.fail(now);
+            if !self.is_leaving && self.settings.is_classic {
+                self.member_id = WireStr::default();
+            }
+            return;
+        }
+        let Err(error) = outcome else {
+            self.seen_at = self.seen_at.max(sent_at);
+            return self.backoff.reset();
+        };
+        self.backoff.fail(now);
+        self.consumer.sent = None;
+        if !self.handle_refusal(&error) && !error.is_retriable() {
+            self.error = Some(error);
+        }
+    }
+
+    /// What a refusal, of a commit too, says about the membership; false if nothing.
+    pub(crate) fn handle_refusal(&mut self, error: &Error) -> bool {
+        match error.wire_code() {
+            Code::RebalanceInProgress => self.classic.must_rejoin = true,
+            Code::UnknownMemberId if self.settings.is_classic => {
+                self.member_id = WireStr::default();
+                self.lose();
+            }
+            Code::UnknownMemberId | Code::IllegalGeneration | Code::FencedMemberEpoch => self.lose(),
+            Code::GroupIdNotFound if self.generation > 0 => self.lose(),
+            Code::FencedInstanceId | Code::UnreleasedInstanceId => {
+                (self.is_active, self.error) = (false, Some(Error::Failed(Box::new(error.clone()))));
+                self.lose();
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn group_id(&self) -> WireStr {
+        self.settings.group_id.clone().unwrap_or_default()
+    }
+
+    fn check(&self, code: i16, message: Option<&str>) -> Result<(), Error> {
+        Error::check(code, format_args!("group {}", self.group_id()), message)
+    }
+}

@@ -1,0 +1,190 @@
+//! The classic protocol: all join, their leader assigns, all sync. Eager, or cooperative (KIP-429) where this member has
+//! no other assignor than that.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::heartbeat::HeartbeatRequest;
+use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
+use klamm_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
+use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
+use klamm_protocol::time::MonoMs;
+
+use super::{Member, Request, Target};
+use crate::core::consumer::assignor::{Applicant, Assignor, Counts};
+use crate::core::consumer::embedded;
+use crate::core::metadata::View;
+use crate::core::timing::Timer;
+use crate::error::Error;
+
+const PROTOCOL_TYPE: &str = "consumer";
+
+#[derive(Default)]
+pub(super) struct State {
+    phase: Phase,
+    pub(super) must_rejoin: bool,
+    joined_with: BTreeSet<Arc<str>>,
+    /// The generation that the last assignment is from.
+    synced_in: Option<i32>,
+    /// Of a leader: the topics of all members, with the counts that it assigned by.
+    pub(super) led: Counts,
+}
+
+#[derive(Default)]
+enum Phase {
+    /// Gives up what must go before it joins; heartbeats go on.
+    #[default]
+    Preparing,
+    /// Also while it syncs: whatever fails there, it joins again.
+    Joining,
+    /// With the members, if it is to assign.
+    Joined(Assignor, Vec<Applicant>),
+    Stable,
+}
+
+impl State {
+    pub(super) fn is_joining(&self) -> bool {
+        matches!(self.phase, Phase::Joining | Phase::Joined(..))
+    }
+}
+
+impl Member {
+    pub(super) fn poll_classic(&mut self, timer: &mut Timer, view: &View) -> Option<Request> {
+        let (group_id, member_id) = (self.group_id(), self.member_id.clone());
+        if self.is_leaving {
+            return Some(Request::Leave(LeaveGroupRequest {
+                group_id,
+                members: vec![MemberIdentity { member_id, ..Default::default() }],
+                ..Default::default()
+            }));
+        }
+        let is_settled = self.target.is_none() && self.knows_topics(view);
+        match self.classic.phase {
+            Phase::Stable if is_settled && self.is_outdated(view) => {
+                let is_cooperative =
+                    self.settings.assignors.iter().all(|it| *it == Assignor::CooperativeSticky);
+                let kept = self.owned.iter().filter(|at| is_cooperative && self.topics.contains(&at.topic));
+                self.target = Some(Target { partitions: kept.cloned().collect(), is_assignment: false });
+                self.classic.phase = Phase::Preparing;
+            }
+            Phase::Preparing | Phase::Joining if is_settled => return Some(self.join()),
+            Phase::Joined(..) if is_settled => return self.sync(view),
+            _ => {}
+        }
+        let is_due =
+            self.generation >= 0 && timer.is_due(self.seen_at.plus_ms(self.settings.heartbeat_interval_ms));
+        is_due.then(|| {
+            Request::Heartbeat(HeartbeatRequest {
+                group_id,
+                generation_id: self.generation,
+                member_id,
+                group_instance_id: self.settings.instance_id.clone(),
+            })
+        })
+    }
+
+    fn is_outdated(&self, view: &View) -> bool {
+        let State { must_rejoin, joined_with, led, .. } = &self.classic;
+        *must_rejoin
+            || *joined_with != self.topics
+            || led.iter().any(|(topic, count)| view.partition_count(topic) != *count)
+    }
+
+    fn join(&mut self) -> Request {
+        (self.classic.phase, self.classic.must_rejoin, self.classic.joined_with) =
+            (Phase::Joining, false, self.topics.clone());
+        let (claims, generation) =
+            (self.assigned.clone().unwrap_or_default(), self.classic.synced_in.unwrap_or(-1));
+        let (me, settings) = (
+            Applicant { topics: self.topics.clone(), claims, generation, ..Applicant::default() },
+            &self.settings,
+        );
+        let protocol = |it: &Assignor| JoinGroupRequestProtocol {
+            name: it.name().into(),
+            metadata: embedded::encode_subscription(*it, &me, &self.owned, settings.rack.clone()),
+        };
+        Request::Join(JoinGroupRequest {
+            group_id: self.group_id(),
+            session_timeout_ms: settings.session_timeout_ms as i32,
+            rebalance_timeout_ms: settings.poll_interval_ms_max as i32,
+            member_id: self.member_id.clone(),
+            group_instance_id: settings.instance_id.clone(),
+            protocol_type: PROTOCOL_TYPE.into(),
+            protocols: settings.assignors.iter().map(protocol).collect(),
+            reason: None,
+        })
+    }
+
+    pub(super) fn handle_joined(&mut self, now: MonoMs, answer: JoinGroupResponse) -> Result<(), Error> {
+        // KIP-394.
+        if answer.error_code == Code::MemberIdRequired.code()
+            && self.member_id.is_empty()
+            && !answer.member_id.is_empty()
+        {
+            self.member_id = answer.member_id;
+            return Ok(());
+        }
+        self.check(answer.error_code, None)?;
+        let assignor = answer
+            .protocol_name
+            .as_deref()
+            .and_then(Assignor::named)
+            .ok_or_else(|| Error::left_out("the group's assignor"))?;
+        let members = answer.members.into_iter().map(|it| Applicant {
+            member_id: it.member_id.to_string(),
+            instance_id: it.group_instance_id.as_ref().map(String::from),
+            ..embedded::decode_subscription(assignor, it.metadata)
+        });
+        let members: Vec<_> = members.collect();
+        self.classic.led = members.iter().flat_map(|it| &it.topics).map(|topic| (topic.clone(), 0)).collect();
+        // A static leader that is back watches the topics, and leaves the assignment as it is (KIP-814).
+        self.classic.phase =
+            Phase::Joined(assignor, if answer.skip_assignment { Vec::new() } else { members });
+        (self.member_id, self.generation, self.seen_at, self.classic.must_rejoin) =
+            (answer.member_id, answer.generation_id, now, false);
+        Ok(())
+    }
+
+    fn sync(&mut self, view: &View) -> Option<Request> {
+        let Phase::Joined(assignor, mut members) = std::mem::replace(&mut self.classic.phase, Phase::Joining)
+        else {
+            return None;
+        };
+        self.classic.led.iter_mut().for_each(|(topic, count)| *count = view.partition_count(topic));
+        let shares = assignor.assign(&mut members, &self.classic.led);
+        let assignments = members.into_iter().zip(shares).map(|(it, share)| SyncGroupRequestAssignment {
+            member_id: it.member_id.into(),
+            assignment: embedded::encode_assignment(&share),
+        });
+        Some(Request::Sync(SyncGroupRequest {
+            group_id: self.group_id(),
+            generation_id: self.generation,
+            member_id: self.member_id.clone(),
+            group_instance_id: self.settings.instance_id.clone(),
+            protocol_type: Some(PROTOCOL_TYPE.into()),
+            protocol_name: Some(assignor.name().into()),
+            assignments: assignments.collect(),
+        }))
+    }
+
+    pub(super) fn handle_synced(&mut self, now: MonoMs, answer: SyncGroupResponse) -> Result<(), Error> {
+        self.check(answer.error_code, None)?;
+        let mut partitions = embedded::decode_assignment(answer.assignment).ok_or_else(|| {
+            Error::Invalid("the group's leader sent an assignment that cannot be read".to_owned())
+        })?;
+        partitions.retain(|at| self.topics.contains(&at.topic));
+        // What it gives up goes to another only in the next round.
+        self.classic.must_rejoin |= !self.owned.is_subset(&partitions);
+        (self.classic.phase, self.classic.synced_in, self.assigned, self.seen_at) =
+            (Phase::Stable, Some(self.generation), None, now);
+        self.aim_at(partitions);
+        Ok(())
+    }
+
+    pub(super) fn handle_heartbeat(&mut self, code: i16) -> Result<(), Error> {
+        let is_rebalancing = code == Code::RebalanceInProgress.code();
+        self.classic.must_rejoin |= is_rebalancing;
+        if is_rebalancing { Ok(()) } else { self.check(code, None) }
+    }
+}

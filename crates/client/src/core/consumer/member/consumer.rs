@@ -1,0 +1,126 @@
+//! KIP-848: the coordinator assigns, and one heartbeat says all. It carries what has changed, and after a failure everything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::consumer_group_heartbeat::{
+    ConsumerGroupHeartbeatRequest as Heartbeat, ConsumerGroupHeartbeatResponse, RequestTopicPartitions,
+};
+
+use super::{Member, Request};
+use crate::core::metadata::View;
+use crate::core::timing::Timer;
+use crate::error::Error;
+use crate::partition::{of_topic, text};
+
+type ById = BTreeMap<Uuid, BTreeSet<i32>>;
+
+#[derive(Default)]
+pub(super) struct State {
+    /// What the coordinator was told last, with every field.
+    pub(super) sent: Option<Heartbeat>,
+    pub(super) interval_ms: u64,
+    pub(super) has_unknown_ids: bool,
+    assignment: Option<ById>,
+    /// Kept, since a topic that is deleted leaves the metadata before it leaves the assignment.
+    ids: BTreeMap<Arc<str>, Uuid>,
+}
+
+impl Member {
+    pub(super) fn poll_consumer(&mut self, timer: &mut Timer) -> Option<Request> {
+        let (group_id, member_id, instance_id) =
+            (self.group_id(), self.member_id.clone(), self.settings.instance_id.clone());
+        let bare = Heartbeat { group_id, member_id, instance_id, ..Default::default() };
+        if self.is_leaving {
+            return Some(Request::Consumer(Heartbeat {
+                member_epoch: if bare.instance_id.is_some() { -2 } else { -1 },
+                ..bare
+            }));
+        }
+        let whole = self.whole(bare.clone())?;
+        if self.consumer.sent.as_ref() == Some(&whole)
+            && !timer.is_due(self.seen_at.plus_ms(self.consumer.interval_ms))
+        {
+            return None;
+        }
+        let request = match self.consumer.sent.replace(whole.clone()) {
+            Some(sent) if self.generation > 0 => Heartbeat {
+                subscribed_topic_names: whole
+                    .subscribed_topic_names
+                    .filter(|it| Some(it) != sent.subscribed_topic_names.as_ref()),
+                subscribed_topic_regex: whole
+                    .subscribed_topic_regex
+                    .filter(|it| Some(it) != sent.subscribed_topic_regex.as_ref()),
+                topic_partitions: whole
+                    .topic_partitions
+                    .filter(|it| Some(it) != sent.topic_partitions.as_ref()),
+                ..bare
+            },
+            _ => whole,
+        };
+        Some(Request::Consumer(Heartbeat { member_epoch: self.generation.max(0), ..request }))
+    }
+
+    fn whole(&self, bare: Heartbeat) -> Option<Heartbeat> {
+        let subscription = self.subscription.as_ref()?;
+        // What is assigned may be taken up at any moment, so it is claimed with what is not yet given up.
+        let mut claimed = self.consumer.assignment.clone().unwrap_or_default();
+        for (id, at) in self.owned.iter().filter_map(|at| Some((self.consumer.ids.get(&at.topic)?, at))) {
+            claimed.entry(*id).or_default().insert(at.partition);
+        }
+        let claimed = claimed.into_iter().map(|(topic_id, all)| RequestTopicPartitions {
+            topic_id,
+            partitions: all.into_iter().collect(),
+        });
+        Some(Heartbeat {
+            rack_id: self.settings.rack.clone(),
+            rebalance_timeout_ms: self.settings.poll_interval_ms_max as i32,
+            subscribed_topic_names: Some(subscription.topics.iter().map(text).collect()),
+            subscribed_topic_regex: Some(text(subscription.pattern.as_ref().map_or("", |it| &it.0))),
+            server_assignor: self.settings.remote_assignor.clone(),
+            topic_partitions: Some(claimed.collect()),
+            ..bare
+        })
+    }
+
+    pub(super) fn handle_consumer(
+        &mut self,
+        answer: ConsumerGroupHeartbeatResponse,
+        view: &View,
+    ) -> Result<(), Error> {
+        self.check(answer.error_code, answer.error_message.as_deref())?;
+        (self.generation, self.consumer.interval_ms) =
+            (answer.member_epoch, answer.heartbeat_interval_ms.max(10) as u64);
+        if let Some(assignment) = answer.assignment {
+            self.consumer.assignment = Some(
+                assignment
+                    .topic_partitions
+                    .into_iter()
+                    .map(|it| (it.topic_id, it.partitions.into_iter().collect()))
+                    .collect(),
+            );
+            self.resolve(view);
+        }
+        Ok(())
+    }
+
+    /// Takes up what has a name, whether or not the own pattern matches it; the rest waits for metadata.
+    pub(super) fn resolve(&mut self, view: &View) {
+        let State { assignment: Some(assignment), ids, has_unknown_ids, .. } = &mut self.consumer else {
+            return;
+        };
+        ids.extend(
+            view.topics
+                .iter()
+                .filter(|(_, topic)| assignment.contains_key(&topic.id))
+                .map(|(name, topic)| (name.clone(), topic.id)),
+        );
+        let named: Vec<_> =
+            ids.iter().filter_map(|(name, id)| Some(of_topic(name, assignment.get(id)?.clone()))).collect();
+        *has_unknown_ids = named.len() < assignment.len();
+        if !(named.is_empty() && *has_unknown_ids && self.assigned.is_none()) {
+            self.aim_at(named.into_iter().flatten().collect());
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! Where the consumer is in each of its partitions, and what is fetched and not yet handed out.
+//!
+//! Three positions a partition: to fetch next, to hand out next, and handled, which is what commits by itself.
+//!
+//! **Invariant:** the chunks of a partition hold what lies between its second position and its first, in order.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::time::MonoMs;
+
+use super::chunk::{Chunk, Mark};
+use super::settings::Settings;
+use crate::core::metadata::Leader;
+use crate::core::timing::Backoff;
+use crate::error::Error;
+use crate::partition::{CommittedOffset, Offsets, Position, TopicPartition};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// Asks the group.
+    Committed,
+    /// Goes by `auto.offset.reset`.
+    Reset,
+    /// Asks the leader for the offset of that time, as ListOffsets has them.
+    Time(i64),
+    Reading,
+    /// Waits for a seek; the position is the last good one.
+    Stopped,
+}
+
+pub(crate) const LATEST: i64 = -1;
+pub(crate) const EARLIEST: i64 = -2;
+
+pub(crate) struct Cursor {
+    pub(crate) stage: Stage,
+    pub(crate) fetch: Mark,
+    pub(crate) next: Option<Mark>,
+    pub(crate) handled: Option<Mark>,
+    /// What the group is known to have.
+    pub(crate) committed: Option<CommittedOffset>,
+    /// Where an aborted transaction goes back to while nothing is committed.
+    pub(crate) first: Option<Mark>,
+    /// Records were handed out since the last transaction ended.
+    pub(crate) is_dirty: bool,
+    pub(crate) is_paused: bool,
+    /// Whatever `auto.offset.reset` says.
+    pub(crate) resets_to_beginning: bool,
+    pub(crate) end: i64,
+    pub(crate) log_end: Option<i64>,
+    /// The number of the request whose answer counts.
+    pub(crate) asked: Option<u64>,
+    pub(crate) backoff: Backoff,
+    pub(crate) topic_id: Uuid,
+    pub(crate) leader: Option<Leader>,
+    /// Up to that leader epoch the log is known not to be cut below `fetch`.
+    pub(crate) checked_epoch: i32,
+    /// The follower to read from, and until when (KIP-392).
+    pub(crate) replica: Option<(i32, MonoMs)>,
+}
+
+pub(crate) struct Positions {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) cursors: BTreeMap<TopicPartition, Cursor>,
+    /// As they came.
+    pub(crate) chunks: VecDeque<Chunk>,
+    /// Whose chunk is being read outside the lock; forgotten when that is void.
+    lent: Option<TopicPartition>,
+    /// Partitions whose `next` has moved since they were last called handled.
+    moved: Vec<TopicPartition>,
+    pub(crate) ended: VecDeque<TopicPartition>,
+    pub(crate) errors: VecDeque<Error>,
+    backoff: Backoff,
+    request_count: u64,
+}
+
+/// A chunk with what is needed to read it.
+pub(crate) struct Lent {
+    pub(crate) chunk: Chunk,
+    pub(crate) next: Mark,
+    pub(crate) end: i64,
+}
+
+impl Positions {
+    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff) -> Self {
+        Self {
+            settings,
+            backoff,
+            cursors: BTreeMap::new(),
+            chunks: VecDeque::new(),
+            lent: None,
+            moved: Vec::new(),
+            ended: VecDeque::new(),
+            errors: VecDeque::new(),
+            request_count: 0,
+        }
+    }
+
+    pub(crate) fn add(&mut self, at: TopicPartition) {
+        self.cursors.entry(at).or_insert_with(|| Cursor {
+            stage: if self.settings.group_id.is_some() { Stage::Committed } else { Stage::Reset },
+            fetch: Mark { offset: 0, epoch: -1 },
+            next: None,
+            handled: None,
+            committed: None,
+            first: None,
+            is_dirty: false,
+            is_paused: false,
+            end: i64::MAX,
+            resets_to_beginning: false,
+            log_end: None,
+            asked: None,
+            backoff: self.backoff.clone(),
+            topic_id: Uuid::ZERO,
+            leader: None,
+            checked_epoch: -1,
+            replica: None,
+        });
+    }
+
+    pub(crate) fn remove(&mut self, at: &TopicPartition) -> Option<Cursor> {
+        self.restart(at, Stage::Stopped, None);
+        self.cursors.remove(at)
+    }
+
+    pub(crate) fn cursor(&mut self, at: &TopicPartition) -> Result<&mut Cursor, Error> {
+        self.cursors
+            .get_mut(at)
+            .ok_or_else(|| Error::NotAssigned(format!("{at} is not assigned to this consumer")))
+    }
+
+    pub(crate) fn seek(&mut self, at: &TopicPartition, to: Position) -> Result<(), Error> {
+        self.cursor(at)?;
+        match to {
+            Position::Offset(..0) | Position::Time(..0) => {
+                return Err(Error::Invalid(format!("{at} has no place {to:?}")));
+            }
+            Position::Offset(offset) => self.start(at, Mark { offset, epoch: -1 }),
+            Position::Beginning => self.restart(at, Stage::Time(EARLIEST), None),
+            Position::End => self.restart(at, Stage::Time(LATEST), None),
+            Position::Time(ms) => self.restart(at, Stage::Time(ms), None),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn start(&mut self, at: &TopicPartition, mark: Mark) {
+        self.restart(at, Stage::Reading, Some(mark));
+    }
+
+    /// Drops what is buffered, and voids every answer that is under way.
+    pub(crate) fn restart(&mut self, at: &TopicPartition, stage: Stage, next: Option<Mark>) {
+        let Some(cursor) = self.cursors.get_mut(at) else { return };
+        if cursor.stage == Stage::Reading {
+            self.chunks.retain(|chunk| chunk.partition != *at);
+            self.ended.retain(|ended| ended != at);
+            self.lent.take_if(|lent| lent == at);
+        }
+        (cursor.stage, cursor.next, cursor.asked, cursor.checked_epoch) = (stage, next, None, -1);
+        (cursor.fetch, cursor.first) = (next.unwrap_or(cursor.fetch), cursor.first.or(next));
+        // Who goes back has not handled what lies ahead.
+        cursor.handled.take_if(|handled| next.is_none_or(|next| next.offset < handled.offset));
+        self.note_moved(at);
+    }
+
+    /// Fetches again what is buffered.
+    pub(crate) fn refetch(&mut self, at: &TopicPartition) {
+        if let Some(next) = self
+            .cursors
+            .get(at)
+            .filter(|cursor| cursor.stage == Stage::Reading)
+            .and_then(|cursor| cursor.next)
+        {
+            self.start(at, next);
+        }
+    }
+
+    pub(crate) fn stop(&mut self, at: &TopicPartition, error: Error) {
+        self.restart(at, Stage::Stopped, self.cursors[at].next);
+        self.report(error);
+    }
+
+    pub(crate) fn report(&mut self, error: Error) {
+        if !self.errors.contains(&error) {
+            self.errors.push_back(error);
+        }
+    }
+
+    fn note_moved(&mut self, at: &TopicPartition) {
+        let cursor = &self.cursors[at];
+        if cursor.next.is_some_and(|next| next.offset >= cursor.end) {
+            self.ended.push_back(at.clone());
+        }
+        if self.moved.last() != Some(at) {
+            self.moved.push(at.clone());
+        }
+    }
+
+    /// All that was handed out counts as handled.
+    pub(crate) fn mark_handled(&mut self) {
+        for at in self.moved.drain(..) {
+            self.cursors.entry(at).and_modify(|cursor| cursor.handled = cursor.next);
+        }
+    }
+
+    pub(crate) fn offsets(&self, pick: impl Fn(&TopicPartition, &Cursor) -> Option<Mark>) -> Offsets {
+        let offset = |mark: Mark| CommittedOffset {
+            leader_epoch: Some(mark.epoch).filter(|epoch| *epoch >= 0),
+            ..mark.offset.into()
+        };
+        self.cursors.iter().filter_map(|(at, cursor)| Some((at.clone(), offset(pick(at, cursor)?)))).collect()
+    }
+
+    /// The oldest chunk that may be read; to be given back before the next.
+    pub(crate) fn lend(&mut self) -> Option<Lent> {
+        let index = self.chunks.iter().position(|chunk| !self.cursors[&chunk.partition].is_paused)?;
+        let chunk = self.chunks.remove(index)?;
+        let cursor = &self.cursors[&chunk.partition];
+        self.lent = Some(chunk.partition.clone());
+        Some(Lent { next: cursor.next?, end: cursor.end, chunk })
+    }
+
+    /// False if the partition was lost or moved meanwhile: then what was read of it is void.
+    pub(crate) fn give_back(&mut self, Lent { chunk, next, end }: Lent, failure: Option<Error>) -> bool {
+        let Some(at) = self.lent.take() else { return false };
+        self.cursors
+            .entry(at.clone())
+            .and_modify(|cursor| (cursor.next, cursor.is_dirty) = (Some(next), true));
+        match failure {
+            Some(error) => self.stop(&at, error),
+            None if next.offset >= end => self.refetch(&at),
+            None => {
+                self.note_moved(&at);
+                if !chunk.is_done() {
+                    self.chunks.push_front(chunk);
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether nothing of that answer is left to hand out.
+    pub(crate) fn is_consumed(&self, source: (i32, u64)) -> bool {
+        !self.chunks.iter().any(|chunk| chunk.source == source && !self.cursors[&chunk.partition].is_paused)
+    }
+
+    pub(crate) fn has_news(&self) -> bool {
+        !(self.chunks.is_empty() && self.moved.is_empty() && self.errors.is_empty())
+    }
+
+    /// A number for a request about these partitions.
+    pub(crate) fn ask<'a>(&mut self, partitions: impl IntoIterator<Item = &'a TopicPartition>) -> u64 {
+        self.request_count += 1;
+        for at in partitions {
+            self.cursors.get_mut(at).expect("its own").asked = Some(self.request_count);
+        }
+        self.request_count
+    }
+
+    /// The partitions that still wait for that request.
+    pub(crate) fn answered(&mut self, number: u64) -> Vec<TopicPartition> {
+        self.cursors
+            .iter_mut()
+            .filter_map(|(at, cursor)| cursor.asked.take_if(|asked| *asked == number).map(|_| at.clone()))
+            .collect()
+    }
+
+    /// Tries again later; what will not pass by itself is told.
+    pub(crate) fn retry(&mut self, now: MonoMs, at: &TopicPartition, error: Error) {
+        let cursor = self.cursors.get_mut(at).expect("its own");
+        cursor.backoff.fail(now);
+        cursor.replica = None;
+        if !error.is_retriable() {
+            self.report(error);
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! A consumer's properties, and the rules between them.
+
+use klamm_protocol::wire::WireStr;
+
+use super::assignor::Assignor;
+use crate::config::{Values, iso_duration_ms};
+use crate::error::Error;
+use crate::partition::text;
+
+/// `auto.offset.reset`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reset {
+    Earliest,
+    Latest,
+    /// So many milliseconds back (KIP-1106).
+    ByDuration(u64),
+    None,
+}
+
+pub(crate) struct Settings {
+    pub(crate) group_id: Option<WireStr>,
+    pub(crate) instance_id: Option<WireStr>,
+    pub(crate) is_classic: bool,
+    pub(crate) assignors: Vec<Assignor>,
+    pub(crate) remote_assignor: Option<WireStr>,
+    pub(crate) session_timeout_ms: u64,
+    pub(crate) heartbeat_interval_ms: u64,
+    pub(crate) poll_interval_ms_max: u64,
+    pub(crate) poll_records_max: usize,
+    pub(crate) auto_commit_ms: Option<u64>,
+    pub(crate) reset: Reset,
+    pub(crate) reads_committed: bool,
+    pub(crate) checks_crcs: bool,
+    pub(crate) excludes_internal: bool,
+    pub(crate) rack: Option<WireStr>,
+    pub(crate) fetch_bytes_min: i32,
+    pub(crate) fetch_wait_ms_max: i32,
+    pub(crate) fetch_bytes_max: usize,
+    pub(crate) partition_bytes_max: i32,
+    pub(crate) buffer_bytes: usize,
+    pub(crate) unpacked_bytes_max: usize,
+    pub(crate) metadata_age_ms_max: u64,
+    pub(crate) request_timeout_ms: i32,
+    pub(crate) api_timeout_ms: u64,
+}
+
+impl Settings {
+    pub(crate) fn of(values: &Values) -> Result<Self, Error> {
+        let (protocol, group_id) = (values.text("group.protocol"), values.optional("group.id").map(text));
+        let strategy = "partition.assignment.strategy";
+        let foreign: &[_] = if protocol == "classic" {
+            &["group.remote.assignor"]
+        } else {
+            &["session.timeout.ms", "heartbeat.interval.ms", strategy]
+        };
+        if let Some(key) = foreign.iter().find(|key| values.is_given(key)) {
+            return Err(
+                values.error(key, format!("has no meaning with group.protocol={protocol}; leave it out"))
+            );
+        }
+        let (session_timeout_ms, heartbeat_interval_ms) =
+            (values.number("session.timeout.ms"), values.number("heartbeat.interval.ms"));
+        if heartbeat_interval_ms >= session_timeout_ms {
+            return Err(values.error(
+                "heartbeat.interval.ms",
+                format!("{heartbeat_interval_ms} is not less than session.timeout.ms, {session_timeout_ms}"),
+            ));
+        }
+        values.optional(strategy).ok_or_else(|| values.error(strategy, "names no assignor"))?;
+        let reset = match &*values.text("auto.offset.reset").to_ascii_lowercase() {
+            "earliest" | "smallest" | "beginning" => Reset::Earliest,
+            "latest" | "largest" | "end" => Reset::Latest,
+            "none" | "error" => Reset::None,
+            other => Reset::ByDuration(
+                other.strip_prefix("by_duration:").and_then(iso_duration_ms).ok_or_else(|| {
+                    values.error(
+                        "auto.offset.reset",
+                        format!(
+                            "{other:?} is not allowed; allowed: latest, earliest, none, by_duration:PT1H"
+                        ),
+                    )
+                })?,
+            ),
+        };
+        Ok(Self {
+            auto_commit_ms: (group_id.is_some() && values.flag("enable.auto.commit"))
+                .then(|| values.number("auto.commit.interval.ms")),
+            group_id,
+            session_timeout_ms,
+            heartbeat_interval_ms,
+            reset,
+            instance_id: values.optional("group.instance.id").map(text),
+            is_classic: protocol == "classic",
+            assignors: values.list(strategy).filter_map(Assignor::named).collect(),
+            remote_assignor: values.optional("group.remote.assignor").map(text),
+            poll_interval_ms_max: values.number("max.poll.interval.ms"),
+            poll_records_max: values.number("max.poll.records"),
+            reads_committed: values.text("isolation.level") == "read_committed",
+            checks_crcs: values.flag("check.crcs"),
+            excludes_internal: values.flag("exclude.internal.topics"),
+            rack: values.optional("client.rack").map(text),
+            fetch_bytes_min: values.number("fetch.min.bytes"),
+            fetch_wait_ms_max: values.number("fetch.max.wait.ms"),
+            fetch_bytes_max: values.number("fetch.max.bytes"),
+            partition_bytes_max: values.number("max.partition.fetch.bytes"),
+            buffer_bytes: values.number("klamm.fetch.buffer.bytes"),
+            unpacked_bytes_max: values.number("receive.message.max.bytes"),
+            metadata_age_ms_max: values.number("metadata.max.age.ms"),
+            request_timeout_ms: values.number("request.timeout.ms"),
+            api_timeout_ms: values.number("default.api.timeout.ms"),
+        })
+    }
+}

@@ -1,0 +1,571 @@
+//! One consumer: the order of events, commits and fetches.
+//!
+//! **Invariants:** records of a partition come between its `Assigned` and its `Revoking` or `Lost`; a partition is given up
+//! only after its commit is finished; what commits by itself was handed out before the last poll began.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
+use klamm_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
+use klamm_protocol::messages::txn_offset_commit::{
+    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::wire::WireStr;
+
+use super::chunk::Mark;
+use super::commits::{self, Commits, Done};
+use super::fetcher::{self, Fetcher};
+use super::member::{self, Member, Subscription};
+use super::positions::{Positions, Stage};
+use super::settings::Settings;
+use crate::core::metadata::{View, check_topic_name};
+use crate::core::timing::{Backoff, Timer};
+use crate::error::Error;
+use crate::partition::{Offsets, Partitions, TopicPartition, by_topic};
+use crate::records::Records;
+
+/// Offsets that have not moved are committed again so often: outside of a group's care they expire.
+const RECOMMIT_MS: u64 = 3_600_000;
+
+/// What [`Consumer::next`](crate::Consumer::next) gives.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Event {
+    /// Records; never none.
+    Records(Records),
+    /// A rebalance is over, and these partitions are new, perhaps none. Until the next call, `seek` decides where they begin.
+    Assigned(Partitions),
+    /// These go with the next call: finish their records, and commit if that is not done for you.
+    Revoking(Partitions),
+    /// These are gone already, and may have another reader; nothing can be committed for them.
+    Lost(Partitions),
+    /// A partition has reached the offset that [`Consumer::end_at`](crate::Consumer::end_at) gave it.
+    Ended(TopicPartition),
+}
+
+#[derive(Debug)]
+pub(crate) enum Action {
+    Broker(i32, u64, fetcher::Request),
+    Member(u64, member::Request),
+    Commit(OffsetCommitRequest),
+    Lookup(u64, OffsetFetchRequest),
+}
+
+pub(crate) struct Core {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) fetcher: Fetcher,
+    member: Member,
+    commits: Commits,
+    /// Partitions that were announced as going, and whether the user has called again since.
+    revoking: Option<(Partitions, bool)>,
+    /// Not yet announced.
+    lost: Partitions,
+    /// Records were handed out whose offsets no transaction can commit any more.
+    is_tainted: bool,
+    /// `None` during a poll.
+    polled_at: Option<MonoMs>,
+    /// Between `assign` or `Assigned` and the next poll: a seek may still come.
+    is_placing: bool,
+    pub(crate) auto_commit_ms: Option<u64>,
+    commits_at: MonoMs,
+    recommits_at: MonoMs,
+    wanted: (BTreeSet<Arc<str>>, bool),
+    told_missing: BTreeSet<Arc<str>>,
+    /// Until any broker that the metadata names has answered: since when that fails.
+    unreached: Option<Option<MonoMs>>,
+    failed: Option<Error>,
+    pub(crate) is_stopped: bool,
+    pub(crate) is_closing: bool,
+    /// For the shell to take: its task has something to do.
+    pub(crate) needs_poll: bool,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+}
+
+impl Core {
+    pub(crate) fn new(settings: Settings, backoff: Backoff, random: u128) -> Self {
+        let settings = Arc::new(settings);
+        Self {
+            fetcher: Fetcher::new(Positions::new(settings.clone(), backoff.clone())),
+            member: Member::new(settings.clone(), backoff.clone(), Uuid::from_random(random).to_string()),
+            commits: Commits::new(settings.api_timeout_ms, backoff),
+            auto_commit_ms: settings.auto_commit_ms,
+            settings,
+            revoking: None,
+            lost: Partitions::new(),
+            is_tainted: false,
+            polled_at: None,
+            is_placing: false,
+            commits_at: MonoMs(0),
+            recommits_at: MonoMs(0),
+            wanted: Default::default(),
+            told_missing: BTreeSet::new(),
+            unreached: Some(None),
+            failed: None,
+            is_stopped: false,
+            is_closing: false,
+            needs_poll: false,
+            counts: ["records-consumed-total", "commit-total", "rebalance-total"]
+                .map(|name| (name, 0))
+                .into(),
+        }
+    }
+
+    pub(crate) fn positions(&mut self) -> &mut Positions {
+        &mut self.fetcher.positions
+    }
+
+    pub(crate) fn count(&mut self, name: &'static str, more: usize) {
+        *self.counts.entry(name).or_default() += more as u64;
+    }
+
+    pub(crate) fn subscribe(&mut self, subscription: Subscription) -> Result<(), Error> {
+        if self.member.subscription.is_none() && !self.positions().cursors.is_empty() {
+            return Err(Error::Invalid("a consumer with assigned partitions cannot subscribe".to_owned()));
+        }
+        subscription.topics.iter().try_for_each(|topic| check_topic_name(topic))?;
+        self.member.subscription = Some(subscription);
+        self.member.handle_view(&self.fetcher.view);
+        Ok(())
+    }
+
+    pub(crate) fn assign(&mut self, now: MonoMs, partitions: Partitions) -> Result<(), Error> {
+        if self.member.subscription.is_some() {
+            return Err(Error::Invalid("a consumer that has subscribed cannot assign".to_owned()));
+        }
+        partitions.iter().try_for_each(|at| check_topic_name(&at.topic))?;
+        self.commit_handled(now);
+        let gone = self.positions().cursors.keys().filter(|at| !partitions.contains(at)).cloned().collect();
+        self.remove(&gone);
+        self.add(&partitions);
+        Ok(())
+    }
+
+    fn add(&mut self, partitions: &Partitions) {
+        partitions.iter().for_each(|at| self.positions().add(at.clone()));
+        self.fetcher.find_leaders();
+        self.is_placing = true;
+    }
+
+    fn remove(&mut self, partitions: &Partitions) {
+        for at in partitions {
+            self.is_tainted |= self.positions().remove(at).is_some_and(|cursor| cursor.is_dirty);
+            self.member.owned.remove(at);
+        }
+    }
+
+    pub(crate) fn set_paused(&mut self, at: &TopicPartition, is_paused: bool) -> Result<(), Error> {
+        let is_going = self.revoking.as_ref().is_some_and(|(going, _)| going.contains(at));
+        self.positions().cursor(at).map(|cursor| cursor.is_paused = is_paused || is_going)
+    }
+
+    /// The user polls: gives what comes before any records.
+    pub(crate) fn poll_event(&mut self, now: MonoMs) -> Result<Option<Event>, Error> {
+        // After a suspension this may run before the task does.
+        self.expire(&mut Timer::at(now));
+        self.polled_at = None;
+        self.positions().mark_handled();
+        self.needs_poll |= std::mem::take(&mut self.is_placing);
+        if !self.lost.is_empty() {
+            return Ok(Some(Event::Lost(std::mem::take(&mut self.lost))));
+        }
+        self.failed.clone().map_or(Ok(()), Err)?;
+        self.needs_poll |= self.member.activate();
+        if let Some(event) = self.reconcile(now) {
+            return Ok(Some(event));
+        }
+        let positions = self.positions();
+        positions.errors.pop_front().map_or_else(|| Ok(positions.ended.pop_front().map(Event::Ended)), Err)
+    }
+
+    pub(crate) fn handle_poll_ended(&mut self, now: MonoMs) {
+        self.polled_at = Some(now);
+    }
+
+    fn reconcile(&mut self, now: MonoMs) -> Option<Event> {
+        if let Some((_, is_released)) = &mut self.revoking {
+            if !std::mem::replace(is_released, true) {
+                self.needs_poll = true;
+                self.commit_handled(now);
+            }
+            return None;
+        }
+        let going = &self.member.owned - &self.member.target.as_ref()?.partitions;
+        self.needs_poll = true;
+        if !going.is_empty() {
+            going.iter().for_each(|at| _ = self.set_paused(at, true));
+            self.revoking = Some((going.clone(), false));
+            return Some(Event::Revoking(going));
+        }
+        let target = self.member.target.take().filter(|target| target.is_assignment)?;
+        let new = &target.partitions - &self.member.owned;
+        self.member.owned = target.partitions;
+        self.add(&new);
+        self.count("rebalance-total", 1);
+        Some(Event::Assigned(new))
+    }
+
+    fn expire(&mut self, timer: &mut Timer) {
+        let limit_ms = self.settings.poll_interval_ms_max;
+        if self.member.is_in_group()
+            && self.polled_at.take_if(|at| timer.is_due(at.plus_ms(limit_ms))).is_some()
+        {
+            tracing::warn!(
+                "no poll for {limit_ms} ms (max.poll.interval.ms): the consumer leaves its group until the next"
+            );
+            self.member.leave();
+            self.needs_poll = true;
+        }
+        self.member.expire(timer);
+        self.follow_member();
+    }
+
+    fn follow_member(&mut self) {
+        match self.member.error.take() {
+            Some(error @ Error::Failed(_)) => self.failed = Some(error),
+            Some(error) => self.positions().report(error),
+            None => {}
+        }
+        if !self.member.lost.is_empty() {
+            let mut lost = std::mem::take(&mut self.member.lost);
+            self.remove(&lost);
+            self.commits.fail_all(&self.failed.clone().unwrap_or_else(gone_on));
+            // The user has let go of these already.
+            if let Some((going, true)) = self.revoking.take() {
+                lost = &lost - &going;
+            }
+            self.lost.append(&mut lost);
+            self.needs_poll = true;
+        }
+    }
+
+    /// Without `offsets`, all that was handed out.
+    pub(crate) fn commit(&mut self, now: MonoMs, offsets: Option<Offsets>) -> Result<Option<Done>, Error> {
+        self.group_id()?;
+        self.check_member()?;
+        let offsets = offsets.unwrap_or_else(|| {
+            self.fetcher.positions.offsets(|at, cursor| cursor.next.filter(|_| !self.is_released(at)))
+        });
+        match offsets.keys().find(|at| {
+            self.member.subscription.is_some() && !self.member.owned.contains(at) || self.is_released(at)
+        }) {
+            Some(at) => Err(Error::NotAssigned(format!("{at} is not assigned to this consumer"))),
+            None => Ok(self.commits.push(now, offsets)),
+        }
+    }
+
+    /// The user has let go of it; it only waits for its last commit.
+    pub(crate) fn is_released(&self, at: &TopicPartition) -> bool {
+        matches!(&self.revoking, Some((going, true)) if going.contains(at))
+    }
+
+    pub(crate) fn subscribed_names(&self) -> Vec<String> {
+        self.member.subscription.iter().flat_map(|it| &it.topics).map(|name| name.to_string()).collect()
+    }
+
+    /// Fails if what was handed out last can no longer be committed.
+    pub(crate) fn check_member(&self) -> Result<(), Error> {
+        self.failed.clone().or((!self.lost.is_empty()).then(gone_on)).map_or(Ok(()), Err)
+    }
+
+    /// If it commits by itself.
+    pub(crate) fn commit_handled(&mut self, now: MonoMs) -> Option<Done> {
+        self.commits_at = now.plus_ms(self.auto_commit_ms?.max(1));
+        let is_for_all = now >= self.recommits_at;
+        if is_for_all {
+            self.recommits_at = now.plus_ms(RECOMMIT_MS);
+        }
+        let is_new = |mark: &Mark, known: Option<i64>| is_for_all || known != Some(mark.offset);
+        let offsets = self.positions().offsets(|_, cursor| {
+            cursor.handled.filter(|mark| is_new(mark, cursor.committed.as_ref().map(|it| it.offset)))
+        });
+        self.commits.push(now, offsets)
+    }
+
+    pub(crate) fn group_id(&self) -> Result<WireStr, Error> {
+        self.settings
+            .group_id
+            .clone()
+            .ok_or_else(|| Error::Invalid("offsets belong to a group: set group.id".to_owned()))
+    }
+
+    pub(crate) fn handle_view(&mut self, view: Arc<View>) {
+        self.member.handle_view(&view);
+        view.failure
+            .iter()
+            .filter(|error| !error.is_retriable())
+            .for_each(|error| self.positions().report(error.clone()));
+        self.fetcher.view = view;
+        self.fetcher.find_leaders();
+    }
+
+    pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<Action> {
+        self.expire(timer);
+        let mut actions = Vec::from_iter(self.poll_commits(timer));
+        if let Some((going, _)) = self.revoking.take_if(|(going, is_released)| {
+            *is_released && !self.commits.unfinished().any(|at| going.contains(at))
+        }) {
+            self.remove(&going);
+        }
+        if self.is_closing && self.commits.unfinished().next().is_none() {
+            self.member.leave();
+        }
+        actions.extend(
+            self.member
+                .poll(timer, &self.fetcher.view)
+                .map(|(number, request)| Action::Member(number, request)),
+        );
+        self.poll_metadata(timer);
+        if !self.is_closing && !self.is_placing {
+            actions.extend(self.poll_lookup(timer));
+            actions.extend(
+                self.fetcher
+                    .poll(timer, wall)
+                    .into_iter()
+                    .map(|(node, number, request)| Action::Broker(node, number, request)),
+            );
+        }
+        actions
+    }
+
+    /// Where a position is wanted before the next poll.
+    pub(crate) fn place(&mut self) {
+        self.needs_poll |= std::mem::take(&mut self.is_placing);
+    }
+
+    /// Whether a poll that waits has a reason to look.
+    pub(crate) fn has_news(&self) -> bool {
+        let has_event = self.member.target.is_some() || !self.lost.is_empty() || self.failed.is_some();
+        has_event || self.fetcher.positions.has_news() || self.member.can_activate()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closing && !self.member.is_in_group() && self.commits.unfinished().next().is_none()
+    }
+
+    pub(crate) fn give_up(&mut self) {
+        self.commits.fail_all(&Error::Closed);
+        self.failed = Some(Error::Closed);
+    }
+
+    fn poll_commits(&mut self, timer: &mut Timer) -> Option<Action> {
+        let is_free =
+            !self.is_closing && self.commits.unfinished().next().is_none() && self.revoking.is_none();
+        if self.auto_commit_ms.is_some() && is_free && timer.is_due(self.commits_at) {
+            self.commit_handled(timer.now);
+            timer.wake_at(self.commits_at);
+        }
+        let credentials = self.member.credentials();
+        let request = commits::commit_request(
+            self.settings.group_id.clone()?,
+            self.commits.poll(timer, credentials.is_some())?,
+        );
+        let (member_id, generation_id_or_member_epoch) = credentials?;
+        let group_instance_id = self.settings.instance_id.clone().filter(|_| !member_id.is_empty());
+        Some(Action::Commit(OffsetCommitRequest {
+            member_id,
+            generation_id_or_member_epoch,
+            group_instance_id,
+            ..request
+        }))
+    }
+
+    fn poll_lookup(&mut self, timer: &mut Timer) -> Option<Action> {
+        let waiting = self.positions().cursors.iter().filter(|(_, it)| {
+            it.stage == Stage::Committed && it.asked.is_none() && timer.is_due(it.backoff.until)
+        });
+        let waiting =
+            Some(waiting.map(|(at, _)| at.clone()).collect::<Partitions>()).filter(|all| !all.is_empty())?;
+        let groups = vec![commits::lookup(self.settings.group_id.clone()?, Some(&waiting))];
+        Some(Action::Lookup(
+            self.positions().ask(&waiting),
+            OffsetFetchRequest { groups, require_stable: true, ..Default::default() },
+        ))
+    }
+
+    fn poll_metadata(&mut self, timer: &mut Timer) {
+        let Fetcher { view, hints, positions, .. } = &mut self.fetcher;
+        let subscription = self.member.subscription.as_ref();
+        let mut own = subscription.map(|it| it.topics.clone()).unwrap_or_default();
+        for (at, cursor) in positions.cursors.iter().filter(|_| subscription.is_none()) {
+            if own.last() != Some(&at.topic) {
+                own.insert(at.topic.clone());
+            }
+            let is_beyond = cursor.leader.is_none()
+                && view
+                    .topics
+                    .get(&at.topic)
+                    .is_some_and(|it| it.leaders.get(at.partition as usize).is_none());
+            if is_beyond && self.told_missing.insert(format!("{at} ").into()) {
+                positions.errors.push_back(view.obstacle(at));
+            }
+        }
+        for (topic, (error, final_at)) in &view.missing {
+            if own.contains(topic) && timer.is_due(*final_at) && self.told_missing.insert(topic.clone()) {
+                positions.report(error.clone());
+            }
+        }
+        self.told_missing.retain(|topic| !view.topics.contains_key(topic));
+        own.extend(self.member.watched().cloned());
+        let wanted = (own, subscription.is_some_and(|it| it.pattern.is_some()));
+        if wanted != self.wanted {
+            (hints.wanted, self.wanted) = (Some(wanted.clone()), wanted);
+        }
+        hints.is_stale |= self.member.lacks_metadata(view);
+    }
+
+    /// A consumer waits for a broker that is away. One that never reached any is set up wrongly, and is told.
+    pub(crate) fn handle_contact(&mut self, now: MonoMs, failure: Option<&Error>) {
+        let limit_ms = self.settings.api_timeout_ms;
+        match (failure, &mut self.unreached) {
+            (Some(error), Some(since)) => {
+                if now.since_ms(*since.get_or_insert(now)) >= limit_ms {
+                    *since = None;
+                    self.positions().report(Error::timed_out(
+                        "default.api.timeout.ms",
+                        limit_ms,
+                        Some(error.clone()),
+                    ));
+                }
+            }
+            _ => self.unreached = None,
+        }
+    }
+
+    pub(crate) fn handle_member(&mut self, now: MonoMs, number: u64, answer: Result<member::Answer, Error>) {
+        self.member.handle_answer(now, number, answer, &self.fetcher.view);
+        self.follow_member();
+    }
+
+    /// `generation` is the request's.
+    pub(crate) fn handle_committed(
+        &mut self,
+        now: MonoMs,
+        generation: i32,
+        answer: Result<OffsetCommitResponse, Error>,
+    ) {
+        let result = answer.and_then(|answer| {
+            let mut all =
+                answer.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+            all.try_for_each(|(topic, it)| {
+                Error::check(it.error_code, format_args!("{}-{}", topic.name, it.partition_index), None)
+            })
+        });
+        let Err(error) = result else {
+            for (at, offset) in self.commits.finish(Ok(())) {
+                self.positions().cursors.entry(at).and_modify(|cursor| cursor.committed = Some(offset));
+            }
+            return self.count("commit-total", 1);
+        };
+        let is_outdated = self.member.credentials().is_none_or(|current| current.1 != generation);
+        if is_outdated {
+            self.commits.retry(now, error);
+        } else if generation >= 0 && self.member.handle_refusal(&error) {
+            self.follow_member();
+            self.commits.finish(Err(error));
+        // A deleted topic must not hold a rebalance up.
+        } else if error.is_retriable()
+            && !(error.wire_code() == Code::UnknownTopicOrPartition && self.revoking.is_some())
+        {
+            self.commits.retry(now, error);
+        } else {
+            self.commits.finish(Err(error));
+        }
+    }
+
+    pub(crate) fn handle_lookup(
+        &mut self,
+        now: MonoMs,
+        number: u64,
+        answer: Result<OffsetFetchResponse, Error>,
+    ) {
+        let found = answer.and_then(|answer| {
+            commits::found(&self.group_id()?, &answer.groups.into_iter().next().unwrap_or_default())
+        });
+        let positions = self.positions();
+        for at in positions.answered(number) {
+            match found
+                .as_ref()
+                .ok()
+                .and_then(|found| found.get(&at).cloned())
+                .unwrap_or_else(|| Err(fetcher::failure(&found, &at)))
+            {
+                Ok(committed) => {
+                    let cursor = positions.cursors.get_mut(&at).expect("its own");
+                    let mark = committed
+                        .as_ref()
+                        .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) })
+                        .or(cursor.first);
+                    cursor.committed = committed;
+                    positions.restart(&at, if mark.is_some() { Stage::Reading } else { Stage::Reset }, mark);
+                }
+                Err(error) => positions.retry(now, &at, error),
+            }
+        }
+    }
+
+    pub(crate) fn check_transactional(&self) -> Result<(), Error> {
+        self.group_id()?;
+        self.settings.auto_commit_ms.map_or(Ok(()), |_| {
+            Err(Error::Invalid(
+                "a consumer in a transaction must not commit by itself: set enable.auto.commit=false"
+                    .to_owned(),
+            ))
+        })
+    }
+
+    /// With member id and generation, so that a member that was replaced commits nothing (KIP-447).
+    pub(crate) fn transaction_offsets(&self) -> Result<TxnOffsetCommitRequest, Error> {
+        if self.is_tainted {
+            return Err(gone_on());
+        }
+        let offsets = self.fetcher.positions.offsets(|_, cursor| cursor.next.filter(|_| cursor.is_dirty));
+        let partitions = offsets.iter().map(|(at, it)| {
+            (
+                at,
+                TxnOffsetCommitRequestPartition {
+                    partition_index: at.partition,
+                    committed_offset: it.offset,
+                    committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
+                    ..Default::default()
+                },
+            )
+        });
+        let (member_id, generation_id) =
+            self.member.credentials().unwrap_or((self.member.member_id.clone(), self.member.generation));
+        Ok(TxnOffsetCommitRequest {
+            group_id: self.group_id()?,
+            group_instance_id: self.settings.instance_id.clone().filter(|_| !member_id.is_empty()),
+            topics: by_topic(partitions, |name, partitions| TxnOffsetCommitRequestTopic {
+                name,
+                partitions,
+                ..Default::default()
+            }),
+            member_id,
+            generation_id,
+            ..Default::default()
+        })
+    }
+
+    /// Unless it is committed, what was handed out comes again; an older lookup that is under way is void.
+    pub(crate) fn handle_transaction_ended(&mut self, is_committed: bool) {
+        let dirty = self
+            .positions()
+            .cursors
+            .iter_mut()
+            .filter_map(|(at, cursor)| std::mem::take(&mut cursor.is_dirty).then(|| at.clone()));
+        for at in dirty.collect::<Vec<_>>().iter().filter(|_| !is_committed) {
+            self.positions().restart(at, Stage::Committed, None);
+        }
+        self.is_tainted = false;
+    }
+}
+
+fn gone_on() -> Error {
+    Error::NotAssigned(
+        "the group has gone on without this consumer's partitions (see max.poll.interval.ms)".to_owned(),
+    )
+}

@@ -1,0 +1,439 @@
+//! What the client knows of brokers, topics and leaders, whom it asks, and when.
+//!
+//! **Invariant:** a partition's leader epoch never goes back, unless the topic is a new one of the same name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::metadata::{
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
+};
+use klamm_protocol::time::MonoMs;
+
+use super::timing::{Backoff, Timer};
+use crate::config::Values;
+use crate::error::Error;
+use crate::partition::{TopicPartition, text};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Address {
+    pub(crate) host: Arc<str>,
+    pub(crate) port: u16,
+}
+
+impl Address {
+    pub(crate) fn new(host: &str, port: i32) -> Self {
+        Self { host: host.into(), port: u16::try_from(port).unwrap_or(0) }
+    }
+
+    /// `host:port`, `[::1]:9092`, `SSL://host:port`, or a host alone for Kafka's usual port.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let text = text.split_once("://").map_or(text, |(_, rest)| rest);
+        let (host, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, "9092"));
+        let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty())?;
+        Some(Self { host: host.into(), port: port.parse().ok()? })
+    }
+}
+
+impl std::fmt::Display for Address {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+/// Kafka's rule. A name that no request can carry would stop the metadata of all topics.
+pub(crate) fn check_topic_name(name: &str) -> Result<(), Error> {
+    let is_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if is_legal && name.len() <= 249 && !["", ".", ".."].contains(&name) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        Code::InvalidTopicException,
+        format_args!("topic {name:.300}"),
+        Some("a name is 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-'"),
+    ))
+}
+
+/// What is known at one moment; replaced, never changed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct View {
+    pub(crate) brokers: BTreeMap<i32, Address>,
+    pub(crate) controller: i32,
+    pub(crate) topics: BTreeMap<Arc<str>, Arc<Topic>>,
+    /// Topics that were asked for in vain, with the time from which on that is final.
+    pub(crate) missing: BTreeMap<Arc<str>, (Error, MonoMs)>,
+    pub(crate) has_all_topics: bool,
+    /// Why the last request had no answer.
+    pub(crate) failure: Option<Error>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Topic {
+    /// Zero before Kafka 2.8.
+    pub(crate) id: Uuid,
+    pub(crate) is_internal: bool,
+    /// By partition; never empty.
+    pub(crate) leaders: Vec<Leader>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Leader {
+    pub(crate) node: i32,
+    pub(crate) epoch: i32,
+}
+
+impl View {
+    pub(crate) fn leader(&self, at: &TopicPartition) -> Option<Leader> {
+        let leader = self.topics.get(&at.topic)?.leaders.get(usize::try_from(at.partition).ok()?)?;
+        self.brokers.contains_key(&leader.node).then_some(*leader)
+    }
+
+    pub(crate) fn id_of(&self, topic: &str) -> Uuid {
+        self.topics.get(topic).map_or(Uuid::ZERO, |topic| topic.id)
+    }
+
+    pub(crate) fn partition_count(&self, topic: &str) -> i32 {
+        self.topics.get(topic).map_or(0, |topic| topic.leaders.len() as i32)
+    }
+
+    /// Whether a broker has said anything of it.
+    pub(crate) fn tells_of(&self, topic: &str) -> bool {
+        self.topics.contains_key(topic) || self.missing.contains_key(topic)
+    }
+
+    /// Why [`View::leader`] has none.
+    pub(crate) fn obstacle(&self, at: &TopicPartition) -> Error {
+        let count = self.partition_count(&at.topic);
+        match (&self.failure, self.missing.get(&at.topic)) {
+            (Some(error), _) | (_, Some((error, _))) => error.clone(),
+            _ if count == 0 || (0..count).contains(&at.partition) => {
+                Error::refused(Code::LeaderNotAvailable, at, None)
+            }
+            _ => Error::refused(
+                Code::UnknownTopicOrPartition,
+                at,
+                Some(&format!("the topic's partitions are 0 to {}", count - 1)),
+            ),
+        }
+    }
+
+    /// One broker, 1, that leads these topics in `epoch`.
+    #[cfg(test)]
+    pub(crate) fn of(topics: &[(&str, usize)], epoch: i32) -> Arc<Self> {
+        let topics = topics.iter().zip(1..).map(|((name, count), id)| {
+            (
+                (*name).into(),
+                Arc::new(Topic {
+                    id: Uuid(id),
+                    is_internal: false,
+                    leaders: vec![Leader { node: 1, epoch }; *count],
+                }),
+            )
+        });
+        Arc::new(Self {
+            brokers: [1, 2].map(|id| (id, Address::new("b", id))).into(),
+            topics: topics.collect(),
+            ..Self::default()
+        })
+    }
+}
+
+/// What another core has learnt, or wants to know.
+#[derive(Debug, Default)]
+pub(crate) struct Hints {
+    pub(crate) is_stale: bool,
+    /// The topics of interest from here on, and whether all others are too.
+    pub(crate) wanted: Option<(BTreeSet<Arc<str>>, bool)>,
+    /// Out of refusals (KIP-951).
+    pub(crate) leaders: Vec<(TopicPartition, Leader)>,
+    pub(crate) brokers: Vec<(i32, Address)>,
+}
+
+impl Hints {
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_stale && self.wanted.is_none() && self.leaders.is_empty()
+    }
+
+    /// A broker has refused a partition, and may have named its leader.
+    pub(crate) fn moved(&mut self, view: &View, at: &TopicPartition, node: i32, epoch: i32) {
+        match node >= 0 && view.leader(at).is_some_and(|known| known.epoch < epoch) {
+            true => self.leaders.push((at.clone(), Leader { node, epoch })),
+            false => self.is_stale = true,
+        }
+    }
+}
+
+pub(crate) struct Metadata {
+    pub(crate) view: Arc<View>,
+    pub(crate) bootstrap: Vec<Address>,
+    /// Who is asked: the one that answered last, until it fails.
+    pub(crate) source: Address,
+    turn: usize,
+    wanted: BTreeSet<Arc<str>>,
+    wants_all: bool,
+    asked_for_all: bool,
+    /// Something new is wanted: no reason to wait.
+    is_urgent: bool,
+    is_stale: bool,
+    answered_at: MonoMs,
+    failing_since: Option<MonoMs>,
+    backoff: Backoff,
+    age_ms_max: u64,
+    propagation_ms: u64,
+    rebootstrap_ms: Option<u64>,
+    creates_topics: bool,
+}
+
+/// After so long without a request the next trouble is a new one.
+const CALM_MS: u64 = 5_000;
+
+impl Metadata {
+    pub(crate) fn new(values: &Values, seed: u64) -> Result<Self, Error> {
+        let key = "bootstrap.servers";
+        let parse =
+            |text| Address::parse(text).ok_or_else(|| values.error(key, format!("{text:?} is no HOST:PORT")));
+        let bootstrap: Vec<_> =
+            values.list(key).flat_map(str::split_whitespace).map(parse).collect::<Result<_, _>>()?;
+        let rebootstraps = values.text("metadata.recovery.strategy") == "rebootstrap";
+        Ok(Self {
+            source: bootstrap
+                .first()
+                .ok_or_else(|| values.error(key, "names no broker; give HOST:PORT"))?
+                .clone(),
+            bootstrap,
+            view: Arc::default(),
+            turn: 0,
+            wanted: BTreeSet::new(),
+            wants_all: false,
+            asked_for_all: false,
+            is_urgent: false,
+            is_stale: false,
+            answered_at: MonoMs(0),
+            failing_since: None,
+            backoff: Backoff::of(values, "retry.backoff", seed),
+            age_ms_max: values.number("metadata.max.age.ms"),
+            propagation_ms: values.number("topic.metadata.propagation.max.ms"),
+            rebootstrap_ms: rebootstraps.then(|| values.number("metadata.recovery.rebootstrap.trigger.ms")),
+            creates_topics: values.flag("allow.auto.create.topics"),
+        })
+    }
+
+    pub(crate) fn handle_hints(&mut self, hints: Hints) {
+        self.is_stale |= hints.is_stale;
+        if let Some((wanted, wants_all)) = hints.wanted {
+            self.is_urgent |= !wanted.is_subset(&self.wanted) || wants_all && !self.wants_all;
+            (self.wanted, self.wants_all) = (wanted, wants_all);
+        }
+        if hints.leaders.is_empty() {
+            return;
+        }
+        let mut view = View::clone(&self.view);
+        view.brokers.extend(hints.brokers);
+        for (at, leader) in hints.leaders {
+            let known = view
+                .topics
+                .get_mut(&at.topic)
+                .and_then(|topic| Arc::make_mut(topic).leaders.get_mut(at.partition as usize));
+            if let Some(known) = known.filter(|known| known.epoch < leader.epoch) {
+                *known = leader;
+            }
+        }
+        self.view = Arc::new(view);
+    }
+
+    /// The request for [`Metadata::source`], if one is due. One at a time.
+    pub(crate) fn poll(&mut self, timer: &mut Timer) -> Option<MetadataRequest> {
+        let due = if self.is_stale { MonoMs(0) } else { self.answered_at.plus_ms(self.age_ms_max) };
+        if !self.is_urgent && !timer.is_due(due.max(self.backoff.until)) {
+            return None;
+        }
+        if self.is_urgent || timer.now.since_ms(self.backoff.until) > CALM_MS {
+            self.backoff.reset();
+        }
+        Some(self.request())
+    }
+
+    pub(crate) fn request(&mut self) -> MetadataRequest {
+        (self.is_urgent, self.is_stale, self.asked_for_all) = (false, false, self.wants_all);
+        let topics = self
+            .wanted
+            .iter()
+            .map(|name| MetadataRequestTopic { name: Some(text(name)), ..Default::default() });
+        MetadataRequest {
+            topics: (!self.wants_all).then(|| topics.collect()),
+            allow_auto_topic_creation: self.creates_topics,
+            ..Default::default()
+        }
+    }
+
+    /// `has_epochs`: before version 9 they may be stale during a reassignment (KAFKA-9212).
+    pub(crate) fn handle_answer(&mut self, now: MonoMs, answer: Result<(MetadataResponse, bool), Error>) {
+        self.backoff.fail(now);
+        let answer = answer.and_then(|(answer, has_epochs)| {
+            Error::check(answer.error_code, &self.source, None)?;
+            match answer.brokers.is_empty() {
+                true => Err(Error::refused(
+                    Code::BrokerNotAvailable,
+                    &self.source,
+                    Some("it knows no broker yet"),
+                )),
+                false => Ok((answer, has_epochs)),
+            }
+        });
+        let (answer, has_epochs) = match answer {
+            Ok(answer) => answer,
+            Err(error) => return self.handle_failure(now, error),
+        };
+        (self.answered_at, self.failing_since) = (now, None);
+        let brokers = answer.brokers.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))).collect();
+        let mut view = View {
+            brokers,
+            controller: answer.controller_id,
+            has_all_topics: self.asked_for_all,
+            ..View::default()
+        };
+        for topic in &answer.topics {
+            let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
+            if topic.error_code == 0 && !topic.partitions.is_empty() {
+                view.topics.insert(name.clone(), Arc::new(self.merged(&name, topic, has_epochs)));
+            } else {
+                let code =
+                    if topic.error_code == 0 { Code::LeaderNotAvailable.code() } else { topic.error_code };
+                self.miss(&mut view, now, name, code);
+            }
+        }
+        for name in self.wanted.iter().filter(|_| self.asked_for_all) {
+            if !view.tells_of(name) {
+                self.miss(&mut view, now, name.clone(), Code::UnknownTopicOrPartition.code());
+            }
+        }
+        self.view = Arc::new(view);
+    }
+
+    fn miss(&self, view: &mut View, now: MonoMs, name: Arc<str>, code: i16) {
+        let error = Error::refused(code, format_args!("topic {name}"), None);
+        // A topic that is being created is unknown too, for a moment.
+        let final_at =
+            self.view.missing.get(&name).map_or(now.plus_ms(self.propagation_ms), |before| before.1);
+        let final_at = if error.is_retriable() { final_at } else { now };
+        view.missing.insert(name, (error, final_at));
+    }
+
+    fn merged(&self, name: &str, topic: &MetadataResponseTopic, has_epochs: bool) -> Topic {
+        // Without ids a lower epoch may be that of a new topic.
+        let before = self
+            .view
+            .topics
+            .get(name)
+            .filter(|before| before.id == topic.topic_id && before.id != Uuid::ZERO);
+        let mut leaders = before.map_or(Vec::new(), |before| before.leaders.clone());
+        leaders.resize(leaders.len().max(topic.partitions.len()), Leader { node: -1, epoch: -1 });
+        for partition in &topic.partitions {
+            let told = Leader {
+                node: partition.leader_id,
+                epoch: if has_epochs { partition.leader_epoch } else { -1 },
+            };
+            if let Some(known) = leaders
+                .get_mut(partition.partition_index as usize)
+                .filter(|known| told.epoch < 0 || known.epoch <= told.epoch)
+            {
+                *known = told;
+            }
+        }
+        Topic { id: topic.topic_id, is_internal: topic.is_internal, leaders }
+    }
+
+    fn handle_failure(&mut self, now: MonoMs, error: Error) {
+        let mut view = View::clone(&self.view);
+        let failing_ms = now.since_ms(*self.failing_since.get_or_insert(now));
+        if self
+            .rebootstrap_ms
+            .is_some_and(|ms| failing_ms >= ms || error.wire_code() == Code::RebootstrapRequired)
+        {
+            view.brokers.clear();
+        }
+        view.failure = Some(error);
+        (self.view, self.is_stale) = (Arc::new(view), true);
+        self.pass_over(&self.source.clone());
+    }
+
+    /// Turns to the next broker, and after the last to the bootstrap addresses (KIP-899).
+    pub(crate) fn pass_over(&mut self, failed: &Address) {
+        let bootstrap =
+            self.bootstrap.iter().filter(|_| self.rebootstrap_ms.is_some() || self.view.brokers.is_empty());
+        let all: Vec<_> = self.view.brokers.values().chain(bootstrap).collect();
+        for _ in 0..all.len() {
+            if self.source == *failed {
+                self.turn += 1;
+                self.source = all[self.turn % all.len()].clone();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_protocol::messages::metadata::{MetadataResponseBroker, MetadataResponsePartition};
+
+    use super::*;
+    use crate::config::Role;
+
+    fn tell(metadata: &mut Metadata, id: u128, leader_id: i32, leader_epoch: i32) -> i32 {
+        let brokers = [1, 2].map(|node_id| MetadataResponseBroker {
+            node_id,
+            host: "b".into(),
+            port: node_id,
+            rack: None,
+        });
+        let partitions = vec![MetadataResponsePartition { leader_id, leader_epoch, ..Default::default() }];
+        let topics = vec![MetadataResponseTopic {
+            name: Some("t".into()),
+            topic_id: Uuid(id),
+            partitions,
+            ..Default::default()
+        }];
+        metadata.handle_answer(
+            MonoMs(0),
+            Ok((MetadataResponse { brokers: brokers.into(), topics, ..Default::default() }, true)),
+        );
+        metadata.view.leader(&TopicPartition::new("t", 0)).unwrap().node
+    }
+
+    fn metadata() -> Metadata {
+        Metadata::new(&Values::of(Role::Any, "bootstrap.servers=SSL://[::1]").unwrap(), 1).unwrap()
+    }
+
+    #[test]
+    fn an_older_epoch_is_ignored_unless_the_topic_is_new() {
+        let mut it = metadata();
+        assert_eq!([tell(&mut it, 7, 1, 5), tell(&mut it, 7, 2, 4), tell(&mut it, 8, 2, 0)], [1, 1, 2]);
+    }
+
+    #[test]
+    fn a_refusal_that_names_the_leader_saves_the_request() {
+        let (mut it, mut hints, at) = (metadata(), Hints::default(), TopicPartition::new("t", 0));
+        tell(&mut it, 7, 1, 5);
+        hints.moved(&it.view, &at, 2, 6);
+        it.handle_hints(hints);
+        assert_eq!(it.view.leader(&at), Some(Leader { node: 2, epoch: 6 }));
+        assert_eq!([299_999, 300_000].map(|ms| it.poll(&mut Timer::at(MonoMs(ms))).is_some()), [false, true]);
+    }
+
+    #[test]
+    fn it_bootstraps_again_when_told_or_after_five_minutes() {
+        for (ms, code, is_again) in [
+            (299_999, Code::RequestTimedOut, false),
+            (300_000, Code::RequestTimedOut, true),
+            (1, Code::RebootstrapRequired, true),
+        ] {
+            let mut it = metadata();
+            tell(&mut it, 7, 1, 5);
+            it.handle_answer(MonoMs(0), Err(Error::left_out("all")));
+            it.handle_answer(MonoMs(ms), Err(Error::refused(code, "", None)));
+            assert_eq!(it.view.brokers.is_empty() && it.source.to_string() == "[::1]:9092", is_again);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! The bytes of one batch: records are written into it, it is compressed once, and its header is set when it is sent.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Waker;
+
+use bytes::Bytes;
+use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
+use klamm_protocol::records::{
+    self, Attributes, BATCH_HEADER_BYTES, BatchHeader, Codec, MAGIC_V2, NO_SEQUENCE, RecordIter, Scratch,
+};
+use klamm_protocol::time::MonoMs;
+
+use super::memory::Buffer;
+use super::receipt::{Outcome, Receipt};
+use crate::record::EncodedRecord;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
+}
+
+impl Identity {
+    pub(crate) const NONE: Self = Self { id: -1, epoch: -1 };
+}
+
+pub(crate) struct Batch {
+    /// Its identity too.
+    pub(crate) receipt: Arc<Receipt>,
+    header: BatchHeader,
+    body: Body,
+    pub(crate) created_at: MonoMs,
+    pub(crate) sequence: Option<i32>,
+    pub(crate) is_in_flight: bool,
+    pub(crate) failures: u32,
+    /// It has come back; so have both halves of one that was split, which costs no retry.
+    pub(crate) is_retried: bool,
+    pub(crate) may_be_written: bool,
+}
+
+enum Body {
+    Open(Buffer),
+    /// Somebody compresses it outside the lock; its place in the queue is kept.
+    Away,
+    Closed(Arc<Buffer>),
+}
+
+/// A reference that keeps the buffer charged while a socket has it.
+struct Lent(Arc<Buffer>);
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.bytes
+    }
+}
+
+/// A batch that is to be compressed.
+pub(crate) struct Packing {
+    pub(crate) receipt: Arc<Receipt>,
+    buffer: Buffer,
+    compression: (Codec, i32),
+    /// Bytes after by bytes before.
+    pub(crate) ratio: f64,
+}
+
+impl Packing {
+    pub(crate) fn run(&mut self, out: &mut Vec<u8>, scratch: &mut Scratch) {
+        let ((codec, level), bytes) = (self.compression, &mut self.buffer.bytes);
+        out.clear();
+        records::compress(codec, level, &bytes[BATCH_HEADER_BYTES..], out, scratch);
+        let size_bytes = BATCH_HEADER_BYTES + out.len();
+        if size_bytes >= bytes.len() {
+            self.compression.0 = Codec::None;
+            return;
+        }
+        self.ratio = size_bytes as f64 / bytes.len() as f64;
+        bytes.truncate(BATCH_HEADER_BYTES);
+        if size_bytes <= bytes.capacity() / 2 {
+            self.buffer.resize(size_bytes);
+        }
+        self.buffer.bytes.extend_from_slice(out);
+    }
+}
+
+impl Batch {
+    pub(crate) fn open(receipt: Arc<Receipt>, mut buffer: Buffer, timestamp_ms: i64, now: MonoMs) -> Self {
+        buffer.bytes.resize(BATCH_HEADER_BYTES, 0);
+        let header = BatchHeader {
+            base_offset: Offset(0),
+            batch_bytes: 0,
+            leader_epoch: LeaderEpoch(-1),
+            magic: MAGIC_V2,
+            crc: 0,
+            attributes: Attributes(0),
+            last_offset_delta: -1,
+            base_timestamp: timestamp_ms,
+            max_timestamp: timestamp_ms,
+            producer_id: ProducerId(-1),
+            producer_epoch: ProducerEpoch(-1),
+            base_sequence: NO_SEQUENCE,
+            record_count: 0,
+        };
+        Self {
+            receipt,
+            header,
+            body: Body::Open(buffer),
+            created_at: now,
+            sequence: None,
+            is_in_flight: false,
+            failures: 0,
+            is_retried: false,
+            may_be_written: false,
+        }
+    }
+
+    pub(crate) fn record_count(&self) -> i32 {
+        self.header.record_count
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        match &self.body {
+            Body::Open(buffer) => buffer.bytes.len(),
+            Body::Closed(buffer) => buffer.bytes.len(),
+            Body::Away => 0,
+        }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.body, Body::Open(_))
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self.body, Body::Closed(_))
+    }
+
+    /// Whether it is open and takes `more_bytes` within `limit_bytes`; it grows for that if the memory allows.
+    pub(crate) fn make_room(&mut self, more_bytes: usize, limit_bytes: usize) -> bool {
+        let Body::Open(buffer) = &mut self.body else { return false };
+        let size_bytes = buffer.bytes.len() + more_bytes;
+        size_bytes <= limit_bytes && (size_bytes <= buffer.bytes.capacity() || buffer.resize(size_bytes))
+    }
+
+    /// Gives the record's index.
+    pub(crate) fn push(&mut self, record: &EncodedRecord<'_>) -> i32 {
+        let (Body::Open(buffer), header) = (&mut self.body, &mut self.header) else {
+            unreachable!("room was made")
+        };
+        let (index, delta_ms) = (header.record_count, record.timestamp_ms - header.base_timestamp);
+        records::write_record(&mut buffer.bytes, delta_ms, index, record.key, record.value, record.headers);
+        header.max_timestamp = header.max_timestamp.max(record.timestamp_ms);
+        (header.last_offset_delta, header.record_count) = (index, index + 1);
+        index
+    }
+
+    pub(crate) fn close(&mut self, compression: (Codec, i32)) -> Option<Packing> {
+        let Body::Open(buffer) = std::mem::replace(&mut self.body, Body::Away) else {
+            unreachable!("it is closed once")
+        };
+        self.receipt.is_hurried.store(true, Relaxed);
+        if compression.0 == Codec::None {
+            self.body = Body::Closed(Arc::new(buffer));
+            return None;
+        }
+        Some(Packing { receipt: self.receipt.clone(), buffer, compression, ratio: 1.0 })
+    }
+
+    pub(crate) fn handle_packed(&mut self, packed: Packing) {
+        self.header.attributes = self.header.attributes.with_compression(packed.compression.0);
+        self.body = Body::Closed(Arc::new(packed.buffer));
+    }
+
+    /// What goes into a request. A retry keeps its bytes; only new numbers make a new header.
+    pub(crate) fn stamped(&mut self, identity: Identity, is_transactional: bool) -> Bytes {
+        let Body::Closed(buffer) = &mut self.body else { unreachable!("only closed batches are sent") };
+        let header = BatchHeader {
+            batch_bytes: buffer.bytes.len() as u32,
+            attributes: self.header.attributes.with_transactional(is_transactional),
+            producer_id: ProducerId(identity.id),
+            producer_epoch: ProducerEpoch(identity.epoch),
+            base_sequence: self.sequence.unwrap_or(NO_SEQUENCE),
+            ..self.header
+        };
+        if header != self.header {
+            let (head, body) =
+                Arc::make_mut(buffer).bytes.split_first_chunk_mut().expect("its place was left free");
+            self.header = BatchHeader { crc: header.crc_of(body), ..header };
+            self.header.write_to(head);
+        }
+        Bytes::from_owner(Lent(buffer.clone()))
+    }
+
+    /// Two open batches with its records and their sequences (KIP-126); deliveries follow their record.
+    pub(crate) fn split(self) -> [Self; 2] {
+        let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are too large") };
+        let packed = Bytes::from_owner(Lent(buffer.clone())).slice(BATCH_HEADER_BYTES..);
+        let codec = self.header.attributes.compression().expect("ours");
+        let payload =
+            records::decompress(codec, &packed, i32::MAX as usize, &mut Scratch::new()).expect("ours");
+        let all: Vec<_> = RecordIter::new(&self.header, &payload)
+            .flatten()
+            .map(|it| (it, it.headers.collect::<Vec<_>>()))
+            .collect();
+        let all: Vec<_> = all
+            .iter()
+            .map(|(it, headers)| EncodedRecord {
+                timestamp_ms: it.timestamp,
+                key: it.key,
+                value: it.value,
+                headers,
+                ..Default::default()
+            })
+            .collect();
+        let at = all.len() / 2;
+        let halves = [0..at, at..all.len()].map(|range| {
+            let (sequence, records) =
+                (self.sequence.map(|first| sequence_after(first, range.start as i32)), &all[range]);
+            let size_bytes =
+                BATCH_HEADER_BYTES + records.iter().map(EncodedRecord::size_bytes_max).sum::<usize>();
+            let receipt = Receipt::new(self.receipt.partition.clone(), Waker::noop().clone());
+            let mut half = Self::open(
+                receipt,
+                buffer.memory.overdraw(Vec::with_capacity(size_bytes)),
+                records[0].timestamp_ms,
+                self.created_at,
+            );
+            records.iter().for_each(|record| _ = half.push(record));
+            Self {
+                sequence,
+                failures: self.failures,
+                is_retried: self.is_retried,
+                may_be_written: self.may_be_written,
+                ..half
+            }
+        });
+        self.receipt
+            .outcome
+            .keep(Outcome::Split(at as i32, halves.each_ref().map(|half| half.receipt.clone())));
+        halves
+    }
+}
+
+/// Sequences wrap from 2^31 - 1 to 0.
+pub(crate) fn sequence_after(sequence: i32, count: i32) -> i32 {
+    sequence.wrapping_add(count) & i32::MAX
+}

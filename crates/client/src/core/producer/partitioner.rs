@@ -1,0 +1,76 @@
+//! Which partition a record goes to.
+
+use std::sync::Arc;
+
+use crate::core::timing::Dice;
+use crate::record::EncodedRecord;
+
+pub(crate) type Own = Arc<dyn Fn(&EncodedRecord<'_>, i32) -> Option<i32> + Send + Sync>;
+
+#[derive(Clone)]
+pub(crate) enum Partitioner {
+    /// The hash of a key; `None` leaves the record to the sticky choice.
+    Hashing(fn(Option<&[u8]>) -> Option<u32>),
+    RoundRobin,
+    Own(Own),
+}
+
+impl Partitioner {
+    /// By librdkafka's names; `murmur2_random` is Java's.
+    pub(crate) fn named(name: &str) -> Self {
+        Self::Hashing(match name {
+            "roundrobin" => return Self::RoundRobin,
+            "random" => |_| None,
+            "consistent" => |key| Some(crc_fast::crc32_iso_hdlc(key.unwrap_or_default())),
+            "consistent_random" => |key| key.filter(|key| !key.is_empty()).map(crc_fast::crc32_iso_hdlc),
+            "fnv1a" => |key| Some(fnv1a(key.unwrap_or_default())),
+            "fnv1a_random" => |key| key.map(fnv1a),
+            "murmur2" => |key| Some(murmur2(key.unwrap_or_default())),
+            _ => |key| key.map(murmur2),
+        })
+    }
+
+    /// `turn` is the topic's own counter.
+    pub(crate) fn choose(&self, record: &EncodedRecord<'_>, count: i32, turn: &mut i32) -> Option<i32> {
+        record.partition.or_else(|| match self {
+            Self::Hashing(hash) => Some((hash(record.key)? % count as u32) as i32),
+            Self::RoundRobin => Some(std::mem::replace(turn, (*turn + 1) % count) % count),
+            Self::Own(own) => own(record, count),
+        })
+    }
+}
+
+/// Of partitions with the lengths of their queues one, the likelier the shorter its queue (KIP-794).
+pub(crate) fn by_weight(queues: &[(i32, usize)], dice: &mut Dice) -> Option<i32> {
+    let longest = queues.iter().map(|queue| queue.1).max()?;
+    let weight = |queue: &(i32, usize)| (longest + 1 - queue.1) as i64;
+    let mut lot = dice.below(queues.iter().map(weight).sum::<i64>() as u64) as i64;
+    let drawn = queues.iter().find(|queue| {
+        lot -= weight(queue);
+        lot < 0
+    });
+    drawn.map(|queue| queue.0)
+}
+
+/// MurmurHash2 with Kafka's seed, without its sign.
+pub(crate) fn murmur2(key: &[u8]) -> u32 {
+    let mix = |value: u32| value.wrapping_mul(0x5bd1_e995);
+    let (words, tail) = key.as_chunks::<4>();
+    let mut hash = words.iter().fold(0x9747_b28c ^ key.len() as u32, |hash, word| {
+        let word = mix(u32::from_le_bytes(*word));
+        mix(hash) ^ mix(word ^ word >> 24)
+    });
+    if !tail.is_empty() {
+        hash = mix(hash ^ tail.iter().rfold(0, |word, byte| word << 8 | u32::from(*byte)));
+    }
+    hash = mix(hash ^ hash >> 13);
+    (hash ^ hash >> 15) & 0x7fff_ffff
+}
+
+/// As Sarama has it.
+fn fnv1a(key: &[u8]) -> u32 {
+    key.iter()
+        .fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+        .cast_signed()
+        .unsigned_abs()
+}

@@ -1,0 +1,108 @@
+//! A producer's properties, and the rules between them.
+
+use klamm_protocol::records::Codec;
+use klamm_protocol::wire::WireStr;
+
+use super::partitioner::Partitioner;
+use crate::config::Values;
+use crate::error::Error;
+use crate::partition::text;
+
+/// A broker remembers so many batches of a producer.
+const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
+
+#[derive(Clone)]
+pub(crate) struct Settings {
+    pub(crate) acks: i16,
+    pub(crate) is_idempotent: bool,
+    pub(crate) retries: u32,
+    pub(crate) in_flight_max: usize,
+    pub(crate) batch_bytes: usize,
+    pub(crate) linger_ms: u64,
+    /// `linger.ms` is not set, so who waits for a record ends its linger.
+    pub(crate) can_hurry: bool,
+    pub(crate) memory_bytes: usize,
+    pub(crate) request_bytes_max: usize,
+    pub(crate) request_timeout_ms: i32,
+    pub(crate) delivery_timeout_ms: u64,
+    pub(crate) topic_idle_ms_max: u64,
+    pub(crate) compression: (Codec, i32),
+    pub(crate) partitioner: Partitioner,
+    pub(crate) is_adaptive: bool,
+    pub(crate) transactional_id: Option<WireStr>,
+    pub(crate) transaction_timeout_ms: i32,
+}
+
+impl Settings {
+    pub(crate) fn of(values: &Values) -> Result<Self, Error> {
+        let in_flight = "max.in.flight.requests.per.connection";
+        let (acks, retries, in_flight_max) =
+            (values.text("acks").parse().unwrap_or(-1), values.number("retries"), values.number(in_flight));
+        let transactional_id = values.optional("transactional.id").map(text);
+        let obstacles = [
+            ("enable.idempotence", !values.flag("enable.idempotence"), "true"),
+            ("acks", acks != -1, "all"),
+            ("retries", retries == 0, "1 or more"),
+        ];
+        let obstacle = obstacles.into_iter().find(|obstacle| obstacle.1);
+        // As in Java: where idempotence is only the default, it gives way to acks and retries.
+        let is_demanded = transactional_id.is_some()
+            || values.is_given("enable.idempotence") && values.flag("enable.idempotence");
+        let refuse = |key, allowed| {
+            values.error(
+                key,
+                format!(
+                    "{} does not go with idempotence or transactions; allowed: {allowed}",
+                    values.text(key)
+                ),
+            )
+        };
+        match obstacle {
+            Some((key, _, allowed)) if is_demanded => return Err(refuse(key, allowed)),
+            None if in_flight_max > IDEMPOTENT_IN_FLIGHT_MAX => return Err(refuse(in_flight, "1 to 5")),
+            _ => {}
+        }
+        let (linger_ms, delivery_ms) =
+            (values.number::<u64>("linger.ms"), values.number::<u64>("delivery.timeout.ms"));
+        let least_ms = linger_ms + values.number::<u64>("request.timeout.ms");
+        // librdkafka's users set this one alone, and it bounds a request too.
+        let is_given = values.is_given("delivery.timeout.ms");
+        if is_given
+            && (delivery_ms <= linger_ms || delivery_ms < least_ms && values.is_given("request.timeout.ms"))
+        {
+            return Err(values.error(
+                "delivery.timeout.ms",
+                format!("{delivery_ms} is less than linger.ms and request.timeout.ms together, {least_ms}"),
+            ));
+        }
+        let codec = Codec::ALL
+            .into_iter()
+            .find(|codec| codec.name() == values.text("compression.type"))
+            .unwrap_or_default();
+        let level = match codec {
+            Codec::None | Codec::Snappy => 0,
+            _ => values.number(&format!("compression.{}.level", codec.name())),
+        };
+        let partitioner =
+            if values.flag("partitioner.ignore.keys") { "random" } else { values.text("partitioner.class") };
+        Ok(Self {
+            acks,
+            retries,
+            in_flight_max,
+            linger_ms,
+            transactional_id,
+            is_idempotent: obstacle.is_none(),
+            batch_bytes: values.number("batch.size"),
+            can_hurry: !values.is_given("linger.ms"),
+            memory_bytes: usize::try_from(values.number::<u64>("buffer.memory")).unwrap_or(usize::MAX),
+            request_bytes_max: values.number("max.request.size"),
+            request_timeout_ms: values.number("request.timeout.ms"),
+            delivery_timeout_ms: if is_given { delivery_ms } else { delivery_ms.max(least_ms) },
+            topic_idle_ms_max: values.number("metadata.max.idle.ms"),
+            compression: (codec, level),
+            partitioner: Partitioner::named(partitioner),
+            is_adaptive: values.flag("partitioner.adaptive.partitioning.enable"),
+            transaction_timeout_ms: values.number("transaction.timeout.ms"),
+        })
+    }
+}

@@ -1,0 +1,47 @@
+//! A result that a core gives once and that any number of callers wait for.
+
+use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::task::{Context, Poll, Waker};
+
+#[derive(Debug)]
+pub(crate) struct Promise<T> {
+    value: OnceLock<T>,
+    wakers: Mutex<Vec<Waker>>,
+}
+
+impl<T> Default for Promise<T> {
+    fn default() -> Self {
+        Self { value: OnceLock::new(), wakers: Mutex::default() }
+    }
+}
+
+impl<T> Promise<T> {
+    pub(crate) fn keep(&self, value: T) {
+        assert!(self.value.set(value).is_ok(), "a result is given once");
+        let wakers = std::mem::take(&mut *lock(&self.wakers));
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    pub(crate) fn get(&self) -> Option<&T> {
+        self.value.get()
+    }
+
+    pub(crate) fn poll(&self, context: &Context<'_>) -> Poll<&T> {
+        if self.get().is_none() {
+            let mut wakers = lock(&self.wakers);
+            if !wakers.last().is_some_and(|last| last.will_wake(context.waker())) {
+                wakers.push(context.waker().clone());
+            }
+        }
+        self.get().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    pub(crate) async fn wait(&self) -> &T {
+        std::future::poll_fn(|context| self.poll(context)).await
+    }
+}
+
+/// A partitioner of the user's that panics does so before anything has changed, so the state behind the lock is whole.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,0 +1,101 @@
+//! What a core's task waits for: the answers to its requests, a signal, a time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake};
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::task::AtomicWaker;
+use klamm_protocol::time::MonoMs;
+
+use super::runtime::{BoxFuture, Runtime};
+use crate::core::timing::NEVER;
+
+/// Tells one task that there is something to look at.
+#[derive(Default)]
+pub(crate) struct Signal {
+    is_raised: AtomicBool,
+    waker: AtomicWaker,
+}
+
+impl Signal {
+    pub(crate) fn raise(&self) {
+        if !self.is_raised.swap(true, Ordering::AcqRel) {
+            self.waker.wake();
+        }
+    }
+
+    pub(crate) fn take(&self, context: &Context<'_>) -> bool {
+        self.waker.register(context.waker());
+        self.is_raised.swap(false, Ordering::AcqRel)
+    }
+
+    pub(crate) async fn raised(&self) {
+        std::future::poll_fn(|context| if self.take(context) { Poll::Ready(()) } else { Poll::Pending })
+            .await;
+    }
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.raise();
+    }
+}
+
+/// A sleep that is only set anew for an earlier time: to wake too soon costs less than a timer for each request.
+#[derive(Default)]
+pub(crate) struct Alarm(Option<(MonoMs, BoxFuture<'static, ()>)>);
+
+impl Alarm {
+    pub(crate) fn has_rung(&mut self, context: &mut Context<'_>, runtime: &dyn Runtime, at: MonoMs) -> bool {
+        if at < self.0.as_ref().map_or(NEVER, |set| set.0) {
+            self.0 = Some((at, runtime.sleep_until(at)));
+        }
+        self.0.take_if(|(_, sleep)| sleep.as_mut().poll(context).is_ready()).is_some()
+    }
+}
+
+/// An answer, with the handler of core `C` that it is for.
+pub(crate) type Answered<C> = Box<dyn FnOnce(&mut C, MonoMs) + Send>;
+
+pub(crate) struct Calls<C> {
+    under_way: FuturesUnordered<BoxFuture<'static, Answered<C>>>,
+    alarm: Alarm,
+}
+
+impl<C> Calls<C> {
+    pub(crate) fn new() -> Self {
+        Self { under_way: FuturesUnordered::new(), alarm: Alarm::default() }
+    }
+
+    pub(crate) fn start<T: Send + 'static>(
+        &mut self,
+        call: impl Future<Output = T> + Send + 'static,
+        handle: impl FnOnce(&mut C, MonoMs, T) + Send + 'static,
+    ) {
+        self.under_way.push(Box::pin(async move {
+            let answer = call.await;
+            Box::new(move |core: &mut C, now| handle(core, now, answer)) as Answered<C>
+        }));
+    }
+
+    /// All that are answered; none when it was the signal or the time.
+    pub(crate) async fn next(
+        &mut self,
+        runtime: &dyn Runtime,
+        signal: &Signal,
+        at: MonoMs,
+    ) -> Vec<Answered<C>> {
+        std::future::poll_fn(|context| {
+            let mut answered = Vec::new();
+            while let Poll::Ready(Some(one)) = self.under_way.poll_next_unpin(context) {
+                answered.push(one);
+            }
+            match signal.take(context) || !answered.is_empty() || self.alarm.has_rung(context, runtime, at) {
+                true => Poll::Ready(answered),
+                false => Poll::Pending,
+            }
+        })
+        .await
+    }
+}

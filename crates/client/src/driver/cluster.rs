@@ -1,0 +1,304 @@
+//! One client's connections to its cluster, its metadata, and where its coordinators are.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
+use klamm_protocol::messages::metadata::MetadataRequest;
+use klamm_protocol::wire::WireStr;
+
+use super::calls::Signal;
+use super::dialer::{Dialer, Link};
+use super::oauth::TokenSource;
+use super::runtime::{BoxFuture, Runtime};
+use crate::config::Values;
+use crate::core::api::Ask;
+use crate::core::metadata::{Address, Hints, Metadata, View};
+use crate::core::promise::lock;
+use crate::core::timing::{Backoff, Timer};
+use crate::error::Error;
+
+/// A broker answers in order, so what may wait there has a connection of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lane {
+    /// Produce or Fetch.
+    Records,
+    /// A member's own group.
+    Group,
+    Other,
+}
+
+/// Whom to ask.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Target {
+    Any,
+    Broker(i32),
+    At(Address),
+    Coordinator(KeyType, WireStr),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyType {
+    Group = 0,
+    Transaction = 1,
+}
+
+pub(crate) struct Cluster {
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) values: Values,
+    pub(crate) tokens: Option<TokenSource>,
+    /// For the task of the producer or consumer; raised with every new view too.
+    pub(crate) signal: Arc<Signal>,
+    dialer: Dialer,
+    metadata: Mutex<Metadata>,
+    metadata_signal: Arc<Signal>,
+    slots: Mutex<BTreeMap<(Address, Lane), Arc<Slot>>>,
+    coordinators: Mutex<BTreeMap<Target, Address>>,
+}
+
+/// The place of one connection. Who dials holds its lock; who waits for that shares the outcome.
+type Slot = tokio::sync::Mutex<Dialing>;
+
+struct Dialing {
+    link: Option<Link>,
+    failure: Option<(Error, klamm_protocol::time::MonoMs)>,
+    was_ever_reached: bool,
+    reconnect: Backoff,
+    setup: Backoff,
+}
+
+impl Cluster {
+    /// Asks each bootstrap address once, until one answers.
+    pub(crate) async fn connect(
+        values: Values,
+        runtime: Arc<dyn Runtime>,
+        tokens: Option<TokenSource>,
+    ) -> Result<Arc<Self>, Error> {
+        let metadata = Metadata::new(&values, runtime.random() as u64)?;
+        let bootstrap = metadata.bootstrap.clone();
+        let this = Arc::new(Self {
+            dialer: Dialer::new(&values, runtime.clone(), tokens.clone())?,
+            runtime,
+            values,
+            tokens,
+            signal: Arc::default(),
+            metadata: Mutex::new(metadata),
+            metadata_signal: Arc::default(),
+            slots: Mutex::default(),
+            coordinators: Mutex::default(),
+        });
+        for address in bootstrap {
+            lock(&this.metadata).source = address;
+            let request = lock(&this.metadata).request();
+            Box::pin(this.refresh(request)).await;
+            if !this.view().failure.as_ref().is_some_and(Error::is_retriable) {
+                break;
+            }
+        }
+        this.view().failure.clone().map_or(Ok(()), Err)?;
+        this.runtime.spawn(Box::pin(follow(
+            Arc::downgrade(&this),
+            this.runtime.clone(),
+            this.metadata_signal.clone(),
+        )));
+        Ok(this)
+    }
+
+    pub(crate) fn view(&self) -> Arc<View> {
+        lock(&self.metadata).view.clone()
+    }
+
+    pub(crate) fn backoff(&self, stem: &str) -> Backoff {
+        Backoff::of(&self.values, stem, self.runtime.random() as u64)
+    }
+
+    pub(crate) fn hint(&self, hints: Hints) {
+        if !hints.leaders.is_empty() {
+            self.signal.raise();
+        }
+        if !hints.is_empty() {
+            lock(&self.metadata).handle_hints(hints);
+            self.metadata_signal.raise();
+        }
+    }
+
+    async fn refresh(&self, request: MetadataRequest) {
+        let address = lock(&self.metadata).source.clone();
+        let answer = async {
+            let link = self.link_to(&address, Lane::Other).await?;
+            let has_epochs = link.served.choose(&request, i16::MAX)? >= 9;
+            Ok((link.ask(request, i16::MAX).await?, has_epochs))
+        };
+        let answer = answer.await;
+        lock(&self.metadata).handle_answer(self.runtime.mono(), answer);
+        self.signal.raise();
+    }
+
+    /// One try; the caller decides about another.
+    pub(crate) fn ask<R: Ask>(
+        self: &Arc<Self>,
+        target: Target,
+        lane: Lane,
+        request: R,
+    ) -> BoxFuture<'static, Result<R::Response, Error>> {
+        self.ask_up_to(target, lane, request, i16::MAX)
+    }
+
+    pub(crate) fn ask_up_to<R: Ask>(
+        self: &Arc<Self>,
+        target: Target,
+        lane: Lane,
+        request: R,
+        version_max: i16,
+    ) -> BoxFuture<'static, Result<R::Response, Error>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let (address, link) = this.link(&target, lane).await?;
+            let answer =
+                link.ask(request, version_max).await.inspect_err(|error| this.doubt(&address, error))?;
+            if let Some(Code::NotCoordinator | Code::CoordinatorNotAvailable) =
+                R::coordinator_code(&answer).map(Code::of)
+            {
+                lock(&this.coordinators).remove(&target);
+            }
+            Ok(answer)
+        })
+    }
+
+    pub(crate) async fn link(
+        self: &Arc<Self>,
+        target: &Target,
+        lane: Lane,
+    ) -> Result<(Address, Link), Error> {
+        let address = self.address_of(target).await?;
+        let link = self.link_to(&address, lane).await.inspect_err(|error| self.doubt(&address, error))?;
+        Ok((address, link))
+    }
+
+    /// Whatever was known to be at `address` may be elsewhere.
+    fn doubt(&self, address: &Address, error: &Error) {
+        if error.is_retriable() {
+            lock(&self.coordinators).retain(|_, known| known != address);
+            lock(&self.metadata).pass_over(address);
+            self.hint(Hints { is_stale: true, ..Hints::default() });
+        }
+    }
+
+    async fn address_of(self: &Arc<Self>, target: &Target) -> Result<Address, Error> {
+        let (key_type, key) = match target {
+            Target::Any => return Ok(lock(&self.metadata).source.clone()),
+            Target::At(address) => return Ok(address.clone()),
+            Target::Broker(id) => {
+                return self.view().brokers.get(id).cloned().ok_or_else(|| {
+                    self.hint(Hints { is_stale: true, ..Hints::default() });
+                    Error::refused(Code::BrokerNotAvailable, format_args!("broker {id}"), None)
+                });
+            }
+            Target::Coordinator(key_type, key) => (*key_type as i8, key),
+        };
+        if let Some(known) = lock(&self.coordinators).get(target) {
+            return Ok(known.clone());
+        }
+        let request =
+            FindCoordinatorRequest { key_type, coordinator_keys: vec![key.clone()], ..Default::default() };
+        let found = self
+            .ask(Target::Any, Lane::Other, request)
+            .await?
+            .coordinators
+            .pop()
+            .ok_or_else(|| Error::left_out(key))?;
+        Error::check(found.error_code, key, found.error_message.as_deref())?;
+        let address = Address::new(&found.host, found.port);
+        lock(&self.coordinators).insert(target.clone(), address.clone());
+        Ok(address)
+    }
+
+    async fn link_to(&self, address: &Address, lane: Lane) -> Result<Link, Error> {
+        let fresh = || {
+            let (reconnect, setup) =
+                (self.backoff("reconnect.backoff"), self.backoff("socket.connection.setup.timeout"));
+            Arc::new(Slot::new(Dialing {
+                link: None,
+                failure: None,
+                was_ever_reached: false,
+                reconnect,
+                setup,
+            }))
+        };
+        let (slot, asked_at) = (
+            lock(&self.slots).entry((address.clone(), lane)).or_insert_with(fresh).clone(),
+            self.runtime.mono(),
+        );
+        let mut slot = slot.lock().await;
+        match (&slot.link, &slot.failure) {
+            (Some(link), _) if link.is_ready(asked_at) => Ok(link.clone()),
+            (_, Some((error, failed_at))) if *failed_at > asked_at => Err(error.clone()),
+            _ => Box::pin(self.dial(address, &mut slot)).await,
+        }
+    }
+
+    async fn dial(&self, address: &Address, slot: &mut Dialing) -> Result<Link, Error> {
+        if slot.reconnect.until > self.runtime.mono() {
+            self.runtime.sleep_until(slot.reconnect.until).await;
+        }
+        let deadline = slot.setup.fail(self.runtime.mono());
+        let silent = || Error::Network {
+            address: address.to_string(),
+            reason: "no answer within socket.connection.setup.timeout.ms".to_owned(),
+        };
+        let mut dialed = self
+            .runtime
+            .until(deadline, self.dialer.dial(address, slot.link.take()))
+            .await
+            .unwrap_or_else(|| Err(silent()));
+        let now = self.runtime.mono();
+        match &mut dialed {
+            Ok(link) => {
+                slot.reconnect.reset();
+                slot.setup.reset();
+                (slot.link, slot.failure, slot.was_ever_reached) = (Some(link.clone()), None, true);
+            }
+            Err(error) => {
+                let metadata = lock(&self.metadata);
+                if let Error::Network { reason, .. } = error
+                    && !slot.was_ever_reached
+                    && !metadata.bootstrap.contains(address)
+                {
+                    let first = &metadata.bootstrap[0];
+                    reason.push_str(&format!(
+                        "; the cluster at {first} names this address, so look at its advertised.listeners"
+                    ));
+                }
+                // The first connection's failure is the caller's to tell.
+                if slot.failure.replace((error.clone(), now)).is_none() && !metadata.view.brokers.is_empty() {
+                    tracing::warn!("{error}");
+                }
+            }
+        }
+        // After a success too: a broker that greets and then closes is not dialed in a loop.
+        slot.reconnect.fail(now);
+        dialed
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.metadata_signal.raise();
+    }
+}
+
+/// Keeps the metadata fresh for as long as anybody has the cluster.
+async fn follow(cluster: Weak<Cluster>, runtime: Arc<dyn Runtime>, signal: Arc<Signal>) {
+    while let Some(cluster) = cluster.upgrade() {
+        let mut timer = Timer::at(runtime.mono());
+        let request = lock(&cluster.metadata).poll(&mut timer);
+        match request {
+            Some(request) => cluster.refresh(request).await,
+            None => {
+                drop(cluster);
+                runtime.until(timer.next, signal.raised()).await;
+            }
+        }
+    }
+}

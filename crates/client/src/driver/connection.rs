@@ -1,0 +1,246 @@
+//! A connection's task, which moves bytes between its socket and its core, and the handle that requests go in by.
+
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes, BytesMut};
+use klamm_protocol::messages::produce::ProduceRequest;
+use klamm_protocol::wire::{EncodeError, Part, Request, WireStr, decode_response, encode_request_parts};
+use tokio::io::{AsyncReadExt, AsyncWrite};
+
+use super::calls::{Alarm, Signal};
+use super::runtime::{Runtime, Stream};
+use super::tls;
+use crate::core::connection::{Connection as Core, Limits, Reply};
+use crate::core::promise::lock;
+use crate::core::timing::Timer;
+use crate::error::Error;
+
+/// Parts of one write: a request for 64 partitions, or several for fewer.
+const SLICES_MAX: usize = 128;
+
+#[derive(Clone)]
+pub(crate) struct Settings {
+    pub(crate) client_id: WireStr,
+    pub(crate) timeout_ms: u64,
+    pub(crate) limits: Limits,
+    /// What it may mean when the other side closes before its first answer, and before its second.
+    pub(crate) advice: [&'static str; 2],
+}
+
+/// A connection that takes any request in any version; it closes with its last handle and answer.
+#[derive(Clone)]
+pub struct Connection(Arc<Handle>);
+
+struct Handle(Arc<Shared>);
+
+struct Shared {
+    core: Mutex<Core>,
+    signal: Signal,
+    runtime: Arc<dyn Runtime>,
+    address: String,
+    settings: Settings,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.change(|core| core.end(Error::Closed));
+    }
+}
+
+impl Shared {
+    fn change<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
+        let result = change(&mut lock(&self.core));
+        self.signal.raise();
+        result
+    }
+}
+
+impl Connection {
+    pub(crate) fn over(
+        stream: Box<dyn Stream>,
+        runtime: &Arc<dyn Runtime>,
+        address: String,
+        settings: Settings,
+    ) -> Self {
+        let core = Mutex::new(Core::new(address.clone(), settings.limits, runtime.mono()));
+        let shared =
+            Arc::new(Shared { core, signal: Signal::default(), runtime: runtime.clone(), address, settings });
+        let mut task = Task {
+            shared: Handle(shared.clone()),
+            stream,
+            out: VecDeque::new(),
+            input: BytesMut::with_capacity(1024),
+            alarm: Alarm::default(),
+        };
+        runtime.spawn(Box::pin(std::future::poll_fn(move |context| task.poll(context))));
+        Self(Arc::new(Handle(shared)))
+    }
+
+    fn shared(&self) -> &Shared {
+        &self.0.0
+    }
+
+    /// False once it has ended, for whatever reason.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        lock(&self.shared().core).is_open()
+    }
+
+    /// Sends at once, behind all that was sent before, whether or not the answer is awaited.
+    pub fn call<R: Request>(
+        &self,
+        request: &R,
+        version: i16,
+    ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
+        self.call_patiently(request, version, 0)
+    }
+
+    pub(crate) fn call_patiently<R: Request>(
+        &self,
+        request: &R,
+        version: i16,
+        patience_ms: u64,
+    ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
+        let (this, reply) = (self.clone(), self.send(request, version, patience_ms, true));
+        async move { this.decode::<R>(reply?.wait().await.clone()?, version) }
+    }
+
+    /// Sends with `acks=0`, which has no answer; ends when it is written.
+    pub fn tell(
+        &self,
+        request: &ProduceRequest,
+        version: i16,
+    ) -> impl Future<Output = Result<(), Error>> + use<> {
+        let (this, reply) = (self.clone(), self.send(request, version, 0, false));
+        async move { reply?.wait().await.clone().map(|_| drop(this)) }
+    }
+
+    pub(crate) fn send<R: Request>(
+        &self,
+        request: &R,
+        version: i16,
+        patience_ms: u64,
+        has_answer: bool,
+    ) -> Result<Reply, Error> {
+        let Shared { runtime, settings, .. } = self.shared();
+        let encode = |correlation_id| {
+            let bytes = |part| match part {
+                Part::Bytes(bytes) => Ok(bytes),
+                Part::External { .. } => Err(EncodeError::ExternalRecords),
+            };
+            let parts = encode_request_parts(request, version, correlation_id, &settings.client_id);
+            parts.and_then(|parts| parts.into_iter().map(bytes).collect()).map_err(|error| match error {
+                EncodeError::FieldNotInVersion { field, .. } => Error::Unsupported {
+                    api: R::API_KEY.name(),
+                    reason: format!(" with {field}, only up to version {version}"),
+                },
+                error => Error::Invalid(format!("{} cannot carry {error}", R::API_KEY.name())),
+            })
+        };
+        self.shared()
+            .change(|core| core.send(runtime.mono(), settings.timeout_ms + patience_ms, has_answer, encode))
+    }
+
+    pub(crate) fn decode<R: Request>(&self, frame: Bytes, version: i16) -> Result<R::Response, Error> {
+        decode_response(frame, R::API_KEY, version).map(|(_, answer)| answer).map_err(|error| {
+            self.shared().change(|core| {
+                let error = core.malformed(format!("{} {version}: {error}", R::API_KEY.name()));
+                core.end(error.clone());
+                error
+            })
+        })
+    }
+
+    pub(crate) fn throttle(&self, ms: u64) {
+        self.shared().change(|core| core.handle_throttle(self.shared().runtime.mono(), ms));
+    }
+
+    pub(crate) fn not_let_in(&self, reason: String) -> Error {
+        Error::NotLetIn { address: self.shared().address.clone(), reason }
+    }
+}
+
+struct Task {
+    /// Ends the connection if the runtime drops the task.
+    shared: Handle,
+    stream: Box<dyn Stream>,
+    out: VecDeque<Bytes>,
+    input: BytesMut,
+    alarm: Alarm,
+}
+
+impl Task {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Err(error) = std::task::ready!(self.exchange(context)) {
+            let Shared { core, address, settings, .. } = &*self.shared.0;
+            let mut core = lock(core);
+            let advice = settings.advice.get(core.answer_count() as usize).copied().unwrap_or_default();
+            core.end(tls::explain(address, &error, advice));
+        }
+        Poll::Ready(())
+    }
+
+    fn exchange(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Shared { core, signal, runtime, .. } = &*self.shared.0;
+        loop {
+            signal.take(context);
+            let mut timer = Timer::at(runtime.mono());
+            // Before any timeout: after a suspension the answer may be there already.
+            while let Poll::Ready(count) = pin!(self.stream.read_buf(&mut self.input)).poll(context) {
+                if count? == 0 {
+                    return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+                }
+                let mut core = lock(core);
+                let room_bytes = core.handle_read(timer.now, &mut self.input);
+                if !core.is_open() {
+                    break;
+                }
+                self.input.reserve(room_bytes);
+            }
+            {
+                let mut core = lock(core);
+                core.poll(&mut timer, &mut self.out);
+                if !core.is_open() {
+                    return Poll::Ready(Ok(()));
+                }
+            }
+            let written_bytes = write(Pin::new(&mut self.stream), context, &mut self.out)?;
+            if written_bytes > 0 {
+                lock(core).handle_written(written_bytes);
+            }
+            if !self.alarm.has_rung(context, &**runtime, timer.next) {
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+/// As much as the socket takes.
+fn write(
+    mut stream: Pin<&mut Box<dyn Stream>>,
+    context: &mut Context<'_>,
+    out: &mut VecDeque<Bytes>,
+) -> io::Result<usize> {
+    let mut total = 0;
+    while !out.is_empty() {
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        slices.iter_mut().zip(&*out).for_each(|(slice, part)| *slice = IoSlice::new(part));
+        let Poll::Ready(mut count) =
+            stream.as_mut().poll_write_vectored(context, &slices[..out.len().min(SLICES_MAX)])?
+        else {
+            break;
+        };
+        total += count;
+        while let Some(whole) = out.pop_front_if(|part| part.len() <= count) {
+            count -= whole.len();
+        }
+        out.front_mut().into_iter().for_each(|part| part.advance(count));
+    }
+    // TLS keeps back what the socket did not take.
+    let _ = stream.poll_flush(context)?;
+    Ok(total)
+}

@@ -1,0 +1,163 @@
+//! From an address to a connection that takes requests: socket, TLS, versions, login.
+
+use std::sync::{Arc, OnceLock};
+
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::api_versions::ApiVersionsRequest;
+use klamm_protocol::time::MonoMs;
+
+use super::connection::{Connection, Settings};
+use super::login::Login;
+use super::oauth::TokenSource;
+use super::runtime::{Runtime, SocketBuffers};
+use super::tls::Tls;
+use crate::config::Values;
+use crate::core::api::{Ask, Served, greeting};
+use crate::core::connection::Limits;
+use crate::core::metadata::Address;
+use crate::core::timing::NEVER;
+use crate::error::Error;
+use crate::partition::text;
+
+pub(crate) struct Dialer {
+    runtime: Arc<dyn Runtime>,
+    settings: Settings,
+    buffers: SocketBuffers,
+    tls: Option<Tls>,
+    login: Option<Login>,
+    /// A refused login is not tried again: that locks users out.
+    refused: OnceLock<Error>,
+}
+
+/// A connection whose versions are known and whose login is done.
+#[derive(Clone)]
+pub(crate) struct Link {
+    pub(crate) connection: Connection,
+    pub(crate) served: Arc<Served>,
+    /// From when on it takes no request before it has logged in again.
+    renew_at: MonoMs,
+}
+
+impl Dialer {
+    pub(crate) fn new(
+        values: &Values,
+        runtime: Arc<dyn Runtime>,
+        tokens: Option<TokenSource>,
+    ) -> Result<Self, Error> {
+        let protocol = values.text("security.protocol");
+        let tls = protocol.ends_with("SSL").then(|| Tls::of(values, runtime.wall())).transpose()?;
+        let login = protocol.starts_with("SASL").then(|| Login::of(values, tokens, &*runtime)).transpose()?;
+        let advice = [
+            match tls {
+                None => {
+                    " before any answer; if the port speaks TLS, set security.protocol to SSL or SASL_SSL"
+                }
+                Some(_) => " before any answer; if it wants a client certificate, see ssl.keystore.location",
+            },
+            match login {
+                None => {
+                    " at the first request; if it wants a login, set security.protocol to SASL_SSL or SASL_PLAINTEXT"
+                }
+                Some(_) => "",
+            },
+        ];
+        let positive = |key| u64::try_from(values.number::<i64>(key)).ok().filter(|number| *number > 0);
+        let limits = Limits {
+            frame_bytes_max: values.number("receive.message.max.bytes"),
+            idle_ms_max: positive("connections.max.idle.ms").unwrap_or(u64::MAX),
+        };
+        let settings = Settings {
+            client_id: text(values.text("client.id")),
+            timeout_ms: values.number("request.timeout.ms"),
+            limits,
+            advice,
+        };
+        let [send_bytes, receive_bytes] =
+            ["send.buffer.bytes", "receive.buffer.bytes"].map(|key| positive(key).map(|bytes| bytes as u32));
+        Ok(Self {
+            runtime,
+            settings,
+            buffers: SocketBuffers { send_bytes, receive_bytes },
+            tls,
+            login,
+            refused: OnceLock::new(),
+        })
+    }
+
+    /// A new link, or `old` logged in again if it is still open.
+    pub(crate) async fn dial(&self, address: &Address, old: Option<Link>) -> Result<Link, Error> {
+        self.refused.get().cloned().map_or(Ok(()), Err)?;
+        let mut link = match old.filter(|old| old.connection.is_open()) {
+            Some(old) => old,
+            None => self.open(address).await?,
+        };
+        if let Some(login) = &self.login {
+            let began = self.runtime.mono();
+            let lifetime_ms =
+                login.run(&link.connection, &link.served, &*self.runtime).await.inspect_err(|error| {
+                    if !error.is_retriable() {
+                        self.refused.get_or_init(|| error.clone());
+                    }
+                })?;
+            // Kafka closes a connection that logs in again within a second.
+            link.renew_at = lifetime_ms
+                .map_or(NEVER, |ms| began.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000)));
+        }
+        Ok(link)
+    }
+
+    async fn open(&self, address: &Address) -> Result<Link, Error> {
+        let stream = self.runtime.connect(&address.host, address.port, self.buffers).await;
+        let mut stream = stream.map_err(|error| Error::Network {
+            address: address.to_string(),
+            reason: format!("cannot be reached: {error}"),
+        })?;
+        if let Some(tls) = &self.tls {
+            stream = tls.wrap(stream, address).await?;
+        }
+        let connection = Connection::over(stream, &self.runtime, address.to_string(), self.settings.clone());
+        // Version 5 only adds what a client that knows its node would say, and costs all older brokers a round trip.
+        let mut version = 4;
+        loop {
+            let frame = connection.send(&greeting(), version, 0, true)?.wait().await.clone()?;
+            if version == 0 || frame.get(4..6) != Some(&Code::UnsupportedVersion.code().to_be_bytes()) {
+                let answer = connection.decode::<ApiVersionsRequest>(frame, version)?;
+                Error::check(answer.error_code, address, None)?;
+                return Ok(Link { connection, served: Arc::new(Served::of(&answer)), renew_at: NEVER });
+            }
+            // The refusal is in version 0; since Kafka 2.4 it names the highest (KIP-511).
+            let offered = connection.decode::<ApiVersionsRequest>(frame, 0)?.api_keys;
+            let own = offered.iter().find(|api| api.api_key == ApiKey::ApiVersions.code());
+            version = own.map_or(0, |own| own.max_version.clamp(0, version - 1));
+        }
+    }
+}
+
+impl Link {
+    pub(crate) fn is_ready(&self, now: MonoMs) -> bool {
+        now < self.renew_at && self.connection.is_open()
+    }
+
+    /// Sends at once, in the highest version that fits, up to `version_max`.
+    pub(crate) fn ask<R: Ask>(
+        &self,
+        mut request: R,
+        version_max: i16,
+    ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
+        let connection = self.connection.clone();
+        let sent = self.served.choose(&request, version_max).map(|version| {
+            request.fit(version);
+            (version, connection.call_patiently(&request, version, request.patience_ms().max(0) as u64))
+        });
+        async move {
+            let (version, answer) = sent?;
+            let mut answer = answer.await?;
+            if let Ok(ms @ 1..) = u64::try_from(R::throttle_ms(&answer)) {
+                connection.throttle(ms);
+            }
+            R::lift(&mut answer, version);
+            Ok(answer)
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! A SASL login over a connection. The messages of PLAIN and SCRAM are `klamm-security`'s.
+
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_security::jaas;
+use klamm_security::sasl::{self, Mechanism};
+
+use super::connection::Connection;
+use super::oauth::{TokenSource, Tokens};
+use super::runtime::Runtime;
+use crate::config::Values;
+use crate::core::api::Served;
+use crate::error::Error;
+
+pub(super) enum Login {
+    Password(sasl::Login),
+    /// With the extensions (KIP-342), as they are sent.
+    Token(Tokens, String),
+}
+
+impl Login {
+    pub(super) fn of(
+        values: &Values,
+        source: Option<TokenSource>,
+        runtime: &dyn Runtime,
+    ) -> Result<Self, Error> {
+        let modules = jaas::parse(values.text("sasl.jaas.config"))
+            .map_err(|error| values.error("sasl.jaas.config", error))?;
+        let options = modules.into_iter().next().map(|module| module.options).unwrap_or_default();
+        let name = values.optional("sasl.mechanism").unwrap_or("GSSAPI").to_ascii_uppercase();
+        if name == "OAUTHBEARER" {
+            let extensions = options
+                .iter()
+                .filter_map(|(key, value)| Some(format!("{}={value}\x01", key.strip_prefix("extension_")?)));
+            let tokens = source
+                .map_or_else(|| Tokens::of(values, &options, runtime), |source| Ok(Tokens::Own(source)))?;
+            return Ok(Self::Token(tokens, extensions.collect()));
+        }
+        let allowed = "allowed: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER";
+        let mechanism = Mechanism::named(&name)
+            .ok_or_else(|| values.error("sasl.mechanism", format!("{name} is not spoken here; {allowed}")))?;
+        if options.get("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Err(values.error(
+                "sasl.jaas.config",
+                "delegation tokens (tokenauth) are not spoken here; log in as a user",
+            ));
+        }
+        let field = |name: &str| {
+            let value = values
+                .optional(&format!("sasl.{name}"))
+                .map(str::to_owned)
+                .or_else(|| options.get(name).cloned());
+            value.ok_or_else(|| {
+                values.error("sasl.jaas.config", format!("has no {name}, and sasl.{name} is not set"))
+            })
+        };
+        Ok(Self::Password(sasl::Login { mechanism, user: field("username")?, password: field("password")? }))
+    }
+
+    /// Logs in, or in again (KIP-368); gives the session's lifetime in milliseconds, if it ends.
+    pub(super) async fn run(
+        &self,
+        connection: &Connection,
+        served: &Served,
+        runtime: &dyn Runtime,
+    ) -> Result<Option<u64>, Error> {
+        let (mechanism, first) = match self {
+            Self::Password(login) => (login.mechanism.name(), login.first(runtime.random())),
+            Self::Token(tokens, extensions) => (
+                "OAUTHBEARER",
+                format!("n,,\x01auth=Bearer {}\x01{extensions}\x01", tokens.get(runtime).await?),
+            ),
+        };
+        let offer = connection.call(&SaslHandshakeRequest { mechanism: mechanism.into() }, 1).await?;
+        if offer.error_code != 0 {
+            return Err(connection.not_let_in(match offer.mechanisms.join(", ") {
+                none if none.is_empty() => {
+                    "the port wants no login: set security.protocol to PLAINTEXT or SSL".to_owned()
+                }
+                offered => format!("it does not offer {mechanism}: set sasl.mechanism to one of {offered}"),
+            }));
+        }
+        let mut answer = self.say(connection, served, first.clone()).await?;
+        match self {
+            Self::Password(login) if login.mechanism != Mechanism::Plain => {
+                let unproven = || {
+                    connection.not_let_in("it did not prove that it knows the user's credential".to_owned())
+                };
+                let (proof, signature) = login.second(&first, &answer.auth_bytes).ok_or_else(unproven)?;
+                answer = self.say(connection, served, proof).await?;
+                if answer.auth_bytes != signature {
+                    return Err(unproven());
+                }
+            }
+            // Any words are a refusal, which is acknowledged by one byte (RFC 7628).
+            Self::Token(..) if !answer.auth_bytes.is_empty() => {
+                let _ = self.say(connection, served, "\x01".to_owned()).await;
+                return Err(self.refusal(connection, &String::from_utf8_lossy(&answer.auth_bytes)));
+            }
+            _ => {}
+        }
+        Ok(u64::try_from(answer.session_lifetime_ms).ok().filter(|ms| *ms > 0))
+    }
+
+    async fn say(
+        &self,
+        connection: &Connection,
+        served: &Served,
+        message: String,
+    ) -> Result<SaslAuthenticateResponse, Error> {
+        let request = SaslAuthenticateRequest { auth_bytes: message.into() };
+        let answer = connection.call(&request, served.choose(&request, i16::MAX)?).await?;
+        if answer.error_code == 0 {
+            Ok(answer)
+        } else {
+            Err(self.refusal(connection, answer.error_message.as_deref().unwrap_or_default()))
+        }
+    }
+
+    fn refusal(&self, connection: &Connection, words: &str) -> Error {
+        connection.not_let_in(match self {
+            Self::Password(login) => format!(
+                "user {} or the password is wrong: see sasl.jaas.config or sasl.password ({words})",
+                login.user
+            ),
+            Self::Token(..) => {
+                format!("the token is refused: see sasl.oauthbearer.token.endpoint.url ({words})")
+            }
+        })
+    }
+}

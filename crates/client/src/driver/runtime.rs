@@ -1,0 +1,141 @@
+//! The world: time, tasks, randomness and connections. [`Tokio`] is the real one; `klamm-testing` has a simulated one.
+#![allow(clippy::disallowed_methods, reason = "implements Runtime on the real machine")]
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+pub use futures_util::future::BoxFuture;
+use klamm_protocol::time::{MonoMs, WallMs};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpSocket, TcpStream};
+
+/// Bytes in both directions.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// The sizes of a socket's buffers; `None` leaves one to the system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SocketBuffers {
+    /// `send.buffer.bytes`.
+    pub send_bytes: Option<u32>,
+    /// `receive.buffer.bytes`.
+    pub receive_bytes: Option<u32>,
+}
+
+/// All that a client needs of the world. Boxed futures cost a request, not a record.
+pub trait Runtime: Send + Sync + 'static {
+    /// A clock that never goes back.
+    fn mono(&self) -> MonoMs;
+    /// The time of day.
+    fn wall(&self) -> WallMs;
+    /// Good enough for nonces.
+    fn random(&self) -> u128;
+    /// Runs a task to its end.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+    /// Ends at that time; one that is more than a year ahead may end sooner.
+    fn sleep_until(&self, at: MonoMs) -> BoxFuture<'static, ()>;
+    /// Resolves the name and connects to one of its addresses.
+    fn connect<'a>(
+        &'a self,
+        host: &'a str,
+        port: u16,
+        buffers: SocketBuffers,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
+}
+
+impl dyn Runtime {
+    /// What `work` gives, or `None` at the deadline.
+    pub async fn until<T>(&self, deadline: MonoMs, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            result = work => Some(result),
+            () = async { self.sleep_until(deadline).await } => None,
+        }
+    }
+
+    /// The time when `duration` has passed.
+    pub fn after(&self, duration: Duration) -> MonoMs {
+        self.mono().plus_ms(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+/// The real machine, by a runtime of tokio's.
+pub struct Tokio {
+    handle: tokio::runtime::Handle,
+    started: tokio::time::Instant,
+}
+
+/// The head start of each address of a name before the next (RFC 8305): one that is silent must not hide the others.
+const HEAD_START: Duration = Duration::from_millis(250);
+const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+
+impl Tokio {
+    /// The one that the caller runs on.
+    ///
+    /// # Panics
+    /// Outside of one.
+    #[must_use]
+    pub fn current() -> Self {
+        Self { handle: tokio::runtime::Handle::current(), started: tokio::time::Instant::now() }
+    }
+}
+
+impl Runtime for Tokio {
+    fn mono(&self) -> MonoMs {
+        MonoMs(self.started.elapsed().as_millis() as u64)
+    }
+
+    fn wall(&self) -> WallMs {
+        WallMs(SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as i64))
+    }
+
+    fn random(&self) -> u128 {
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes).expect("the system gives random bytes");
+        u128::from_ne_bytes(bytes)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.handle.spawn(task);
+    }
+
+    fn sleep_until(&self, at: MonoMs) -> BoxFuture<'static, ()> {
+        let _entered = self.handle.enter();
+        Box::pin(tokio::time::sleep_until(self.started + Duration::from_millis(at.0.min(100 * YEAR_MS))))
+    }
+
+    fn connect<'a>(
+        &'a self,
+        host: &'a str,
+        port: u16,
+        buffers: SocketBuffers,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        use futures_util::stream::{FuturesUnordered, StreamExt};
+        Box::pin(async move {
+            let mut addresses = tokio::net::lookup_host((host, port)).await?;
+            let (mut tries, mut failure) =
+                (FuturesUnordered::new(), io::Error::other("the name has no address"));
+            loop {
+                tries.extend(addresses.next().map(|address| connected(address, buffers)));
+                match tokio::time::timeout(HEAD_START, tries.next()).await {
+                    Ok(Some(Ok(stream))) => return Ok(Box::new(stream) as Box<dyn Stream>),
+                    Ok(Some(Err(error))) => failure = error,
+                    Ok(None) => return Err(failure),
+                    Err(_) => {}
+                }
+            }
+        })
+    }
+}
+
+async fn connected(address: SocketAddr, buffers: SocketBuffers) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    buffers.send_bytes.map_or(Ok(()), |bytes| socket.set_send_buffer_size(bytes))?;
+    buffers.receive_bytes.map_or(Ok(()), |bytes| socket.set_recv_buffer_size(bytes))?;
+    socket.set_keepalive(true)?;
+    socket.set_nodelay(true)?;
+    let stream = socket.connect(address).await?;
+    // A port of this machine that nobody listens on can be connected to itself.
+    if stream.local_addr()? == address { Err(io::ErrorKind::ConnectionRefused.into()) } else { Ok(stream) }
+}

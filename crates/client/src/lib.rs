@@ -1,0 +1,41 @@
+//! A client for Apache Kafka, from 2.1 on, and for Klamm.
+//!
+#![doc = include_str!("../README.md")]
+#![deny(missing_docs)]
+
+pub mod admin;
+#[cfg(feature = "blocking")]
+pub mod blocking;
+mod bootstrap;
+mod config;
+mod consumer;
+mod core;
+mod driver;
+mod encoding;
+mod error;
+mod parallel;
+mod partition;
+mod producer;
+mod record;
+mod records;
+mod transaction;
+#[cfg(feature = "wire")]
+pub mod wire;
+
+#[doc = include_str!("../PROPERTIES.md")]
+pub mod properties {}
+
+pub use crate::admin::{Admin, NewTopic};
+pub use crate::bootstrap::Bootstrap;
+pub use crate::config::Properties;
+pub use crate::consumer::{Commit, Consumer, ConsumerBuilder, ConsumerHandle};
+pub use crate::core::consumer::state::Event;
+pub use crate::core::producer::receipt::{BatchReport, Delivery};
+pub use crate::encoding::{Decode, Encode, EncodingError, Json};
+pub use crate::error::{Class, DeliveryError, Error, ErrorCode, FlushError};
+pub use crate::parallel::{BatchFailure, Failure, Order, Parallel, Retry};
+pub use crate::partition::{CommittedOffset, Offsets, Partitions, Position, TopicPartition};
+pub use crate::producer::{Producer, ProducerBuilder};
+pub use crate::record::{EncodedRecord, Header, Record, RecordMetadata};
+pub use crate::records::{ConsumedRecord, Iter, OwnedRecord, Records};
+pub use crate::transaction::{CommitError, Transaction, TransactionalProducer, Undecided};

@@ -1,0 +1,71 @@
+//! Records that go on to a retry topic or a dead-letter topic, and the headers that say why.
+
+use crate::error::Error;
+use crate::producer::Producer;
+use crate::record::Record;
+use crate::records::{ConsumedRecord, OwnedRecord};
+
+const PREFIX: &str = "__dlq.errors.";
+/// In milliseconds since 1970.
+const DUE: &str = "__klamm.retry.due";
+/// A message may quote the whole record, and the letter must still fit.
+const MESSAGE_CHARS_MAX: usize = 1_000;
+
+pub(super) fn retry_topic(topic: &str, step: usize) -> String {
+    format!("{topic}-retry-{step}")
+}
+
+pub(super) fn told<'a>(record: &ConsumedRecord<'a>, name: &str) -> Option<&'a str> {
+    std::str::from_utf8(record.header(&format!("{PREFIX}{name}"))?).ok()
+}
+
+pub(super) fn due_ms(record: &ConsumedRecord<'_>) -> Option<i64> {
+    std::str::from_utf8(record.header(DUE)?).ok()?.parse().ok()
+}
+
+pub(super) struct Letter {
+    pub(super) record: OwnedRecord,
+    /// It is from a retry topic, and its headers have where it was first.
+    pub(super) is_retry: bool,
+    pub(super) group: String,
+    pub(super) failures: u32,
+    pub(super) message: String,
+    pub(super) due_ms: Option<i64>,
+}
+
+impl Letter {
+    pub(super) async fn send(self, producer: Producer, topic: String) -> Result<(), Error> {
+        let record = self.record.get();
+        let before = |name| told(&record, name).filter(|_| self.is_retry);
+        let first = |name, own: String| (name, before(name).map_or(own, str::to_owned));
+        let count = self
+            .failures
+            .saturating_add(before("delivery.count").and_then(|count| count.parse().ok()).unwrap_or(0));
+        let own = [
+            first("topic", record.topic().to_owned()),
+            first("partition", record.partition().to_string()),
+            first("offset", record.offset().to_string()),
+            ("group", self.group),
+            ("delivery.count", count.to_string()),
+            ("message", self.message.chars().take(MESSAGE_CHARS_MAX).collect()),
+        ];
+        let own: Vec<_> = own
+            .into_iter()
+            .map(|(name, value)| (format!("{PREFIX}{name}"), value))
+            .chain(self.due_ms.map(|ms| (DUE.to_owned(), ms.to_string())))
+            .collect();
+        let mut headers: Vec<_> = record
+            .headers()
+            .filter(|(name, _)| !name.starts_with(PREFIX.as_bytes()) && *name != DUE.as_bytes())
+            .collect();
+        headers.extend(own.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))));
+        let letter = Record::to(&topic)
+            .key(record.key())
+            .value(record.value())
+            .timestamp(Some(record.timestamp()).filter(|ms| *ms >= 0))
+            .headers(&headers);
+        producer.send(letter).await.map(drop).map_err(|error| {
+            record.error(format!("{}; and it could not be written to {topic}: {error}", self.message))
+        })
+    }
+}

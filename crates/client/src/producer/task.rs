@@ -1,0 +1,236 @@
+//! The producer's task: it does what the sender asks for, and brings it the answers.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use klamm_protocol::messages::produce::ProduceResponse;
+use klamm_protocol::records::Scratch;
+use tokio::sync::Notify;
+
+use crate::core::producer::Settings;
+use crate::core::producer::receipt::BatchReport;
+use crate::core::producer::sender::{Action, Sender};
+use crate::core::producer::transaction::Request;
+use crate::core::promise::lock;
+use crate::core::timing::{NEVER, Timer};
+use crate::driver::calls::{Calls, Signal};
+use crate::driver::cluster::{Cluster, KeyType, Lane, Target};
+use crate::driver::dialer::Link;
+use crate::record::EncodedRecord;
+
+type Interceptor = Box<dyn Fn(&EncodedRecord<'_>, &mut Vec<(String, Vec<u8>)>) + Send + Sync>;
+type OnDelivery = Box<dyn Fn(&BatchReport) + Send + Sync>;
+
+#[derive(Default)]
+pub(super) struct Hooks {
+    pub(super) interceptors: Vec<Interceptor>,
+    pub(super) on_delivery: Option<OnDelivery>,
+}
+
+pub(crate) struct Shared {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(super) state: Mutex<State>,
+    pub(super) hooks: Hooks,
+    pub(super) new_view: Notify,
+    /// Who has this waits for `on_free`.
+    pub(super) memory_queue: tokio::sync::Mutex<()>,
+    pub(super) on_free: Arc<Signal>,
+    pub(crate) block_ms_max: u64,
+    reporting: Mutex<()>,
+}
+
+pub(super) struct State {
+    pub(super) sender: Sender,
+    links: BTreeMap<i32, Link>,
+    is_abandoned: bool,
+}
+
+thread_local! {
+    /// The codecs' contexts, and room for what comes out.
+    static PACKER: RefCell<(Vec<u8>, Scratch)> = RefCell::default();
+}
+
+impl Shared {
+    pub(super) fn start(cluster: Arc<Cluster>, settings: Settings, hooks: Hooks) -> Arc<Self> {
+        let (on_free, seed) = (Arc::<Signal>::default(), cluster.runtime.random() as u64);
+        let sender = Sender::new(
+            settings,
+            cluster.backoff("retry.backoff"),
+            seed,
+            cluster.signal.clone().into(),
+            on_free.clone().into(),
+        );
+        let this = Arc::new(Self {
+            state: Mutex::new(State { sender, links: BTreeMap::new(), is_abandoned: false }),
+            block_ms_max: cluster.values.number("max.block.ms"),
+            cluster,
+            hooks,
+            on_free,
+            new_view: Notify::new(),
+            memory_queue: tokio::sync::Mutex::new(()),
+            reporting: Mutex::new(()),
+        });
+        this.cluster.runtime.spawn(Box::pin(Task(this.clone()).run()));
+        this
+    }
+
+    /// Who closes a batch compresses it, outside the lock. Also gives whether the task was woken.
+    #[inline]
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Sender) -> T) -> (T, bool) {
+        let mut state = lock(&self.state);
+        let result = change(&mut state.sender);
+        while let Some(mut packing) = state.sender.to_pack.pop() {
+            drop(state);
+            PACKER.with_borrow_mut(|(out, scratch)| packing.run(out, scratch));
+            state = lock(&self.state);
+            state.sender.handle_packed(packing);
+        }
+        let needs_poll = std::mem::take(&mut state.sender.needs_poll);
+        drop(state);
+        if needs_poll {
+            self.cluster.signal.raise();
+        }
+        (result, needs_poll)
+    }
+
+    pub(super) fn report(&self) {
+        let _in_order = lock(&self.reporting);
+        let (reports, _) = self.change(|sender| std::mem::take(&mut sender.reports));
+        self.hooks.on_delivery.iter().for_each(|tell| reports.iter().for_each(tell));
+    }
+
+    pub(super) fn abandon(&self) {
+        let mut state = lock(&self.state);
+        let count: i32 = state.sender.unsettled().map(|batch| batch.record_count()).sum();
+        if count > 0 && state.sender.transactions.obstacle().is_none() {
+            tracing::warn!(
+                "a producer is dropped with {count} records unsent; they are lost if the process ends first: call flush"
+            );
+        }
+        state.sender.close_all();
+        state.is_abandoned = true;
+        self.cluster.signal.raise();
+    }
+}
+
+/// Lets the runtime's other tasks run, the sender's among them.
+pub(super) async fn yield_once() {
+    tokio::task::yield_now().await;
+}
+
+/// If the runtime drops it, nobody waits for ever.
+struct Task(Arc<Shared>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.state);
+        state.sender.give_up();
+        state.links.clear();
+    }
+}
+
+impl Task {
+    async fn run(self) {
+        let Shared { cluster, state, new_view, block_ms_max, .. } = &*self.0;
+        let (mut calls, mut wake_at, mut gives_up_at) =
+            (Calls::<State>::new(), cluster.runtime.mono(), NEVER);
+        loop {
+            let answers = calls.next(&*cluster.runtime, &cluster.signal, wake_at).await;
+            let (mut timer, view) = (Timer::at(cluster.runtime.mono()), cluster.view());
+            let mut state = lock(state);
+            answers.into_iter().for_each(|handle| handle(&mut state, timer.now));
+            let (State { sender, links, is_abandoned }, now) = (&mut *state, timer.now);
+            if !Arc::ptr_eq(&view, &sender.view) {
+                links.retain(|node, _| view.brokers.get(node) == sender.view.brokers.get(node));
+                sender.handle_view(now, view);
+                new_view.notify_waiters();
+            }
+            for action in
+                sender.poll(&mut timer, |node| links.get(&node).is_some_and(|link| link.is_ready(now)))
+            {
+                start(cluster, &mut calls, links, action, sender.transactions.is_v2);
+            }
+            cluster.hint(std::mem::take(&mut sender.hints));
+            let is_done = *is_abandoned && sender.unsettled().next().is_none() && {
+                gives_up_at = gives_up_at.min(now.plus_ms(*block_ms_max));
+                !sender.transactions.is_open() || timer.is_due(gives_up_at)
+            };
+            drop(state);
+            self.0.report();
+            if is_done {
+                return;
+            }
+            wake_at = timer.next;
+        }
+    }
+}
+
+fn start(
+    cluster: &Arc<Cluster>,
+    calls: &mut Calls<State>,
+    links: &BTreeMap<i32, Link>,
+    action: Action,
+    is_v2: bool,
+) {
+    match action {
+        Action::Dial(node) => {
+            let cluster = cluster.clone();
+            calls.start(
+                async move { cluster.link(&Target::Broker(node), Lane::Records).await },
+                move |state, _, dialed| {
+                    let failure = dialed.map(|(_, link)| state.links.insert(node, link)).err();
+                    state.sender.handle_dialed(node, failure);
+                },
+            );
+        }
+        Action::Produce(ticket, request, version_max) => {
+            let link = &links[&ticket.node];
+            let handle = |state: &mut State, now, answer| state.sender.handle_answer(now, ticket, answer);
+            if request.acks == 0 {
+                let told = link
+                    .served
+                    .choose(&request, version_max)
+                    .map(|version| link.connection.tell(&request, version));
+                calls.start(async { told?.await.map(|()| ProduceResponse::default()) }, handle);
+            } else {
+                calls.start(link.ask(request, version_max), handle);
+            }
+        }
+        Action::Transaction(request) => start_transactional(cluster.clone(), calls, request, is_v2),
+    }
+}
+
+fn start_transactional(cluster: Arc<Cluster>, calls: &mut Calls<State>, request: Request, is_v2: bool) {
+    let id = cluster.values.optional("transactional.id").map(crate::partition::text);
+    let (target, lane) =
+        (id.map_or(Target::Any, |id| Target::Coordinator(KeyType::Transaction, id)), Lane::Other);
+    // Version 5 of EndTxn and of TxnOffsetCommit means version 2 of transactions.
+    let version_max = if is_v2 { i16::MAX } else { 4 };
+    match request {
+        Request::Init(request) => {
+            let call = async move {
+                let is_v2 = cluster.link(&target, lane).await?.1.served.has_transactions_v2();
+                Ok((cluster.ask(target, lane, request).await?, is_v2))
+            };
+            calls.start(call, |it, now, answer| it.sender.transactions.handle_init(now, answer));
+        }
+        Request::AddPartitions(request) => calls
+            .start(cluster.ask(target, lane, request), |it, now, answer| {
+                it.sender.transactions.handle_partitions(now, answer)
+            }),
+        Request::AddOffsets(request) => calls.start(cluster.ask(target, lane, request), |it, now, answer| {
+            it.sender.transactions.handle_group(now, answer.map(|it| it.error_code))
+        }),
+        Request::Offsets(request) => {
+            let group = Target::Coordinator(KeyType::Group, request.group_id.clone());
+            calls.start(cluster.ask_up_to(group, lane, request, version_max), |it, now, answer| {
+                it.sender.transactions.handle_offsets(now, answer)
+            });
+        }
+        Request::End(request) => calls
+            .start(cluster.ask_up_to(target, lane, request, version_max), |it, now, answer| {
+                it.sender.transactions.handle_end(now, answer)
+            }),
+    }
+}

@@ -1,0 +1,257 @@
+//! Transactions. Each step takes the one before by value or by borrow, so what must not be done next does not compile.
+
+use crate::bootstrap::Bootstrap;
+use crate::consumer::{Consumer, ConsumerHandle};
+use crate::core::producer::receipt::Delivery;
+use crate::core::producer::transaction::{Transactions, Verdict};
+use crate::encoding::Encode;
+use crate::error::{Class, Error};
+use crate::producer::{Producer, ProducerBuilder};
+use crate::record::Record;
+
+/// Writes records that readers with `isolation.level=read_committed` see all or not at all; one transaction at a time.
+///
+/// ```compile_fail,E0499
+/// # async fn f(mut producer: klamm_client::TransactionalProducer) {
+/// let (first, second) = (producer.begin().await, producer.begin().await);
+/// # }
+/// ```
+pub struct TransactionalProducer(Producer);
+
+impl ProducerBuilder {
+    /// As [`TransactionalProducer::connect`].
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn connect_transactional(self, transactional_id: &str) -> Result<TransactionalProducer, Error> {
+        let this = TransactionalProducer(self.set("transactional.id", transactional_id).start(true).await?);
+        this.ready().await?;
+        Ok(this)
+    }
+}
+
+impl TransactionalProducer {
+    /// Takes the id over: whoever had it is fenced, and an open transaction of theirs is ended.
+    ///
+    /// # Errors
+    /// Those of [`Producer::connect`]; the coordinator refuses, or has not answered within `max.block.ms`.
+    pub async fn connect(to: impl Into<Bootstrap>, transactional_id: &str) -> Result<Self, Error> {
+        Producer::builder(to).connect_transactional(transactional_id).await
+    }
+
+    /// Begins one. Waits for the abort of one that was dropped.
+    ///
+    /// # Errors
+    /// Retriable after `max.block.ms`; fatal when the producer is fenced.
+    pub async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
+        self.ready().await?;
+        self.change(Transactions::begin)?;
+        Ok(Transaction { producer: self, consumer: None, stage: Stage::Open })
+    }
+
+    /// Begins one that also holds how far `consumer` has read: a commit commits the offsets of all records that it has
+    /// handed out, and any other end takes it back to its committed offsets. So each record takes effect exactly once.
+    ///
+    /// # Errors
+    /// Those of [`begin`](Self::begin); the consumer has no `group.id`, or has not `enable.auto.commit=false`.
+    pub fn begin_with<'p>(
+        &'p mut self,
+        consumer: &Consumer,
+    ) -> impl Future<Output = Result<Transaction<'p>, Error>> + use<'p> {
+        let consumer = consumer.handle();
+        async move {
+            consumer.change(|core, _| core.check_transactional())?;
+            let mut transaction = self.begin().await.inspect_err(|error| {
+                // The records in the caller's hands will not be copied by this producer.
+                if error.class() == Class::Fatal {
+                    consumer.change(|core, _| core.handle_transaction_ended(false));
+                }
+            })?;
+            transaction.consumer = Some(consumer);
+            Ok(transaction)
+        }
+    }
+
+    /// As [`Producer::metrics`].
+    #[must_use]
+    pub fn metrics(&self) -> std::collections::BTreeMap<&'static str, u64> {
+        self.0.metrics()
+    }
+
+    async fn ready(&self) -> Result<(), Error> {
+        self.wait(&self.change(|transactions| transactions.ready.clone())).await
+    }
+
+    async fn wait(&self, verdict: &Verdict) -> Result<(), Error> {
+        let (runtime, limit_ms) = (&self.0.shared().cluster.runtime, self.0.shared().block_ms_max);
+        let given = runtime.until(runtime.mono().plus_ms(limit_ms), verdict.wait()).await.cloned();
+        given.unwrap_or_else(|| {
+            Err(Error::timed_out("max.block.ms", limit_ms, self.0.change(|sender| sender.last_error())))
+        })
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Transactions) -> T) -> T {
+        self.0.change(|sender| {
+            sender.close_all();
+            sender.needs_poll = true;
+            change(&mut sender.transactions)
+        })
+    }
+}
+
+impl From<&TransactionalProducer> for Bootstrap {
+    fn from(producer: &TransactionalProducer) -> Self {
+        (&producer.0).into()
+    }
+}
+
+/// An open transaction. Dropping it aborts it.
+///
+/// ```compile_fail,E0382
+/// # async fn f(transaction: klamm_client::Transaction<'_>) {
+/// let _ = transaction.commit().await;
+/// let _ = transaction.abort().await;
+/// # }
+/// ```
+#[must_use = "a transaction that is dropped is aborted"]
+pub struct Transaction<'p> {
+    producer: &'p TransactionalProducer,
+    consumer: Option<ConsumerHandle>,
+    stage: Stage,
+}
+
+enum Stage {
+    Open,
+    Committing(Verdict),
+    Committed,
+    Over,
+}
+
+impl<'p> Transaction<'p> {
+    /// As [`Producer::enqueue`]. The delivery only tells the offset: [`commit`](Self::commit) has the verdict on every record.
+    ///
+    /// # Errors
+    /// Any record that fails loses the transaction: [`Class::Abortable`].
+    pub async fn enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
+        self.producer.0.enqueue(record).await.map_err(|error| {
+            self.producer.change(|transactions| {
+                transactions.lose(error.clone());
+                transactions.obstacle().cloned().unwrap_or(error)
+            })
+        })
+    }
+
+    /// Sends what is left, and commits.
+    ///
+    /// # Errors
+    /// It was aborted, it is not decided yet, or the producer is done. `.map_err(Error::from)?` passes any of them on.
+    pub async fn commit(mut self) -> Result<(), CommitError<'p>> {
+        let offsets = self
+            .consumer
+            .as_ref()
+            .map(|consumer| consumer.change(|core, _| core.transaction_offsets()))
+            .transpose();
+        self.stage = Stage::Committing(self.producer.change(|transactions| {
+            let offsets = offsets.unwrap_or_else(|error| {
+                transactions.lose(error);
+                None
+            });
+            transactions.end(offsets)
+        }));
+        self.verdict().await
+    }
+
+    /// Aborts, and waits until the coordinator has it.
+    ///
+    /// # Errors
+    /// Retriable after `max.block.ms`: the abort goes on, and `begin` waits for it. Fatal when the producer is fenced.
+    pub async fn abort(self) -> Result<(), Error> {
+        let producer = self.producer;
+        drop(self);
+        producer.ready().await
+    }
+
+    async fn verdict(mut self) -> Result<(), CommitError<'p>> {
+        let Stage::Committing(verdict) = &self.stage else { unreachable!("asked after a commit") };
+        let result = match self.producer.wait(verdict).await {
+            Err(cause @ Error::TimedOut { .. }) => {
+                return Err(CommitError::Undecided(Undecided { transaction: self, cause }));
+            }
+            result => result,
+        };
+        self.stage = if result.is_ok() { Stage::Committed } else { Stage::Over };
+        result.map_err(|error| {
+            if error.class() == Class::Abortable {
+                CommitError::Aborted(error)
+            } else {
+                CommitError::Fatal(error)
+            }
+        })
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        match self.stage {
+            Stage::Open => self.producer.change(|transactions| {
+                transactions.lose(Error::Invalid("it was aborted".to_owned()));
+                transactions.end(None);
+            }),
+            // If it went on, it could commit offsets after the consumer has looked them up.
+            Stage::Committing(_) => self.producer.change(|transactions| {
+                transactions.fail(Error::Invalid(
+                    "a commit was left undecided; a new producer with this id decides it".to_owned(),
+                ));
+            }),
+            Stage::Committed | Stage::Over => {}
+        }
+        if let Some(consumer) = &self.consumer {
+            consumer.change(|core, _| core.handle_transaction_ended(matches!(self.stage, Stage::Committed)));
+        }
+    }
+}
+
+/// A commit that did not succeed, or not yet.
+#[derive(Debug, thiserror::Error)]
+pub enum CommitError<'p> {
+    /// It was aborted instead; begin the next.
+    #[error("{0}")]
+    Aborted(Error),
+    /// `max.block.ms` has passed, which decides nothing.
+    #[error("the commit is undecided: {}", .0.cause)]
+    Undecided(Undecided<'p>),
+    /// Make a new producer. If an answer was lost before, the transaction may be committed.
+    #[error("{0}")]
+    Fatal(Error),
+}
+
+impl From<CommitError<'_>> for Error {
+    fn from(error: CommitError<'_>) -> Self {
+        match error {
+            CommitError::Aborted(error) | CommitError::Fatal(error) => error,
+            CommitError::Undecided(undecided) => Self::Failed(Box::new(undecided.cause)),
+        }
+    }
+}
+
+/// A commit that can only be waited for again. Dropping it ends the producer.
+pub struct Undecided<'p> {
+    transaction: Transaction<'p>,
+    cause: Error,
+}
+
+impl<'p> Undecided<'p> {
+    /// Waits for another `max.block.ms`.
+    ///
+    /// # Errors
+    /// As [`Transaction::commit`].
+    pub async fn retry(self) -> Result<(), CommitError<'p>> {
+        self.transaction.verdict().await
+    }
+}
+
+impl std::fmt::Debug for Undecided<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.cause.fmt(f)
+    }
+}

@@ -1,0 +1,209 @@
+//! `klamm acl`.
+
+use anyhow::Result;
+use clap::{Args, Subcommand, ValueEnum};
+use klamm_client::admin::{Acl, AclFilter, Each, Operation, PatternType, Permission, ResourceType};
+
+use crate::exit::wrong_use;
+use crate::report::row;
+use crate::session::{Consent, Session};
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// The ACLs; with a resource all that bear on it, by prefix and by * too.
+    List(Rules),
+    /// Grant or deny: klamm acl add --allow alice --as consumer --topic orders --group billing
+    Add {
+        #[command(flatten)]
+        rules: Rules,
+        /// Only show what would be added.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Remove the ACLs that have all that is given.
+    Remove {
+        #[command(flatten)]
+        rules: Rules,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+#[derive(Args)]
+pub struct Rules {
+    /// Who may: alice, User:alice, User:*.
+    #[arg(long, value_name = "PRINCIPAL")]
+    allow: Vec<String>,
+    /// Who may not, whatever else is granted.
+    #[arg(long, value_name = "PRINCIPAL")]
+    deny: Vec<String>,
+    /// From this address [default: any]
+    #[arg(long = "host", value_name = "ADDRESS")]
+    hosts: Vec<String>,
+    /// read, write, create, delete, alter, describe, describe-configs, alter-configs, all, and others.
+    #[arg(long = "operation", value_name = "OPERATION", value_delimiter = ',')]
+    operations: Vec<Operation>,
+    /// The operations that such a client needs.
+    #[arg(long = "as", value_name = "ROLE", value_delimiter = ',')]
+    roles: Vec<Role>,
+    /// On this topic; * is all.
+    #[arg(long = "topic", value_name = "NAME")]
+    topics: Vec<String>,
+    /// On this group.
+    #[arg(long = "group", value_name = "NAME")]
+    groups: Vec<String>,
+    /// On this transactional id.
+    #[arg(long = "transactional-id", value_name = "NAME")]
+    transactional_ids: Vec<String>,
+    /// On the cluster.
+    #[arg(long)]
+    cluster: bool,
+    /// The names are beginnings of names.
+    #[arg(long)]
+    prefixed: bool,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Role {
+    Producer,
+    Consumer,
+}
+
+impl Role {
+    /// As `kafka-acls --producer` and `--consumer` have them.
+    pub(crate) fn operations(self, on: ResourceType) -> &'static [Operation] {
+        use Operation::{Create, Describe, Read, Write};
+        match (self, on) {
+            (Self::Producer, ResourceType::Topic) => &[Write, Describe, Create],
+            (Self::Producer, ResourceType::TransactionalId) => &[Write, Describe],
+            (Self::Consumer, ResourceType::Topic) => &[Read, Describe],
+            (Self::Consumer, ResourceType::Group) => &[Read],
+            _ => &[],
+        }
+    }
+}
+
+/// Each of them, or one `None` for any.
+fn or_any<T>(all: impl IntoIterator<Item = T>) -> Vec<Option<T>> {
+    Some(all.into_iter().map(Some).collect::<Vec<_>>())
+        .filter(|all| !all.is_empty())
+        .unwrap_or_else(|| vec![None])
+}
+
+impl Rules {
+    /// One for each combination; `plain` is what a name means without `--prefixed`.
+    fn filters(&self, plain: PatternType) -> Result<Vec<AclFilter>> {
+        let pattern = if self.prefixed { PatternType::Prefixed } else { plain };
+        let named = [
+            (ResourceType::Topic, &self.topics),
+            (ResourceType::Group, &self.groups),
+            (ResourceType::TransactionalId, &self.transactional_ids),
+        ];
+        let resources = named
+            .into_iter()
+            .flat_map(|(kind, names)| names.iter().map(move |name| (kind, &**name, pattern)));
+        let who = [(Permission::Allow, &self.allow), (Permission::Deny, &self.deny)].into_iter().flat_map(
+            |(permission, names)| {
+                names.iter().map(move |name| {
+                    (permission, if name.contains(':') { name.clone() } else { format!("User:{name}") })
+                })
+            },
+        );
+        let (who, mut all) = (or_any(who), Vec::new());
+        for resource in
+            or_any(resources.chain(self.cluster.then_some((ResourceType::Cluster, "kafka-cluster", plain))))
+        {
+            let of_roles =
+                self.roles.iter().flat_map(|role| resource.map_or(&[][..], |it| role.operations(it.0)));
+            let operations = or_any(of_roles.chain(&self.operations).copied());
+            if !self.roles.is_empty() && operations == [None] {
+                return Err(wrong_use(
+                    "--as producer goes with --topic and --transactional-id, --as consumer with --topic and --group",
+                ));
+            }
+            for (operation, who) in
+                operations.into_iter().flat_map(|operation| who.iter().map(move |who| (operation, who)))
+            {
+                let (permission, principal) = who.clone().unzip();
+                let (resource_type, name) = resource.map(|it| (it.0, it.1.to_owned())).unzip();
+                let pattern_type = resource.map(|it| it.2).or(self.prefixed.then_some(pattern));
+                let filter = AclFilter {
+                    resource_type,
+                    name,
+                    pattern_type,
+                    principal,
+                    host: None,
+                    operation,
+                    permission,
+                };
+                all.extend(
+                    or_any(self.hosts.clone()).into_iter().map(|host| AclFilter { host, ..filter.clone() }),
+                );
+            }
+        }
+        Ok(all)
+    }
+
+    fn acls(&self) -> Result<Vec<Acl>> {
+        let whole = |it: AclFilter| {
+            Some(Acl {
+                resource_type: it.resource_type?,
+                name: it.name?,
+                pattern_type: it.pattern_type?,
+                principal: it.principal?,
+                host: it.host.unwrap_or("*".to_owned()),
+                operation: it.operation?,
+                permission: it.permission?,
+            })
+        };
+        let all: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(whole).collect();
+        all.ok_or_else(|| wrong_use("say who (--allow, --deny), what (--operation, --as) and where (--topic, --group, --transactional-id, --cluster)"))
+    }
+}
+
+pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+    let admin = session.admin().await?;
+    let find = async |filters: Vec<AclFilter>| {
+        let found =
+            futures_util::future::try_join_all(filters.iter().map(|filter| admin.describe_acls(filter)))
+                .await?;
+        anyhow::Ok(std::collections::BTreeSet::from_iter(found.concat()))
+    };
+    match verb {
+        Verb::List(rules) => show("acls", &find(rules.filters(PatternType::Match)?).await?, session),
+        Verb::Add { rules, dry_run: true } => show("plan", &rules.acls()?, session),
+        Verb::Add { rules, .. } => session.report.done("added", admin.create_acls(rules.acls()?).await?),
+        Verb::Remove { rules, consent } => {
+            let filters = rules.filters(PatternType::Literal)?;
+            if filters == [AclFilter::default()] {
+                return Err(wrong_use("say which ACLs to remove: by principal, operation or resource"));
+            }
+            let found = find(filters).await?;
+            anyhow::ensure!(!found.is_empty(), "no ACL has all that was given; see klamm acl list");
+            show("plan", found.iter().filter(|_| !consent.yes), session);
+            if session.may(consent, "remove these ACLs")? {
+                let deleted = admin.delete_acls(found.iter().cloned().map(AclFilter::from)).await?;
+                session.report.done(
+                    "removed",
+                    Each(found.into_iter().map(|acl| (acl.clone(), deleted[&acl.into()].clone())).collect()),
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+fn show<'a>(name: &str, acls: impl IntoIterator<Item = &'a Acl>, session: &mut Session) {
+    let rows = acls.into_iter().map(|it| {
+        row![
+            it.resource_type.to_string(),
+            it.name,
+            it.pattern_type.to_string(),
+            it.permission.to_string(),
+            it.principal,
+            it.operation.to_string(),
+            it.host
+        ]
+    });
+    session.report.table(name, "resource name pattern permission principal operation host", rows);
+}

@@ -1,0 +1,226 @@
+//! `klamm bench`. With a rate, latency counts from the time that a record was planned for, so a stall shows in all that it delays.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use futures_util::future::try_join_all;
+use klamm_client::{Consumer, Event, Partitions, Position, Producer, Properties, Record};
+use tokio::time::Instant;
+
+use crate::exit::interruption;
+use crate::load::{Latencies, Pace, Values, rate};
+use crate::report::row;
+use crate::session::Session;
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// Write records: throughput, and the time until each is acknowledged.
+    Produce(Load),
+    /// Read a topic from its beginning to its end: throughput.
+    Consume(Size),
+    /// Write and read at once: the time from the producer to the consumer [default rate: 1000]
+    Latency(Load),
+}
+
+#[derive(Args)]
+pub struct Size {
+    /// It keeps the records afterwards.
+    #[arg(long, default_value = "bench")]
+    topic: String,
+    /// How many records [default: produce 1000000, consume all, latency 5000]
+    #[arg(short = 'n', long, value_name = "N")]
+    records: Option<u64>,
+    /// Clients side by side, each with connections of its own.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    clients: u64,
+}
+
+#[derive(Args)]
+pub struct Load {
+    #[command(flatten)]
+    size: Size,
+    /// Bytes of each value.
+    #[arg(long = "size", value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(..=1 << 27))]
+    value_bytes: u64,
+    /// Records a second, of all clients together [default: as many as go]
+    #[arg(long, value_parser = rate)]
+    rate: Option<f64>,
+    /// all, 1 or 0 [default: all]
+    #[arg(long, allow_negative_numbers = true)]
+    acks: Option<String>,
+    /// none, gzip, snappy, lz4 or zstd.
+    #[arg(short = 'z', long, value_name = "CODEC")]
+    compression: Option<String>,
+}
+
+/// Names the run, and has the planned time in microseconds since its beginning.
+const HEADER: &str = "klamm.bench";
+
+struct Tally {
+    began: Instant,
+    records: u64,
+    bytes: u64,
+    latencies: Latencies,
+}
+
+impl Tally {
+    fn add(&mut self, bytes: usize, since: Option<Instant>) {
+        (self.records, self.bytes) = (self.records + 1, self.bytes + bytes as u64);
+        since.into_iter().for_each(|since| self.latencies.add(since.elapsed()));
+    }
+}
+
+pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+    let tally =
+        RefCell::new(Tally { began: Instant::now(), records: 0, bytes: 0, latencies: Latencies::default() });
+    let work = async {
+        match verb {
+            Verb::Produce(load) => {
+                load.produce(&load.connect(&session.properties).await?, &tally, None).await
+            }
+            Verb::Consume(size) => size.consume(&session.properties, &tally).await,
+            Verb::Latency(load) => load.latency(&session.properties, &tally).await,
+        }
+    };
+    tokio::select! {
+        done = work => done?,
+        () = interruption() => {}
+    }
+    let Tally { began, records, bytes, latencies } = tally.into_inner();
+    let (seconds, round) = (began.elapsed().as_secs_f64(), |number: f64| (number * 100.0).round() / 100.0);
+    let mut cells =
+        row![records, round(seconds), (records as f64 / seconds) as u64, round(bytes as f64 / seconds / 1e6)];
+    cells.extend(
+        [0.5, 0.99, 0.999, 1.0]
+            .map(|share| (latencies.count > 0).then(|| round(latencies.quantile_ms(share))).into()),
+    );
+    session.report.table(
+        "bench",
+        "records seconds records_per_s mb_per_s p50_ms p99_ms p999_ms max_ms",
+        [cells],
+    );
+    Ok(())
+}
+
+impl Load {
+    async fn connect(&self, properties: &Properties) -> Result<Vec<Producer>> {
+        let properties = crate::session::with_flags(
+            properties.clone(),
+            [("acks", self.acks.as_deref()), ("compression.type", self.compression.as_deref())],
+        );
+        let connect = async |_| {
+            let producer = Producer::connect(&properties).await?;
+            producer.partition_count(&self.size.topic).await.map(|_| producer)
+        };
+        Ok(try_join_all((0..self.size.clients).map(connect)).await?)
+    }
+
+    /// With a `header` the records carry their time, and the reader counts them.
+    async fn produce(
+        &self,
+        producers: &[Producer],
+        tally: &RefCell<Tally>,
+        header: Option<&str>,
+    ) -> Result<()> {
+        let (values, mut pace, mut unsettled) =
+            (Values::new(self.value_bytes as usize), Pace::new(self.rate), VecDeque::new());
+        let began = Instant::now();
+        tally.borrow_mut().began = began;
+        let settle_first = async |unsettled: &mut VecDeque<(Instant, klamm_client::Delivery)>| {
+            (&mut unsettled[0].1).await.map_err(|error| error.cause)?;
+            unsettled
+                .pop_front()
+                .filter(|_| header.is_none())
+                .into_iter()
+                .for_each(|(since, _)| tally.borrow_mut().add(self.value_bytes as usize, Some(since)));
+            anyhow::Ok(())
+        };
+        for (number, producer) in (0..self.size.records.unwrap_or(1_000_000)).zip(producers.iter().cycle()) {
+            let mut turn = std::pin::pin!(pace.next());
+            let planned = loop {
+                let is_settled =
+                    unsettled.front_mut().map(|first: &mut (_, klamm_client::Delivery)| first.1.is_settled());
+                tokio::select! {
+                    biased;
+                    planned = &mut turn, if is_settled != Some(true) => break planned.unwrap_or_else(Instant::now),
+                    settled = settle_first(&mut unsettled), if is_settled.is_some() => settled?,
+                }
+            };
+            let stamp = ((planned - began).as_micros() as u64).to_be_bytes();
+            let headers = header.map(|name| (name.as_bytes(), Some(&stamp[..])));
+            unsettled.push_back((
+                planned,
+                producer
+                    .enqueue(
+                        Record::to(&self.size.topic).value(values.get(number)).headers(headers.as_slice()),
+                    )
+                    .await?,
+            ));
+        }
+        while !unsettled.is_empty() {
+            settle_first(&mut unsettled).await?;
+        }
+        Ok(())
+    }
+
+    async fn latency(mut self, properties: &Properties, tally: &RefCell<Tally>) -> Result<()> {
+        let (count, header) =
+            (*self.size.records.get_or_insert(5_000), format!("{HEADER}.{}", std::process::id()));
+        self.rate.get_or_insert(1_000.0);
+        let (producers, mut consumer) =
+            (self.connect(properties).await?, self.size.consumer(properties, |_| true).await?);
+        for (at, end) in consumer.admin().offsets(consumer.assignment(), Position::End).await?.all()? {
+            consumer.seek(&at, Position::Offset(end))?;
+        }
+        let read = async {
+            while tally.borrow().records < count
+                && let Some(records) = consumer.poll().await?
+            {
+                for stamp in records.iter().filter_map(|record| record.header(&header)?.try_into().ok()) {
+                    let planned =
+                        tally.borrow().began.checked_add(Duration::from_micros(u64::from_be_bytes(stamp)));
+                    tally.borrow_mut().add(self.value_bytes as usize, planned);
+                }
+            }
+            Ok(())
+        };
+        tokio::try_join!(self.produce(&producers, tally, Some(&header)), read).map(drop)
+    }
+}
+
+impl Size {
+    /// Outside of any group, whose offsets a measurement must not move.
+    async fn consumer(&self, properties: &Properties, takes: impl Fn(u64) -> bool) -> Result<Consumer> {
+        let mut consumer = Consumer::builder(properties).group("").from_beginning().connect().await?;
+        let topic = consumer.admin().describe_topics([&self.topic]).await?.one()?;
+        consumer.assign(topic.topic_partitions().filter(|at| takes(at.partition as u64)))?;
+        Ok(consumer)
+    }
+
+    async fn consume(&self, properties: &Properties, tally: &RefCell<Tally>) -> Result<()> {
+        let left = || self.records.unwrap_or(u64::MAX) - tally.borrow().records;
+        let client = async |index| {
+            let mut consumer =
+                self.consumer(properties, |partition| partition % self.clients == index).await?;
+            let mut unfinished: Partitions = consumer.assignment();
+            for (at, end) in consumer.admin().offsets(unfinished.clone(), Position::End).await?.all()? {
+                consumer.end_at(&at, end)?;
+            }
+            while !unfinished.is_empty() && left() > 0 {
+                match consumer.next().await? {
+                    Some(Event::Records(records)) => records
+                        .iter()
+                        .take(left() as usize)
+                        .for_each(|it| tally.borrow_mut().add(it.value().map_or(0, <[u8]>::len), None)),
+                    Some(Event::Ended(at)) => _ = unfinished.remove(&at),
+                    _ => {}
+                }
+            }
+            Ok(())
+        };
+        try_join_all((0..self.clients).map(client)).await.map(drop)
+    }
+}

@@ -1,0 +1,174 @@
+//! `klamm config get`, `set` and `unset`: the settings of a cluster that runs.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use klamm_client::Admin;
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+
+use crate::report::row;
+use crate::session::{Options, Session, key_value};
+
+/// The verbs of `klamm config` that talk to a cluster.
+#[derive(Subcommand)]
+pub enum ConfigCommand {
+    /// What is set on a topic, a broker or a group: klamm config get topic orders
+    Get(Get),
+    /// Set some keys, and leave the others: klamm config set topic orders retention.ms=3600000
+    Set(Set),
+    /// Take keys back to their defaults.
+    Unset(Unset),
+}
+
+#[derive(Args)]
+pub struct Get {
+    /// topic, broker, broker-logger, group or client-metrics.
+    kind: ConfigKind,
+    /// Its name or id; for brokers also `default` [default: each of that kind]
+    name: Option<String>,
+    /// Only these, wherever their values come from.
+    #[arg(value_name = "KEY")]
+    keys: Vec<String>,
+    /// Defaults too.
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Args)]
+pub struct Set {
+    #[command(flatten)]
+    what: What,
+    /// KEY+=ITEM and KEY-=ITEM change a list.
+    #[arg(value_name = "KEY=VALUE", value_parser = key_value, required = true)]
+    values: Vec<(String, String)>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Args)]
+pub struct Unset {
+    #[command(flatten)]
+    what: What,
+    #[arg(value_name = "KEY", required = true)]
+    keys: Vec<String>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Args)]
+struct What {
+    /// topic, broker, broker-logger, group or client-metrics.
+    kind: ConfigKind,
+    /// Its name or id; for brokers also `default`.
+    name: String,
+    /// Only have the broker check it.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn resource(kind: ConfigKind, name: &str) -> ConfigResource {
+    ConfigResource::new(kind, if kind == ConfigKind::Broker && name == "default" { "" } else { name })
+}
+
+impl ConfigCommand {
+    /// Does it, and tells what went wrong.
+    #[must_use]
+    pub fn run(self) -> ExitCode {
+        let (Self::Get(Get { options, .. })
+        | Self::Set(Set { options, .. })
+        | Self::Unset(Unset { options, .. })) = &self;
+        Session::run(options.clone(), self, async |verb, session| {
+            let admin = session.admin().await?;
+            match verb {
+                Self::Get(it) => get(it, &admin, session).await,
+                Self::Set(Set { what, values, .. }) => {
+                    set(resource(what.kind, &what.name), &values, what.dry_run, &admin, session).await
+                }
+                Self::Unset(Unset { what, keys, .. }) => {
+                    change(
+                        resource(what.kind, &what.name),
+                        keys.into_iter().map(|key| (key, ConfigChange::Delete)).collect(),
+                        what.dry_run,
+                        &admin,
+                        session,
+                    )
+                    .await
+                }
+            }
+        })
+    }
+}
+
+async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mut Session) -> Result<()> {
+    let resources = match name {
+        Some(name) => vec![resource(kind, &name)],
+        None => admin
+            .list_config_resources(kind)
+            .await?
+            .into_iter()
+            .chain((kind == ConfigKind::Broker).then(|| resource(kind, "default")))
+            .collect(),
+    };
+    let mut rows = Vec::new();
+    for (resource, entries) in session.report.sift(admin.describe_configs(resources).await?) {
+        if let Some(key) = keys.iter().find(|key| !entries.contains_key(*key)) {
+            let nearest = klamm_protocol::nearest::nearest_key(key, entries.keys().map(String::as_str));
+            anyhow::bail!(
+                "{resource} has no {key}{}",
+                nearest.map_or(String::new(), |key| format!("; did you mean {key}?"))
+            );
+        }
+        let shown = entries.iter().filter(|(key, it)| {
+            if keys.is_empty() { all || it.source == resource.own_source() } else { keys.contains(key) }
+        });
+        let name = if resource.name.is_empty() { "default" } else { &resource.name };
+        rows.extend(shown.map(|(key, it)| {
+            row![
+                name,
+                key,
+                it.source.to_string(),
+                if it.is_sensitive { Some("(secret)") } else { it.value.as_deref() }
+            ]
+        }));
+    }
+    if rows.is_empty() && !all {
+        session.hint("nothing is set; --all shows the defaults");
+    }
+    session.report.table("configs", "name key source value", rows);
+    Ok(())
+}
+
+pub(crate) async fn set(
+    resource: ConfigResource,
+    values: &[(String, String)],
+    is_dry: bool,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let changes =
+        values.iter().cloned().map(|(key, value)| match (key.strip_suffix('+'), key.strip_suffix('-')) {
+            (Some(key), _) => (key.to_owned(), ConfigChange::Append(value)),
+            (_, Some(key)) => (key.to_owned(), ConfigChange::Subtract(value)),
+            _ => (key, ConfigChange::Set(value)),
+        });
+    change(resource, changes.collect(), is_dry, admin, session).await
+}
+
+async fn change(
+    resource: ConfigResource,
+    changes: BTreeMap<String, ConfigChange>,
+    is_dry: bool,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let changes = [(resource, changes)].into();
+    match is_dry {
+        true => session.report.done("would change", admin.dry_run().alter_configs(changes).await?),
+        false => session.report.done("changed", admin.alter_configs(changes).await?),
+    }
+    Ok(())
+}

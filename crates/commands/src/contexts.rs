@@ -1,0 +1,86 @@
+//! The file of contexts: for each cluster a table with Kafka's property names. It holds passwords, so it is its owner's alone.
+
+use std::fs::OpenOptions;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use klamm_client::Properties;
+use toml::{Table, Value};
+
+use crate::exit::wrong_use;
+
+#[derive(Default)]
+pub(crate) struct Contexts {
+    pub(crate) current: Option<String>,
+    pub(crate) all: Table,
+}
+
+pub(crate) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn path() -> Option<PathBuf> {
+    let folder = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"))?;
+    Some(PathBuf::from(folder).join("klamm/config.toml"))
+}
+
+impl Contexts {
+    pub(crate) fn load() -> Result<Self> {
+        let Some(path) = path() else { return Ok(Self::default()) };
+        let text = match std::fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+            text => text.map_err(|error| wrong_use(format!("{}: {error}", path.display())))?,
+        };
+        // The parser's own message quotes the line, which may be a password's.
+        let mut file = text.parse::<Table>().map_err(|error| {
+            let line = 1 + text
+                .bytes()
+                .take(error.span().map_or(0, |span| span.start))
+                .filter(|byte| *byte == b'\n')
+                .count();
+            wrong_use(format!("{}:{line}: {}", path.display(), error.message()))
+        })?;
+        let all = file.remove("context").and_then(|all| all.try_into().ok()).unwrap_or_default();
+        Ok(Self { current: file.get("current").and_then(Value::as_str).map(str::to_owned), all })
+    }
+
+    pub(crate) fn properties(&self, name: &str) -> Result<Properties> {
+        let known = || self.all.keys().cloned().collect::<Vec<_>>().join(", ");
+        let own = self.all.get(name).ok_or_else(|| {
+            wrong_use(format!("there is no context {name}, only: {}; see klamm context set", known()))
+        })?;
+        Ok(flattened(Properties::new(), "", own))
+    }
+
+    pub(crate) fn save(self) -> Result<()> {
+        let path = path().context("neither XDG_CONFIG_HOME nor HOME is set")?;
+        let path = path.canonicalize().unwrap_or(path);
+        let mut file = Table::from_iter([("context".to_owned(), Value::Table(self.all))]);
+        file.extend(self.current.map(|name| ("current".to_owned(), name.into())));
+        let beside = path.with_extension(format!("{}.new", std::process::id()));
+        let write = || {
+            path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+            new.write_all(file.to_string().as_bytes())?;
+            new.sync_all()?;
+            std::fs::rename(&beside, &path)
+        };
+        write()
+            .inspect_err(|_| _ = std::fs::remove_file(&beside))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+/// To TOML `bootstrap.servers = ..` without quotes is a table in a table.
+fn flattened(all: Properties, key: &str, value: &Value) -> Properties {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    match value {
+        Value::Table(table) => table.iter().fold(all, |all, (name, value)| {
+            flattened(all, format!("{key}.{name}").trim_start_matches('.'), value)
+        }),
+        Value::Array(items) => all.set(key, items.iter().map(text).collect::<Vec<_>>().join(",")),
+        value => all.set(key, text(value)),
+    }
+}

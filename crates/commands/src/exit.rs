@@ -1,0 +1,102 @@
+//! How a command ends: signals, the words for an error, the exit code.
+
+use std::io::Write;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use klamm_client::Error;
+use tokio::signal::unix::{SignalKind, signal};
+
+pub(crate) const FAILED: u8 = 1;
+const WRONG_USE: u8 = 2;
+const NOT_REACHED: u8 = 3;
+pub(crate) const IN_PART: u8 = 4;
+const INTERRUPTED: u8 = 130;
+
+/// The command line asks for something that cannot be.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct WrongUse(pub(crate) String);
+
+pub(crate) fn wrong_use(text: impl ToString) -> anyhow::Error {
+    WrongUse(text.to_string()).into()
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
+pub(crate) struct Interrupted;
+
+/// A line for the person, on stderr; one that is closed is no reason to panic.
+pub(crate) fn say(text: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "{text}");
+}
+
+pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
+    let code = outcome.unwrap_or_else(|error| {
+        if error
+            .downcast_ref::<std::io::Error>()
+            .is_some_and(|it| it.kind() == std::io::ErrorKind::BrokenPipe)
+        {
+            return 0;
+        }
+        say(format_args!("klamm: {}", told(&error)));
+        match error.downcast_ref().map(Error::root) {
+            Some(Error::Config { .. }) => WRONG_USE,
+            Some(
+                Error::Network { .. }
+                | Error::NotLetIn { .. }
+                | Error::Malformed { .. }
+                | Error::TimedOut { .. },
+            ) => NOT_REACHED,
+            _ if error.is::<WrongUse>() => WRONG_USE,
+            _ if error.is::<Interrupted>() => INTERRUPTED,
+            _ => FAILED,
+        }
+    });
+    code.into()
+}
+
+/// An error with its causes, where the error does not tell of them itself.
+#[must_use]
+pub fn told(error: &anyhow::Error) -> String {
+    let mut text = String::new();
+    for cause in error.chain().map(ToString::to_string) {
+        if text.is_empty() {
+            text = cause;
+        } else if !text.contains(&cause) {
+            text.push_str(": ");
+            text.push_str(&cause);
+        }
+    }
+    text
+}
+
+static IS_WANTED: AtomicBool = AtomicBool::new(false);
+static HAS_COME: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
+
+/// Ends with Ctrl-C or SIGTERM. From this call on the first of them is the command's to handle; a second ends the process.
+pub(crate) fn interruption() -> impl Future<Output = ()> {
+    IS_WANTED.store(true, Relaxed);
+    async { *HAS_COME.wait().await }
+}
+
+/// Runs a command on this thread, which may block on a pipe; heartbeats and signals have another.
+pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let outcome = runtime.block_on(async {
+        for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
+            let mut signals = signal(kind)?;
+            tokio::spawn(async move {
+                while signals.recv().await.is_some() {
+                    if !IS_WANTED.load(Relaxed) || HAS_COME.set(()).is_err() {
+                        std::process::exit(INTERRUPTED.into());
+                    }
+                }
+            });
+        }
+        command.await
+    });
+    // A read of stdin may never return.
+    runtime.shutdown_background();
+    outcome
+}

@@ -1,0 +1,321 @@
+//! Records as text and back: kcat's format strings, and a line of JSON for each.
+//!
+//! Bytes in are bytes out: nothing is trimmed, and nothing needs to be UTF-8.
+
+mod json;
+
+use std::borrow::Cow;
+use std::io::Write;
+use std::str::FromStr;
+
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+
+/// Bytes, or null.
+pub type Field<'a> = Option<Cow<'a, [u8]>>;
+
+/// A record on either side of a format.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "a record's own parts")]
+pub struct Fields<'a> {
+    pub topic: &'a str,
+    pub partition: Option<i32>,
+    pub offset: i64,
+    pub timestamp: Option<i64>,
+    pub key: Field<'a>,
+    pub value: Field<'a>,
+    pub headers: Vec<(Cow<'a, [u8]>, Field<'a>)>,
+}
+
+/// How records are written.
+#[derive(Clone, Debug, Default)]
+pub struct Format {
+    prefix: Vec<u8>,
+    pieces: Vec<Piece>,
+    /// What stands for a null key or value.
+    pub null: Option<Vec<u8>>,
+    /// A line without its separator has no key, as in kcat.
+    is_key_optional: bool,
+}
+
+/// A `%` with the text behind it.
+#[derive(Clone, Debug)]
+struct Piece {
+    letter: u8,
+    coding: Coding,
+    then: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Coding {
+    Plain,
+    Hex,
+    Base64,
+    Json,
+}
+
+/// The letter of the whole record as JSON.
+const WHOLE: u8 = b'J';
+
+impl FromStr for Format {
+    type Err = String;
+
+    fn from_str(mut text: &str) -> Result<Self, String> {
+        let mut this = Self::default();
+        loop {
+            let (literal, rest) = text.split_at(text.find('%').unwrap_or(text.len()));
+            let then = this.pieces.last_mut().map_or(&mut this.prefix, |last| &mut last.then);
+            then.extend(unescape(literal));
+            match *rest.as_bytes() {
+                [] => return Ok(this),
+                [_, b'%', ..] => {
+                    then.push(b'%');
+                    text = &rest[2..];
+                }
+                [_, letter, ..] if b"tpokshTKS".contains(&letter) => {
+                    let codings =
+                        [("{hex}", Coding::Hex), ("{base64}", Coding::Base64), ("{json}", Coding::Json)];
+                    let coded = codings
+                        .into_iter()
+                        .find(|(name, _)| b"tksh".contains(&letter) && rest[2..].starts_with(name));
+                    let (name, coding) = coded.unwrap_or(("", Coding::Plain));
+                    this.pieces.push(Piece { letter, coding, then: Vec::new() });
+                    text = &rest[2 + name.len()..];
+                }
+                _ => return Err(format!("{rest:.2} is unknown; allowed: %t %p %o %k %s %h %T %K %S %%")),
+            }
+        }
+    }
+}
+
+/// `\n`, `\t`, `\r`, `\0`, `\\` and `\xNN`; any other backslash stays.
+pub(crate) fn unescape(text: &str) -> Vec<u8> {
+    let (mut rest, mut out) = (text.as_bytes(), Vec::new());
+    while let [first, ..] = rest {
+        let (byte, count) = match rest {
+            [b'\\', b'x', high, low, ..] => unhex(&[*high, *low]).map_or((*first, 1), |byte| (byte, 4)),
+            [b'\\', letter, ..] => b"ntr0\\"
+                .iter()
+                .position(|it| it == letter)
+                .map_or((*first, 1), |index| (b"\n\t\r\0\\"[index], 2)),
+            _ => (*first, 1),
+        };
+        out.push(byte);
+        rest = &rest[count..];
+    }
+    out
+}
+
+fn unhex(pair: &[u8]) -> Option<u8> {
+    let digit = |index: usize| char::from(*pair.get(index)?).to_digit(16);
+    Some((digit(0)? * 16 + digit(1)?) as u8)
+}
+
+fn find(bytes: &[u8], text: &[u8]) -> Option<usize> {
+    match text {
+        [] => None,
+        [byte] => memchr::memchr(*byte, bytes),
+        _ => memchr::memmem::find(bytes, text),
+    }
+}
+
+impl Format {
+    /// A value a line, with its key in front if there is a separator; or a line of JSON.
+    #[must_use]
+    pub fn lines(key_separator: Option<&str>, is_json: bool) -> Self {
+        let piece = |letter, then| Piece { letter, coding: Coding::Plain, then: unescape(then) };
+        let key = key_separator.filter(|_| !is_json).map(|separator| piece(b'k', separator));
+        Self {
+            pieces: key.into_iter().chain([piece(if is_json { WHOLE } else { b's' }, "\n")]).collect(),
+            is_key_optional: true,
+            ..Self::default()
+        }
+    }
+
+    /// Appends one record.
+    pub fn write(&self, record: &Fields<'_>, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.prefix);
+        for Piece { letter, coding, then } in &self.pieces {
+            let size = |field: &Field<'_>| field.as_ref().map_or(-1, |bytes| bytes.len() as i64);
+            match (*letter, coding) {
+                (b't', _) => self.encode(Some(record.topic.as_bytes()), *coding, out),
+                (b'k', _) => self.encode(record.key.as_deref(), *coding, out),
+                (b's', _) => self.encode(record.value.as_deref(), *coding, out),
+                (b'h', Coding::Json) => json::write_headers(record, out),
+                (b'h', _) => {
+                    for (index, (name, value)) in record.headers.iter().enumerate() {
+                        out.extend(
+                            (index > 0)
+                                .then_some(b',')
+                                .into_iter()
+                                .chain(name.iter().copied())
+                                .chain(value.is_some().then_some(b'=')),
+                        );
+                        value.iter().for_each(|value| self.encode(Some(value), *coding, out));
+                    }
+                }
+                (b'p', _) => _ = write!(out, "{}", record.partition.unwrap_or(-1)),
+                (b'o', _) => _ = write!(out, "{}", record.offset),
+                (b'T', _) => _ = write!(out, "{}", record.timestamp.unwrap_or(-1)),
+                (b'K', _) => _ = write!(out, "{}", size(&record.key)),
+                (b'S', _) => _ = write!(out, "{}", size(&record.value)),
+                _ => json::write(record, out),
+            }
+            out.extend_from_slice(then);
+        }
+    }
+
+    fn encode(&self, field: Option<&[u8]>, coding: Coding, out: &mut Vec<u8>) {
+        match (field, coding) {
+            (_, Coding::Json) => json::write_field(field, out),
+            (None, _) => out.extend(self.null.iter().flatten()),
+            (Some(bytes), Coding::Plain) => out.extend_from_slice(bytes),
+            (Some(bytes), Coding::Hex) => bytes.iter().for_each(|byte| _ = write!(out, "{byte:02x}")),
+            (Some(bytes), Coding::Base64) => out.extend(BASE64.encode(bytes).bytes()),
+        }
+    }
+
+    /// The first record of `input` and the bytes that it takes; `None` while it is not whole. A field ends at the text behind
+    /// it, or by a `%K` or `%S` before it; the last may end with the input. `%t` and `%o` are passed over.
+    ///
+    /// # Errors
+    /// What does not fit.
+    pub fn read<'a>(&self, input: &'a [u8], is_all: bool) -> Result<Option<(Fields<'a>, usize)>, String> {
+        let lacks = |text: &[u8]| format!("\"{}\" is missing", text.escape_ascii());
+        let last = self.pieces.last().ok_or("the format has no field")?;
+        if input.is_empty() || input.len() < self.prefix.len() && !is_all {
+            return Ok(None);
+        }
+        let (mut rest, mut record, mut sizes) = (
+            input.strip_prefix(&*self.prefix).ok_or_else(|| lacks(&self.prefix))?,
+            Fields::default(),
+            [None; 2],
+        );
+        for piece in &self.pieces {
+            let is_last = std::ptr::eq(piece, last);
+            let size: Option<i64> = b"ks"
+                .iter()
+                .position(|it| *it == piece.letter && matches!(piece.coding, Coding::Plain))
+                .and_then(|index| sizes[index]);
+            // A separator of the next line is not this line's.
+            let line_end = find(rest, &last.then).filter(|_| size.is_none());
+            let end = match size {
+                Some(size) => Some(usize::try_from(size).unwrap_or(self.null.as_ref().map_or(0, Vec::len)))
+                    .filter(|size| size + if is_all { 0 } else { piece.then.len() } <= rest.len()),
+                None if is_last => line_end.or(is_all.then_some(rest.len())),
+                None => find(
+                    &rest[..line_end.map_or(rest.len(), |end| rest.len().min(end + piece.then.len()))],
+                    &piece.then,
+                ),
+            };
+            let (field, after) = match end {
+                Some(end) => rest.split_at(end),
+                None if !is_all
+                    && line_end
+                        .is_none_or(|end| !self.is_key_optional && end + piece.then.len() > rest.len()) =>
+                {
+                    return Ok(None);
+                }
+                None if self.is_key_optional => continue,
+                None => return Err(lacks(&piece.then)),
+            };
+            rest = after
+                .strip_prefix(&*piece.then)
+                .or((is_last && after.is_empty()).then_some(after))
+                .ok_or_else(|| lacks(&piece.then))?;
+            if size.is_none_or(|size| size >= 0) {
+                self.take(piece, field, &mut record, &mut sizes)?;
+            }
+        }
+        Ok(Some((record, input.len() - rest.len())))
+    }
+
+    fn take<'a>(
+        &self,
+        piece: &Piece,
+        field: &'a [u8],
+        record: &mut Fields<'a>,
+        sizes: &mut [Option<i64>; 2],
+    ) -> Result<(), String> {
+        fn number<T: FromStr>(field: &[u8]) -> Result<Option<T>, String> {
+            let text = String::from_utf8_lossy(field);
+            text.trim().parse().map(Some).map_err(|_| format!("\"{text:.40}\" is no number"))
+        }
+        match (piece.letter, piece.coding) {
+            (b'k', coding) => record.key = self.decode(field, coding)?,
+            (b's', coding) => record.value = self.decode(field, coding)?,
+            (b'h', Coding::Json) => json::read_headers(json::parse(field)?, record)?,
+            (b'h', coding) => {
+                for mut parts in field
+                    .split(|byte| *byte == b',')
+                    .filter(|it| !it.is_empty())
+                    .map(|it| it.splitn(2, |byte| *byte == b'='))
+                {
+                    record.headers.push((
+                        parts.next().unwrap_or_default().into(),
+                        parts.next().map_or(Ok(None), |value| self.decode(value, coding))?,
+                    ));
+                }
+            }
+            (b'p', _) => record.partition = number(field)?,
+            (b'T', _) => record.timestamp = number(field)?,
+            (b'K', _) => sizes[0] = number(field)?,
+            (b'S', _) => sizes[1] = number(field)?,
+            (WHOLE, _) => json::read(json::parse(field)?, record)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn decode<'a>(&self, field: &'a [u8], coding: Coding) -> Result<Field<'a>, String> {
+        Ok(Some(match coding {
+            Coding::Json => return json::read_field(json::parse(field)?),
+            _ if self.null.as_deref() == Some(field) => return Ok(None),
+            Coding::Plain => field.into(),
+            Coding::Hex => field
+                .trim_ascii()
+                .chunks(2)
+                .map(unhex)
+                .collect::<Option<_>>()
+                .ok_or("it is not hexadecimal")?,
+            Coding::Base64 => BASE64.decode(field.trim_ascii()).map_err(|_| "it is not base64")?.into(),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_separator_counts_within_its_line() {
+        let read = |format: &Format, input: &'static str| {
+            format
+                .read(input.as_bytes(), false)
+                .map(|it| it.map(|(it, count)| (it.key.map(|key| key.len()), count)))
+        };
+        let (lenient, strict) = (Format::lines(Some(r"\t"), false), r"%k\t%s\n".parse().unwrap());
+        assert_eq!(
+            ["ab\tc\td\n", "a\nb\tc\n", "a\tb"].map(|input| read(&lenient, input)),
+            [Ok(Some((Some(2), 7))), Ok(Some((None, 2))), Ok(None)]
+        );
+        assert_eq!(read(&strict, "a\nb\tc\n"), Err("\"\\t\" is missing".to_owned()));
+        assert!("%ä".parse::<Format>().unwrap_err().starts_with("%ä is unknown"));
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_written_is_read_back_and_no_part_of_it_is(key: Option<Vec<u8>>, value: Option<String>, header: Option<Vec<u8>>, cut: prop::sample::Index) {
+            let headers = vec![(b"h".into(), header.map(Cow::from))];
+            let record = Fields { partition: Some(3), timestamp: Some(9), key: key.map(Cow::from), value: value.map(|it| it.into_bytes().into()), headers, ..Fields::default() };
+            let formats = [r"%%%p %T %K %S %k%s|%h{hex}\r\n", r"%p\n%T %k{base64}\t%s{json}\t%h{json}\n"].map(|text| text.parse().unwrap());
+            for format in formats.into_iter().chain([Format::lines(None, true)]) {
+                let (format, mut text) = (Format { null: Some(b"<null>".into()), ..format }, Vec::new());
+                format.write(&record, &mut text);
+                prop_assert_eq!(format.read(&text, false), Ok(Some((record.clone(), text.len()))));
+                prop_assert_eq!(format.read(&text[..cut.index(text.len())], false), Ok(None));
+            }
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! A record as one line of JSON. Bytes that are not UTF-8 are `{"base64": ".."}`.
+
+use std::io::Write;
+
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+use serde_json::Value;
+
+use super::{Field, Fields};
+
+pub(super) fn write(record: &Fields<'_>, out: &mut Vec<u8>) {
+    let Fields { topic, partition, offset, timestamp, key, value, .. } = record;
+    let (topic, partition, timestamp) =
+        (Value::from(*topic), Value::from(*partition), Value::from(*timestamp));
+    let _ = write!(
+        out,
+        r#"{{"topic":{topic},"partition":{partition},"offset":{offset},"timestamp":{timestamp},"#
+    );
+    write_pair(key.as_deref(), value.as_deref(), out);
+    out.extend(br#","headers":"#);
+    write_headers(record, out);
+    out.push(b'}');
+}
+
+/// A list, since a name may come twice.
+pub(super) fn write_headers(record: &Fields<'_>, out: &mut Vec<u8>) {
+    out.push(b'[');
+    for (index, (name, value)) in record.headers.iter().enumerate() {
+        out.extend(if index == 0 { "{" } else { ",{" }.bytes());
+        write_pair(Some(name), value.as_deref(), out);
+        out.push(b'}');
+    }
+    out.push(b']');
+}
+
+fn write_pair(key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) {
+    out.extend(br#""key":"#);
+    write_field(key, out);
+    out.extend(br#","value":"#);
+    write_field(value, out);
+}
+
+pub(super) fn write_field(field: Option<&[u8]>, out: &mut Vec<u8>) {
+    match field.map(std::str::from_utf8).transpose() {
+        Ok(text) => _ = serde_json::to_writer(out, &text),
+        Err(_) => _ = write!(out, r#"{{"base64":"{}"}}"#, BASE64.encode(field.unwrap_or_default())),
+    }
+}
+
+pub(super) fn parse(text: &[u8]) -> Result<Value, String> {
+    serde_json::from_slice(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))
+        .map_err(|error| format!("it is no JSON, from column {} on", error.column()))
+}
+
+pub(super) fn read(mut json: Value, record: &mut Fields<'_>) -> Result<(), String> {
+    // A document that was meant as the value would become a tombstone.
+    json.get("value")
+        .ok_or("--json wants {\"key\": .., \"value\": ..}; to send JSON as it is, leave --json out")?;
+    record.partition =
+        serde_json::from_value(json["partition"].take()).map_err(|_| "partition is no number")?;
+    record.timestamp =
+        serde_json::from_value(json["timestamp"].take()).map_err(|_| "timestamp is no number")?;
+    (record.key, record.value) = (read_field(json["key"].take())?, read_field(json["value"].take())?);
+    read_headers(json["headers"].take(), record)
+}
+
+pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), String> {
+    let pairs = match json {
+        Value::Null => Vec::new(),
+        Value::Object(all) => all.into_iter().map(|(name, value)| (name.into(), value)).collect(),
+        Value::Array(all) => all.iter().map(|it| (it["key"].clone(), it["value"].clone())).collect(),
+        _ => vec![(Value::Null, Value::Null)],
+    };
+    for (name, value) in pairs {
+        record.headers.push((
+            read_field(name)?.ok_or("headers are [{\"key\": .., \"value\": ..}]")?,
+            read_field(value)?,
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn read_field<'a>(json: Value) -> Result<Field<'a>, String> {
+    match json {
+        Value::Null => Ok(None),
+        Value::String(text) => Ok(Some(text.into_bytes().into())),
+        // To write a number or an object out again would not give the bytes that came.
+        other => match other["base64"].as_str().map(|text| BASE64.decode(text)) {
+            Some(Ok(bytes)) => Ok(Some(bytes.into())),
+            _ => Err("a key or value is a string, null, or {\"base64\": \"..\"}".to_owned()),
+        },
+    }
+}

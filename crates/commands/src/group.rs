@@ -1,0 +1,350 @@
+//! `klamm group`. Lag in seconds is the age of the first record that a group has not committed.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Result, bail};
+use clap::{ArgGroup, Args, Subcommand};
+use klamm_client::admin::{GroupDescription, GroupListing};
+use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
+
+use crate::exit::wrong_use;
+use crate::report::{row, texts};
+use crate::session::{Consent, Selection, Session, partitions_of, read_text};
+use crate::spec::{self, Spec};
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// A line for each group, with its lag in records and in seconds.
+    List(Filter),
+    /// Groups with the lag and the member of each partition.
+    Describe {
+        /// [default: all]
+        #[arg(value_name = "GROUP")]
+        groups: Vec<String>,
+        #[command(flatten)]
+        filter: Filter,
+        /// A line for each member instead.
+        #[arg(long)]
+        members: bool,
+    },
+    /// Move the offsets of a group that has no members; shows the plan first.
+    Reset(Reset),
+    /// Delete groups that have no members, or some of their offsets.
+    Delete {
+        #[arg(value_name = "GROUP", required = true)]
+        groups: Vec<String>,
+        /// Only the offsets of this topic.
+        #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
+        topics: Vec<Selection>,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+#[derive(Args)]
+pub struct Filter {
+    /// Only groups of these types.
+    #[arg(long = "type", value_name = "TYPE", value_delimiter = ',', ignore_case = true, value_parser = ["classic", "consumer", "share", "streams"])]
+    types: Vec<String>,
+    /// Only groups in these states.
+    #[arg(long = "state", value_name = "STATE", value_delimiter = ',', ignore_case = true, value_parser = STATES)]
+    states: Vec<String>,
+}
+
+const STATES: [&str; 8] = [
+    "Stable",
+    "Empty",
+    "PreparingRebalance",
+    "CompletingRebalance",
+    "Assigning",
+    "Reconciling",
+    "NotReady",
+    "Dead",
+];
+
+#[derive(Args)]
+#[command(group = ArgGroup::new("goal").required(true))]
+pub struct Reset {
+    group: String,
+    /// beginning, end, an offset, -N before the end, @TIME.
+    #[arg(long, value_name = "SPEC", allow_hyphen_values = true, group = "goal")]
+    to: Option<Spec>,
+    /// Forward by so many offsets, or back.
+    #[arg(long, value_name = "N", allow_negative_numbers = true, group = "goal")]
+    shift: Option<i64>,
+    /// Lines of TOPIC,PARTITION,OFFSET.
+    #[arg(long, value_name = "FILE", group = "goal", conflicts_with = "topics")]
+    from_file: Option<PathBuf>,
+    /// [default: all that the group has offsets for]
+    #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
+    topics: Vec<Selection>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Lag {
+    committed: Option<i64>,
+    end: Option<i64>,
+    records: Option<i64>,
+    seconds: Option<i64>,
+}
+
+pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+    let admin = session.admin().await?;
+    match verb {
+        Verb::List(filter) => show(&[], &filter, None, &admin, session).await,
+        Verb::Describe { groups, filter, members } => {
+            show(&groups, &filter, Some(members), &admin, session).await
+        }
+        Verb::Reset(reset) => reset.run(&admin, session).await,
+        Verb::Delete { groups, topics, consent } if topics.is_empty() => {
+            session.report.table(
+                "plan",
+                "group",
+                groups.iter().filter(|_| !consent.yes).map(|group| row![group]),
+            );
+            if session.may(consent, "delete these groups with their offsets")? {
+                session.report.done("deleted", admin.delete_groups(groups).await?);
+            }
+            Ok(())
+        }
+        Verb::Delete { groups, topics, consent } => {
+            let partitions = partitions_of(&admin, &topics).await?;
+            session.report.table(
+                "plan",
+                "group partitions",
+                groups.iter().filter(|_| !consent.yes).map(|group| row![group, texts(&partitions)]),
+            );
+            let may = session.may(consent, "delete these offsets")?;
+            for group in groups.iter().filter(|_| may) {
+                session.report.done(
+                    &format!("deleted the offset of {group} in"),
+                    admin.delete_group_offsets(group, partitions.clone()).await?,
+                );
+            }
+            Ok(())
+        }
+    }
+}
+
+impl Filter {
+    fn takes(&self, group_type: &str, state: &str) -> bool {
+        [(&self.types, group_type), (&self.states, state)]
+            .iter()
+            .all(|(all, own)| all.is_empty() || all.iter().any(|it| it.eq_ignore_ascii_case(own)))
+    }
+}
+
+/// `by_member` is `None` for the first table alone.
+async fn show(
+    names: &[String],
+    filter: &Filter,
+    by_member: Option<bool>,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let listed =
+        if names.is_empty() { session.report.sift(admin.list_groups().await?) } else { BTreeMap::new() };
+    let (own, others): (Vec<GroupListing>, _) =
+        listed.into_values().flatten().partition(|it| ["classic", "consumer"].contains(&&*it.group_type));
+    let mut groups = admin.describe_groups(names.iter().chain(own.iter().map(|it| &it.group_id))).await?;
+    groups.0.retain(|_, it| match it {
+        Ok(it) => filter.takes(&it.group_type, &it.state),
+        Err(error) => !names.is_empty() || error.code() != Some(ErrorCode::GROUP_ID_NOT_FOUND),
+    });
+    let groups = session.report.sift(groups);
+    let lags = lags(&groups, admin, session).await?;
+    let rows = groups.iter().map(|(name, it)| {
+        let (records, seconds) = (
+            lags[name].values().filter_map(|it| it.records),
+            lags[name].values().filter(|it| it.records.is_some()).map(|it| it.seconds),
+        );
+        let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
+        row![name, it.group_type, it.state, it.members.len(), records.reduce(|sum, more| sum + more), seconds]
+    });
+    let others = others
+        .iter()
+        .filter(|it| filter.takes(&it.group_type, &it.state))
+        .map(|it| row![it.group_id, it.group_type, it.state, (), (), ()]);
+    session.report.table("groups", "group type state members lag lag_seconds", rows.chain(others));
+    if by_member == Some(true) {
+        let rows = groups.iter().flat_map(|(name, group)| {
+            group.members.iter().map(move |it| {
+                row![
+                    name,
+                    it.member_id,
+                    it.instance_id,
+                    it.client_id,
+                    it.host,
+                    group.assignor,
+                    texts(&it.assignment)
+                ]
+            })
+        });
+        session.report.table("members", "group member instance client host assignor partitions", rows);
+    } else if by_member.is_some() {
+        let rows = lags.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it))).map(
+            |(name, (at, lag))| {
+                let member = groups[name].members.iter().find(|member| member.assignment.contains(at));
+                row![
+                    name,
+                    *at.topic,
+                    at.partition,
+                    lag.committed,
+                    lag.end,
+                    lag.records,
+                    lag.seconds,
+                    member.map(|it| &it.client_id),
+                    member.map(|it| &it.host)
+                ]
+            },
+        );
+        session.report.table(
+            "partitions",
+            "group topic partition committed end lag lag_seconds client host",
+            rows,
+        );
+    }
+    Ok(())
+}
+
+async fn lags(
+    groups: &BTreeMap<String, GroupDescription>,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<BTreeMap<String, BTreeMap<TopicPartition, Lag>>> {
+    let offsets = session.report.sift(admin.group_offsets(groups.keys()).await?);
+    let of_group = |(name, group): (&String, &GroupDescription)| {
+        let assigned =
+            group.members.iter().flat_map(|member| &member.assignment).map(|at| (at.clone(), Lag::default()));
+        let committed = offsets
+            .get(name)
+            .into_iter()
+            .flatten()
+            .map(|(at, it)| (at.clone(), Lag { committed: Some(it.offset), ..Lag::default() }));
+        (name.clone(), assigned.chain(committed).collect())
+    };
+    let mut lags: BTreeMap<_, BTreeMap<_, _>> = groups.iter().map(of_group).collect();
+    let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect();
+    let (starts, ends) = tokio::try_join!(
+        admin.offsets(partitions.clone(), Position::Beginning),
+        admin.offsets(partitions, Position::End)
+    )?;
+    let (starts, ends) = (starts.successes(), session.report.sift(ends));
+    // What retention has taken is not waited for.
+    let first_unread = |at: &TopicPartition, lag: &Lag| {
+        Some((at.clone(), lag.committed?.max(*starts.get(at)?)))
+            .filter(|(_, first)| Some(first) < ends.get(at))
+    };
+    let times = admin
+        .record_times(lags.values().flatten().filter_map(|(at, lag)| first_unread(at, lag)).collect())
+        .await?
+        .successes();
+    for (at, lag) in lags.values_mut().flatten() {
+        lag.end = ends.get(at).copied();
+        lag.records = lag.end.zip(lag.committed).map(|(end, committed)| (end - committed).max(0));
+        lag.seconds = match first_unread(at, lag).map_or(Some(&None), |place| times.get(&place)) {
+            Some(Some(time_ms @ 0..)) => Some((spec::now_ms() - time_ms).max(0) / 1_000),
+            Some(None) => lag.records.map(|_| 0),
+            _ => None,
+        };
+    }
+    Ok(lags)
+}
+
+impl Reset {
+    async fn run(self, admin: &Admin, session: &mut Session) -> Result<()> {
+        let (group, described) = (&self.group, admin.describe_groups([&self.group]).await?.one());
+        if let Some(member) =
+            described.ok().filter(|_| !self.consent.dry_run).and_then(|it| it.members.into_iter().next())
+        {
+            bail!(
+                "group {group} has members, such as {:?} at {}; stop them first",
+                member.client_id,
+                member.host
+            );
+        }
+        let current = admin.group_offsets([group]).await?.one()?;
+        let of_file =
+            self.from_file.as_ref().map(|path| read_offsets(&read_text(path)?, group)).transpose()?;
+        let partitions: Partitions = match &of_file {
+            Some(all) => all.keys().cloned().collect(),
+            None if self.topics.is_empty() => current.keys().cloned().collect(),
+            None => partitions_of(admin, &self.topics).await?,
+        };
+        if partitions.is_empty()
+            || self.shift.is_some() && !partitions.iter().all(|at| current.contains_key(at))
+        {
+            bail!("group {group} has no offsets there; --topic with --to gives it some");
+        }
+        let wanted = |at: &TopicPartition, _| {
+            of_file
+                .as_ref()
+                .map_or_else(|| current[at].offset.saturating_add(self.shift.unwrap_or(0)), |all| all[at])
+        };
+        let new = match self.to {
+            Some(spec) => spec.resolve(admin, &partitions).await?,
+            None => spec::within(admin, &partitions, wanted).await?,
+        };
+        session.report.table(
+            "plan",
+            "group topic partition committed new",
+            new.iter().map(|(at, offset)| {
+                row![group, *at.topic, at.partition, current.get(at).map(|it| it.offset), offset]
+            }),
+        );
+        if session.may(self.consent, "set these offsets")? {
+            session.report.done(
+                "reset",
+                admin
+                    .alter_group_offsets(
+                        group,
+                        new.into_iter().map(|(at, offset)| (at, offset.into())).collect(),
+                    )
+                    .await?,
+            );
+        }
+        Ok(())
+    }
+}
+
+/// As `kafka-consumer-groups --export` writes them, with the group in front or without, and as a spreadsheet saves them.
+pub(crate) fn read_offsets(text: &str, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {
+    let mut all = BTreeMap::new();
+    for (line, number) in
+        text.replace("\r\n", "\n").split(['\n', '\r']).zip(1..).filter(|(line, _)| !line.trim().is_empty())
+    {
+        let cells: Vec<_> =
+            line.rsplitn(4, [',', ';', '\t']).map(|cell| cell.trim().trim_matches('"')).collect();
+        match cells.first_chunk().and_then(|[offset, partition, topic]| {
+            Some((TopicPartition::new(topic, partition.parse().ok()?), offset.parse().ok()?))
+        }) {
+            Some((at, offset)) => {
+                all.extend(cells.get(3).is_none_or(|it| *it == group).then_some((at, offset)))
+            }
+            None if number == 1 && line.to_lowercase().contains("offset") => {}
+            None => {
+                return Err(wrong_use(format!("line {number} of the file is not TOPIC,PARTITION,OFFSET")));
+            }
+        }
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offsets_are_read_as_tools_and_spreadsheets_write_them() {
+        let read =
+            |text| read_offsets(text, "g").map(|all| format!("{all:?}")).map_err(|error| error.to_string());
+        assert_eq!(
+            read("Topic;Partition;Offset\r\n\"t\"; 0;5\r\n\r\ng,t,1,6\nother,t,1,7").unwrap(),
+            "{t-0: 5, t-1: 6}"
+        );
+        assert!(read("t,0,5\nt,0\n").unwrap_err().starts_with("line 2"));
+    }
+}

@@ -1,0 +1,102 @@
+//! What load needs: a pace, values, and a count of latencies.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+pub(crate) fn rate(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|rate| (0.001..=1e9).contains(rate))
+        .ok_or("a rate is a number of records a second, above 0")
+}
+
+/// An open loop: each record has its planned time, however late the one before was.
+pub(crate) struct Pace(Option<(Duration, Option<Instant>)>);
+
+impl Pace {
+    pub(crate) fn new(per_second: Option<f64>) -> Self {
+        Self(per_second.map(|rate| (Duration::from_secs_f64(1.0 / rate), None)))
+    }
+
+    /// Waits for the next record's time, and gives it; `None` without a rate.
+    pub(crate) async fn next(&mut self) -> Option<Instant> {
+        let (interval, last) = self.0.as_mut()?;
+        let planned = *last.insert(last.map_or_else(Instant::now, |last| last + *interval));
+        if planned > Instant::now() {
+            tokio::time::sleep_until(planned).await;
+        }
+        Some(planned)
+    }
+}
+
+/// Values of capital letters, each another, which compress as those of Kafka's own tool do.
+pub(crate) struct Values {
+    letters: Vec<u8>,
+    size_bytes: usize,
+}
+
+impl Values {
+    /// More than any batch, and prime.
+    const PERIOD: usize = 2_000_003;
+
+    pub(crate) fn new(size_bytes: usize) -> Self {
+        let states = std::iter::successors(Some(1_u64), |state| {
+            Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1))
+        });
+        Self {
+            letters: states
+                .take(Self::PERIOD + size_bytes)
+                .map(|state| b'A' + ((state >> 33) % 26) as u8)
+                .collect(),
+            size_bytes,
+        }
+    }
+
+    pub(crate) fn get(&self, number: u64) -> &[u8] {
+        &self.letters[(number as usize).wrapping_mul(self.size_bytes) % Self::PERIOD..][..self.size_bytes]
+    }
+}
+
+/// Microseconds, to within a hundredth, in bounded memory.
+#[derive(Default)]
+pub(crate) struct Latencies {
+    counts: BTreeMap<u64, u64>,
+    pub(crate) count: u64,
+}
+
+impl Latencies {
+    pub(crate) fn add(&mut self, latency: Duration) {
+        let us = latency.as_micros() as u64;
+        let shift = (us | 0x80).ilog2() - 7;
+        *self.counts.entry(us >> shift << shift).or_default() += 1;
+        self.count += 1;
+    }
+
+    /// In milliseconds; 1.0 is the longest.
+    pub(crate) fn quantile_ms(&self, share: f64) -> f64 {
+        let mut seen = 0;
+        let found = self.counts.iter().find(|(_, count)| {
+            seen += **count;
+            seen as f64 >= share * self.count as f64
+        });
+        found.map_or(0.0, |(us, _)| *us as f64 / 1_000.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantiles_are_right_to_a_hundredth() {
+        let mut latencies = Latencies::default();
+        (1..=1_000).for_each(|ms| latencies.add(Duration::from_millis(ms)));
+        assert!(
+            [0.5, 0.99, 1.0]
+                .into_iter()
+                .all(|share| (990.0..=1_000.0).contains(&(latencies.quantile_ms(share) / share)))
+        );
+    }
+}

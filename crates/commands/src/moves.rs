@@ -1,0 +1,151 @@
+//! Moving partitions: plans in Kafka's JSON, a plan that evens brokers out, and the throttles of a move.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, ensure};
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_client::{Admin, Partitions, TopicPartition};
+use serde_json::Value;
+
+use crate::exit::wrong_use;
+
+/// The brokers of each partition, the preferred leader first.
+pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
+
+const SIDES: [&str; 2] = ["leader", "follower"];
+
+/// `{"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}`, with the directories that are not `any`.
+pub(crate) fn parse(text: &str) -> Result<(Plan, BTreeMap<(i32, String), Partitions>)> {
+    let json: Value =
+        serde_json::from_str(text).map_err(|error| wrong_use(format!("the plan is no JSON: {error}")))?;
+    let malformed =
+        || wrong_use(r#"a plan is {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#);
+    let (mut plan, mut dirs) = (Plan::new(), BTreeMap::<_, Partitions>::new());
+    for it in json["partitions"].as_array().ok_or_else(malformed)? {
+        let fields =
+            ["topic", "partition", "replicas", "log_dirs"].into_iter().map(|name| it[name].clone()).collect();
+        let (topic, partition, replicas, paths): (String, i32, Vec<i32>, Option<Vec<String>>) =
+            serde_json::from_value(fields).map_err(|_| malformed())?;
+        let at = TopicPartition::new(topic, partition);
+        for goal in replicas.iter().copied().zip(paths.unwrap_or_default()).filter(|(_, path)| path != "any")
+        {
+            dirs.entry(goal).or_default().insert(at.clone());
+        }
+        ensure!(plan.insert(at.clone(), replicas).is_none(), "the plan has {at} twice");
+    }
+    Ok((plan, dirs))
+}
+
+/// Where these partitions are; those that do not exist are left out.
+pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Plan> {
+    let topics =
+        admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
+    let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
+    Ok(all.filter(|(at, _)| partitions.contains(at)).map(|(at, it)| (at, it.replicas)).collect())
+}
+
+/// Onto `racks`' brokers, evenly, with few moves; no move puts more copies of a partition into one rack than must be.
+pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> Result<Plan> {
+    let mut loads: BTreeMap<_, _> =
+        racks.keys().map(|id| (*id, plan.values().filter(|all| all.contains(id)).count())).collect();
+    let slot_count = plan.values().map(Vec::len).max().unwrap_or(0);
+    ensure!(slot_count <= racks.len(), "{slot_count} replicas need as many brokers");
+    // First what must go, then what evens out, until nothing does.
+    for round in 0.. {
+        let mut has_moved = round == 0;
+        for (turn, replicas) in plan.values_mut().enumerate() {
+            for slot in (0..replicas.len()).map(|slot| (slot + turn) % replicas.len()).collect::<Vec<_>>() {
+                let own = replicas[slot];
+                let mates = |id: &i32| {
+                    replicas
+                        .iter()
+                        .filter(|it| **it != own && racks[id].is_some() && racks.get(it) == racks.get(id))
+                        .count()
+                };
+                let best = loads
+                    .iter()
+                    .filter(|(id, _)| !replicas.contains(id))
+                    .map(|(id, load)| ((mates(id), load + 1), *id))
+                    .min();
+                if let Some((_, id)) = best.filter(|(cost, _)| {
+                    loads.get(&own).is_none_or(|load| round > 0 && *cost < (mates(&own), *load))
+                }) {
+                    loads.entry(own).and_modify(|load| *load -= 1);
+                    loads.entry(id).and_modify(|load| *load += 1);
+                    (replicas[slot], has_moved) = (id, true);
+                }
+            }
+        }
+        if !has_moved {
+            break;
+        }
+    }
+    Ok(plan)
+}
+
+/// Limits what `plan` copies between brokers, until [`unthrottle`].
+pub(crate) async fn throttle(
+    admin: &Admin,
+    current: &Plan,
+    plan: &Plan,
+    bytes_per_second: u64,
+) -> Result<()> {
+    let (mut lists, mut brokers) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    for (at, sources) in current {
+        let goals: Vec<_> =
+            plan.get(at).into_iter().flatten().filter(|id| !sources.contains(id)).copied().collect();
+        for (side, id) in SIDES
+            .into_iter()
+            .zip([sources, &goals])
+            .flat_map(|(side, ids)| ids.iter().map(move |id| (side, *id)))
+        {
+            lists.entry((&at.topic, side)).or_default().push(format!("{}:{id}", at.partition));
+            brokers.insert(id);
+        }
+    }
+    let rates = SIDES.map(|side| {
+        (format!("{side}.replication.throttled.rate"), ConfigChange::Set(bytes_per_second.to_string()))
+    });
+    let alive = admin.describe_cluster().await?.brokers.into_iter().filter(|it| brokers.contains(&it.id));
+    let mut changes: BTreeMap<_, BTreeMap<_, _>> =
+        alive.map(|it| (ConfigResource::new(ConfigKind::Broker, it.id), rates.clone().into())).collect();
+    for ((topic, side), list) in lists {
+        changes
+            .entry(ConfigResource::new(ConfigKind::Topic, topic))
+            .or_default()
+            .insert(format!("{side}.replication.throttled.replicas"), ConfigChange::Append(list.join(",")));
+    }
+    Ok(admin.alter_configs(changes).await?.all().map(drop)?)
+}
+
+/// Takes the throttles off these topics and off all brokers.
+pub(crate) async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result<()> {
+    let keys =
+        |end| SIDES.map(|side| (format!("{side}.replication.throttled.{end}"), ConfigChange::Delete)).into();
+    let brokers =
+        admin.list_config_resources(ConfigKind::Broker).await?.into_iter().map(|it| (it, keys("rate")));
+    let topics =
+        partitions.iter().map(|at| (ConfigResource::new(ConfigKind::Topic, &at.topic), keys("replicas")));
+    Ok(admin.alter_configs(brokers.chain(topics).collect()).await?.all().map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_is_even_moves_little_and_keeps_racks_apart() {
+        let before: Plan = (0..6).map(|index| (TopicPartition::new("t", index), vec![1, 2])).collect();
+        let loads = |racks: &[(i32, Option<&str>)]| {
+            let plan = spread(
+                before.clone(),
+                &racks.iter().map(|(id, rack)| (*id, rack.map(str::to_owned))).collect(),
+            )
+            .unwrap();
+            [1, 2, 3].map(|id| plan.values().filter(|all| all.contains(&id)).count())
+        };
+        assert_eq!(loads(&[(1, None), (2, None), (3, None)]), [4, 4, 4]);
+        assert_eq!(loads(&[(2, None), (3, None)]), [0, 6, 6]);
+        assert_eq!(loads(&[(1, Some("a")), (2, Some("b")), (3, Some("b"))]), [6, 3, 3]);
+    }
+}

@@ -1,0 +1,288 @@
+//! `klamm produce`: it stops at the first line that fails, and says which.
+
+use std::collections::VecDeque;
+use std::io::{IsTerminal, Read, Write};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, anyhow, bail};
+use clap::Args;
+use klamm_client::{Delivery, Error, Producer, Properties, Record, Transaction};
+
+use crate::exit::{Interrupted, interruption, wrong_use};
+use crate::format::{Fields, Format};
+use crate::load::{Pace, rate};
+use crate::session::{Options, Session, key_value, with_flags};
+use crate::spec;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  echo hello | klamm produce greetings
+  klamm produce orders -K : orders.txt             each line KEY:VALUE
+  klamm produce photos -f '%s' a.jpg b.jpg         each file one record
+  klamm consume a -o ..end --json | klamm produce b --json";
+
+const READ_BYTES: usize = 256 << 10;
+
+#[derive(Args)]
+pub struct Produce {
+    topic: String,
+    /// Read these in place of stdin.
+    #[arg(value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// The key of all records that have none.
+    #[arg(short, long)]
+    key: Option<String>,
+    /// What stands before this in a line is its key.
+    #[arg(short = 'K', long, value_name = "TEXT", group = "form")]
+    key_separator: Option<String>,
+    /// A header for all records.
+    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = key_value)]
+    headers: Vec<(String, String)>,
+    /// The partition of all records; -1 lets their keys decide, whatever the input says.
+    #[arg(short, long, allow_negative_numbers = true)]
+    partition: Option<i32>,
+    /// Their time: 2026-01-31T12:00:00Z, milliseconds, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = spec::time_ms)]
+    timestamp: Option<i64>,
+    /// A key or value that is this text is null.
+    #[arg(short = 'Z', long, value_name = "TEXT")]
+    null: Option<String>,
+    /// The input's form, as `klamm consume --format` has it: '%h\t%k\t%s\n'.
+    #[arg(short, long, group = "form")]
+    format: Option<Format>,
+    /// The input is what `klamm consume --json` prints.
+    #[arg(long, group = "form")]
+    json: bool,
+    /// none, gzip, snappy, lz4 or zstd.
+    #[arg(short = 'z', long, value_name = "CODEC")]
+    compression: Option<String>,
+    /// Who must have a record before it counts: all, 1 or 0 [default: all]
+    #[arg(long, allow_negative_numbers = true)]
+    acks: Option<String>,
+    /// All the input is one transaction.
+    #[arg(long, value_name = "ID")]
+    transactional_id: Option<String>,
+    /// At most so many records a second.
+    #[arg(long, value_parser = rate)]
+    rate: Option<f64>,
+    /// Print partition and offset of each record.
+    #[arg(long)]
+    print: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+enum Sink<'a> {
+    Plain(&'a Producer),
+    Transaction(&'a Transaction<'a>),
+}
+
+struct Feeder<'a> {
+    args: &'a Produce,
+    format: Format,
+    /// With the index of the file and the number of the line.
+    unsettled: VecDeque<((usize, u64), Delivery)>,
+    pace: Pace,
+    line_bytes_max: usize,
+    prints_json: bool,
+    written_count: u64,
+}
+
+pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
+    // A name that is misspelt shall not be found after half the input is sent.
+    for path in args.files.iter().filter(|path| *path != "-") {
+        path.metadata().map_err(|error| wrong_use(format!("cannot read {}: {error}", path.display())))?;
+    }
+    let flags = [
+        ("compression.type", &args.compression),
+        ("acks", &args.acks),
+        ("transactional.id", &args.transactional_id),
+    ];
+    let defaults =
+        Properties::new().set("batch.size", READ_BYTES).set("linger.ms", 5).and(&session.properties);
+    let properties = with_flags(defaults, flags.map(|(key, value)| (key, value.as_deref())));
+    let mut format =
+        args.format.clone().unwrap_or_else(|| Format::lines(args.key_separator.as_deref(), args.json));
+    format.null = args.null.clone().map(String::into_bytes);
+    // JSON makes six bytes of one.
+    let line_bytes_max = properties
+        .get("max.request.size")
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(0_usize)
+        .saturating_mul(6)
+        .max(64 << 20);
+    let mut feeder = Feeder {
+        args: &args,
+        format,
+        unsettled: VecDeque::new(),
+        pace: Pace::new(args.rate),
+        line_bytes_max,
+        prints_json: session.report.is_json,
+        written_count: 0,
+    };
+    let builder = Producer::builder(&properties);
+    if let Some(id) = properties.get("transactional.id") {
+        let mut producer = builder.connect_transactional(id).await?;
+        let transaction = producer.begin().await?;
+        if let Err(error) = feeder.feed(&Sink::Transaction(&transaction), session).await {
+            transaction.abort().await.with_context(|| crate::exit::told(&error))?;
+            return Err(error.context("the transaction is aborted"));
+        }
+        transaction.commit().await.map_err(Error::from)?;
+    } else {
+        let producer = builder.connect().await?;
+        feeder.feed(&Sink::Plain(&producer), session).await?;
+    }
+    session.hint(format_args!(
+        "wrote {} record{} to {}",
+        feeder.written_count,
+        if feeder.written_count == 1 { "" } else { "s" },
+        args.topic
+    ));
+    Ok(())
+}
+
+impl Feeder<'_> {
+    /// Whatever ends it, what was read before is settled.
+    async fn feed(&mut self, sink: &Sink<'_>, session: &Session) -> Result<()> {
+        if self.args.files.is_empty() && std::io::stdin().is_terminal() {
+            session.hint("each line is a record; Ctrl-D ends");
+        }
+        let all = async {
+            for file in 0..self.args.files.len().max(1) {
+                self.feed_file(sink, file).await?;
+            }
+            Ok(())
+        };
+        let mut outcome = tokio::select! {
+            outcome = all => outcome,
+            () = interruption() => Err(Interrupted.into()),
+        };
+        if let Sink::Plain(producer) = sink {
+            // Each failure is told below, with its line.
+            let _ = producer.flush().await;
+        }
+        while !self.unsettled.is_empty() {
+            outcome = outcome.and(self.settle_first().await);
+        }
+        outcome.map_err(|error| match (self.written_count, sink) {
+            (count @ 1.., Sink::Plain(_)) => error.context(format!("stopped with {count} written")),
+            _ => error,
+        })
+    }
+
+    async fn feed_file(&mut self, sink: &Sink<'_>, file: usize) -> Result<()> {
+        let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
+        let (mut input, mut line, mut is_all) = (Vec::new(), 1, false);
+        while !is_all {
+            tokio::select! {
+                biased;
+                settled = self.settle_first(), if !self.unsettled.is_empty() => settled?,
+                chunk = chunks.recv() => match chunk.transpose().with_context(|| self.place((file, line)))? {
+                    Some(chunk) => input.extend_from_slice(&chunk),
+                    None => is_all = true,
+                },
+            }
+            while self.unsettled.front_mut().is_some_and(|first| first.1.is_settled()) {
+                self.settle_first().await?;
+            }
+            let mut rest = &input[..];
+            while let Some((record, count)) = self
+                .format
+                .read(rest, is_all)
+                .or_else(|problem| self.blank(rest, problem))
+                .with_context(|| self.place((file, line)))?
+            {
+                if !(self.args.json && rest[..count].trim_ascii().is_empty()) {
+                    self.pace.next().await;
+                    let delivery =
+                        self.send(sink, &record).await.with_context(|| self.place((file, line)))?;
+                    self.unsettled.push_back(((file, line), delivery));
+                }
+                (rest, line) = (&rest[count..], line + 1);
+            }
+            input.drain(..input.len() - rest.len());
+            if input.len() > self.line_bytes_max {
+                bail!(
+                    "{}: it has no end within {} bytes, which is more than max.request.size allows",
+                    self.place((file, line)),
+                    input.len()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Among lines of JSON an empty one is nothing, not a fault.
+    fn blank<'a>(&self, input: &[u8], problem: String) -> Result<Option<(Fields<'a>, usize)>> {
+        let line = input
+            .split_inclusive(|byte| *byte == b'\n')
+            .next()
+            .filter(|line| self.args.json && line.trim_ascii().is_empty());
+        line.map(|line| Some((Fields::default(), line.len()))).ok_or_else(|| anyhow!(problem))
+    }
+
+    async fn send(&self, sink: &Sink<'_>, fields: &Fields<'_>) -> Result<Delivery, Error> {
+        let Produce { topic, key, headers, partition, timestamp, .. } = self.args;
+        let own = fields.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
+        let headers: Vec<_> = own
+            .chain(headers.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))))
+            .collect();
+        let record = Record::to(topic)
+            .key(fields.key.as_deref().or(key.as_deref().map(str::as_bytes)))
+            .value(fields.value.as_deref())
+            .partition(partition.or(fields.partition).filter(|it| *it != -1))
+            .timestamp(timestamp.or(fields.timestamp).filter(|it| *it != -1))
+            .headers(&headers);
+        match sink {
+            Sink::Plain(producer) => producer.enqueue(record).await,
+            Sink::Transaction(transaction) => transaction.enqueue(record).await,
+        }
+    }
+
+    /// Cancel-safe.
+    async fn settle_first(&mut self) -> Result<()> {
+        let Some((place, delivery)) = self.unsettled.front_mut() else { return Ok(()) };
+        let (place, result) = (*place, delivery.await);
+        self.unsettled.pop_front();
+        let written = result.map_err(|error| error.cause).with_context(|| self.place(place))?;
+        self.written_count += 1;
+        // The records matter more than who reads their offsets: a closed pipe ends nothing.
+        let _ = match (self.args.print, self.prints_json) {
+            (false, _) => Ok(()),
+            (true, false) => writeln!(std::io::stdout(), "{}\t{}", written.partition, written.offset),
+            (true, true) => writeln!(
+                std::io::stdout(),
+                r#"{{"partition":{},"offset":{}}}"#,
+                written.partition,
+                written.offset
+            ),
+        };
+        Ok(())
+    }
+
+    fn place(&self, (file, line): (usize, u64)) -> String {
+        self.args.files.get(file).map_or(String::new(), |path| format!("{}, ", path.display()))
+            + &format!("line {line}")
+    }
+}
+
+/// A file or stdin, by a thread: a read that waits cannot be interrupted.
+pub(crate) fn read_ahead(path: Option<PathBuf>) -> tokio::sync::mpsc::Receiver<std::io::Result<Vec<u8>>> {
+    let (sender, chunks) = tokio::sync::mpsc::channel(4);
+    std::thread::spawn(move || {
+        let read_all = || {
+            let mut source: Box<dyn Read> = match path {
+                Some(path) => Box::new(std::fs::File::open(path)?),
+                None => Box::new(std::io::stdin()),
+            };
+            let mut buffer = vec![0; READ_BYTES];
+            while let count @ 1.. = source.read(&mut buffer)?
+                && sender.blocking_send(Ok(buffer[..count].to_vec())).is_ok()
+            {}
+            Ok(())
+        };
+        read_all().or_else(|error| sender.blocking_send(Err(error)))
+    });
+    chunks
+}

@@ -1,0 +1,96 @@
+//! `klamm quota`.
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use klamm_client::admin::QuotaEntity;
+
+use crate::exit::wrong_use;
+use crate::report::row;
+use crate::session::{Session, key_value};
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// The quotas that are set.
+    List(Who),
+    /// Set quotas: klamm quota set --client importer producer_byte_rate=1048576
+    Set {
+        #[command(flatten)]
+        who: Who,
+        /// producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate, connection_creation_rate.
+        #[arg(value_name = "KEY=NUMBER", value_parser = key_number, required = true)]
+        values: Vec<(String, Option<f64>)>,
+        /// Only have the broker check it.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Take quotas away.
+    Unset {
+        #[command(flatten)]
+        who: Who,
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
+        /// Only have the broker check it.
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(Args)]
+pub struct Who {
+    /// A user, or `default`.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// A client.id, or `default`.
+    #[arg(long, value_name = "NAME")]
+    client: Option<String>,
+    /// An address, or `default`.
+    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["user", "client"])]
+    ip: Option<String>,
+}
+
+impl Who {
+    fn entity(self) -> QuotaEntity {
+        let parts = [("user", self.user), ("client-id", self.client), ("ip", self.ip)].into_iter();
+        QuotaEntity(
+            parts
+                .filter_map(|(kind, name)| {
+                    Some((kind.to_owned(), Some(name?).filter(|name| name != "default")))
+                })
+                .collect(),
+        )
+    }
+}
+
+fn key_number(text: &str) -> Result<(String, Option<f64>), &'static str> {
+    let (key, value) = key_value(text)?;
+    Ok((key, Some(value.trim().parse().map_err(|_| "the value is a plain number")?)))
+}
+
+pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+    let admin = session.admin().await?;
+    let (entity, changes, is_dry) = match verb {
+        Verb::List(who) => {
+            let all = admin.describe_quotas(&who.entity()).await?;
+            session.report.table(
+                "quotas",
+                "entity key value",
+                all.iter().flat_map(|(entity, all)| {
+                    all.iter().map(|(key, value)| row![entity.to_string(), key, value])
+                }),
+            );
+            return Ok(());
+        }
+        Verb::Set { who, values, dry_run } => (who.entity(), values.into_iter().collect(), dry_run),
+        Verb::Unset { who, keys, dry_run } => {
+            (who.entity(), keys.into_iter().map(|key| (key, None)).collect(), dry_run)
+        }
+    };
+    match is_dry {
+        _ if entity.0.is_empty() => return Err(wrong_use("say for whom: --user, --client or --ip")),
+        true => session
+            .report
+            .done("would change", admin.dry_run().alter_quotas([(entity, changes)].into()).await?),
+        false => session.report.done("changed", admin.alter_quotas([(entity, changes)].into()).await?),
+    }
+    Ok(())
+}

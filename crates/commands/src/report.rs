@@ -1,0 +1,156 @@
+//! What a command answers: tables for people, or one JSON object with a list for each table and one of what has failed.
+
+use std::fmt::Display;
+use std::io::{self, IsTerminal, Write};
+
+use klamm_client::admin::Each;
+use serde_json::{Value, json};
+
+use crate::exit::{FAILED, IN_PART, say};
+
+/// The cells of a row, each anything that JSON can hold.
+macro_rules! row {
+    ($($cell:expr),* $(,)?) => { vec![$(serde_json::json!($cell)),*] };
+}
+pub(crate) use row;
+
+#[derive(Default)]
+pub(crate) struct Report {
+    pub(crate) is_json: bool,
+    object: serde_json::Map<String, Value>,
+    text: String,
+    failed: Vec<Value>,
+    pub(crate) has_done_any: bool,
+}
+
+impl Report {
+    /// `columns` are separated by blanks, as JSON names them.
+    pub(crate) fn table(&mut self, name: &str, columns: &str, rows: impl IntoIterator<Item = Vec<Value>>) {
+        let rows: Vec<_> = rows.into_iter().collect();
+        self.has_done_any |= !rows.is_empty();
+        if self.is_json {
+            self.object.insert(
+                name.to_owned(),
+                rows.into_iter().map(|row| columns.split(' ').zip(row).collect::<Value>()).collect(),
+            );
+        } else if !rows.is_empty() {
+            let is_bold =
+                io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
+            self.text += if self.text.is_empty() { "" } else { "\n" };
+            self.text += &render(columns, &rows, is_bold);
+        }
+    }
+
+    /// The values; what has failed is noted.
+    pub(crate) fn sift<K: Display + Ord, T>(&mut self, each: Each<K, T>) -> std::collections::BTreeMap<K, T> {
+        each.iter()
+            .filter_map(|(key, result)| Some((key, result.as_ref().err()?)))
+            .for_each(|(key, error)| self.fail(key, error));
+        each.successes()
+    }
+
+    pub(crate) fn fail(&mut self, name: impl Display, error: &klamm_client::Error) {
+        let (name, text) = (name.to_string(), error.to_string());
+        say(format_args!(
+            "klamm: {}",
+            printable(&if text.contains(&name) { text.clone() } else { format!("{name}: {text}") })
+        ));
+        self.failed
+            .push(json!({"name": name, "code": error.code().map(|code| code.to_string()), "error": text}));
+    }
+
+    /// A line for each item that was done, such as `created orders`; only these count as done, not the plan before them.
+    pub(crate) fn done<K: Display + Ord, T>(&mut self, verb: &str, each: Each<K, T>) {
+        let names: Vec<_> = self.sift(each).keys().map(ToString::to_string).collect();
+        self.text.extend(names.iter().map(|name| format!("{verb} {}\n", printable(name))));
+        if let Value::Array(all) = self.object.entry("done").or_insert(json!([])) {
+            all.extend(names.into_iter().map(Value::from));
+            self.has_done_any = !all.is_empty();
+        }
+    }
+
+    pub(crate) fn done_one(&mut self, verb: &str, name: impl Display + Ord) {
+        self.done(verb, Each([(name, Ok(()))].into()));
+    }
+
+    /// What there is so far, for a person who is about to be asked.
+    pub(crate) fn show(&mut self) -> io::Result<()> {
+        let text = std::mem::take(&mut self.text);
+        if self.is_json { Ok(()) } else { io::stdout().write_all(text.as_bytes()) }
+    }
+
+    /// Gives the exit code.
+    pub(crate) fn finish(mut self) -> io::Result<u8> {
+        let code = if self.failed.is_empty() {
+            0
+        } else if self.has_done_any {
+            IN_PART
+        } else {
+            FAILED
+        };
+        let mut shown = self.show();
+        if self.is_json && !self.object.is_empty() {
+            self.object.insert("failed".to_owned(), self.failed.into());
+            shown = writeln!(io::stdout(), "{}", Value::from(self.object));
+        }
+        if code == 0 { shown.map(|()| 0) } else { Ok(code) }
+    }
+}
+
+fn render(columns: &str, rows: &[Vec<Value>], is_bold: bool) -> String {
+    let head = columns.split(' ').map(|name| name.replace('_', "-").to_uppercase()).collect();
+    let lines: Vec<Vec<_>> =
+        [head].into_iter().chain(rows.iter().map(|row| row.iter().map(cell).collect())).collect();
+    let widths: Vec<_> = (0..lines[0].len())
+        .map(|column| lines.iter().map(|line| line[column].chars().count().min(100)).max().unwrap_or(0))
+        .collect();
+    let lines = lines.iter().enumerate().map(|(index, line)| {
+        let line: String = line.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}  ")).collect();
+        if index == 0 && is_bold {
+            format!("\x1b[1m{}\x1b[0m\n", line.trim_end())
+        } else {
+            format!("{}\n", line.trim_end())
+        }
+    });
+    lines.collect()
+}
+
+fn cell(value: &Value) -> String {
+    let text = match value {
+        Value::Null => String::new(),
+        Value::String(text) => printable(text),
+        Value::Array(all) => all.iter().map(cell).collect::<Vec<_>>().join(","),
+        Value::Object(all) => all
+            .iter()
+            .map(|(key, value)| format!("{}={}", printable(key), cell(value)))
+            .collect::<Vec<_>>()
+            .join(" "),
+        other => other.to_string(),
+    };
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
+/// Names of groups and clients are anybody's text, and must not steer a terminal.
+fn printable(text: &str) -> String {
+    text.chars()
+        .map(|it| if it.is_control() { it.escape_default().to_string() } else { it.to_string() })
+        .collect()
+}
+
+pub(crate) fn texts(all: impl IntoIterator<Item: Display>) -> Vec<String> {
+    all.into_iter().map(|it| it.to_string()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_is_aligned_and_names_do_not_steer_the_terminal() {
+        let rows = [row!["ä\n\x1b", [1, 2], None::<i32>], row!["", 7, true]];
+        assert_eq!(
+            render("a b_c d", &rows, false),
+            "A          B-C  D\nä\\n\\u{1b}  1,2  -\n-          7    true\n"
+        );
+    }
+}

@@ -1,0 +1,240 @@
+//! What every command takes, and one run of a command: where the cluster is, the question before harm, the answer.
+
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::{Args, ValueEnum};
+use klamm_client::{Admin, Partitions, Properties, TopicPartition};
+use regex::Regex;
+
+use crate::contexts::{Contexts, variable};
+use crate::exit::{self, say, wrong_use};
+use crate::report::Report;
+use crate::spec;
+
+#[derive(Args, Clone)]
+#[command(next_help_heading = "Cluster and output")]
+pub struct Options {
+    /// Brokers to begin with [default: KLAMM_BOOTSTRAP_SERVER, --command-config, the context, 127.0.0.1:9092]
+    #[arg(short, long, global = true, value_name = "HOST:PORT")]
+    bootstrap_server: Option<String>,
+    /// One of `klamm context list` [default: KLAMM_CONTEXT, the one in use]
+    #[arg(long, global = true, value_name = "NAME")]
+    context: Option<String>,
+    /// A client.properties, as Kafka's tools take it.
+    #[arg(long, global = true, value_name = "FILE")]
+    command_config: Option<PathBuf>,
+    /// A client property, under Kafka's name.
+    #[arg(short = 'X', long = "set", global = true, value_name = "KEY=VALUE", value_parser = key_value)]
+    client_properties: Vec<(String, String)>,
+    /// The form of the answer.
+    #[arg(long, global = true, default_value = "table")]
+    output: Output,
+    /// How long to try, such as 5s [default: 15s; 2m for a record that is sent]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = spec::duration)]
+    timeout: Option<Duration>,
+    /// No hints and no warnings.
+    #[arg(short, long, global = true)]
+    quiet: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Output {
+    Table,
+    Json,
+}
+
+// For what destroys. (A doc comment would become the command's own.)
+#[derive(Args, Clone, Copy)]
+pub struct Consent {
+    /// Do not ask; needed without a terminal.
+    #[arg(short, long, conflicts_with = "dry_run")]
+    pub(crate) yes: bool,
+    /// Only show what would be done.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+pub(crate) struct Session {
+    /// What the user gave; a command puts its own defaults below and its flags on top.
+    pub(crate) properties: Properties,
+    pub(crate) report: Report,
+    is_quiet: bool,
+}
+
+impl Options {
+    fn properties(&self) -> Result<Properties> {
+        let mut all = Properties::new()
+            .set("bootstrap.servers", "127.0.0.1:9092")
+            .set("default.api.timeout.ms", 15_000)
+            .set("topic.metadata.propagation.max.ms", 3_000);
+        let file = self.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
+        let of_variable = variable("KLAMM_BOOTSTRAP_SERVER").filter(|_| self.context.is_none());
+        let mut given =
+            of_variable.into_iter().fold(file, |all, address| all.set("bootstrap.servers", address));
+        given = self.client_properties.iter().fold(given, |all, (key, value)| all.set(key, value));
+        given =
+            self.bootstrap_server.iter().fold(given, |all, address| all.set("bootstrap.servers", address));
+        // The password of the context in use must not go to another cluster that was named by its address.
+        let named = self.context.clone().or_else(|| variable("KLAMM_CONTEXT"));
+        if named.is_some() || given.get("bootstrap.servers").or(given.get("metadata.broker.list")).is_none() {
+            let contexts = Contexts::load()?;
+            if let Some(name) = named.as_ref().or(contexts.current.as_ref()) {
+                all = all.and(&contexts.properties(name)?);
+            }
+        }
+        all = all.and(&given);
+        if let Some(ms) = self.timeout.map(|timeout| timeout.as_millis().clamp(100, i32::MAX as u128)) {
+            let keys = [
+                "default.api.timeout.ms",
+                "max.block.ms",
+                "delivery.timeout.ms",
+                "socket.connection.setup.timeout.ms",
+            ];
+            all = keys
+                .into_iter()
+                .fold(all, |all, key| all.set(key, ms))
+                .set("request.timeout.ms", (ms / 2).min(30_000));
+        }
+        Ok(all)
+    }
+}
+
+impl Session {
+    pub(crate) fn run<V>(
+        options: Options,
+        verb: V,
+        command: impl AsyncFnOnce(V, &mut Self) -> Result<()>,
+    ) -> ExitCode {
+        if !options.quiet {
+            log_warnings();
+        }
+        exit::finish(options.properties().and_then(|properties| {
+            let mut this = Self { properties, report: Report::default(), is_quiet: options.quiet };
+            this.report.is_json = options.output == Output::Json;
+            let outcome = exit::block_on(Box::pin(command(verb, &mut this)));
+            let code = this.report.finish();
+            outcome.and(code.map_err(Into::into))
+        }))
+    }
+
+    pub(crate) async fn admin(&self) -> Result<Admin> {
+        Ok(Admin::connect(&self.properties).await?)
+    }
+
+    /// For a person; a script does not get it.
+    pub(crate) fn hint(&self, text: impl std::fmt::Display) {
+        if !self.is_quiet && std::io::stderr().is_terminal() {
+            say(text);
+        }
+    }
+
+    /// Whether to go on with what `question` says. The plan is in the report by now.
+    pub(crate) fn may(&mut self, consent: Consent, question: &str) -> Result<bool> {
+        // Whoever has stopped reading has not said no.
+        let _ = self.report.show();
+        if consent.yes || consent.dry_run {
+            return Ok(consent.yes);
+        }
+        if !std::io::stdin().is_terminal() {
+            return Err(wrong_use(format!("nothing was done: to {question}, add --yes")));
+        }
+        write!(std::io::stderr(), "{question}? [y/N] ")?;
+        let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
+        if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
+            bail!("nothing was done");
+        }
+        Ok(true)
+    }
+}
+
+/// The client's warnings, on stderr.
+pub(crate) fn log_warnings() {
+    tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .with_target(false)
+        .without_time()
+        .init();
+}
+
+/// With the properties of those flags that were given.
+pub(crate) fn with_flags<'a>(
+    all: Properties,
+    flags: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
+) -> Properties {
+    flags
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .fold(all, |all, (key, value)| all.set(key, value))
+}
+
+pub(crate) fn key_value(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=')
+        .map(|(key, value)| (key.trim().to_owned(), value.to_owned()))
+        .ok_or("write it as KEY=VALUE")
+}
+
+/// For a whole name.
+pub(crate) fn anchored(pattern: &str) -> Result<Regex, regex::Error> {
+    Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$")))
+}
+
+/// `orders`, or `orders:0,2`.
+#[derive(Clone)]
+pub struct Selection {
+    pub(crate) topic: String,
+    /// Empty for all.
+    pub(crate) partitions: Vec<i32>,
+}
+
+impl std::str::FromStr for Selection {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (topic, numbers) =
+            text.split_once(':').map_or((text, None), |(topic, numbers)| (topic, Some(numbers)));
+        let partitions: Result<_, _> =
+            numbers.iter().flat_map(|all| all.split(',')).map(|number| number.trim().parse()).collect();
+        Ok(Self {
+            topic: topic.to_owned(),
+            partitions: partitions.map_err(|_| "write it as TOPIC or TOPIC:0,1")?,
+        })
+    }
+}
+
+/// The partitions that are selected, each of which exists; without a selection those of all topics.
+pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Result<Partitions> {
+    if selections.is_empty() {
+        return Ok(admin.list_topics().await?.values().flat_map(|topic| topic.topic_partitions()).collect());
+    }
+    let (topics, mut all) =
+        (admin.describe_topics(selections.iter().map(|it| &it.topic)).await?.all()?, Partitions::new());
+    for Selection { topic, partitions } in selections {
+        let count = topics[topic].partitions.len() as i32;
+        if let Some(wrong) = partitions.iter().find(|it| !(0..count).contains(it)) {
+            bail!(
+                "{}: UNKNOWN_TOPIC_OR_PARTITION: the topic's partitions are 0 to {}",
+                TopicPartition::new(topic, *wrong),
+                count - 1
+            );
+        }
+        all.extend(
+            topics[topic]
+                .topic_partitions()
+                .filter(|at| partitions.is_empty() || partitions.contains(&at.partition)),
+        );
+    }
+    Ok(all)
+}
+
+/// A file as editors save it.
+pub(crate) fn read_text(path: &std::path::Path) -> Result<String> {
+    let bytes =
+        std::fs::read(path).map_err(|error| wrong_use(format!("cannot read {}: {error}", path.display())))?;
+    Ok(klamm_protocol::properties::decode_text(&bytes))
+}

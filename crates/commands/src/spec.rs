@@ -1,0 +1,141 @@
+//! Places in partitions, times and durations, as they are written on a command line.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use klamm_client::{Admin, Error, Partitions, Position, TopicPartition};
+
+/// `beginning`, `end`, `N`, `-N`, `@TIME`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Spec {
+    /// One that a broker can look up.
+    At(Position),
+    /// So many offsets before the end.
+    BeforeEnd(i64),
+}
+
+impl FromStr for Spec {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = |digits: &str| {
+            digits
+                .parse()
+                .ok()
+                .filter(|number| *number >= 0)
+                .ok_or("allowed: beginning, end, an offset, -N before the end, @TIME")
+        };
+        Ok(match (text, text.split_at_checked(1)) {
+            ("beginning" | "earliest", _) => Self::At(Position::Beginning),
+            ("end" | "latest", _) => Self::At(Position::End),
+            (_, Some(("@", time))) => Self::At(Position::Time(time_ms(time)?)),
+            (_, Some(("-", count))) => Self::BeforeEnd(number(count)?),
+            _ => Self::At(Position::Offset(number(text)?)),
+        })
+    }
+}
+
+impl Spec {
+    /// Its offset in each partition, brought within what the partition has.
+    pub(crate) async fn resolve(
+        self,
+        admin: &Admin,
+        partitions: &Partitions,
+    ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
+        match self {
+            Self::At(Position::Offset(offset)) => within(admin, partitions, |_, _| offset).await,
+            Self::BeforeEnd(count) => within(admin, partitions, |_, end| end - count).await,
+            Self::At(place) => admin.offsets(partitions.clone(), place).await?.all(),
+        }
+    }
+}
+
+/// What `wanted` makes of each partition and its end, but not outside of the partition.
+pub(crate) async fn within(
+    admin: &Admin,
+    partitions: &Partitions,
+    wanted: impl Fn(&TopicPartition, i64) -> i64,
+) -> Result<BTreeMap<TopicPartition, i64>, Error> {
+    let (starts, ends) = tokio::try_join!(
+        admin.offsets(partitions.clone(), Position::Beginning),
+        admin.offsets(partitions.clone(), Position::End)
+    )?;
+    let ends = ends.all()?;
+    Ok(starts
+        .all()?
+        .into_iter()
+        .map(|(at, start)| (at.clone(), wanted(&at, ends[&at]).min(ends[&at]).max(start)))
+        .collect())
+}
+
+/// `FROM`, `FROM..TO`, `..TO`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Range {
+    /// The first record.
+    pub from: Spec,
+    /// The first that is left out.
+    pub to: Option<Spec>,
+}
+
+impl FromStr for Range {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (from, to) = text
+            .split_once("..")
+            .map_or((text, ""), |(from, to)| (if from.is_empty() { "beginning" } else { from }, to));
+        Ok(Self { from: from.parse()?, to: (!to.is_empty()).then(|| to.parse()).transpose()? })
+    }
+}
+
+pub(crate) fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}
+
+/// Milliseconds since 1970, RFC 3339, a date or time of this machine's zone, or an age.
+pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
+    let local = || {
+        text.parse::<jiff::civil::DateTime>()
+            .ok()?
+            .to_zoned_datetime(jiff::tz::TimeZone::system())
+            .ok()
+            .map(|it| it.timestamp())
+    };
+    let moment = || text.parse().ok().or_else(local).map(jiff::Timestamp::as_millisecond);
+    let age = || Some(now_ms().saturating_sub(duration(text).ok()?.as_millis().try_into().ok()?).max(0));
+    let found = text.parse().ok().or_else(moment).or_else(age).filter(|ms| *ms >= 0);
+    found.ok_or_else(|| {
+        "a time is 2026-01-31T12:00:00Z, milliseconds since 1970, or an age such as 2h".to_owned()
+    })
+}
+
+/// `500ms`, `1h30m`, `2d`, `PT5S`; a bare number is seconds.
+pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
+    let span = text.parse::<jiff::Span>().or_else(|_| format!("{text}s").parse());
+    let signed = span.ok().and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
+    signed.and_then(|it| it.try_into().ok()).ok_or("a duration is 500ms, 10s, 1h30m or 2d")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_times_and_durations() {
+        let range = |text: &str| text.parse::<Range>().map(|it| format!("{:?} {:?}", it.from, it.to)).ok();
+        assert_eq!(range("-5").unwrap(), "BeforeEnd(5) None");
+        assert_eq!(range("..7").unwrap(), "At(Beginning) Some(At(Offset(7)))");
+        assert_eq!(range("@1970-01-01T01:00:01.5+01:00..@99").unwrap(), "At(Time(1500)) Some(At(Time(99)))");
+        assert!(
+            ["", "--1", "@", "@-1", "ä", "1..2..3", "99999999999999999999"]
+                .into_iter()
+                .all(|text| range(text).is_none())
+        );
+        assert!((now_ms() - 7_200_000..=now_ms() - 7_100_000).contains(&time_ms("2h").unwrap()));
+        assert_eq!(
+            ["1.5", "20ms", "1h30m", "2d", "PT5S"].map(|text| duration(text).unwrap().as_millis()),
+            [1_500, 20, 5_400_000, 172_800_000, 5_000]
+        );
+    }
+}

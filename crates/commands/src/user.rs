@@ -1,0 +1,122 @@
+//! `klamm user`. A password is never an argument: others see those.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+
+use anyhow::{Result, ensure};
+use clap::Subcommand;
+use klamm_client::admin::{Each, ScramChange, ScramMechanism};
+
+use crate::report::row;
+use crate::session::{Consent, Session};
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// The users, with their mechanisms.
+    List,
+    /// Make a user, or change a password. It is asked for, or is the first line of stdin.
+    Set {
+        name: String,
+        /// SCRAM-SHA-256 or SCRAM-SHA-512 [default: both]
+        #[arg(long)]
+        mechanism: Option<ScramMechanism>,
+        /// 4096 to 16384.
+        #[arg(long, value_name = "N", default_value_t = 4096)]
+        iterations: i32,
+    },
+    /// Delete users. Their open connections and their ACLs stay.
+    Delete {
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+        /// Only the credential of this one.
+        #[arg(long)]
+        mechanism: Option<ScramMechanism>,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+    let admin = session.admin().await?;
+    let chosen = |only: Option<ScramMechanism>| {
+        ScramMechanism::ALL.iter().copied().filter(move |it| only.is_none_or(|only| only == *it))
+    };
+    let change = async |verb, mechanism, changes: BTreeMap<_, _>, session: &mut Session| {
+        let each = admin
+            .alter_users(changes)
+            .await?
+            .into_iter()
+            .map(|(name, result)| (format!("{name} ({mechanism})"), result));
+        session.report.done(verb, Each(each.collect()));
+        anyhow::Ok(())
+    };
+    match verb {
+        Verb::List => {
+            let users = admin.list_users().await?;
+            session.report.table(
+                "users",
+                "user mechanism iterations",
+                users.iter().flat_map(|(name, all)| {
+                    all.iter().map(move |(it, count)| row![name, it.to_string(), count])
+                }),
+            );
+        }
+        Verb::Set { name, mechanism, iterations } => {
+            let password = password(&name)?;
+            for it in chosen(mechanism) {
+                change(
+                    "set",
+                    it,
+                    [(name.clone(), ScramChange::Set(it, password.clone(), iterations))].into(),
+                    session,
+                )
+                .await?;
+            }
+        }
+        Verb::Delete { names, mechanism, consent } => {
+            let users = admin.list_users().await?;
+            session.report.table(
+                "plan",
+                "user",
+                names.iter().filter(|_| !consent.yes).map(|name| row![name]),
+            );
+            let may = session.may(consent, "delete these users")?;
+            for it in chosen(mechanism).filter(|_| may) {
+                // The broker says who is not there at all.
+                let concerned = names.iter().filter(|name| {
+                    mechanism.is_some()
+                        || users.get(*name).map_or(it == ScramMechanism::Sha512, |own| own.contains_key(&it))
+                });
+                change(
+                    "deleted",
+                    it,
+                    concerned.map(|name| (name.clone(), ScramChange::Delete(it))).collect(),
+                    session,
+                )
+                .await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn password(user: &str) -> Result<String> {
+    let password = if std::io::stdin().is_terminal() {
+        let first = rpassword::prompt_password(format!("password for {user}: "))?;
+        ensure!(first == rpassword::prompt_password("once more: ")?, "the two are not the same");
+        first
+    } else {
+        std::io::stdin()
+            .lines()
+            .next()
+            .transpose()?
+            .unwrap_or_default()
+            .trim_start_matches('\u{feff}')
+            .to_owned()
+    };
+    ensure!(
+        !password.is_empty(),
+        crate::exit::WrongUse("the password is empty; type it, or give it on stdin".to_owned())
+    );
+    Ok(password)
+}
