@@ -53,7 +53,8 @@ impl TransactionalProducer {
     /// handed out, and any other end takes it back to its committed offsets. So each record takes effect exactly once.
     ///
     /// # Errors
-    /// Those of [`begin`](Self::begin); the consumer has no `group.id`, or has not `enable.auto.commit=false`.
+    /// Those of [`begin`](Self::begin), which take the consumer back too: drop its records, and poll. The consumer has no
+    /// `group.id`, or has not `enable.auto.commit=false`.
     pub fn begin_with<'p>(
         &'p mut self,
         consumer: &Consumer,
@@ -61,12 +62,8 @@ impl TransactionalProducer {
         let consumer = consumer.handle();
         async move {
             consumer.change(|core, _| core.check_transactional())?;
-            let mut transaction = self.begin().await.inspect_err(|error| {
-                // The records in the caller's hands will not be copied by this producer.
-                if error.class() == Class::Fatal {
-                    consumer.change(|core, _| core.handle_transaction_ended(false));
-                }
-            })?;
+            let rewind = |_: &Error| consumer.change(|core, _| core.handle_transaction_ended(false));
+            let mut transaction = self.begin().await.inspect_err(rewind)?;
             transaction.consumer = Some(consumer);
             Ok(transaction)
         }

@@ -33,6 +33,7 @@ fn r32_transactions_are_exactly_once_while_the_nodes_of_a_cluster_come_and_go() 
         kinds: Kinds::Both,
         cuts: true,
         java: None,
+        is_own_client: false,
     };
     if let Err(failure) = series.run_on_cluster(broker::folder().path(), &[]) {
         panic!("{:#?}", failure.anomalies);
@@ -54,6 +55,7 @@ fn run(name: &str, cuts: bool, first_round: u64, rounds: u64) {
         kinds: Kinds::Both,
         cuts,
         java: tools.as_ref(),
+        is_own_client: false,
     };
     if let Err(failure) = series.run(folder.path()) {
         let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.txt"));

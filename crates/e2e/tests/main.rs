@@ -4,10 +4,12 @@
 
 mod admin;
 mod bad_input;
+mod client;
 mod cluster;
 mod compaction;
 mod corruption;
 mod cut_connections;
+mod desk;
 mod exactly_once;
 mod first_minute;
 mod full_disk;

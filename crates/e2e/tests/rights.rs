@@ -45,7 +45,7 @@ use klamm_protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use klamm_protocol::messages::*;
 use klamm_protocol::wire::{Request, WireStr};
 
-use crate::security::{AUTHORIZER, PLAIN};
+use crate::desk::{AUTHORIZER, PLAIN};
 
 /// A topic, a group and a transactional id have this name.
 const THERE: &str = "x-there";

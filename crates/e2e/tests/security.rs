@@ -5,101 +5,15 @@ mod stores;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::Command;
-use std::time::Duration;
 
-use klamm_e2e::broker::{self, Broker, Options};
-use klamm_e2e::java::Tools;
-use klamm_e2e::process::{self, Finished};
+use klamm_e2e::broker::{Broker, Options};
+use klamm_e2e::process;
 use klamm_e2e::raw::{self, Answer};
-use klamm_e2e::{python, skip, wait};
+use klamm_e2e::{python, wait};
 use klamm_protocol::messages::metadata::MetadataRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
-use tempfile::TempDir;
 
-pub const AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
-pub const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";
-const SCRAM: &str = "org.apache.kafka.common.security.scram.ScramLoginModule";
-const LIMIT: Duration = Duration::from_secs(240);
-/// `authority NAME`, and `issue NAME AUTHORITY SUBJECT [OPTION…]`, which leaves key and certificate in `NAME.pem`.
-const FUNCTIONS: &str = r#"
-ec='-newkey ec -pkeyopt ec_paramgen_curve:P-256'
-authority() { openssl req -x509 $ec -nodes -subj /CN=$1 -keyout $1.key -out $1.crt; }
-issue() {
-  openssl req -x509 ${4:-$ec} -nodes -CA $2.crt -CAkey $2.key -subj "$3" -keyout $1.key -out $1.crt \
-    -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1,DNS:localhost
-  cat $1.key $1.crt > next; mv next $1.pem
-}
-"#;
-
-/// A folder with the authority `ca` and the identity `server`, in which Kafka's tools are at hand.
-struct Desk {
-    folder: TempDir,
-    tools: Tools,
-}
-
-impl Desk {
-    fn new() -> Option<Self> {
-        let name = std::thread::current().name().unwrap_or_default().to_owned();
-        ["kcat", "openssl", "keytool"]
-            .into_iter()
-            .try_for_each(|program| skip::need(&name, program).map(drop))?;
-        let this = Self { folder: broker::folder(), tools: Tools::need(&name)? };
-        let classes = [("topics", "TopicCommand"), ("configs", "ConfigCommand"), ("acls", "AclCommand")];
-        for (tool, class) in classes {
-            this.write(
-                &format!("{tool}.txt"),
-                &this.tools.script(&format!("org.apache.kafka.tools.{class}")),
-            );
-            this.sh(&format!("install {tool}.txt kafka-{tool}.sh"));
-        }
-        this.sh("authority ca; issue server ca /CN=server");
-        Some(this)
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.folder.path().join(name).display().to_string()
-    }
-
-    fn write(&self, name: &str, text: &str) -> PathBuf {
-        std::fs::write(self.path(name), text).expect("write a file");
-        self.path(name).into()
-    }
-
-    fn try_sh(&self, script: &str) -> Finished {
-        let mut bash = Command::new("bash");
-        bash.current_dir(self.folder.path()).args([
-            "-euo",
-            "pipefail",
-            "-c",
-            &format!("{FUNCTIONS}PATH=$PWD:$PATH\n{script}"),
-        ]);
-        process::run(&mut bash, b"", LIMIT)
-    }
-
-    fn sh(&self, script: &str) -> String {
-        self.try_sh(script).success()
-    }
-
-    fn assert_fails(&self, script: &str, with: &str) {
-        let ended = self.try_sh(script);
-        assert!(!ended.status.success() && format!("{ended:?}").contains(with), "{script}: {ended:?}");
-    }
-
-    fn options(&self, protocol: &str) -> Options {
-        Options::new(&self.folder.path().join("data")).set("listeners", format!("{protocol}://127.0.0.1:0"))
-    }
-
-    /// Writes `USER.properties`, for Java.
-    fn write_login(&self, user: &str, mechanism: &str) {
-        let module = if mechanism == "PLAIN" { PLAIN } else { SCRAM };
-        let text = format!(
-            "security.protocol=SASL_SSL\nssl.truststore.type=PEM\nssl.truststore.location=ca.crt\nsasl.mechanism={mechanism}\n\
-             sasl.jaas.config={module} required username=\"{user}\" password=\"{user}-secret\";\n"
-        );
-        self.write(&format!("{user}.properties"), &text);
-    }
-}
+use crate::desk::{AUTHORIZER, Desk, LIMIT, PLAIN, SCRAM};
 
 fn kcat(address: impl std::fmt::Display, user: &str, mechanism: &str) -> String {
     format!(
@@ -121,12 +35,18 @@ fn o1_secure_is_used_by_what_it_prints() {
     assert!(refusal(&desk.options("PLAINTEXT").argument(&secure)).contains("set listeners=SASL_SSL://"));
     let options = desk.options("SASL_SSL").argument(&secure);
     let broker = options.start();
-    let printed = |start: &str| {
-        let line = broker.line_with(&[start]);
-        desk.sh(&line[line.find(start).unwrap()..])
+    let printed = |verb: &str| {
+        desk.sh(&format!(
+            "exec <<< SECRET; {}",
+            &broker.line_with(&[verb, " --command-config"])["  add a user ".len()..]
+        ))
     };
-    let said = ["echo hello", "kafka-topics.sh", "kafka-configs.sh", "kafka-acls.sh"].map(printed);
-    assert_eq!(said[1], "greetings\n");
+    assert_eq!([" produce ", " consume ", " user set ", " acl add "].map(printed)[1], "hello\n");
+    let of_java = format!(
+        "kafka-topics.sh --bootstrap-server {} --command-config secure/client.properties --list",
+        broker.address()
+    );
+    assert_eq!(desk.sh(&of_java), "greetings\n");
     assert!(!broker.output().contains(desk.sh("sed -n s/^sasl.password=//p secure/kcat.conf").trim()));
     for file in std::fs::read_dir(desk.path("secure")).unwrap() {
         assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);

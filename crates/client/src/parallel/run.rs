@@ -15,7 +15,7 @@ use crate::core::producer::partitioner::murmur2;
 use crate::core::timing::Timer;
 use crate::driver::runtime::{BoxFuture, Runtime};
 use crate::error::{Error, ErrorCode};
-use crate::partition::{Offsets, Partitions};
+use crate::partition::{Offsets, Partitions, TopicPartition};
 use crate::records::{ConsumedRecord, OwnedRecord};
 
 /// Kafka's default of `offset.metadata.max.bytes`.
@@ -38,11 +38,13 @@ pub(super) struct Run {
     group: String,
     /// For each retry topic the topic that it is for, and the step after it.
     steps: BTreeMap<String, (String, usize)>,
+    /// The consumer has a partition a little longer, and its position says nothing of what is done once the lane is forgotten.
+    owned: Partitions,
     scheduler: Scheduler<OwnedRecord>,
     under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
     running: usize,
     /// With the first open offset at the last commit, and for how many commits that has been so.
-    paused: BTreeMap<crate::partition::TopicPartition, (i64, u32)>,
+    paused: BTreeMap<TopicPartition, (i64, u32)>,
     metadata_bytes_max: usize,
     commit_interval_ms: u64,
     failure: Option<Error>,
@@ -66,6 +68,7 @@ impl Run {
         }
         let cluster = plan.consumer.0.cluster.clone();
         Ok(Self {
+            owned: plan.consumer.assignment(),
             plan,
             batch_records,
             handler,
@@ -106,7 +109,7 @@ impl Run {
                 () = self.runtime.sleep_until(timer.next) => {}
             }
         }
-        let committed = self.drain(&self.scheduler.lanes.keys().cloned().collect()).await;
+        let committed = self.drain(&self.owned.clone()).await;
         let closed = self.plan.consumer.close().await;
         self.failure.map_or(committed.and(closed), Err)
     }
@@ -116,6 +119,7 @@ impl Run {
             Event::Records(records) => records.iter().for_each(|record| self.take_in(&record)),
             // A letter may be written before its partition is read.
             Event::Assigned(new) => self.plan.consumer.change(|core, _| {
+                self.owned.extend(new.iter().cloned());
                 for at in new.iter().filter(|at| self.steps.contains_key(&*at.topic)) {
                     let _ = core.positions().cursor(at).map(|cursor| cursor.resets_to_beginning = true);
                 }
@@ -291,6 +295,7 @@ impl Run {
 
     fn forget(&mut self, partitions: &Partitions) {
         partitions.iter().for_each(|at| self.scheduler.forget(at));
+        self.owned = &self.owned - partitions;
         self.paused.retain(|at, _| !partitions.contains(at));
     }
 
@@ -305,7 +310,8 @@ impl Run {
         let offsets = self.plan.consumer.0.quietly(|core| {
             let (mut offsets, mut unrecorded) = (Offsets::new(), 0);
             // By the position, which passes markers too, and has a value before the first record.
-            for (at, cursor) in core.fetcher.positions.cursors.iter().filter(|(at, _)| !core.is_released(at))
+            for (at, cursor) in
+                core.fetcher.positions.cursors.iter().filter(|(at, _)| self.owned.contains(at))
             {
                 let Some(next) = cursor.next else { continue };
                 let (offset, left_out) = self

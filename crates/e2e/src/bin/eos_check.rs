@@ -71,6 +71,9 @@ struct Transactions {
     /// Lets Kafka's own copier take part.
     #[arg(long)]
     java: bool,
+    /// klamm-client writes and copies in librdkafka's place.
+    #[arg(long)]
+    own_client: bool,
     /// Where the history of a round with anomalies goes.
     #[arg(long, default_value = "eos-history.txt")]
     history: PathBuf,
@@ -102,11 +105,29 @@ fn main() -> Result<()> {
     let folder = arguments.folder.as_deref().unwrap_or_else(|| temporary.path());
     std::fs::create_dir_all(folder)?;
     match arguments.check {
-        Check::Transactions(Transactions { rounds, first_round, faults, no_kills, cuts, java, history }) => {
+        Check::Transactions(Transactions {
+            rounds,
+            first_round,
+            faults,
+            no_kills,
+            cuts,
+            java,
+            own_client,
+            history,
+        }) => {
             let java = if java { tools.as_ref() } else { None };
             let rounds = first_round..first_round + rounds;
             let kinds = if no_kills { Kinds::Suspensions } else { Kinds::Both };
-            let series = Series { product, seed: arguments.seed, rounds, faults, kinds, cuts, java };
+            let series = Series {
+                product,
+                seed: arguments.seed,
+                rounds,
+                faults,
+                kinds,
+                cuts,
+                java,
+                is_own_client: own_client,
+            };
             let result = match arguments.cluster {
                 None => series.run(folder),
                 Some(names) => series

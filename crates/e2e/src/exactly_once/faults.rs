@@ -92,8 +92,8 @@ impl NodeFault {
 pub enum Kinds {
     /// Kills and suspensions in turn.
     Both,
-    /// No kills: Kafka 4.3.1 takes a partition that has no leader yet, as all have right after a kill, for one that was
-    /// deleted, and forgets its abort markers. The next commit of the producer then commits what was aborted.
+    /// No kills: Kafka, 4.4.0 too, takes a partition that has no leader yet, as all have right after a kill, for one that was
+    /// deleted, and forgets its markers. The next commit of the producer then commits what was aborted.
     Suspensions,
 }
 

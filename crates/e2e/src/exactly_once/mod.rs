@@ -16,6 +16,7 @@ pub mod history;
 mod java_copier;
 mod journal;
 mod order;
+mod own_client;
 mod reader;
 pub mod round;
 pub mod series;

@@ -8,6 +8,7 @@ use super::generator::Generator;
 use super::history::{Copy, History, Place};
 use super::java_copier::JavaCopier;
 use super::journal::Journal;
+use super::own_client::OwnClient;
 use super::reader;
 use crate::clients;
 use crate::java::Tools;
@@ -27,6 +28,8 @@ pub struct Round<'a> {
     pub random: Random,
     /// Kafka's own copier takes part.
     pub java: Option<&'a Tools>,
+    /// `klamm-client` writes and copies in librdkafka's place.
+    pub is_own_client: bool,
 }
 
 impl Round<'_> {
@@ -68,14 +71,20 @@ impl Round<'_> {
             let random = |number: usize| self.random.part(number as u64);
             for (number, (copier, last_input)) in copiers.iter().zip(&last_inputs).enumerate() {
                 let random = random(number);
-                scope.spawn(move || copier.run(settings, journal, random, last_input));
+                scope.spawn(move || match self.is_own_client {
+                    true => OwnClient::new(settings, journal, &copier.id, random).copy(copier, last_input),
+                    false => copier.run(settings, journal, random, last_input),
+                });
             }
             let writing: Vec<_> = generators
                 .iter()
                 .enumerate()
                 .map(|(number, generator)| {
                     let random = random(100 + number);
-                    scope.spawn(move || generator.run(settings, journal, random))
+                    scope.spawn(move || match self.is_own_client {
+                        true => OwnClient::new(settings, journal, &generator.id, random).generate(generator),
+                        false => generator.run(settings, journal, random),
+                    })
                 })
                 .collect();
             let places = [&inputs[..], &outputs[..]].concat();

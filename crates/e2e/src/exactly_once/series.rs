@@ -38,6 +38,8 @@ pub struct Series<'a> {
     pub cuts: bool,
     /// Kafka's own copier takes part.
     pub java: Option<&'a Tools>,
+    /// `klamm-client` writes and copies in librdkafka's place.
+    pub is_own_client: bool,
 }
 
 /// A round with anomalies.
@@ -107,7 +109,12 @@ impl Series<'_> {
         suffer: impl FnMut(&F),
     ) -> Result<(), Box<Failure>> {
         let began = Instant::now();
-        let round = Round { name: format!("round-{number}"), random, java: self.java };
+        let round = Round {
+            name: format!("round-{number}"),
+            random,
+            java: self.java,
+            is_own_client: self.is_own_client,
+        };
         let history = round.run(bootstrap, |journal| faults::run(journal, plan, suffer));
         let anomalies = check(&history);
         eprintln!(

@@ -13,6 +13,9 @@ const FILE_LINES_LONG: usize = 500;
 /// Crates (folders under `crates/`) without I/O, clock, threads or randomness of their own.
 const PURE: &[&str] = &["cluster", "coordinator", "quorum", "security"];
 
+/// The same within a crate that has its shell too.
+const PURE_FOLDERS: &[&str] = &["crates/client/src/config/", "crates/client/src/core/"];
+
 /// What a pure crate may not name, and what it does instead.
 const IMPURE: &[(&str, &str)] = &[
     ("tokio", "a pure crate knows no runtime: return a decision, let the host act on it"),
@@ -90,7 +93,8 @@ fn file_name(path: &str, findings: &mut Vec<Finding>) {
 }
 
 fn purity(path: &str, code: &Code, findings: &mut Vec<Finding>) {
-    let pure = crate_of(path).is_some_and(|name| PURE.contains(&name));
+    let pure = crate_of(path).is_some_and(|name| PURE.contains(&name))
+        || PURE_FOLDERS.iter().any(|folder| path.starts_with(folder));
     if !pure || !path.contains("/src/") || is_test_file(path) {
         return;
     }

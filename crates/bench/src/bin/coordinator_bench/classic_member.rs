@@ -54,7 +54,7 @@ impl Member {
     }
 
     /// Asks for a member id, which comes at once.
-    pub async fn introduce(&mut self, connection: &mut Connection) -> Result<()> {
+    pub async fn introduce(&mut self, connection: &Connection) -> Result<()> {
         loop {
             let answer = self.call_join(connection).await?;
             if is_coordinator_coming(answer.error_code) {
@@ -70,7 +70,7 @@ impl Member {
     }
 
     /// Joins; the answer comes when the others have joined, too.
-    pub async fn join(&mut self, connection: &mut Connection) -> Result<Joined> {
+    pub async fn join(&mut self, connection: &Connection) -> Result<Joined> {
         let answer = self.call_join(connection).await?;
         expect_success("join a group", answer.error_code)?;
         self.member_id = answer.member_id;
@@ -78,7 +78,7 @@ impl Member {
         Ok(Joined { is_leader: answer.leader == self.member_id, members: answer.members })
     }
 
-    async fn call_join(&self, connection: &mut Connection) -> Result<JoinGroupResponse> {
+    async fn call_join(&self, connection: &Connection) -> Result<JoinGroupResponse> {
         let subscription = ConsumerProtocolSubscription {
             topics: vec![WireStr::from(self.topic.clone())],
             generation_id: self.generation_id,
@@ -98,13 +98,13 @@ impl Member {
             protocols: vec![protocol],
             ..Default::default()
         };
-        connection.call(JOIN_VERSION, &request).await
+        connection.call(&request, JOIN_VERSION).await
     }
 
     /// Waits for the assignment, which the leader hands in here. False if the group rebalances again.
     pub async fn sync(
         &self,
-        connection: &mut Connection,
+        connection: &Connection,
         joined: &Joined,
         partition_count: usize,
     ) -> Result<bool> {
@@ -122,19 +122,19 @@ impl Member {
             assignments,
             ..Default::default()
         };
-        let answer = connection.call(SYNC_VERSION, &request).await?;
+        let answer = connection.call(&request, SYNC_VERSION).await?;
         stays("sync a group", answer.error_code)
     }
 
     /// False if the group rebalances.
-    pub async fn heartbeat(&self, connection: &mut Connection) -> Result<bool> {
+    pub async fn heartbeat(&self, connection: &Connection) -> Result<bool> {
         let request = HeartbeatRequest {
             group_id: self.group_id.clone(),
             generation_id: self.generation_id,
             member_id: self.member_id.clone(),
             ..Default::default()
         };
-        let answer = connection.call(HEARTBEAT_VERSION, &request).await?;
+        let answer = connection.call(&request, HEARTBEAT_VERSION).await?;
         stays("heartbeat", answer.error_code)
     }
 }

@@ -13,7 +13,7 @@ use klamm_protocol::wire::WireStr;
 use tokio::task::JoinSet;
 
 use super::Broker;
-use super::connection::{Connection, expect_success, is_coordinator_coming};
+use super::connection::{Connection, connect, expect_success, is_coordinator_coming};
 use super::topics;
 use klamm_bench::usage::Sample;
 
@@ -45,10 +45,10 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<()> {
     const WARM_UP: Duration = Duration::from_secs(2);
     let address = options.broker.bootstrap;
-    let mut admin = Connection::open(address).await?;
-    topics::create(&mut admin, &options.topic, options.partitions).await?;
+    let admin = connect(address).await?;
+    topics::create(&admin, &options.topic, options.partitions).await?;
     let groups: Arc<[WireStr]> = topics::group_ids("commit", options.groups).into();
-    topics::wait_for_coordinators(&mut admin, &groups).await?;
+    topics::wait_for_coordinators(&admin, &groups).await?;
     once_each(address, &options.topic, options.partitions, &groups).await?;
 
     let from = Instant::now() + WARM_UP;
@@ -56,7 +56,7 @@ pub async fn run(options: Options) -> Result<()> {
     let mut clients = JoinSet::new();
     for index in 0..options.connections {
         let mut client = Client {
-            connection: Connection::open(address).await?,
+            connection: connect(address).await?,
             request: request(&options.topic, options.partitions),
             groups: groups.clone(),
             next_group: index * options.groups / options.connections,
@@ -103,13 +103,13 @@ pub async fn once_each(
     const RETRY: Duration = Duration::from_millis(10);
     let mut lanes = JoinSet::new();
     for lane in groups.chunks(groups.len().div_ceil(IN_FLIGHT)) {
-        let mut connection = Connection::open(address).await?;
+        let connection = connect(address).await?;
         let mut request = request(topic, partition_count);
         let lane = lane.to_vec();
         lanes.spawn(async move {
             for group in lane {
                 request.group_id = group;
-                while !try_commit(&mut connection, &request).await? {
+                while !try_commit(&connection, &request).await? {
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -123,8 +123,8 @@ pub async fn once_each(
 }
 
 /// False while the coordinator is coming.
-async fn try_commit(connection: &mut Connection, request: &OffsetCommitRequest) -> Result<bool> {
-    let answer = connection.call(VERSION, request).await?;
+async fn try_commit(connection: &Connection, request: &OffsetCommitRequest) -> Result<bool> {
+    let answer = connection.call(request, VERSION).await?;
     for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
         if is_coordinator_coming(partition.error_code) {
             return Ok(false);
@@ -170,15 +170,16 @@ impl Client {
         let mut in_flight = std::collections::VecDeque::with_capacity(depth);
         loop {
             while in_flight.len() < depth {
-                self.send().await?;
-                in_flight.push_back(Instant::now());
+                self.advance();
+                in_flight.push_back((Instant::now(), self.connection.call(&self.request, VERSION)));
             }
-            let answer = self.connection.receive::<OffsetCommitRequest>(VERSION).await?;
+            let Some((sent, answer)) = in_flight.pop_front() else { return Ok(()) };
+            let answer = answer.await?;
             for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
                 expect_success("commit an offset", partition.error_code)?;
             }
             let now = Instant::now();
-            let sent = in_flight.pop_front().unwrap_or(now);
+
             if now >= until {
                 return Ok(());
             }
@@ -188,12 +189,11 @@ impl Client {
         }
     }
 
-    async fn send(&mut self) -> Result<()> {
+    fn advance(&mut self) {
         self.request.group_id = self.groups[self.next_group % self.groups.len()].clone();
         self.next_group += 1;
         for partition in self.request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
             partition.committed_offset += 1;
         }
-        self.connection.send(VERSION, &self.request).await
     }
 }

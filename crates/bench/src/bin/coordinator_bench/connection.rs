@@ -1,64 +1,16 @@
-//! One connection: requests out, answers in, in order.
+//! Connections of this bench, and what the codes in their answers mean to it.
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result, bail};
-use bytes::{Buf, BytesMut};
+use anyhow::{Result, bail};
+use klamm_client::Bootstrap;
+pub use klamm_client::wire::Connection;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::wire::{Request, decode_response, encode_request};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-const CLIENT_ID: &str = "coordinator_bench";
-const LENGTH_BYTES: usize = 4;
-
-/// Requests are answered in the order they were sent.
-pub struct Connection {
-    stream: TcpStream,
-    input: BytesMut,
-    sent: i32,
-    answered: i32,
-}
-
-impl Connection {
-    pub async fn open(address: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
-        stream.set_nodelay(true)?;
-        Ok(Self { stream, input: BytesMut::new(), sent: 0, answered: 0 })
-    }
-
-    pub async fn call<R: Request>(&mut self, version: i16, request: &R) -> Result<R::Response> {
-        self.send(version, request).await?;
-        self.receive::<R>(version).await
-    }
-
-    pub async fn send<R: Request>(&mut self, version: i16, request: &R) -> Result<()> {
-        let frame = encode_request(request, version, self.sent, Some(CLIENT_ID))?;
-        self.sent += 1;
-        self.stream.write_all(&frame).await.with_context(|| format!("send {}", R::NAME))
-    }
-
-    /// The answer to the earliest request that has none yet; it must be an `R`.
-    pub async fn receive<R: Request>(&mut self, version: i16) -> Result<R::Response> {
-        loop {
-            if self.input.len() >= LENGTH_BYTES {
-                let length = usize::try_from(i32::from_be_bytes(self.input[..LENGTH_BYTES].try_into()?))?;
-                if self.input.len() >= LENGTH_BYTES + length {
-                    self.input.advance(LENGTH_BYTES);
-                    let frame = self.input.split_to(length).freeze();
-                    let (correlation_id, response) = decode_response(frame, R::API_KEY, version)?;
-                    if correlation_id != self.answered {
-                        bail!("an answer to request {correlation_id}, not to {}", self.answered);
-                    }
-                    self.answered += 1;
-                    return Ok(response);
-                }
-            }
-            if self.stream.read_buf(&mut self.input).await? == 0 {
-                bail!("the broker closed the connection instead of answering {}", R::NAME);
-            }
-        }
-    }
+/// One that waits as long as a JoinGroup may take, and stays open while it is idle.
+pub async fn connect(address: SocketAddr) -> Result<Connection> {
+    let to = Bootstrap::from(address).set("client.id", "coordinator_bench");
+    Ok(Connection::open(to.set("request.timeout.ms", i32::MAX).set("connections.max.idle.ms", -1)).await?)
 }
 
 /// An error but for NONE.

@@ -49,8 +49,8 @@ impl ConsumerMember {
     }
 
     /// `None` while the coordinator is coming.
-    pub async fn heartbeat(&mut self, connection: &mut Connection) -> Result<Option<Beat>> {
-        let answer = connection.call(VERSION, &self.request).await?;
+    pub async fn heartbeat(&mut self, connection: &Connection) -> Result<Option<Beat>> {
+        let answer = connection.call(&self.request, VERSION).await?;
         if is_coordinator_coming(answer.error_code) {
             return Ok(None);
         }

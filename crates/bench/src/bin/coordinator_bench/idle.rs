@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::Broker;
 use super::classic_member::{Joined, Member};
-use super::connection::Connection;
+use super::connection::{Connection, connect};
 use super::consumer_member::ConsumerMember;
 use super::topics;
 use klamm_bench::usage::{Sample, resident_mib};
@@ -68,10 +68,10 @@ pub async fn run(options: Options) -> Result<()> {
     const WARM_UP: Duration = Duration::from_secs(5);
     let options = Arc::new(options);
     let address = options.broker.bootstrap;
-    let mut admin = Connection::open(address).await?;
-    let topic_id = topics::create(&mut admin, &options.topic, i32::try_from(options.members)?).await?;
+    let admin = connect(address).await?;
+    let topic_id = topics::create(&admin, &options.topic, i32::try_from(options.members)?).await?;
     let groups = topics::group_ids("idle", options.groups);
-    topics::wait_for_coordinators(&mut admin, &groups).await?;
+    topics::wait_for_coordinators(&admin, &groups).await?;
 
     let lane_count = (options.connections / options.members).clamp(1, options.groups);
     let formed = Arc::new(Barrier::new(lane_count + 1));
@@ -83,7 +83,7 @@ pub async fn run(options: Options) -> Result<()> {
         lanes.spawn(async move {
             let mut places = Vec::with_capacity(options.members);
             for _ in 0..options.members {
-                places.push(Place { connection: Connection::open(address).await?, members: Vec::new() });
+                places.push(Place { connection: connect(address).await?, members: Vec::new() });
             }
             let mut last_beat = Instant::now();
             for id in ids {
@@ -165,7 +165,7 @@ async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<(
     let mut members: Vec<Member> =
         places.iter().map(|_| Member::new(id.clone(), &options.topic, options.session_timeout_ms)).collect();
     for (place, member) in places.iter_mut().zip(&mut members) {
-        member.introduce(&mut place.connection).await?;
+        member.introduce(&place.connection).await?;
     }
     // The first one alone begins the group; then its second join is the one that all others wait for.
     members[0].join(&mut places[0].connection).await?;
@@ -175,7 +175,7 @@ async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<(
                 if index == 0 {
                     tokio::time::sleep(SETTLE).await;
                 }
-                member.join(&mut place.connection).await
+                member.join(&place.connection).await
             });
         let joined: Vec<Joined> = together(joins).await?;
         let is_complete = joined.iter().any(|one| one.members.len() == options.members);
@@ -187,7 +187,7 @@ async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<(
         .iter_mut()
         .zip(&members)
         .zip(&joined)
-        .map(|((place, member), joined)| member.sync(&mut place.connection, joined, options.members));
+        .map(|((place, member), joined)| member.sync(&place.connection, joined, options.members));
     for is_stable in together(syncs).await? {
         ensure!(is_stable, "group {} rebalances though nobody came or went", &**id);
     }
@@ -206,7 +206,7 @@ async fn form_consumer(places: &mut [Place], id: &WireStr, options: &Options, to
         let mut has_news = false;
         for (place, member) in places.iter_mut().zip(&mut members) {
             let epoch_before = member.epoch();
-            let beat = member.heartbeat(&mut place.connection).await?;
+            let beat = member.heartbeat(&place.connection).await?;
             has_news |= beat.is_none_or(|beat| beat.has_news || beat.epoch != epoch_before);
         }
         if !has_news {
@@ -222,7 +222,7 @@ async fn form_consumer(places: &mut [Place], id: &WireStr, options: &Options, to
 
 impl AnyMember {
     /// False if its group is no longer what it was.
-    async fn heartbeat(&mut self, connection: &mut Connection) -> Result<bool> {
+    async fn heartbeat(&mut self, connection: &Connection) -> Result<bool> {
         match self {
             Self::Classic(member) => member.heartbeat(connection).await,
             Self::Consumer(member) => {
@@ -257,7 +257,7 @@ async fn together<T>(futures: impl Iterator<Item = impl Future<Output = Result<T
 impl Place {
     async fn beat_all(&mut self) -> Result<()> {
         for member in &mut self.members {
-            ensure!(member.heartbeat(&mut self.connection).await?, "an idle group rebalances");
+            ensure!(member.heartbeat(&self.connection).await?, "an idle group rebalances");
         }
         Ok(())
     }
@@ -277,7 +277,7 @@ impl Place {
             for member in &mut self.members {
                 tokio::time::sleep_until(next.into()).await;
                 next += interval / member_count;
-                ensure!(member.heartbeat(&mut self.connection).await?, "an idle group rebalances");
+                ensure!(member.heartbeat(&self.connection).await?, "an idle group rebalances");
                 let now = Instant::now();
                 if now >= until {
                     return Ok(count);

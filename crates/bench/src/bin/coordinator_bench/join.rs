@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::Broker;
 use super::classic_member::Member;
-use super::connection::Connection;
+use super::connection::{Connection, connect};
 use super::topics;
 use klamm_bench::usage::Sample;
 
@@ -55,10 +55,10 @@ struct Progress {
 
 pub async fn run(options: Options) -> Result<()> {
     let options = Arc::new(options);
-    let mut admin = Connection::open(options.broker.bootstrap).await?;
-    topics::create(&mut admin, &options.topic, i32::try_from(options.members)?).await?;
+    let admin = connect(options.broker.bootstrap).await?;
+    topics::create(&admin, &options.topic, i32::try_from(options.members)?).await?;
     let groups = topics::group_ids("join", options.rounds);
-    topics::wait_for_coordinators(&mut admin, &groups).await?;
+    topics::wait_for_coordinators(&admin, &groups).await?;
     for group in groups {
         let progress = Arc::new(Progress {
             member_count: options.members,
@@ -70,7 +70,7 @@ pub async fn run(options: Options) -> Result<()> {
         let go = Arc::new(Barrier::new(options.members + 1));
         let mut members = JoinSet::new();
         for _ in 0..options.members {
-            let connection = Connection::open(options.broker.bootstrap).await?;
+            let connection = connect(options.broker.bootstrap).await?;
             let member = Member::new(group.clone(), &options.topic, options.session_timeout_ms);
             members.spawn(live(connection, member, go.clone(), progress.clone(), options.clone()));
         }
@@ -101,7 +101,7 @@ pub async fn run(options: Options) -> Result<()> {
 }
 
 async fn live(
-    mut connection: Connection,
+    connection: Connection,
     mut member: Member,
     go: Arc<Barrier>,
     progress: Arc<Progress>,
@@ -109,19 +109,19 @@ async fn live(
 ) -> Result<()> {
     go.wait().await;
     let mut place = progress.enter(("asking for an id", -1));
-    member.introduce(&mut connection).await?;
+    member.introduce(&connection).await?;
     loop {
         place = progress.moves(place, ("joining", member.generation_id));
-        let joined = member.join(&mut connection).await?;
+        let joined = member.join(&connection).await?;
         place = progress.moves(place, ("syncing", member.generation_id));
-        if !member.sync(&mut connection, &joined, options.members).await? {
+        if !member.sync(&connection, &joined, options.members).await? {
             continue;
         }
         place = progress.moves(place, ("assigned", member.generation_id));
         progress.note_assigned(member.generation_id);
         loop {
             tokio::time::sleep(Duration::from_millis(options.heartbeat_ms)).await;
-            if !member.heartbeat(&mut connection).await? {
+            if !member.heartbeat(&connection).await? {
                 break;
             }
         }

@@ -12,7 +12,7 @@ use tokio::sync::{Barrier, watch};
 use tokio::task::JoinSet;
 
 use super::Broker;
-use super::connection::Connection;
+use super::connection::{Connection, connect};
 use super::consumer_member::ConsumerMember;
 use super::topics;
 use klamm_bench::usage::Sample;
@@ -54,10 +54,10 @@ struct Times {
 
 pub async fn run(options: Options) -> Result<()> {
     let options = Arc::new(options);
-    let mut admin = Connection::open(options.broker.bootstrap).await?;
-    let topic_id = topics::create(&mut admin, &options.topic, i32::try_from(options.members)?).await?;
+    let admin = connect(options.broker.bootstrap).await?;
+    let topic_id = topics::create(&admin, &options.topic, i32::try_from(options.members)?).await?;
     let groups = topics::group_ids("join-consumer", options.rounds);
-    topics::wait_for_coordinators(&mut admin, &groups).await?;
+    topics::wait_for_coordinators(&admin, &groups).await?;
     for group in groups {
         let progress = Arc::new(Progress {
             of_members: Mutex::new(vec![Standing::default(); options.members]),
@@ -70,7 +70,7 @@ pub async fn run(options: Options) -> Result<()> {
             let id = format!("{}-{index}", &*group);
             let lone = Lone {
                 index,
-                connection: Connection::open(options.broker.bootstrap).await?,
+                connection: connect(options.broker.bootstrap).await?,
                 member: ConsumerMember::new(group.clone(), id, &options.topic, topic_id),
                 progress: progress.clone(),
             };
@@ -110,7 +110,7 @@ impl Lone {
     async fn live(mut self, go: Arc<Barrier>) -> Result<()> {
         go.wait().await;
         loop {
-            let Some(beat) = self.member.heartbeat(&mut self.connection).await? else {
+            let Some(beat) = self.member.heartbeat(&self.connection).await? else {
                 tokio::task::yield_now().await;
                 continue;
             };

@@ -17,7 +17,7 @@ use klamm_protocol::wire::WireStr;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Broker;
-use super::connection::{Connection, expect_success, is_coordinator_coming};
+use super::connection::{Connection, connect, expect_success, is_coordinator_coming};
 use super::{commit, topics};
 use klamm_bench::usage::{Sample, resident_mib};
 
@@ -47,9 +47,9 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<()> {
     let address = options.broker.bootstrap;
     let groups = topics::group_ids("load", options.groups);
-    let mut admin = Connection::open(address).await?;
-    topics::create(&mut admin, &options.topic, options.partitions).await?;
-    topics::wait_for_coordinators(&mut admin, &groups).await?;
+    let admin = connect(address).await?;
+    topics::create(&admin, &options.topic, options.partitions).await?;
+    topics::wait_for_coordinators(&admin, &groups).await?;
     let begin = Instant::now();
     commit::once_each(address, &options.topic, options.partitions, &groups).await?;
     println!(
@@ -67,14 +67,14 @@ pub async fn run(options: Options) -> Result<()> {
             .args(["-c", &format!("exec {}", options.restart)])
             .spawn()
             .context("start the broker again")?;
-        let mut connection = first_answer(address, &mut started).await?;
+        let connection = first_answer(address, &mut started).await?;
         pid = started.id();
         child = Some(started);
         let start = begin.elapsed();
         let sample = Sample::now(pid)?;
-        wait_for_all(&mut connection, &options.topic, &groups).await?;
+        wait_for_all(&connection, &options.topic, &groups).await?;
         let (cpu, load) = sample.elapsed()?;
-        let count = count_offsets(&mut connection, &groups).await?;
+        let count = count_offsets(&connection, &groups).await?;
         println!(
             "load: {count} offsets of {} groups: start {:.0} ms, load {:.0} ms ({:.0} ms CPU), together {:.0} ms, resident {} MiB",
             groups.len(),
@@ -115,8 +115,8 @@ async fn first_answer(address: SocketAddr, broker: &mut Child) -> Result<Connect
         if let Some(status) = broker.try_wait()? {
             bail!("the broker did not start: {status}");
         }
-        if let Ok(mut connection) = Connection::open(address).await
-            && let Ok(answer) = connection.call(0, &ApiVersionsRequest::default()).await
+        if let Ok(connection) = connect(address).await
+            && let Ok(answer) = connection.call(&ApiVersionsRequest::default(), 0).await
         {
             expect_success("ask for the versions", answer.error_code)?;
             return Ok(connection);
@@ -126,7 +126,7 @@ async fn first_answer(address: SocketAddr, broker: &mut Child) -> Result<Connect
 }
 
 /// Asks every group for one partition, those that are loading again and again.
-async fn wait_for_all(connection: &mut Connection, topic: &str, groups: &[WireStr]) -> Result<()> {
+async fn wait_for_all(connection: &Connection, topic: &str, groups: &[WireStr]) -> Result<()> {
     let one = OffsetFetchRequestTopics {
         name: WireStr::from(topic.to_owned()),
         partition_indexes: vec![0],
@@ -150,7 +150,7 @@ async fn wait_for_all(connection: &mut Connection, topic: &str, groups: &[WireSt
     Ok(())
 }
 
-async fn count_offsets(connection: &mut Connection, groups: &[WireStr]) -> Result<usize> {
+async fn count_offsets(connection: &Connection, groups: &[WireStr]) -> Result<usize> {
     let mut count = 0;
     for some in groups.chunks(GROUPS_PER_FETCH) {
         for group in fetch(connection, some, None).await? {
@@ -163,7 +163,7 @@ async fn count_offsets(connection: &mut Connection, groups: &[WireStr]) -> Resul
 }
 
 async fn fetch(
-    connection: &mut Connection,
+    connection: &Connection,
     groups: &[WireStr],
     topics: Option<Vec<OffsetFetchRequestTopics>>,
 ) -> Result<Vec<OffsetFetchResponseGroup>> {
@@ -174,5 +174,5 @@ async fn fetch(
         ..Default::default()
     };
     let request = OffsetFetchRequest { groups: groups.iter().map(group).collect(), ..Default::default() };
-    Ok(connection.call(FETCH_VERSION, &request).await?.groups)
+    Ok(connection.call(&request, FETCH_VERSION).await?.groups)
 }

@@ -19,7 +19,7 @@ use klamm_protocol::wire::{Records, WireStr};
 use tokio::task::JoinSet;
 
 use super::Broker;
-use super::connection::{Connection, expect_success, is_coordinator_coming};
+use super::connection::{Connection, connect, expect_success, is_coordinator_coming};
 use super::topics;
 use klamm_bench::usage::Sample;
 
@@ -53,12 +53,12 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<()> {
     const WARM_UP: Duration = Duration::from_secs(2);
     let address = options.broker.bootstrap;
-    let mut admin = Connection::open(address).await?;
-    topics::create(&mut admin, &options.topic, i32::try_from(options.producers)?).await?;
+    let admin = connect(address).await?;
+    topics::create(&admin, &options.topic, i32::try_from(options.producers)?).await?;
     let ids = topics::group_ids("transaction", options.producers);
     let mut producers = Vec::new();
     for (partition, id) in (0..).zip(ids) {
-        let connection = Connection::open(address).await?;
+        let connection = connect(address).await?;
         producers.push(Producer::begin(connection, id, partition, &options).await?);
     }
     let from = Instant::now() + WARM_UP;
@@ -135,7 +135,7 @@ struct Producer {
 
 impl Producer {
     async fn begin(
-        mut connection: Connection,
+        connection: Connection,
         transactional_id: WireStr,
         partition: i32,
         options: &Options,
@@ -153,14 +153,14 @@ impl Producer {
             ..Default::default()
         };
         let begun = loop {
-            let found = connection.call(4, &find).await?;
+            let found = connection.call(&find, 4).await?;
             let code = found.coordinators.first().context("no coordinator in the answer")?.error_code;
             if is_coordinator_coming(code) {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
             expect_success("find the coordinator", code)?;
-            let answer = connection.call(4, &init).await?;
+            let answer = connection.call(&init, 4).await?;
             if is_coordinator_coming(answer.error_code) {
                 tokio::time::sleep(RETRY).await;
                 continue;
@@ -211,7 +211,7 @@ impl Producer {
             ..Default::default()
         };
         loop {
-            let answer = self.connection.call(3, &request).await?;
+            let answer = self.connection.call(&request, 3).await?;
             let topics = answer.results_by_topic_v3_and_below;
             let result = topics.first().and_then(|topic| topic.results_by_partition.first());
             if !self.shall_retry(result.context("no partition in the answer")?.partition_error_code).await? {
@@ -244,7 +244,7 @@ impl Producer {
         };
         let version = if self.version < 2 { 11 } else { 12 };
         loop {
-            let answer = self.connection.call(version, &request).await?;
+            let answer = self.connection.call(&request, version).await?;
             let result = answer.responses.first().and_then(|topic| topic.partition_responses.first());
             if !self.shall_retry(result.context("no partition in the answer")?.error_code).await? {
                 break;
@@ -263,7 +263,7 @@ impl Producer {
             ..Default::default()
         };
         let version = if self.version < 2 { 4 } else { 5 };
-        let answer = self.connection.call(version, &request).await?;
+        let answer = self.connection.call(&request, version).await?;
         expect_success("commit", answer.error_code)?;
         if self.version >= 2 {
             (self.id, self.epoch, self.next_sequence) = (answer.producer_id, answer.producer_epoch, 0);

@@ -66,6 +66,8 @@ pub(crate) struct Core {
     lost: Partitions,
     /// Records were handed out whose offsets no transaction can commit any more.
     is_tainted: bool,
+    /// A transaction was aborted since the last poll: to copy those records in the next would copy them twice.
+    is_rewound: bool,
     /// `None` during a poll.
     polled_at: Option<MonoMs>,
     /// Between `assign` or `Assigned` and the next poll: a seek may still come.
@@ -97,6 +99,7 @@ impl Core {
             revoking: None,
             lost: Partitions::new(),
             is_tainted: false,
+            is_rewound: false,
             polled_at: None,
             is_placing: false,
             commits_at: MonoMs(0),
@@ -166,7 +169,7 @@ impl Core {
     pub(crate) fn poll_event(&mut self, now: MonoMs) -> Result<Option<Event>, Error> {
         // After a suspension this may run before the task does.
         self.expire(&mut Timer::at(now));
-        self.polled_at = None;
+        (self.polled_at, self.is_rewound) = (None, false);
         self.positions().mark_handled();
         self.needs_poll |= std::mem::take(&mut self.is_placing);
         if !self.lost.is_empty() {
@@ -258,7 +261,7 @@ impl Core {
     }
 
     /// The user has let go of it; it only waits for its last commit.
-    pub(crate) fn is_released(&self, at: &TopicPartition) -> bool {
+    fn is_released(&self, at: &TopicPartition) -> bool {
         matches!(&self.revoking, Some((going, true)) if going.contains(at))
     }
 
@@ -519,6 +522,11 @@ impl Core {
 
     /// With member id and generation, so that a member that was replaced commits nothing (KIP-447).
     pub(crate) fn transaction_offsets(&self) -> Result<TxnOffsetCommitRequest, Error> {
+        if self.is_rewound {
+            return Err(Error::NotAssigned(
+                "the consumer was taken back, and its last records come again".to_owned(),
+            ));
+        }
         if self.is_tainted {
             return Err(gone_on());
         }
@@ -560,7 +568,7 @@ impl Core {
         for at in dirty.collect::<Vec<_>>().iter().filter(|_| !is_committed) {
             self.positions().restart(at, Stage::Committed, None);
         }
-        self.is_tainted = false;
+        (self.is_tainted, self.is_rewound) = (false, !is_committed);
     }
 }
 

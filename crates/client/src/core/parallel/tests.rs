@@ -1,1 +1,66 @@
-//! x
+//! The scheduler against a plain list of what is done.
+
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::*;
+
+proptest! {
+    #[test]
+    fn no_key_runs_twice_at_once_and_nothing_undone_is_committed(
+        keys in prop::collection::vec(0..5_u32, 1..40),
+        steps in prop::collection::vec((0..12, any::<Index>()), 0..300),
+        bytes_max in prop::sample::select(&[0, 12, 4_096][..]),
+    ) {
+        let (at, mut scheduler, mut jobs) = (TopicPartition::new("t", 0), Scheduler::<usize>::new(), Vec::<Vec<Item<usize>>>::new());
+        let (mut done, mut next, mut committed) = (vec![false; keys.len()], 0, CommittedOffset::from(0));
+        for (step, pick) in steps {
+            scheduler.reach(&at, next as i64, || Some(committed.clone()));
+            match step {
+                0..4 if next < keys.len() => {
+                    scheduler.push(&at, next as i64, Strand::Hash(keys[next]), MonoMs(0), next);
+                    next += 1;
+                }
+                4..7 => {
+                    let job = scheduler.take(&mut Timer::at(MonoMs(0)), 1 + pick.index(3));
+                    for (place, own) in job.iter().map(|item| item.record).enumerate() {
+                        prop_assert!(jobs.iter().flatten().all(|item| keys[item.record] != keys[own]) && (bytes_max < 4_096 || !done[own]));
+                        prop_assert!((0..own).all(|before| keys[before] != keys[own] || done[before] || job[..place].iter().any(|item| item.record == before)));
+                    }
+                    prop_assert!(!job.is_empty() || !jobs.is_empty() || done[..next].iter().all(|it| *it), "it stands still");
+                    jobs.extend(Some(job).filter(|job| !job.is_empty()));
+                }
+                7..11 if !jobs.is_empty() => {
+                    for (place, item) in jobs.remove(pick.index(jobs.len())).into_iter().enumerate().rev() {
+                        let is_done = place < step as usize - 7;
+                        done[item.record] |= is_done && scheduler.counts(&item);
+                        scheduler.give_back(item, is_done);
+                    }
+                }
+                11 => {
+                    committed = scheduler.lanes[&at].progress.commit(bytes_max).0;
+                    let mut called_done = (0..committed.offset).chain(progress::decode(&committed).into_iter().flatten().flatten());
+                    prop_assert!(called_done.all(|offset| done[offset as usize]) && committed.metadata.len() <= bytes_max);
+                    scheduler.forget(&at);
+                    next = committed.offset as usize;
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Commits of a released client are read by every later one.
+#[test]
+fn the_metadata_keeps_its_form_and_belongs_to_its_offset() {
+    let mut progress = Progress::new(300, None);
+    (300..306).for_each(|offset| _ = progress.take_in(offset));
+    [301, 302, 305].into_iter().for_each(|offset| progress.finish(offset));
+    let (committed, left_out) = progress.commit(4_096);
+    assert_eq!(
+        (committed.offset, &*committed.metadata, left_out, progress.commit(9).1),
+        (300, "k1.rAIBAgIB", 0, 1)
+    );
+    assert_eq!(progress::decode(&committed).unwrap(), [301..303, 305..306]);
+    assert_eq!(progress::decode(&CommittedOffset { offset: 299, ..committed }), None);
+}

@@ -1,1 +1,276 @@
-//! x
+//! The sender by transcripts, and against a plain broker that loses, refuses and forgets.
+
+use std::collections::VecDeque;
+use std::task::Waker;
+
+use futures_util::FutureExt;
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::init_producer_id::InitProducerIdResponse;
+use klamm_protocol::messages::produce::{
+    PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse,
+};
+use klamm_protocol::records::{BatchHeader, RecordIter, check_crc};
+use klamm_protocol::time::MonoMs;
+use proptest::prelude::*;
+
+use super::partitioner::{Partitioner, by_weight, murmur2};
+use super::receipt::Delivery;
+use super::sender::{Action, Refusal, Sender, Ticket};
+use super::{Settings, batch};
+use crate::config::{Role, Values};
+use crate::core::metadata::View;
+use crate::core::timing::{Backoff, Dice, Timer};
+use crate::error::Error;
+use crate::record::EncodedRecord;
+
+struct Rig {
+    sender: Sender,
+    now: MonoMs,
+    /// The last identity that was given.
+    given: InitProducerIdResponse,
+    wire: VecDeque<(Ticket, ProduceRequest)>,
+    /// A record's number is its index here, and its timestamp.
+    deliveries: Vec<Delivery>,
+}
+
+/// Partition, header and numbers of each batch.
+fn batches(request: &ProduceRequest) -> impl Iterator<Item = (i32, BatchHeader, Vec<i64>)> {
+    request.topic_data[0].partition_data.iter().map(|it| {
+        let bytes = it.records.as_ref().unwrap().as_inline().filter(|bytes| check_crc(bytes)).unwrap();
+        let header = BatchHeader::parse(bytes).unwrap();
+        (it.index, header, RecordIter::new(&header, &bytes[61..]).map(|it| it.unwrap().timestamp).collect())
+    })
+}
+
+impl Rig {
+    fn new(properties: &str) -> Self {
+        let values = Values::of(Role::Producer, properties).unwrap();
+        let mut sender = Sender::new(
+            Settings::of(&values).unwrap(),
+            Backoff::of(&values, "retry.backoff", 1),
+            1,
+            Waker::noop().clone(),
+            Waker::noop().clone(),
+        );
+        sender.partition_count("t", MonoMs(0)).unwrap_err();
+        sender.handle_view(MonoMs(0), View::of(&[("t", 3)], 0));
+        Self {
+            sender,
+            now: MonoMs(0),
+            given: Default::default(),
+            wire: VecDeque::new(),
+            deliveries: Vec::new(),
+        }
+    }
+
+    fn append(&mut self, partition: impl Into<Option<i32>>) -> Result<(), Refusal> {
+        let record = EncodedRecord {
+            topic: "t",
+            partition: partition.into(),
+            timestamp_ms: self.deliveries.len() as i64,
+            value: Some(&[0; 30]),
+            ..Default::default()
+        };
+        self.sender.append(&record, || self.now).map(|delivery| self.deliveries.push(delivery))
+    }
+
+    /// Gives what leaves then: records, `@`, producer id, epoch and sequence.
+    fn pass(&mut self, ms: u64) -> String {
+        let before = self.wire.len();
+        self.now.0 += ms;
+        for _ in 0..2 {
+            for action in self.sender.poll(&mut Timer::at(self.now), |_| true) {
+                if let Action::Produce(ticket, request, _) = action {
+                    self.wire.push_back((ticket, request));
+                } else {
+                    self.given.producer_id += 1;
+                    self.sender.transactions.handle_init(self.now, Ok((self.given.clone(), true)));
+                }
+            }
+        }
+        let sent = self.wire.range(before..).flat_map(|it| batches(&it.1));
+        sent.map(|(_, it, numbers)| {
+            format!("{numbers:?}@{}.{}.{}", it.producer_id, it.producer_epoch, it.base_sequence)
+        })
+        .collect::<Vec<_>>()
+        .join(" ")
+    }
+
+    fn answer(&mut self, is_lost: bool, mut broker: impl FnMut(i32, BatchHeader, Vec<i64>) -> (Code, i64)) {
+        let Some((ticket, request)) = self.wire.pop_front() else { return };
+        let answers = batches(&request).map(|(index, header, numbers)| {
+            let (code, base_offset) = broker(index, header, numbers);
+            PartitionProduceResponse { index, error_code: code.code(), base_offset, ..Default::default() }
+        });
+        let responses = vec![TopicProduceResponse {
+            name: "t".into(),
+            partition_responses: answers.collect(),
+            ..Default::default()
+        }];
+        self.sender.handle_answer(
+            self.now,
+            ticket,
+            if is_lost {
+                Err(Error::left_out("all"))
+            } else {
+                Ok(ProduceResponse { responses, ..Default::default() })
+            },
+        );
+    }
+
+    /// Each step is some answers, and what leaves within the second after them.
+    #[track_caller]
+    fn follows(&mut self, transcript: &[(&[Code], &str)]) {
+        for (codes, expected) in transcript {
+            codes.iter().for_each(|code| self.answer(false, |_, _, _| (*code, 0)));
+            assert_eq!(self.pass(1_000), *expected, "after {codes:?}");
+        }
+    }
+}
+
+const OK: Code = Code::None;
+const OUT_OF_ORDER: Code = Code::OutOfOrderSequenceNumber;
+
+#[test]
+fn five_go_at_a_time_but_the_first_and_the_retried_alone() {
+    let mut rig = Rig::new("batch.size=1");
+    (0..9).for_each(|_| rig.append(0).unwrap());
+    rig.follows(&[
+        (&[], "[0]@0.0.0"),
+        (&[OK], "[1]@0.0.1 [2]@0.0.2 [3]@0.0.3 [4]@0.0.4 [5]@0.0.5"),
+        (&[OK, OK, OK, Code::NotEnoughReplicas], ""),
+        (&[OUT_OF_ORDER], "[4]@0.0.4"),
+        (&[Code::DuplicateSequenceNumber], "[5]@0.0.5"),
+        (&[OK], "[6]@0.0.6 [7]@0.0.7 [8]@0.0.8"),
+        (&[OK, OUT_OF_ORDER], ""),
+        (&[OUT_OF_ORDER], "[7]@0.1.0"),
+    ]);
+    assert_eq!(rig.deliveries.remove(4).now_or_never().unwrap().unwrap().offset, -1);
+    assert_eq!(batch::sequence_after(i32::MAX - 1, 3), 1);
+}
+
+#[test]
+fn halves_keep_their_sequences_and_the_last_epoch_brings_a_new_id() {
+    let mut rig = Rig::new("retries=1");
+    rig.given.producer_epoch = i16::MAX;
+    (0..4).for_each(|_| rig.append(0).unwrap());
+    rig.follows(&[
+        (&[], "[0, 1, 2, 3]@0.32767.0"),
+        (&[Code::MessageTooLarge], "[0, 1]@0.32767.0"),
+        (&[OK], "[2, 3]@0.32767.2"),
+        (&[Code::UnknownProducerId], "[2, 3]@1.32767.0"),
+    ]);
+}
+
+#[test]
+fn a_batch_that_expires_under_way_keeps_its_memory_and_holds_the_next_back() {
+    let mut rig = Rig::new("");
+    rig.append(0).unwrap();
+    assert_eq!([rig.pass(5), rig.pass(120_000)], ["[0]@0.0.0", ""]);
+    assert!(
+        (&mut rig.deliveries[0]).now_or_never().unwrap().unwrap_err().may_be_written
+            && rig.sender.used_bytes() > 0
+    );
+    rig.append(0).unwrap();
+    rig.follows(&[(&[], ""), (&[OK], "[1]@0.1.0")]);
+}
+
+#[test]
+fn partitions_take_turns_where_a_request_has_room_for_one() {
+    let mut rig = Rig::new("acks=1 batch.size=1 max.request.size=150");
+    [0, 0, 0, 1, 2].into_iter().for_each(|partition| rig.append(partition).unwrap());
+    assert_eq!(rig.pass(0).replace("@-1.-1.-1", ""), "[0] [3] [4] [1] [2]");
+}
+
+#[test]
+fn records_without_a_key_stay_for_a_batch_and_prefer_short_queues() {
+    let mut rig = Rig::new("batch.size=500");
+    (0..330).for_each(|_| rig.append(None).unwrap());
+    let stays: Vec<_> = rig
+        .deliveries
+        .chunk_by(|one, other| one.receipt.partition == other.receipt.partition)
+        .map(<[_]>::len)
+        .collect();
+    assert!(stays.len() > 10 && stays.iter().all(|count| count % 11 == 0), "{stays:?}");
+    let mut dice = Dice(1);
+    assert!(
+        (740..860)
+            .contains(&(0..1_000).filter(|_| by_weight(&[(7, 3), (8, 0)], &mut dice) == Some(8)).count())
+    );
+}
+
+#[test]
+fn keys_hash_as_in_java_and_an_empty_key_is_a_key_but_not_to_librdkafka() {
+    assert_eq!(
+        ["", "a", "ab", "abc", "abcd", "Grüße", "order-123456789"].map(|key| murmur2(key.as_bytes())),
+        [275646681, 584102524, 316155434, 479470107, 823834100, 1190824359, 2091877499,]
+    );
+    let empty = EncodedRecord { key: Some(b""), ..Default::default() };
+    assert_eq!(
+        ["murmur2_random", "consistent_random"]
+            .map(|name| Partitioner::named(name).choose(&empty, 9, &mut 0).is_some()),
+        [true, false]
+    );
+}
+
+#[test]
+fn idempotence_gives_way_only_where_it_is_the_default() {
+    let of = |text| Settings::of(&Values::of(Role::Producer, text).unwrap()).map(|it| it.is_idempotent).ok();
+    assert_eq!(
+        ["", "acks=1", "acks=1 enable.idempotence=true", "retries=0 transactional.id=x", "max.in.flight=6"]
+            .map(of),
+        [Some(true), Some(false), None, None, None]
+    );
+    assert_eq!(of("delivery.timeout.ms=1000 request.timeout.ms=1000"), None);
+}
+
+/// One partition of a broker, which remembers the last five batches.
+#[derive(Default)]
+struct Log {
+    numbers: Vec<i64>,
+    recent: VecDeque<(BatchHeader, i64)>,
+}
+
+impl Log {
+    fn append(&mut self, header: BatchHeader, numbers: Vec<i64>) -> (Code, i64) {
+        let expected = self.recent.front().map(|(last, _)| {
+            if last.producer_epoch == header.producer_epoch { last.last_sequence() + 1 } else { 0 }
+        });
+        match self.recent.iter().take(5).find(|it| it.0 == header) {
+            _ if numbers.len() > 2 => (Code::MessageTooLarge, -1),
+            _ if numbers.contains(&13) => (Code::InvalidRecord, -1),
+            Some((_, offset)) => (OK, *offset),
+            None if expected.is_some_and(|sequence| sequence != header.base_sequence) => (OUT_OF_ORDER, -1),
+            None => {
+                self.recent.push_front((header, self.numbers.len() as i64));
+                self.numbers.extend(numbers);
+                (OK, self.recent[0].1)
+            }
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_record_is_settled_once_in_order_and_within_the_memory(steps in prop::collection::vec(0..16, 0..300), batch_bytes in 1..260) {
+        let mut rig = Rig::new(&format!("batch.size={batch_bytes} buffer.memory=2048 delivery.timeout.ms=1500"));
+        let mut logs = [Log::default(), Log::default()];
+        for step in steps.into_iter().chain([8, 15].repeat(60)) {
+            match step {
+                0..8 => prop_assert!(matches!(rig.append(step / 6), Ok(()) | Err(Refusal::NoMemory))),
+                8..12 => rig.answer(step == 11, |index, header, numbers| logs[index as usize].append(header, numbers)),
+                12 => rig.answer(false, |_, _, _| (Code::NotEnoughReplicas, -1)),
+                _ => drop(rig.pass(if step == 15 { 200 } else { 5 })),
+            }
+            prop_assert!(rig.wire.len() <= 5 && (rig.sender.used_bytes() <= 2_048 || rig.sender.metrics()["batch-split-total"] > 0));
+        }
+        prop_assert!(rig.sender.used_bytes() == 0 && logs.iter().all(|log| log.numbers.is_sorted_by(|one, other| one < other)));
+        for (delivery, number) in rig.deliveries.into_iter().zip(0..) {
+            let offset = logs[delivery.receipt.partition.partition as usize].numbers.iter().position(|it| *it == number);
+            match delivery.now_or_never().unwrap() {
+                Ok(written) => prop_assert_eq!(Some(written.offset as usize), offset),
+                Err(error) => prop_assert!(error.may_be_written || offset.is_none()),
+            }
+        }
+    }
+}

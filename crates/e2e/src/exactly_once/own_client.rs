@@ -1,0 +1,154 @@
+//! Generators and copiers on `klamm-client`, in librdkafka's place; librdkafka still reads, and the same check judges.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use klamm_client::blocking::Wait;
+use klamm_client::{Bootstrap, CommitError, Consumer, Error, Record, TopicPartition, TransactionalProducer};
+
+use super::client::Settings;
+use super::copier::Copier;
+use super::generator::Generator;
+use super::history::{Outcome, Place, Transaction, TransactionId, Write};
+use super::journal::Journal;
+use crate::random::Random;
+
+/// One transactional id, through all its producers.
+pub struct OwnClient<'a> {
+    to: Bootstrap,
+    journal: &'a Journal,
+    id: &'a str,
+    random: Random,
+    producer: Option<TransactionalProducer>,
+    count: u64,
+}
+
+impl<'a> OwnClient<'a> {
+    /// Impatient and with small batches, so that faults meet retries.
+    pub fn new(settings: &Settings, journal: &'a Journal, id: &'a str, random: Random) -> Self {
+        let short = [
+            ("transaction.timeout.ms", settings.transaction_timeout_ms),
+            ("request.timeout.ms", 1_000),
+            ("delivery.timeout.ms", 3_000),
+            ("max.block.ms", 3_000),
+            ("batch.size", 250),
+            ("retry.backoff.max.ms", 50),
+            ("reconnect.backoff.max.ms", 50),
+        ];
+        let to = short
+            .into_iter()
+            .fold(Bootstrap::from(&settings.bootstrap), |to, (key, value)| to.set(key, value));
+        Self { to, journal, id, random, producer: None, count: 0 }
+    }
+
+    /// Until the faults are over.
+    pub fn generate(mut self, generator: &Generator) {
+        let mut values = generator.first_value + 1..;
+        while !self.journal.are_faults_over() {
+            let values = values.by_ref().take(self.random.between(1..=20) as usize).collect();
+            self.transact(None, &generator.places, values);
+        }
+    }
+
+    /// Until the last input is copied.
+    pub fn copy(mut self, copier: &Copier, last_input: &OnceLock<Option<i64>>) {
+        let builder =
+            || Consumer::builder(&self.to).group(self.id).from_beginning().set("max.poll.records", 15);
+        let mut consumer = self.patiently(|| {
+            builder().set("enable.auto.commit", false).set("isolation.level", "read_committed").connect()
+        });
+        let (input, moment) =
+            (TopicPartition::new(&copier.input.topic, copier.input.partition), Duration::from_millis(50));
+        consumer.assign([input.clone()]).expect("a topic's name");
+        loop {
+            self.journal.check_time(self.id, &(self.count, consumer.lag(), last_input.get()));
+            if let Some(polled) = consumer.poll().wait_for(moment) {
+                let records = polled.expect("no fault is for good").unwrap_or_default();
+                let values =
+                    records.iter().map(|it| it.decode::<&str>().ok()?.split(' ').next()?.parse().ok());
+                self.transact(
+                    Some(&consumer),
+                    &copier.outputs,
+                    values.collect::<Option<_>>().expect("records of a generator"),
+                );
+            } else if let (Some(last), Some(Ok(next))) =
+                (last_input.get(), consumer.position(&input).wait_for(moment))
+                && *last < Some(next)
+            {
+                return;
+            }
+        }
+    }
+
+    fn patiently<T, F: Future<Output = Result<T, Error>>>(&self, make: impl Fn() -> F) -> T {
+        let attempt = || make().wait().inspect_err(|error| self.journal.check_time(self.id, error)).ok();
+        crate::wait::until_by(self.journal.deadline(), attempt).expect("a client")
+    }
+
+    fn successor(&self) -> TransactionalProducer {
+        self.patiently(|| TransactionalProducer::connect(&self.to, self.id))
+    }
+
+    fn transact(&mut self, consumer: Option<&Consumer>, places: &[Place], values: Vec<u64>) {
+        let (mut producer, began) =
+            (self.producer.take().unwrap_or_else(|| self.successor()), self.journal.moment());
+        let Ok(transaction) = (if let Some(consumer) = consumer {
+            producer.begin_with(consumer).wait()
+        } else {
+            producer.begin().wait()
+        }) else {
+            return self.producer = Some(self.successor());
+        };
+        let (fate, mut sent) = (self.random.between(0..=99), Vec::new());
+        for value in values {
+            let place = places[self.random.between(0..=places.len() as u64 - 1) as usize].clone();
+            let record = Record::to(&place.topic)
+                .partition(place.partition)
+                .value(format!("{value} {}/{}", self.id, self.count));
+            sent.push((transaction.enqueue(record).wait().ok(), place, value));
+        }
+        if fate % 2 == 0 {
+            sent.iter_mut().flat_map(|it| &mut it.0).for_each(|delivery| drop(delivery.wait()));
+        }
+        self.producer = (fate >= 94).then(|| self.successor());
+        let is_fenced = self.producer.is_some();
+        let (outcome, error) = if fate < 15 {
+            (Outcome::Aborted, transaction.abort().wait().err())
+        } else {
+            commit(transaction, is_fenced)
+        };
+        if !is_fenced {
+            self.producer = Some(if error.is_none() { producer } else { self.successor() });
+        }
+        let writes = sent
+            .into_iter()
+            .map(|(delivery, place, value)| Write {
+                place,
+                value,
+                offset: delivery.and_then(|it| it.wait().ok()).map(|it| it.offset),
+            })
+            .collect();
+        let (ended, remarks) = (
+            if outcome == Outcome::Unknown { u64::MAX } else { self.journal.moment() },
+            error.iter().map(Error::to_string).collect(),
+        );
+        self.journal.note(
+            TransactionId { client: self.id.to_owned(), number: self.count },
+            Transaction { outcome, is_fenced, began, ended, writes, remarks },
+        );
+        self.count += 1;
+    }
+}
+
+/// With the error that ends the producer.
+fn commit(transaction: klamm_client::Transaction<'_>, is_fenced: bool) -> (Outcome, Option<Error>) {
+    let verdict = match transaction.commit().wait() {
+        Err(CommitError::Undecided(undecided)) => undecided.retry().wait(),
+        verdict => verdict,
+    };
+    match verdict {
+        Ok(()) => (Outcome::Committed, None),
+        Err(CommitError::Aborted(_)) => (Outcome::Aborted, None),
+        Err(error) => (if is_fenced { Outcome::Aborted } else { Outcome::Unknown }, Some(error.into())),
+    }
+}

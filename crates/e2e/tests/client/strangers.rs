@@ -1,0 +1,128 @@
+//! librdkafka's, Java's and our consumers in one group.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use klamm_client::blocking::Wait;
+use klamm_client::{Admin, NewTopic, Producer, Record};
+use klamm_e2e::java::Tools;
+use klamm_e2e::{binary, clients, wait};
+use rdkafka::Message as _;
+use rdkafka::consumer::Consumer as _;
+
+const WAVE: u32 = 20_000;
+
+type Seen = Arc<Mutex<BTreeSet<u32>>>;
+
+/// Killed when it is dropped.
+struct Printing(Child);
+
+impl Printing {
+    fn start(command: &mut Command, seen: &Seen) -> Self {
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let (lines, seen) = (BufReader::new(child.stdout.take().unwrap()).lines(), seen.clone());
+        std::thread::spawn(move || {
+            lines.map_while(Result::ok).for_each(|line| seen.lock().unwrap().extend(line.parse::<u32>()))
+        });
+        Self(child)
+    }
+}
+
+impl Drop for Printing {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+/// Ours leads first, and follows later. `kind` is `consumer` or an assignor, and names topic and group too.
+pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
+    let (admin, producer, seen) = (
+        Admin::connect(address).wait().unwrap(),
+        Producer::connect(address).wait().unwrap(),
+        Seen::default(),
+    );
+    admin.create_topics([NewTopic::new(kind).partitions(6)]).wait().unwrap().all().unwrap();
+    let mut settings = vec![
+        ("group.id", kind),
+        ("auto.offset.reset", "earliest"),
+        ("enable.auto.commit", "true"),
+        ("auto.commit.interval.ms", "200"),
+    ];
+    match kind {
+        "consumer" => settings.push(("group.protocol", kind)),
+        _ => settings.extend([
+            ("session.timeout.ms", "8000"),
+            ("heartbeat.interval.ms", "300"),
+            ("partition.assignment.strategy", kind),
+        ]),
+    }
+    let class = format!(
+        "org.apache.kafka.clients.consumer.{}Assignor",
+        if kind == "range" { "Range" } else { "CooperativeSticky" }
+    );
+    let options = |flag: &str| {
+        Vec::from_iter(settings.iter().map(|(key, value)| {
+            format!("{flag}={key}={}", if key.ends_with("strategy") { &*class } else { value })
+        }))
+    };
+    let ours = || {
+        Printing::start(
+            Command::new(binary::klamm()).args(["consume", kind, "-b", address]).args(options("--set")),
+            &seen,
+        )
+    };
+    let until = |what: &str, holds: &dyn Fn() -> bool| {
+        let held = wait::until_by(Instant::now() + Duration::from_secs(180), || holds().then_some(()));
+        assert!(held.is_some(), "{kind}: never {what}: {:?}", admin.describe_groups([kind]).wait());
+    };
+    // The next change comes while a wave is being read.
+    let wave = |number: u32, members: usize| {
+        let shares = || {
+            Some(Vec::from_iter(
+                admin
+                    .describe_groups([kind])
+                    .wait()
+                    .ok()?
+                    .one()
+                    .ok()?
+                    .members
+                    .iter()
+                    .map(|it| it.assignment.len()),
+            ))
+        };
+        until("even", &|| shares() == Some(vec![6 / members; members]));
+        (number * WAVE..(number + 1) * WAVE).for_each(|it| {
+            drop(producer.enqueue(Record::to(kind).key(it).value(it.to_string())).wait().unwrap())
+        });
+        producer.flush().wait().unwrap();
+    };
+    let first = ours();
+    wave(0, 1);
+    let mut java = tools.command("org.apache.kafka.tools.consumer.ConsoleConsumer");
+    let java = Printing::start(
+        java.args(["--bootstrap-server", address, "--topic", kind]).args(options("--command-property")),
+        &seen,
+    );
+    let (consumer, own, librdkafka) = (clients::consumer(address, &settings), seen.clone(), Arc::new(()));
+    consumer.subscribe(&[kind]).unwrap();
+    let is_wanted = Arc::downgrade(&librdkafka);
+    std::thread::spawn(move || {
+        while is_wanted.strong_count() > 0 {
+            let number = consumer
+                .poll(Duration::from_millis(100))
+                .and_then(|it| it.ok()?.payload_view::<str>()?.ok()?.parse::<u32>().ok());
+            own.lock().unwrap().extend(number);
+        }
+    });
+    wave(1, 3);
+    drop(first);
+    wave(2, 2);
+    let _second = ours();
+    wave(3, 3);
+    drop((java, librdkafka));
+    wave(4, 1);
+    until("all read", &|| seen.lock().unwrap().len() == 5 * WAVE as usize);
+}

@@ -1,0 +1,89 @@
+//! The examples of the client's first page, one after the other: `cargo run -p klamm-testing --example tour`.
+
+use klamm_client::{
+    Admin, CommitError, Consumer, NewTopic, Order, Parallel, Producer, Record, Retry, TransactionalProducer,
+};
+
+#[tokio::main]
+pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let cluster = klamm_testing::Cluster::start().await;
+    write(cluster.address()).await?;
+    read(cluster.address()).await?;
+    copy(cluster.address()).await?;
+    handle(cluster.address()).await?;
+    Ok(administer(cluster.address()).await?)
+}
+
+async fn write(address: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let producer = Producer::connect(address).await?;
+
+    // One record: `send` waits until it is acknowledged.
+    let written = producer.send(Record::to("greetings").key("en").value("hello")).await?;
+    println!("partition {}, offset {}", written.partition, written.offset);
+
+    // Many: `enqueue` only waits for memory, and `flush` tells whether all have arrived.
+    for line in ["hallo", "hej", "bye"] {
+        producer.enqueue(Record::to("greetings").value(line)).await?;
+    }
+    Ok(producer.flush().await?)
+}
+
+async fn read(address: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let builder = Consumer::builder(address).group("readers").from_beginning();
+    let mut consumer = builder.subscribe(["greetings"]).connect().await?;
+    while let Some(records) = consumer.poll().await? {
+        for record in &records {
+            println!("{}: {}", record.offset(), record.decode::<&str>()?);
+            if record.value() == Some(b"bye") {
+                consumer.stop(); // from another task: consumer.handle().stop()
+            }
+        }
+    }
+    Ok(consumer.close().await?)
+}
+
+async fn copy(address: &str) -> Result<(), klamm_client::Error> {
+    let builder = Consumer::builder(address).group("shouters").from_beginning();
+    let builder = builder.set("enable.auto.commit", false).set("isolation.level", "read_committed");
+    let mut consumer = builder.subscribe(["greetings"]).connect().await?;
+    let mut producer = TransactionalProducer::connect(&consumer, "shouter-1").await?;
+    while let Some(records) = consumer.poll().await? {
+        let transaction = producer.begin_with(&consumer).await?;
+        for record in &records {
+            let loud = record.decode::<&str>()?.to_uppercase();
+            transaction.enqueue(Record::to("shouts").key(record.key()).value(loud)).await?;
+        }
+        match transaction.commit().await {
+            Ok(()) if records.iter().any(|record| record.value() == Some(b"bye")) => break,
+            // After an abort, as in a rebalance, the consumer gives the same records again.
+            Ok(()) | Err(CommitError::Aborted(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    consumer.close().await
+}
+
+async fn handle(address: &str) -> Result<(), klamm_client::Error> {
+    let builder = Consumer::builder(address).group("workers").from_beginning();
+    let consumer = builder.subscribe(["shouts"]).connect().await?;
+    let (producer, handle) = (Producer::connect(&consumer).await?, consumer.handle());
+    let parallel = Parallel::new(consumer).order(Order::Key).concurrency(64);
+    let parallel = parallel.retry(Retry::exponential(5)).dead_letter(&producer, "shouts-dlt");
+    let working = parallel.run(move |record| {
+        let handle = handle.clone();
+        async move {
+            if record.decode::<&str>()? == "BYE" {
+                handle.stop();
+            }
+            Ok(())
+        }
+    });
+    working.await
+}
+
+async fn administer(address: &str) -> Result<(), klamm_client::Error> {
+    let admin = Admin::connect(address).await?;
+    admin.create_topics([NewTopic::new("orders").partitions(3)]).await?.all()?;
+    println!("{:?}", admin.group_offsets(["readers"]).await?.one()?);
+    Ok(())
+}

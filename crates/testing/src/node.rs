@@ -1,0 +1,127 @@
+//! One broker of a test: its disk, which lasts, and its process, which is a runtime of its own or a simulated host.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
+
+use futures_util::future::{LocalBoxFuture, select};
+use klamm_broker::Broker;
+use klamm_broker::config::{self, BrokerConfig, Sources};
+use klamm_host::sim::{SimHost, SimWorld};
+use klamm_host::{Host, RealHost};
+use klamm_log::disk::MemoryDisk;
+use tokio::sync::{mpsc, oneshot};
+
+/// Makes a future that stays on its thread, as a broker's start does.
+pub(crate) type Life = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
+
+/// Where lives are lived.
+pub(crate) enum World {
+    /// Each on a runtime of its own, whose tasks end with it.
+    Real,
+    /// By whoever has the receiver.
+    Simulated(SimWorld, mpsc::UnboundedSender<Life>),
+}
+
+/// A life ends when this is dropped.
+pub(crate) type Lifeline = oneshot::Sender<()>;
+
+impl World {
+    pub(crate) fn begin<F: Future<Output = ()> + 'static>(
+        &self,
+        life: impl FnOnce() -> F + Send + 'static,
+    ) -> Lifeline {
+        let (lifeline, ended) = oneshot::channel();
+        let life: Life = Box::new(|| Box::pin(async { drop(select(ended, Box::pin(life())).await) }));
+        match self {
+            Self::Simulated(_, lives) => drop(lives.send(life)),
+            Self::Real => drop(std::thread::spawn(|| {
+                tokio::runtime::Builder::new_multi_thread()
+                    .worker_threads(1)
+                    .enable_all()
+                    .build()
+                    .expect("start a thread")
+                    .block_on(life());
+            })),
+        }
+        lifeline
+    }
+}
+
+pub(crate) struct Node {
+    name: String,
+    settings: Vec<String>,
+    disk: Arc<MemoryDisk>,
+    process: Option<(Option<SimHost>, Lifeline)>,
+    /// Where it listens; 0 while it does not.
+    pub(crate) port: Arc<AtomicU16>,
+}
+
+impl Node {
+    pub(crate) fn new(name: String, settings: Vec<String>) -> Self {
+        Self { name, settings, disk: Arc::default(), process: None, port: Arc::default() }
+    }
+
+    /// Unless it runs. The future ends when it serves, or is killed.
+    pub(crate) fn start(&mut self, world: &World) -> impl Future<Output = ()> + use<> {
+        let (tell, told) = oneshot::channel();
+        if self.process.is_none() {
+            let loaded = config::load(
+                &Sources { set: self.settings.clone(), ..Default::default() },
+                Some("localhost"),
+            );
+            let mut config = loaded.unwrap_or_else(|problems| panic!("{problems}")).config;
+            config.cluster_id = Some("kLaMmTeStInG000000000A".to_owned());
+            let (disk, port) = (self.disk.clone(), self.port.clone());
+            self.process = Some(match world {
+                World::Simulated(machines, _) => {
+                    let host = machines.start(&self.name, disk.clone());
+                    (Some(host.clone()), world.begin(|| live(host, config, disk, port, tell)))
+                }
+                World::Real => {
+                    (None, world.begin(|| live(RealHost::on(disk.clone()), config, disk, port, tell)))
+                }
+            });
+        }
+        async { told.await.into_iter().for_each(|why| panic!("the broker does not start: {why}")) }
+    }
+
+    pub(crate) fn kill(&mut self, is_power_cut: bool) {
+        self.port.store(0, Relaxed);
+        match (self.process.take(), is_power_cut) {
+            (None, _) => {}
+            (Some((Some(host), _)), true) => self.disk = host.cut_power(),
+            (Some((Some(host), _)), false) => host.kill(),
+            // Its threads end a moment later: the disk that they have takes nothing more, so they acknowledge nothing more.
+            (Some((None, _)), _) => {
+                self.disk.cut_power_after(0);
+                self.disk =
+                    Arc::new(if is_power_cut { self.disk.after_power_cut(1) } else { self.disk.fork() });
+            }
+        }
+    }
+
+    pub(crate) fn simulated(&self) -> Option<&SimHost> {
+        self.process.as_ref()?.0.as_ref()
+    }
+}
+
+/// `failure` is dropped when it serves.
+async fn live<H: Host>(
+    host: H,
+    config: BrokerConfig,
+    disk: Arc<MemoryDisk>,
+    port: Arc<AtomicU16>,
+    failure: oneshot::Sender<String>,
+) {
+    let running = match Box::pin(Broker::start(host.clone(), config)).await {
+        Ok(running) => running,
+        Err(error) => return drop(failure.send(error.to_string())),
+    };
+    port.store(running.addresses()[0].1.port(), Relaxed);
+    drop(failure);
+    loop {
+        // The disk notes all that is done to it, which nobody reads here.
+        drop(disk.take_journal());
+        host.sleep_until(host.mono().plus_ms(5_000)).await;
+    }
+}

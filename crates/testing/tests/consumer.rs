@@ -1,0 +1,186 @@
+//! Positions and fetching.
+
+use klamm_protocol::wire::Records::Inline;
+
+use crate::peer::set;
+use crate::stage::*;
+
+async fn reader(to: impl Into<Bootstrap>, properties: &str) -> Consumer {
+    let mut consumer =
+        Consumer::builder(with(with(to, "auto.offset.reset=earliest"), properties)).connect().await.unwrap();
+    consumer.assign([at(0)]).unwrap();
+    consumer
+}
+
+fn first(answer: &mut fetch::FetchResponse) -> Option<&mut fetch::PartitionData> {
+    answer.responses.first_mut()?.partitions.first_mut()
+}
+
+#[test]
+fn reset_policies_say_where_to_begin_and_where_to_go_when_out_of_range() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..3).await;
+        sleep(ms(100_000)).await;
+        fill(&cluster, 3..5).await;
+        for (policy, expected) in
+            [("by_duration:PT1M", 3), ("by_duration:PT0S", 5), ("earliest", 0), ("latest", 5)]
+        {
+            let mut consumer = reader(&cluster, &format!("auto.offset.reset={policy}")).await;
+            assert_eq!(consumer.position(&at(0)).await, Ok(expected), "{policy}");
+            consumer.seek(&at(0), Position::Offset(99)).unwrap();
+            assert_eq!(
+                (numbers(&mut consumer).await, consumer.position(&at(0)).await),
+                (Vec::from_iter(expected..5), Ok(5))
+            );
+        }
+        let mut consumer = reader(&cluster, "auto.offset.reset=none").await;
+        assert_eq!(consumer.poll().await.unwrap_err(), Error::NoOffset(at(0)));
+        consumer.seek(&at(0), Position::Offset(99)).unwrap();
+        assert_eq!(consumer.poll().await.unwrap_err().to_string(), "t-0, offset 99: OFFSET_OUT_OF_RANGE");
+    });
+}
+
+#[test]
+fn it_fetches_ahead_but_not_far_and_a_pause_keeps_what_is_buffered() {
+    simulate(1, async |cluster| {
+        for start in [0, 4, 8, 12] {
+            fill(&cluster, start..start + 4).await;
+        }
+        let peer = Peer::of(&cluster);
+        let mut consumer = reader(&peer, "max.poll.records=2 max.partition.fetch.bytes=200").await;
+        consumer.seek(&at(0), Position::Offset(1)).unwrap();
+        assert_eq!(numbers(&mut consumer).await, [1, 2]);
+        sleep(ms(1_000)).await;
+        consumer.pause(&at(0)).unwrap();
+        assert_eq!((numbers(&mut consumer).await, consumer.lag()[&at(0)]), (vec![], 13));
+        let asked = peer.asked::<fetch::FetchRequest>();
+        assert_eq!(
+            Vec::from_iter(
+                asked.iter().map(|it| (it.session_epoch, it.topics[0].partitions[0].fetch_offset))
+            ),
+            [(0, 1), (1, 4)]
+        );
+        cluster.kill(1);
+        consumer.resume(&at(0)).unwrap();
+        assert_eq!(numbers(&mut consumer).await, [3, 4]);
+    });
+}
+
+#[test]
+fn a_wrong_crc_a_bomb_and_a_value_that_is_none_are_told_with_their_place_and_reading_goes_on() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..3).await;
+        Producer::connect(with(&cluster, "compression.type=zstd"))
+            .await
+            .unwrap()
+            .send(Record::to("t").value(vec![0; 900_000]))
+            .await
+            .unwrap();
+        fill(&cluster, 4..5).await;
+        let peer = Peer::of(&cluster);
+        peer.on::<fetch::FetchRequest>(1, |answer| {
+            let mut bytes = first(answer)?.records.take()?.as_inline()?.to_vec();
+            bytes[70] ^= 1;
+            set(&mut first(answer)?.records, Inline(bytes.into()))
+        });
+        let mut consumer = reader(&peer, "receive.message.max.bytes=100000").await;
+        for (words, next) in [
+            (["t-0, offset 0", "CRC", "at offset 3"], 3),
+            (["t-0, offset 3", "more than 100000 bytes", "at offset 4"], 4),
+        ] {
+            assert_says(&consumer.poll().await.unwrap_err(), &words);
+            assert_eq!(numbers(&mut consumer).await, [0; 0]);
+            consumer.seek(&at(0), Position::Offset(next)).unwrap();
+        }
+        let records = consumer.poll().await.unwrap().unwrap();
+        assert_says(
+            &records.iter().next().unwrap().decode::<i32>().unwrap_err(),
+            &["t-0, offset 4", "8 bytes are no i32"],
+        );
+    });
+}
+
+#[test]
+fn a_new_leader_is_asked_whether_the_log_was_cut() {
+    for policy in ["none", "latest"] {
+        simulate(1, async |cluster| {
+            fill(&cluster, 0..5).await;
+            let peer = Peer::of(&cluster);
+            peer.on::<offset_for_leader_epoch::OffsetForLeaderEpochRequest>(1, |answer| {
+                set(&mut answer.topics[0].partitions[0].end_offset, 3)
+            });
+            let mut consumer = reader(&peer, &format!("auto.offset.reset={policy}")).await;
+            consumer.seek(&at(0), Position::Beginning).unwrap();
+            assert_eq!(numbers(&mut consumer).await.len(), 5);
+            cluster.restart(1).await;
+            match policy {
+                "none" => assert_eq!(
+                    consumer.poll().await.unwrap_err(),
+                    Error::Truncated { partition: at(0), offset: 3 }
+                ),
+                _ => assert_eq!(numbers(&mut consumer).await, [3, 4]),
+            }
+        });
+    }
+}
+
+#[test]
+fn it_reads_from_the_follower_that_it_is_sent_to_and_goes_back_when_that_lacks_the_offset() {
+    simulate_seed(1, 3, 1, async |cluster| {
+        fill(&cluster, 0..2).await;
+        let replicas = cluster
+            .admin()
+            .describe_topics(["t"])
+            .await
+            .unwrap()
+            .one()
+            .unwrap()
+            .partitions
+            .remove(0)
+            .replicas;
+        let (peer, mut count) = (Peer::of(&cluster), 0);
+        peer.on::<fetch::FetchRequest>(2, move |answer| {
+            let data = first(answer)?;
+            (data.records, count) = (None, count + 1);
+            if count == 1 {
+                set(&mut data.preferred_read_replica, replicas[1])
+            } else {
+                set(&mut data.error_code, Code::OffsetOutOfRange)
+            }
+        });
+        let mut consumer = reader(&peer, "client.rack=east auto.offset.reset=none").await;
+        consumer.seek(&at(0), Position::Offset(0)).unwrap();
+        assert_eq!(numbers(&mut consumer).await, [0, 1]);
+        let asked = peer.asked::<fetch::FetchRequest>();
+        assert_eq!(
+            (asked[0].rack_id.as_str(), [0, 1, 2].map(|index| asked[index].session_epoch)),
+            ("east", [0, 0, 1])
+        );
+    });
+}
+
+#[test]
+fn lag_in_time_is_of_the_first_unread_record_and_markers_are_none() {
+    simulate(2, async |cluster| {
+        let mut producer =
+            TransactionalProducer::connect(with(&cluster, "batch.size=500000"), "x").await.unwrap();
+        let transaction = producer.begin().await.unwrap();
+        for time in 0..6 {
+            transaction
+                .enqueue(
+                    Record::to("t").partition(time % 2).timestamp(i64::from(time)).value(vec![0; 30_000]),
+                )
+                .await
+                .unwrap();
+        }
+        transaction.commit().await.unwrap();
+        let times = cluster
+            .admin()
+            .record_times(vec![(at(0), 1), (at(0), 3), (at(1), 2)])
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        assert_eq!(Vec::from_iter(times.into_values()), [Some(2), None, Some(5)]);
+    });
+}

@@ -1,0 +1,195 @@
+//! Both protocols behind the same calls and events.
+
+use futures_util::StreamExt;
+
+use crate::peer::set;
+use crate::stage::*;
+
+/// What it is told within twenty seconds, beside records and empty assignments.
+async fn events(consumer: &mut Consumer) -> String {
+    let (until, mut told) = (Instant::now() + ms(20_000), Vec::new());
+    while let Ok(event) = tokio::time::timeout_at(until, consumer.next()).await {
+        match event.unwrap().unwrap() {
+            Event::Assigned(all) if !all.is_empty() => told.push(format!("+{}", all.len())),
+            Event::Revoking(all) => told.push(format!("-{}", all.len())),
+            Event::Lost(all) => told.push(format!("lost {}", all.len())),
+            _ => {}
+        }
+    }
+    told.join(" ")
+}
+
+#[test]
+fn an_eager_member_gives_all_up_and_the_others_only_what_moves_and_each_commits_first() {
+    for kind in KINDS_OF_GROUPS.into_iter().chain(["range,cooperative-sticky"]) {
+        simulate(4, async |cluster| {
+            fill(&cluster, 0..8).await;
+            let to = with(&cluster, "auto.commit.interval.ms=999999");
+            let (mut one, mut other) =
+                (member(&to, kind).connect().await.unwrap(), member(&to, kind).connect().await.unwrap());
+            assert_eq!(events(&mut one).await, "+4");
+            let (first, second) = tokio::join!(events(&mut one), events(&mut other));
+            assert_eq!(other.metrics()["records-consumed-total"], 0, "{kind}");
+            other.close().await.unwrap();
+            let expected = if kind.starts_with("co") { ["-2", "+2", "+2"] } else { ["-4 +2", "+2", "-2 +4"] };
+            assert_eq!([first, second, events(&mut one).await], expected, "{kind}");
+        });
+    }
+}
+
+#[test]
+fn records_are_committed_when_the_next_poll_has_begun_and_by_close_but_not_by_a_drop() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..9).await;
+        let connect = || member(&cluster, "range").set("max.poll.records", 3).connect();
+        let mut consumer = connect().await.unwrap();
+        assert_eq!([numbers(&mut consumer).await, numbers(&mut consumer).await], [[0, 1, 2], [3, 4, 5]]);
+        sleep(ms(20_000)).await;
+        drop(consumer);
+        let mut consumer = connect().await.unwrap();
+        assert_eq!(numbers(&mut consumer).await, [3, 4, 5]);
+        consumer.stop();
+        assert!(consumer.into_stream().next().await.is_none());
+        assert_eq!(committed(&cluster).await, [6]);
+    });
+}
+
+#[test]
+fn a_late_poll_or_a_silent_coordinator_loses_the_partitions_and_the_next_poll_joins_again() {
+    for (kind, is_mute) in [("range", false), ("consumer", false), ("range", true), ("consumer", true)] {
+        simulate(2, async |cluster| {
+            let peer = Peer::of(&cluster);
+            let to = with(&peer, "request.timeout.ms=3000 socket.connection.setup.timeout.max.ms=3000");
+            let mut consumer = member(to, kind)
+                .set("max.poll.interval.ms", if is_mute { 300_000 } else { 9_000 })
+                .connect()
+                .await
+                .unwrap();
+            assert_eq!(events(&mut consumer).await, "+2");
+            peer.set_mute(is_mute);
+            sleep(ms(if is_mute { 46_000 } else { 15_000 })).await;
+            assert_eq!(cluster.admin().describe_groups(["g"]).await.unwrap().one().unwrap().state, "Empty");
+            assert_eq!(consumer.commit().await.unwrap_err().class(), Class::Retriable);
+            peer.set_mute(false);
+            assert_eq!(events(&mut consumer).await, "lost 2 +2");
+        });
+    }
+}
+
+#[test]
+fn a_static_member_comes_back_without_a_rebalance_and_two_of_one_name_are_one_too_many() {
+    for kind in ["range", "consumer"] {
+        simulate(2, async |cluster| {
+            let connect =
+                async |name| member(&cluster, kind).set("group.instance.id", name).connect().await.unwrap();
+            let (mut one, mut other) = (connect("a").await, connect("b").await);
+            tokio::join!(events(&mut one), events(&mut other));
+            one.close().await.unwrap();
+            let (mut one, mut twin) = (connect("a").await, connect("a").await);
+            assert_eq!(tokio::join!(events(&mut one), events(&mut other)), ("+1".to_owned(), String::new()));
+            let refused =
+                tokio::select! { biased; polled = one.poll() => polled, polled = twin.poll() => polled };
+            assert_eq!(refused.unwrap_err().class(), Class::Fatal);
+        });
+    }
+}
+
+#[test]
+fn new_partitions_of_another_members_topic_and_new_topics_of_a_pattern_are_found() {
+    for kind in ["range", "consumer"] {
+        simulate(1, async |cluster| {
+            let mut leader =
+                member(&cluster, kind).set("metadata.max.age.ms", 1_000).connect().await.unwrap();
+            leader.subscribe_matching("t.*").unwrap();
+            events(&mut leader).await;
+            let mut other = member(&cluster, kind).subscribe(["out"]).connect().await.unwrap();
+            tokio::join!(events(&mut leader), events(&mut other));
+            cluster
+                .admin()
+                .create_partitions([admin::NewPartitions {
+                    topic: "out".to_owned(),
+                    count: 3,
+                    replicas: vec![],
+                }])
+                .await
+                .unwrap()
+                .all()
+                .unwrap();
+            tokio::join!(events(&mut leader), events(&mut other));
+            assert_eq!(other.assignment().len(), 3);
+            cluster.admin().create_topics([NewTopic::new("t2")]).await.unwrap().all().unwrap();
+            tokio::join!(events(&mut leader), events(&mut other));
+            assert_eq!(format!("{:?}", leader.assignment()), "{t-0, t2-0}");
+        });
+    }
+}
+
+#[test]
+fn a_heartbeat_says_what_has_changed_and_everything_after_a_failure() {
+    use consumer_group_heartbeat::ConsumerGroupHeartbeatRequest as Heartbeat;
+    simulate(1, async |cluster| {
+        let peer = Peer::of(&cluster);
+        let mut consumer = member(&peer, "consumer").connect().await.unwrap();
+        for (code, told) in
+            [(Code::None, "+1"), (Code::NotCoordinator, ""), (Code::FencedMemberEpoch, "lost 1 +1")]
+        {
+            peer.on::<Heartbeat>(1, move |answer| {
+                if code == Code::None { Some(()) } else { set(&mut answer.error_code, code) }
+            });
+            assert_eq!(events(&mut consumer).await, told);
+        }
+        consumer.close().await.unwrap();
+        let asked = peer.asked::<Heartbeat>();
+        let line = |it: &Heartbeat| {
+            format!(
+                "{}{}{}",
+                it.member_epoch.signum(),
+                it.subscribed_topic_names.as_ref().map_or("", |_| " topics"),
+                it.topic_partitions.as_ref().map_or("", |_| " owned")
+            )
+        };
+        let mut lines: Vec<_> = asked.iter().map(line).collect();
+        lines.dedup();
+        assert_eq!(
+            lines,
+            ["0 topics owned", "1 owned", "1", "1 topics owned", "1", "0 topics owned", "1 owned", "1", "-1"]
+        );
+        assert!(asked.iter().all(|it| it.member_id == asked[0].member_id));
+        assert_says(
+            &member(&peer, "consumer").set("session.timeout.ms", 9_000).connect().await.err().unwrap(),
+            &["session.timeout.ms", "group.protocol"],
+        );
+    });
+}
+
+#[test]
+fn commits_merge_behind_one_that_is_retried_and_one_that_fails_stops_nothing() {
+    use offset_commit::OffsetCommitRequest as Request;
+    simulate(1, async |cluster| {
+        let peer = Peer::of(&cluster);
+        let mut consumer =
+            member(&peer, "consumer").set("enable.auto.commit", false).connect().await.unwrap();
+        events(&mut consumer).await;
+        peer.on::<Request>(1, |answer| {
+            set(&mut answer.topics[0].partitions[0].error_code, Code::StaleMemberEpoch)
+        });
+        cluster.set_delay(ms(10));
+        let commit = |offset: i64| consumer.commit_offsets([(at(0), offset.into())].into());
+        let first = commit(1);
+        sleep(ms(1)).await;
+        tokio::try_join!(first, commit(2), commit(3)).unwrap();
+        assert_eq!(
+            Vec::from_iter(
+                peer.asked::<Request>().iter().map(|it| it.topics[0].partitions[0].committed_offset)
+            ),
+            [1, 3]
+        );
+        let large = CommittedOffset { metadata: "x".repeat(5_000), ..4.into() };
+        assert_eq!(
+            consumer.commit_offsets([(at(0), large)].into()).await.unwrap_err().code(),
+            Some(ErrorCode::OFFSET_METADATA_TOO_LARGE)
+        );
+        fill(&cluster, 0..1).await;
+        assert_eq!(numbers(&mut consumer).await, [0]);
+    });
+}

@@ -1,0 +1,213 @@
+//! Seeded histories: clients at work while connections are cut and delayed, and brokers killed, suspended and without power.
+
+use crate::stage::*;
+
+pub fn draw(cluster: &Cluster, bound: u64) -> u64 {
+    cluster.runtime().random() as u64 % bound
+}
+
+pub fn brokers_of(seed: u64) -> i32 {
+    if seed % 4 == 3 { 3 } else { 1 }
+}
+
+/// One fault at a time; all is whole at the end.
+pub async fn disturb(cluster: Cluster, brokers: i32) {
+    for _ in 0..12 {
+        cluster.set_delay(ms(draw(&cluster, 60)));
+        sleep(ms(draw(&cluster, 2_000))).await;
+        let (id, fault) = (1 + draw(&cluster, brokers as u64) as i32, draw(&cluster, 7));
+        match fault {
+            0 | 1 => cluster.kill(id),
+            2 => cluster.cut_power(id),
+            3 => cluster.set_suspended(id, true),
+            _ => cluster.cut_connections(),
+        }
+        sleep(ms(draw(&cluster, if fault <= 3 { 5_000 } else { 100 }))).await;
+        if fault < 3 { cluster.restart(id).await } else { cluster.set_suspended(id, false) }
+    }
+    cluster.set_delay(ms(0));
+}
+
+/// A client is made at a time when a broker may be away.
+pub async fn patiently<T, F: Future<Output = Result<T, Error>>>(mut make: impl FnMut() -> F) -> T {
+    loop {
+        match make().await {
+            Ok(made) => return made,
+            Err(error) => assert_eq!(error.class(), Class::Retriable, "{error}"),
+        }
+        sleep(ms(500)).await;
+    }
+}
+
+fn producing(seed: u64) -> Vec<String> {
+    simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
+        let (codec, limit_ms) = (
+            ["none", "lz4", "zstd"][draw(&cluster, 3) as usize],
+            [2_500, 600_000][draw(&cluster, 2) as usize],
+        );
+        let to =
+            with(&cluster, "batch.size=200 buffer.memory=16384 request.timeout.ms=2000 max.block.ms=600000");
+        let producer =
+            Producer::connect(to.set("compression.type", codec).set("delivery.timeout.ms", limit_ms))
+                .await
+                .unwrap();
+        let (faults, mut deliveries) = (tokio::spawn(disturb(cluster.clone(), brokers_of(seed))), Vec::new());
+        while !faults.is_finished() {
+            for _ in 0..draw(&cluster, 40) {
+                deliveries
+                    .push(producer.enqueue(Record::to("t").value(deliveries.len() as i64)).await.unwrap());
+            }
+            sleep(ms(draw(&cluster, 600))).await;
+        }
+        let (results, mut places, mut last) =
+            (futures_util::future::join_all(deliveries).await, BTreeMap::new(), [-1; 3]);
+        for record in contents(&cluster, "t").await {
+            let (number, record) = (record.decode::<i64>().unwrap(), record.get());
+            assert!(
+                std::mem::replace(&mut last[record.partition() as usize], number) < number,
+                "{number} is out of order, or twice"
+            );
+            places.insert(number as usize, (record.partition(), record.offset()));
+        }
+        for (number, result) in results.iter().enumerate() {
+            match result {
+                Ok(written) => assert_eq!(places.get(&number), Some(&(written.partition, written.offset))),
+                Err(error) => assert!(
+                    limit_ms < 10_000 && (error.may_be_written || !places.contains_key(&number)),
+                    "{number}: {error}"
+                ),
+            }
+        }
+        assert_eq!((producer.flush().await, producer.metrics()["buffer-available-bytes"]), (Ok(()), 16_384));
+    })
+}
+
+#[test]
+fn each_record_is_settled_once_and_in_order() {
+    seeds(12).for_each(|seed| drop(producing(seed)));
+}
+
+#[test]
+fn one_seed_is_one_trace() {
+    assert!(producing(1) == producing(1) && producing(1) != producing(2));
+}
+
+#[derive(Default)]
+struct Ledger {
+    /// The member that was last assigned each partition.
+    readers: BTreeMap<TopicPartition, usize>,
+    handled: BTreeSet<i64>,
+}
+
+async fn read(to: Peer, kind: &str, me: usize, ledger: Arc<Mutex<Ledger>>, until: Instant) {
+    let to = with(&to, "max.poll.records=4 auto.commit.interval.ms=300 request.timeout.ms=3000");
+    let mut consumer = patiently(|| member(&to, kind).connect()).await;
+    while Instant::now() < until
+        && let Ok(event) = tokio::time::timeout_at(until, consumer.next()).await
+    {
+        match event.unwrap().unwrap() {
+            Event::Assigned(new) => ledger.lock().unwrap().readers.extend(new.into_iter().map(|at| (at, me))),
+            Event::Records(records) => {
+                assert!(
+                    records.iter().all(|it| ledger.lock().unwrap().readers[it.topic_partition()] == me),
+                    "two readers"
+                );
+                sleep(ms(400)).await;
+                ledger.lock().unwrap().handled.extend(records.iter().map(|it| it.decode::<i64>().unwrap()));
+            }
+            _ => {}
+        }
+    }
+    let _ = consumer.close().await;
+}
+
+#[test]
+fn members_come_and_go_and_no_partition_has_two_readers_and_nothing_unhandled_is_committed() {
+    for seed in seeds(10) {
+        simulate_seed(seed, brokers_of(seed), 5, async |cluster| {
+            fill(with(&cluster, "batch.size=300"), 0..600).await;
+            let (kind, ledger) = (KINDS_OF_GROUPS[seed as usize % 5], Arc::<Mutex<Ledger>>::default());
+            let (faults, mut members) =
+                (tokio::spawn(disturb(cluster.clone(), brokers_of(seed))), Vec::new());
+            for me in 0..8 {
+                let (peer, life) =
+                    (Peer::of(&cluster), ms(if me == 7 { 1 << 30 } else { draw(&cluster, 30_000) }));
+                members.push((
+                    peer.clone(),
+                    tokio::spawn(read(peer, kind, me, ledger.clone(), Instant::now() + life)),
+                ));
+                sleep(ms(draw(&cluster, 8_000))).await;
+                if let Some((peer, task)) = members[..me].get(draw(&cluster, 16) as usize) {
+                    peer.set_mute(draw(&cluster, 3) == 0);
+                    task.abort();
+                }
+            }
+            faults.await.unwrap();
+            while !members[7].1.is_finished() && committed(&cluster).await != [120; 5] {
+                sleep(ms(5_000)).await;
+            }
+            for (_, task) in members {
+                task.abort();
+                assert!(!task.await.is_err_and(|error| error.is_panic()));
+            }
+            assert_eq!(ledger.lock().unwrap().handled.len(), 600);
+        });
+    }
+}
+
+async fn copy(cluster: Cluster, to: Peer, kind: &str, id: String) {
+    let to = with(
+        &to,
+        "max.poll.records=5 enable.auto.commit=false request.timeout.ms=2000 delivery.timeout.ms=3000 max.block.ms=4000",
+    );
+    let mut consumer = patiently(|| member(&to, kind).connect()).await;
+    'producer: loop {
+        let mut producer = patiently(|| {
+            Producer::builder(&to).set("transaction.timeout.ms", 8_000).connect_transactional(&id)
+        })
+        .await;
+        while let Some(records) = consumer.poll().await.unwrap() {
+            let Ok(transaction) = producer.begin_with(&consumer).await else { continue 'producer };
+            for record in &records {
+                let _ = transaction.enqueue(Record::to("out").key(record.key()).value(record.value())).await;
+                sleep(ms(draw(&cluster, 200))).await;
+            }
+            let mut verdict = if draw(&cluster, 6) == 0 { continue } else { transaction.commit().await };
+            while let Err(CommitError::Undecided(undecided)) = verdict {
+                verdict = if draw(&cluster, 2) == 0 { break } else { undecided.retry().await };
+            }
+        }
+    }
+}
+
+#[test]
+fn copiers_in_a_group_copy_each_record_exactly_once() {
+    for seed in seeds(10) {
+        simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
+            fill(&cluster, 0..240).await;
+            let start = |id| {
+                let peer = Peer::of(&cluster).with_transactions_v1(seed % 3 == 0);
+                tokio::spawn(copy(
+                    cluster.clone(),
+                    peer,
+                    KINDS_OF_GROUPS[seed as usize % 5],
+                    format!("copier-{id}"),
+                ))
+            };
+            let (faults, mut copiers) =
+                (tokio::spawn(disturb(cluster.clone(), brokers_of(seed))), [start(0), start(1)]);
+            while !faults.is_finished() || committed(&cluster).await != [80; 3] {
+                sleep(ms(draw(&cluster, 15_000))).await;
+                assert!(copiers.iter().all(|copier| !copier.is_finished()));
+                if let id @ 0..2 = draw(&cluster, 4) as usize
+                    && !faults.is_finished()
+                {
+                    std::mem::replace(&mut copiers[id], start(id)).abort();
+                }
+            }
+            let mut copied = numbers_in(&cluster, "out").await;
+            copied.sort_unstable();
+            assert_eq!(copied, Vec::from_iter(0..240));
+        });
+    }
+}

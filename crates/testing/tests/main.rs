@@ -1,0 +1,15 @@
+//! The whole client with the real broker, mostly in virtual time. `KLAMM_CLIENT_SEEDS=0..2000` makes the long run of the
+//! seeded tests, and tries every error code.
+
+mod consumer;
+mod groups;
+mod histories;
+mod old_and_odd;
+mod parallel;
+mod peer;
+mod producer;
+mod real_time;
+mod stage;
+#[path = "../examples/tour.rs"]
+mod tour;
+mod transactions;

@@ -1,0 +1,194 @@
+//! Brokers that are old, that refuse, and that lie.
+
+use klamm_protocol::api_key::ApiKey;
+
+use crate::histories::draw;
+use crate::peer::set;
+use crate::stage::*;
+
+/// The highest version of each API in Kafka 2.1, by key.
+const KAFKA_2_1: [i16; 43] = [
+    7, 10, 4, 7, 1, 0, 4, 1, 6, 5, 2, 3, 2, 2, 2, 2, 2, 1, 2, 3, 3, 1, 1, 2, 1, 1, 1, 0, 2, 1, 1, 1, 2, 1, 1,
+    1, 0, 1, 1, 1, 1, 1, 1,
+];
+
+/// Every request of producer and consumer, with names of its own; gives how many records were read.
+async fn day(peer: &Peer, name: &str, kind: &str) -> Result<usize, Error> {
+    let to = with(
+        peer,
+        "enable.auto.commit=false request.timeout.ms=3000 max.poll.interval.ms=20000 fetch.max.wait.ms=5000",
+    );
+    let (producer, mut consumer) = (
+        Producer::connect(&to).await?,
+        member(&to, kind).group(name).set("max.poll.records", 1).connect().await?,
+    );
+    let mut copier = TransactionalProducer::connect(&to, name).await?;
+    producer.send(Record::to("t")).await.map_err(|error| error.cause)?;
+    let count = consumer.poll().await?.map_or(0, |records| records.len());
+    let transaction = copier.begin_with(&consumer).await?;
+    transaction.enqueue(Record::to("out")).await?;
+    transaction.commit().await?;
+    sleep(ms(3_100)).await;
+    consumer.commit().await?;
+    consumer.close().await.map(|()| count)
+}
+
+#[test]
+fn kafka_2_1_is_served_and_what_it_lacks_is_named() {
+    simulate(1, async |cluster| {
+        let peer = Peer::of(&cluster);
+        peer.on::<api_versions::ApiVersionsRequest>(usize::MAX, |answer| {
+            answer.api_keys.retain_mut(|api| {
+                KAFKA_2_1
+                    .get(api.api_key as usize)
+                    .and_then(|version| set(&mut api.max_version, *version))
+                    .is_some()
+            });
+            None
+        });
+        peer.on_frames(|api, version, frame| {
+            if api == ApiKey::ApiVersions && version > 2 {
+                *frame = [&[0, 0, 0, 10], &frame[4..8], &[0, 35, 0, 0, 0, 0]].concat();
+            }
+            true
+        });
+        // Without KIP-447 a transaction's offsets cannot be fenced by the group.
+        assert_says(&day(&peer, "g", "range").await.unwrap_err(), &["does not serve TxnOffsetCommit"]);
+        assert_says(
+            &day(&peer, "h", "consumer").await.unwrap_err(),
+            &["ConsumerGroupHeartbeat, which Kafka has since 4.0"],
+        );
+        let mut consumer = Consumer::builder(with(&peer, "group.id=i enable.auto.commit=false"))
+            .from_beginning()
+            .connect()
+            .await
+            .unwrap();
+        consumer.assign([at(0)]).unwrap();
+        consumer.poll().await.unwrap();
+        TransactionalProducer::connect(&peer, "i")
+            .await
+            .unwrap()
+            .begin_with(&consumer)
+            .await
+            .unwrap()
+            .commit()
+            .await
+            .unwrap();
+        let mut consumer = member(&peer, "sticky").connect().await.unwrap();
+        consumer.poll().await.unwrap();
+        consumer.close().await.unwrap();
+        let admin = Admin::connect(&peer).await.unwrap();
+        assert!(
+            admin
+                .group_offsets(["g", "i"])
+                .await
+                .unwrap()
+                .all()
+                .unwrap()
+                .values()
+                .map(|offsets| offsets[&at(0)].offset)
+                .eq([2, 2])
+        );
+        let groups = admin.describe_groups(["g", "none"]).await.unwrap();
+        assert_eq!(
+            (&*groups["g"].as_ref().unwrap().state, groups["none"].as_ref().unwrap_err().code()),
+            ("Empty", Some(ErrorCode::GROUP_ID_NOT_FOUND))
+        );
+        assert_says(
+            &admin.list_transactions().await.unwrap_err(),
+            &["ListTransactions, which Kafka has since 3.0"],
+        );
+    });
+}
+
+macro_rules! refusals {
+    ($($request:ty => |$answer:ident| $field:expr,)*) => {
+        [$((stringify!($request), |peer: &Peer, code: i16| peer.on::<$request>(1, move |$answer| set(&mut $field, code)))),*]
+    };
+}
+
+type Refuse = fn(&Peer, i16);
+
+#[test]
+fn every_code_of_every_api_ends_in_time_and_what_can_pass_does() {
+    let apis: [(&str, Refuse); 18] = refusals! {
+        metadata::MetadataRequest => |it| it.topics.first_mut()?.error_code,
+        produce::ProduceRequest => |it| it.responses[0].partition_responses[0].error_code,
+        fetch::FetchRequest => |it| it.error_code,
+        fetch::FetchRequest => |it| it.responses.first_mut()?.partitions[0].error_code,
+        list_offsets::ListOffsetsRequest => |it| it.topics[0].partitions[0].error_code,
+        find_coordinator::FindCoordinatorRequest => |it| it.coordinators[0].error_code,
+        join_group::JoinGroupRequest => |it| it.error_code,
+        sync_group::SyncGroupRequest => |it| it.error_code,
+        heartbeat::HeartbeatRequest => |it| it.error_code,
+        leave_group::LeaveGroupRequest => |it| it.error_code,
+        consumer_group_heartbeat::ConsumerGroupHeartbeatRequest => |it| it.error_code,
+        offset_commit::OffsetCommitRequest => |it| it.topics[0].partitions[0].error_code,
+        offset_fetch::OffsetFetchRequest => |it| it.groups[0].topics.first_mut()?.partitions[0].error_code,
+        init_producer_id::InitProducerIdRequest => |it| it.error_code,
+        add_partitions_to_txn::AddPartitionsToTxnRequest => |it| it.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code,
+        add_offsets_to_txn::AddOffsetsToTxnRequest => |it| it.error_code,
+        txn_offset_commit::TxnOffsetCommitRequest => |it| it.topics[0].partitions[0].error_code,
+        end_txn::EndTxnRequest => |it| it.error_code,
+    };
+    let passing = [Code::RequestTimedOut, Code::NotCoordinator, Code::UnstableOffsetCommit].map(Code::code);
+    for (index, (api, refuse)) in apis.into_iter().enumerate() {
+        simulate(1, async |cluster| {
+            let others = (-1..140).filter(|code| {
+                *code != 0
+                    && !passing.contains(code)
+                    && (long_run().is_some() || *code as usize % 18 == index)
+            });
+            for code in others.chain(passing) {
+                let peer = Peer::of(&cluster).with_transactions_v1(api.starts_with("add"));
+                refuse(&peer, code);
+                let kind = if api.starts_with("consumer") { "consumer" } else { "range" };
+                match timeout(ms(60_000), day(&peer, &format!("c{code}"), kind)).await {
+                    Ok(Ok(1)) => {}
+                    Ok(Err(Error::NotAssigned(_) | Error::Corrupt { .. })) if !passing.contains(&code) => {}
+                    Ok(Err(error)) if error.code().is_some() && !passing.contains(&code) => {}
+                    other => panic!("{api} with {}: {other:?}", ErrorCode(code)),
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn an_answer_that_is_cut_short_too_long_anothers_or_absurd_ends_its_connection() {
+    let lies: [fn(&mut Vec<u8>); 5] = [
+        |frame| frame[3] -= 9,
+        |frame| (frame[3], _) = (frame[3] + 1, frame.push(0)),
+        |frame| frame[7] ^= 1,
+        |frame| frame[0] = 0x7f,
+        |frame| frame[13..18].copy_from_slice(&[0xff, 0xff, 0xff, 0xff, 7]),
+    ];
+    simulate(1, async |cluster| {
+        for lie in lies {
+            let peer = Peer::of(&cluster);
+            peer.on_frames(move |api, _, frame| (api == ApiKey::Metadata).then(|| lie(frame)).is_none());
+            assert!(matches!(Admin::connect(&peer).await.err(), Some(Error::Malformed { .. })));
+        }
+    });
+}
+
+#[test]
+fn no_changed_byte_makes_a_client_panic() {
+    for seed in seeds(6) {
+        simulate_seed(seed, 1, 2, async |cluster| {
+            for (number, kind) in KINDS_OF_GROUPS.into_iter().enumerate() {
+                let (peer, dice) = (Peer::of(&cluster), cluster.clone());
+                peer.on_frames(move |_, _, frame| {
+                    let place = 8 + draw(&dice, 4 * frame.len() as u64) as usize;
+                    frame
+                        .get_mut(place)
+                        .and_then(|byte| set(byte, [0, 1, 0x7f, 0x80, 0xff][draw(&dice, 5) as usize]));
+                    true
+                });
+                // A task that has panicked leaves its client closed.
+                let ended = timeout(ms(60_000), day(&peer, &format!("n{number}"), kind)).await;
+                assert!(!matches!(ended, Ok(Err(error)) if *error.root() == Error::Closed));
+            }
+        });
+    }
+}

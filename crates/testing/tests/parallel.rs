@@ -1,0 +1,203 @@
+//! The parallel consumer.
+
+use crate::histories::{brokers_of, disturb, draw, patiently};
+use crate::stage::*;
+
+/// Each call of a handler: the record's number, and when.
+#[derive(Clone, Default)]
+struct Calls(Arc<Mutex<Vec<(i64, Instant)>>>);
+
+impl Calls {
+    /// Takes 10 ms, and fails for the numbers that `fails`.
+    fn handler(
+        &self,
+        fails: fn(i64) -> bool,
+    ) -> impl Fn(OwnedRecord) -> wire::BoxFuture<'static, Result<(), Failure>> + use<> {
+        let this = self.clone();
+        move |record| {
+            let number = record.decode().unwrap();
+            this.0.lock().unwrap().push((number, Instant::now()));
+            Box::pin(async move {
+                sleep(ms(10)).await;
+                if fails(number) { Err("no stock".into()) } else { Ok(()) }
+            })
+        }
+    }
+
+    fn numbers(&self) -> Vec<i64> {
+        self.0.lock().unwrap().iter().map(|call| call.0).collect()
+    }
+
+    fn times(&self, of: impl Fn(i64) -> bool) -> Vec<u128> {
+        let all = self.0.lock().unwrap();
+        all.iter().filter(|call| of(call.0)).map(|call| (call.1 - all[0].1).as_millis()).collect()
+    }
+}
+
+async fn stopped_after(cluster: &Cluster, life_ms: u64) -> Parallel {
+    let consumer = patiently(|| {
+        member(with(cluster, "max.poll.records=50 request.timeout.ms=3000"), "cooperative-sticky").connect()
+    })
+    .await;
+    let handle = consumer.handle();
+    tokio::spawn(async move {
+        sleep(ms(life_ms)).await;
+        handle.stop();
+    });
+    Parallel::new(consumer)
+}
+
+#[test]
+fn as_many_run_at_a_time_as_the_order_allows() {
+    for (order, at_a_time) in [(Order::None, 64), (Order::Key, 7), (Order::Partition, 1)] {
+        simulate(1, async |cluster| {
+            fill(&cluster, 0..448).await;
+            let calls = Calls::default();
+            stopped_after(&cluster, 9_000)
+                .await
+                .order(order)
+                .concurrency(64)
+                .run(calls.handler(|_| false))
+                .await
+                .unwrap();
+            assert_eq!(
+                (calls.times(|_| true).pop(), committed(&cluster).await),
+                (Some(4_480 / at_a_time - 10), vec![448])
+            );
+        });
+    }
+}
+
+#[test]
+fn a_record_that_fails_gets_its_attempts_its_retry_topics_and_its_dead_letter_and_its_neighbours_go_on() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..14).await;
+        let (calls, producer) = (Calls::default(), Producer::connect(&cluster).await.unwrap());
+        let parallel =
+            stopped_after(&cluster, 100_000).await.retry(Retry::exponential(3).pauses(ms(1_000), ms(9_000)));
+        parallel
+            .retry_topics(&producer, [ms(20_000), ms(60_000)])
+            .dead_letter(&producer, "out")
+            .run(calls.handler(|number| number == 3))
+            .await
+            .unwrap();
+        let seconds =
+            |of| Vec::from_iter(calls.times(|number| number == of).into_iter().map(|ms| ms / 1_000));
+        assert_eq!([3, 10, 11].map(seconds), [vec![0, 1, 3, 23, 24, 26, 86, 87, 89], vec![3], vec![0]]);
+        let [letter] = &contents(&cluster, "out").await[..] else { panic!("not one") };
+        let told: Vec<_> = letter
+            .get()
+            .headers()
+            .map(|(name, value)| format!("{}={}", name[13..].escape_ascii(), value.unwrap().escape_ascii()))
+            .collect();
+        assert_eq!(told.join(" "), "topic=t partition=0 offset=3 group=g delivery.count=9 message=no stock");
+        assert_eq!(
+            (letter.decode(), letter.get().decode_key(), committed(&cluster).await),
+            (Ok(3_i64), Ok(3_i64), vec![14, 1, 1])
+        );
+    });
+}
+
+#[test]
+fn what_is_done_above_a_stuck_record_is_not_done_again_and_the_buffer_has_its_limit() {
+    for (metadata_bytes, again) in [(4_096, 0..1), (40, 300..500)] {
+        Cluster::builder().set("offset.metadata.max.bytes", metadata_bytes).simulate(1, async |cluster| {
+            fill(&cluster, 0..2_000).await;
+            let (calls, retry) = (Calls::default(), Retry::exponential(2).pauses(ms(20_000), ms(20_000)));
+            let stopped = stopped_after(&cluster, 90_000)
+                .await
+                .buffer_records(70)
+                .retry(retry)
+                .run(calls.handler(|number| number == 3))
+                .await;
+            assert_eq!(
+                (stopped.unwrap_err().to_string(), committed(&cluster).await),
+                ("t-0, offset 3: no stock".to_owned(), vec![3])
+            );
+            assert!((400..500).contains(&calls.numbers().len()));
+            stopped_after(&cluster, 9_000)
+                .await
+                .skip()
+                .run(calls.handler(|number| number == 3))
+                .await
+                .unwrap();
+            assert!(
+                again.contains(&(calls.numbers().len() - 2_002))
+                    && BTreeSet::from_iter(calls.numbers()).len() == 2_000
+            );
+        });
+    }
+}
+
+#[test]
+fn a_batch_that_fails_in_the_middle_comes_again_from_there() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..6).await;
+        let (tell, told) = std::sync::mpsc::channel();
+        let handler = move |records: Vec<OwnedRecord>| {
+            let offsets: Vec<_> = records.iter().map(|it| it.get().offset()).collect();
+            tell.send(offsets.clone()).unwrap();
+            async move {
+                offsets.iter().position(|it| *it == 1).map_or(Ok(()), |index| {
+                    Err(BatchFailure::at(
+                        index,
+                        if index == 0 { Failure::reject("no") } else { "later".into() },
+                    ))
+                })
+            }
+        };
+        stopped_after(&cluster, 9_000)
+            .await
+            .order(Order::Partition)
+            .retry(Retry::exponential(9))
+            .skip()
+            .run_batches(4, handler)
+            .await
+            .unwrap();
+        assert_eq!(Vec::from_iter(told.try_iter()), [[0, 1, 2, 3], [1, 2, 3, 4], [2, 3, 4, 5]]);
+    });
+}
+
+#[test]
+fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kills() {
+    for seed in seeds(6) {
+        simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
+            fill(&cluster, 0..600).await;
+            let (is_rough, handled) = (seed % 2 == 1, Arc::new(Mutex::new(Vec::<i64>::new())));
+            let (faults, mut members) =
+                (is_rough.then(|| tokio::spawn(disturb(cluster.clone(), brokers_of(seed)))), Vec::new());
+            for is_last in [false, false, false, false, false, true] {
+                let (own, dice) = (handled.clone(), cluster.clone());
+                let handler = move |record: OwnedRecord| {
+                    let (own, pause) = (own.clone(), draw(&dice, 1_000));
+                    async move {
+                        sleep(ms(pause)).await;
+                        (pause > 100)
+                            .then(|| own.lock().unwrap().push(record.decode().unwrap()))
+                            .ok_or("not yet".into())
+                    }
+                };
+                let parallel =
+                    stopped_after(&cluster, if is_last { 1 << 30 } else { draw(&cluster, 15_000) }).await;
+                members
+                    .push(tokio::spawn(parallel.concurrency(8).retry(Retry::exponential(99)).run(handler)));
+                sleep(ms(draw(&cluster, 8_000))).await;
+                members
+                    .last()
+                    .filter(|_| is_rough && !is_last && draw(&cluster, 2) == 0)
+                    .inspect(|member| member.abort());
+            }
+            while faults.as_ref().is_some_and(|faults| !faults.is_finished())
+                || committed(&cluster).await != [200; 3]
+            {
+                sleep(ms(5_000)).await;
+            }
+            let handled = handled.lock().unwrap();
+            assert!(
+                BTreeSet::from_iter(&*handled).len() == 600 && (is_rough || handled.len() == 600),
+                "{}",
+                handled.len()
+            );
+        });
+    }
+}

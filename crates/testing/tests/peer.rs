@@ -1,0 +1,178 @@
+//! A scripted peer: the real broker, with its answers changed on their way, and a note of all that it was asked.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use klamm_client::Bootstrap;
+use klamm_client::wire::{BoxFuture, Runtime, SocketBuffers, Stream};
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::messages::api_versions::ApiVersionsRequest;
+use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::wire::{Decoder, Part, Request, RequestHeader, decode_response, encode_response};
+use klamm_testing::Cluster;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+
+/// Gets a whole frame with its length; false when it is used up.
+type Rule = Box<dyn FnMut(ApiKey, i16, &mut Vec<u8>) -> bool + Send>;
+
+#[derive(Clone)]
+pub struct Peer {
+    cluster: Cluster,
+    script: Arc<Mutex<Script>>,
+}
+
+#[derive(Default)]
+struct Script {
+    rules: Vec<Rule>,
+    asked: Vec<(ApiKey, i16, Decoder)>,
+    is_mute: bool,
+}
+
+impl Peer {
+    pub fn of(cluster: &Cluster) -> Self {
+        Self { cluster: cluster.clone(), script: Arc::default() }
+    }
+
+    pub fn on_frames(&self, rule: impl FnMut(ApiKey, i16, &mut Vec<u8>) -> bool + Send + 'static) {
+        self.script.lock().unwrap().rules.push(Box::new(rule));
+    }
+
+    /// Changes answers until `change` has given something so many times.
+    pub fn on<R: Request>(
+        &self,
+        mut times: usize,
+        mut change: impl FnMut(&mut R::Response) -> Option<()> + Send + 'static,
+    ) {
+        self.on_frames(move |api, version, frame| {
+            if api == R::API_KEY {
+                let (id, mut answer) = decode_response(frame[4..].to_vec().into(), api, version).unwrap();
+                times -= usize::from(change(&mut answer).is_some());
+                let parts = encode_response(&answer, api, version, id).unwrap();
+                *frame = parts
+                    .into_iter()
+                    .flat_map(|part| if let Part::Bytes(bytes) = part { bytes } else { Bytes::new() })
+                    .collect();
+            }
+            times > 0
+        });
+    }
+
+    /// As Kafka 3.9, in what matters to transactions.
+    pub fn with_transactions_v1(self, is_wanted: bool) -> Self {
+        self.on::<ApiVersionsRequest>(usize::MAX, move |answer| {
+            is_wanted.then(|| answer.finalized_features.clear())
+        });
+        self
+    }
+
+    /// No request gets through, as from a machine that is gone.
+    pub fn set_mute(&self, is_mute: bool) {
+        self.script.lock().unwrap().is_mute = is_mute;
+    }
+
+    pub fn asked<R: Request>(&self) -> Vec<R> {
+        let script = self.script.lock().unwrap();
+        script
+            .asked
+            .iter()
+            .filter(|it| it.0 == R::API_KEY)
+            .map(|(_, version, body)| R::decode(&mut body.clone(), *version).unwrap())
+            .collect()
+    }
+
+    /// The requests with one of these words in their names, and their versions, since the last call; repeats once.
+    pub fn transcript(&self, words: &[&str]) -> String {
+        let asked = std::mem::take(&mut self.script.lock().unwrap().asked);
+        let mut all: Vec<_> = asked
+            .iter()
+            .map(|it| format!("{} {}", it.0.name(), it.1))
+            .filter(|it| words.iter().any(|word| it.contains(word)))
+            .collect();
+        all.dedup();
+        all.join(", ")
+    }
+
+    async fn serve(self, client: impl Stream, broker: impl Stream) -> io::Result<()> {
+        let ((mut from_client, mut to_client), (mut from_broker, mut to_broker)) =
+            (tokio::io::split(client), tokio::io::split(broker));
+        let open = Mutex::new(std::collections::BTreeMap::new());
+        let up = async {
+            loop {
+                let frame = frame(&mut from_client).await?;
+                let mut body = Decoder::new(frame[4..].to_vec().into(), 1 << 24);
+                let header = RequestHeader::decode(&mut body).unwrap();
+                let api = ApiKey::from_code(header.api_key).unwrap();
+                open.lock().unwrap().insert(header.correlation_id.to_be_bytes(), (api, header.api_version));
+                self.script.lock().unwrap().asked.push((api, header.api_version, body));
+                if self.script.lock().unwrap().is_mute {
+                    return tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await.map(drop);
+                }
+                to_broker.write_all(&frame).await?;
+            }
+        };
+        let down = async {
+            loop {
+                let mut frame = frame(&mut from_broker).await?;
+                let (api, version) = open.lock().unwrap().remove(&frame[4..8]).unwrap();
+                self.script.lock().unwrap().rules.retain_mut(|rule| rule(api, version, &mut frame));
+                to_client.write_all(&frame).await?;
+            }
+        };
+        tokio::select! { biased; ended = up => ended, ended = down => ended }
+    }
+}
+
+async fn frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let length = from.read_u32().await?;
+    let mut frame = [&length.to_be_bytes(), &vec![0; length as usize][..]].concat();
+    from.read_exact(&mut frame[4..]).await.map(|_| frame)
+}
+
+/// For [`Peer::on`].
+pub fn set<T>(field: &mut T, value: impl Into<T>) -> Option<()> {
+    *field = value.into();
+    Some(())
+}
+
+impl Runtime for Peer {
+    fn mono(&self) -> MonoMs {
+        self.cluster.runtime().mono()
+    }
+
+    fn wall(&self) -> WallMs {
+        self.cluster.runtime().wall()
+    }
+
+    fn random(&self) -> u128 {
+        self.cluster.runtime().random()
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.cluster.runtime().spawn(task);
+    }
+
+    fn sleep_until(&self, at: MonoMs) -> BoxFuture<'static, ()> {
+        self.cluster.runtime().sleep_until(at)
+    }
+
+    fn connect<'a>(
+        &'a self,
+        host: &'a str,
+        port: u16,
+        buffers: SocketBuffers,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        Box::pin(async move {
+            let (broker, (near, far)) =
+                (self.cluster.runtime().connect(host, port, buffers).await?, tokio::io::duplex(1 << 16));
+            tokio::spawn(self.clone().serve(far, broker));
+            Ok(Box::new(near) as Box<dyn Stream>)
+        })
+    }
+}
+
+impl From<&Peer> for Bootstrap {
+    fn from(peer: &Peer) -> Self {
+        Self::from(&peer.cluster).runtime(Arc::new(peer.clone()))
+    }
+}

@@ -1,0 +1,206 @@
+//! The producer's rules that show from outside.
+
+use crate::peer::set;
+use crate::stage::*;
+
+#[test]
+fn who_waits_ends_the_linger_unless_it_was_set() {
+    simulate(1, async |cluster| {
+        for (properties, is_awaited, waits) in
+            [("", true, 0..1), ("", false, 5..7), ("linger.ms=50", true, 50..52)]
+        {
+            let producer = Producer::connect(with(&cluster, properties).set("acks", 0)).await.unwrap();
+            assert_eq!(producer.send(Record::to("t")).await.unwrap().offset, -1);
+            let (began, mut delivery) = (Instant::now(), producer.enqueue(Record::to("t")).await.unwrap());
+            while !is_awaited && !delivery.is_settled() {
+                sleep(ms(1)).await;
+            }
+            delivery.await.unwrap();
+            assert!(waits.contains(&began.elapsed().as_millis()), "{properties}: {:?}", began.elapsed());
+        }
+    });
+}
+
+#[test]
+fn a_batch_that_is_too_large_is_split_and_only_a_record_that_is_fails() {
+    simulate(1, async |cluster| {
+        for codec in ["none", "gzip"] {
+            cluster
+                .admin()
+                .create_topics([NewTopic::new(codec).config("max.message.bytes", 300)])
+                .await
+                .unwrap()
+                .all()
+                .unwrap();
+            let (producer, mut deliveries) = (
+                Producer::connect(with(&cluster, "retries=3").set("compression.type", codec)).await.unwrap(),
+                Vec::new(),
+            );
+            let noise: Vec<_> = (0..400).map(|_| cluster.runtime().random() as u8).collect();
+            for number in 0..200_i64 {
+                deliveries.push(
+                    producer
+                        .enqueue(Record::to(codec).key((number == 77).then_some(&noise)).value(number))
+                        .await
+                        .unwrap(),
+                );
+            }
+            let refusal = deliveries.remove(77).await.unwrap_err();
+            assert!(refusal.cause.code() == Some(ErrorCode::MESSAGE_TOO_LARGE) && !refusal.may_be_written);
+            assert_eq!(producer.flush().await, Ok(()));
+            assert!(
+                futures_util::future::join_all(deliveries)
+                    .await
+                    .into_iter()
+                    .map(|it| it.unwrap().offset)
+                    .eq(0..199)
+            );
+            assert_eq!(numbers_in(&cluster, codec).await, Vec::from_iter((0..77).chain(78..200)));
+            assert_says(
+                &producer.send(Record::to(codec).value(vec![0; 1 << 20])).await.unwrap_err(),
+                &["1048673 bytes", "max.request.size allows 1048576"],
+            );
+        }
+    });
+}
+
+#[test]
+fn a_refused_record_hears_why_and_flush_tells_of_those_that_nobody_asked_about() {
+    simulate(1, async |cluster| {
+        cluster
+            .admin()
+            .create_topics([NewTopic::new("c").config("cleanup.policy", "compact")])
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        let producer = Producer::connect(&cluster).await.unwrap();
+        producer.enqueue(Record::to("c").key("k")).await.unwrap();
+        assert_says(
+            &producer.send(Record::to("c")).await.unwrap_err(),
+            &["c-0: INVALID_RECORD: a compacted"],
+        );
+        assert_says(
+            &producer.flush().await.unwrap_err(),
+            &["1 of the records", "c-0", "a record of its batch"],
+        );
+        assert_eq!(
+            (producer.send(Record::to("c").key("k")).await.unwrap().offset, producer.flush().await),
+            (0, Ok(()))
+        );
+    });
+}
+
+#[test]
+fn what_is_not_there_is_named() {
+    simulate(2, async |cluster| {
+        let to = with(&cluster, "allow.auto.create.topics=false");
+        let producer = Producer::connect(&to).await.unwrap();
+        assert_eq!(
+            producer.send(Record::to("none")).await.unwrap_err().to_string(),
+            "topic none: UNKNOWN_TOPIC_OR_PARTITION"
+        );
+        assert_says(
+            &producer.send(Record::to("t").partition(2)).await.unwrap_err(),
+            &["t-2: UNKNOWN_TOPIC", "0 to 1"],
+        );
+        assert_eq!(producer.send(Record::to("a b")).await.unwrap_err().cause.class(), Class::Caller);
+        let mut consumer = member(&to, "range").subscribe(["none"]).connect().await.unwrap();
+        assert_eq!(consumer.poll().await.unwrap_err().to_string(), "topic none: UNKNOWN_TOPIC_OR_PARTITION");
+        for number in [1_i64, 2] {
+            cluster.admin().create_topics([NewTopic::new("none")]).await.unwrap().all().unwrap();
+            assert_eq!(
+                producer.send(Record::to("none").value(number)).await.unwrap().offset,
+                0,
+                "a topic made anew"
+            );
+            assert_eq!(numbers(&mut consumer).await, [number]);
+            cluster.admin().delete_topics(["none"]).await.unwrap().all().unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_broker_that_is_advertised_wrongly_is_named_with_who_named_it() {
+    simulate(1, async |cluster| {
+        let peer = Peer::of(&cluster);
+        peer.on::<metadata::MetadataRequest>(usize::MAX, |answer| set(&mut answer.brokers[0].port, 7));
+        let words = ["n1:7: cannot be reached", "n1:9092", "advertised.listeners"];
+        assert_says(
+            &Producer::connect(&peer).await.unwrap().send(Record::to("t")).await.unwrap_err(),
+            &words,
+        );
+        assert_says(
+            &Consumer::builder(&peer).subscribe(["t"]).connect().await.unwrap().poll().await.unwrap_err(),
+            &words,
+        );
+        assert_says(&Admin::connect(&peer).await.unwrap().list_groups().await.unwrap_err(), &words);
+    });
+}
+
+#[test]
+fn a_full_buffer_makes_wait_or_says_so_and_close_fails_what_is_left() {
+    simulate(1, async |cluster| {
+        let producer =
+            Producer::connect(with(&cluster, "buffer.memory=4096 batch.size=1024 max.block.ms=700"))
+                .await
+                .unwrap();
+        producer.partition_count("t").await.unwrap();
+        cluster.kill(1);
+        let record = Record::to("t").value([0; 900]);
+        assert_eq!(
+            [(); 5].map(|()| producer.try_enqueue(record.clone()).err()),
+            [None, None, None, None, Some(Error::BufferFull)]
+        );
+        assert_says(
+            &producer.enqueue(record.clone()).await.unwrap_err(),
+            &["700 ms (max.block.ms)", "buffer.memory"],
+        );
+        assert_eq!(producer.clone().close(ms(100)).await.unwrap_err().count, 4);
+        assert_eq!(producer.enqueue(record).await.unwrap_err().class(), Class::Fatal);
+    });
+}
+
+#[test]
+fn hooks_see_each_record_and_each_batch_and_a_dropped_producer_still_sends() {
+    simulate(3, async |cluster| {
+        let (tell, mut told) = tokio::sync::mpsc::channel(9);
+        let builder = Producer::builder(&cluster).partitioner(|_, count| Some(count - 1));
+        let builder = builder.interceptor(|record, more| more.push(("to".to_owned(), record.topic.into())));
+        let producer = builder
+            .on_delivery(move |it| tell.try_send((it.partition().clone(), it.record_count())).unwrap())
+            .connect()
+            .await
+            .unwrap();
+        producer.enqueue(Record::to("t").value(Json([1, 2])).timestamp(7).header("a", "b")).await.unwrap();
+        producer.enqueue(Record::to("t")).await.unwrap();
+        drop(producer);
+        assert_eq!((told.recv().await, told.recv().await), (Some((at(2), 2)), None));
+        let first = contents(&cluster, "t").await.remove(0);
+        assert_eq!(
+            (first.decode(), first.get().timestamp(), first.get().headers().len(), first.get().header("to")),
+            (Ok(Json([1, 2])), 7, 2, Some(&b"t"[..]))
+        );
+    });
+}
+
+#[test]
+fn batch_size_comes_to_mean_compressed_bytes_and_a_throttle_is_kept() {
+    simulate(1, async |cluster| {
+        let peer = Peer::of(&cluster);
+        peer.on::<produce::ProduceRequest>(1, |answer| set(&mut answer.throttle_time_ms, 40_000));
+        let began = Instant::now();
+        fill(with(&peer, "batch.size=1000 compression.type=zstd linger.ms=1000"), 0..16_000).await;
+        let sizes: Vec<_> = peer
+            .asked::<produce::ProduceRequest>()
+            .iter()
+            .map(|it| it.topic_data[0].partition_data[0].records.as_ref().unwrap().len_bytes())
+            .collect();
+        assert!(
+            sizes[0] < 400
+                && sizes[sizes.len() - 12..].iter().any(|size| (850..1_100).contains(size))
+                && began.elapsed() > ms(40_000),
+            "{sizes:?}"
+        );
+    });
+}

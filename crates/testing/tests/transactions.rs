@@ -1,0 +1,131 @@
+//! Transactions, in both versions.
+
+use crate::stage::*;
+
+fn in_both_versions(test: impl AsyncFn(Cluster, Peer, bool)) {
+    for is_v1 in [true, false] {
+        simulate(1, async |cluster| {
+            test(cluster.clone(), Peer::of(&cluster).with_transactions_v1(is_v1), is_v1).await
+        });
+    }
+}
+
+async fn writing(producer: &mut TransactionalProducer, number: i64) -> Transaction<'_> {
+    let transaction = producer.begin().await.unwrap();
+    transaction.enqueue(Record::to("out").value(number)).await.unwrap().await.unwrap();
+    transaction
+}
+
+#[test]
+fn each_version_has_its_requests_and_an_abort_takes_the_consumer_back() {
+    in_both_versions(async |cluster, peer, is_v1| {
+        let mut producer = TransactionalProducer::connect(&peer, "x").await.unwrap();
+        let by_itself = member(&cluster, "range").connect().await.unwrap();
+        assert_says(&producer.begin_with(&by_itself).await.err().unwrap(), &["enable.auto.commit=false"]);
+        producer.begin().await.unwrap().commit().await.unwrap();
+        assert_eq!(peer.transcript(&["Txn"]), "");
+        let mut consumer = member(&cluster, "range")
+            .set("enable.auto.commit", false)
+            .set("auto.offset.reset", "latest")
+            .connect()
+            .await
+            .unwrap();
+        numbers(&mut consumer).await;
+        fill(&cluster, 0..2).await;
+        assert_eq!(numbers(&mut consumer).await, [0, 1]);
+        drop(producer.begin_with(&consumer).await.unwrap());
+        assert_eq!(numbers(&mut consumer).await, [0, 1]);
+        let transaction = producer.begin_with(&consumer).await.unwrap();
+        transaction.enqueue(Record::to("out")).await.unwrap().await.unwrap();
+        transaction.commit().await.unwrap();
+        let expected = [
+            "Produce 13, TxnOffsetCommit 5, EndTxn 5",
+            "AddPartitionsToTxn 3, Produce 11, AddOffsetsToTxn 4, TxnOffsetCommit 4, EndTxn 4",
+        ];
+        assert_eq!(peer.transcript(&["Txn", "Produce"]), expected[usize::from(is_v1)]);
+        assert_eq!((numbers(&mut consumer).await, committed(&cluster).await), (vec![], vec![2]));
+    });
+}
+
+#[test]
+fn a_failed_record_is_abortable_and_a_successor_or_a_timeout_is_fatal() {
+    in_both_versions(async |cluster, peer, _| {
+        let connect = async || {
+            TransactionalProducer::connect(
+                with(&peer, "transaction.timeout.ms=5000 max.request.size=2000000"),
+                "x",
+            )
+            .await
+            .unwrap()
+        };
+        let mut first = connect().await;
+        for size_bytes in [1_500_000, 2_500_000] {
+            let transaction = writing(&mut first, 0).await;
+            let _ = transaction.enqueue(Record::to("out").value(vec![0; size_bytes])).await;
+            assert_eq!(Error::from(transaction.commit().await.unwrap_err()).class(), Class::Abortable);
+        }
+        writing(&mut first, 1).await.commit().await.unwrap();
+        let (fenced, mut second) = (writing(&mut first, 2).await, connect().await);
+        let expired = writing(&mut second, 3).await;
+        sleep(ms(20_000)).await;
+        for transaction in [fenced, expired] {
+            let Err(CommitError::Fatal(error)) = transaction.commit().await else { panic!("not fatal") };
+            assert_says(&error, &["another producer", "transaction.timeout.ms"]);
+        }
+        assert_eq!(
+            (first.begin().await.err().unwrap().class(), numbers_in(&cluster, "out").await),
+            (Class::Fatal, vec![1])
+        );
+    });
+}
+
+#[test]
+fn a_timeout_decides_nothing() {
+    in_both_versions(async |cluster, peer, _| {
+        let mut producer =
+            TransactionalProducer::connect(with(&peer, "max.block.ms=5000"), "x").await.unwrap();
+        let transaction = writing(&mut producer, 1).await;
+        cluster.kill(1);
+        let Err(CommitError::Undecided(undecided)) = transaction.commit().await else { panic!("decided") };
+        cluster.restart(1).await;
+        undecided.retry().await.unwrap();
+        assert_eq!(numbers_in(&cluster, "out").await, [1]);
+    });
+}
+
+#[test]
+fn records_of_a_partition_that_was_lost_are_not_committed() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..1).await;
+        let mut consumer =
+            member(with(&cluster, "enable.auto.commit=false max.poll.interval.ms=5000"), "range")
+                .connect()
+                .await
+                .unwrap();
+        let mut producer = TransactionalProducer::connect(&consumer, "x").await.unwrap();
+        assert_eq!(numbers(&mut consumer).await, [0]);
+        sleep(ms(10_000)).await;
+        let transaction = producer.begin_with(&consumer).await.unwrap();
+        transaction.enqueue(Record::to("out")).await.unwrap();
+        assert!(matches!(transaction.commit().await, Err(CommitError::Aborted(_))));
+    });
+}
+
+#[test]
+fn a_transaction_that_its_coordinator_does_not_know_hangs_and_can_be_aborted() {
+    simulate(1, async |cluster| {
+        let (mut producer, peer, out) = (
+            TransactionalProducer::connect(&cluster, "x").await.unwrap(),
+            Peer::of(&cluster),
+            TopicPartition::new("out", 0),
+        );
+        let (_open, admin) = (writing(&mut producer, 1).await, Admin::connect(&peer).await.unwrap());
+        assert!(admin.hanging_transactions([out.clone()].into(), 0).await.unwrap().is_empty());
+        peer.on::<describe_transactions::DescribeTransactionsRequest>(1, |answer| {
+            answer.transaction_states[0].topics.pop().map(drop)
+        });
+        let hanging = admin.hanging_transactions([out.clone()].into(), 0).await.unwrap();
+        admin.abort_transaction(&out, hanging[0].producer).await.unwrap();
+        assert_eq!(timeout(ms(5_000), numbers_in(&cluster, "out")).await, Ok(vec![]));
+    });
+}
