@@ -11,6 +11,7 @@ use klamm_protocol::messages::{
 use super::scatter::{Route, item, partitions};
 use super::{Admin, Broker, Each, owned};
 use crate::core::consumer::{commits, embedded};
+use crate::driver::cluster::KeyType;
 use crate::error::Error;
 use crate::partition::{Offsets, Partitions, TopicPartition, by_topic, of_topic, text};
 
@@ -88,14 +89,19 @@ impl Admin {
 
     /// The broker that coordinates a group, whether or not it exists.
     pub async fn group_coordinator(&self, group_id: &str) -> Result<Broker, Error> {
+        self.coordinator(KeyType::Group, group_id).await
+    }
+
+    pub(super) async fn coordinator(&self, key_type: KeyType, key: &str) -> Result<Broker, Error> {
         let request = find_coordinator::FindCoordinatorRequest {
-            coordinator_keys: vec![text(group_id)],
+            key_type: key_type as i8,
+            coordinator_keys: vec![text(key)],
             ..Default::default()
         };
         self.one(Route::Any, request, |answer| {
-            let it = answer.coordinators.first().ok_or_else(|| Error::left_out(group_id))?;
+            let it = answer.coordinators.first().ok_or_else(|| Error::left_out(key))?;
             item(
-                group_id,
+                key,
                 it.error_code,
                 it.error_message.as_deref(),
                 Broker { id: it.node_id, host: it.host.to_string(), port: it.port, rack: None },

@@ -7,7 +7,7 @@ use klamm_protocol::messages::{
 };
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Each, known, owned};
+use super::{Admin, Broker, Each, known, owned};
 use crate::driver::cluster::KeyType;
 use crate::error::{Error, ErrorCode};
 use crate::partition::{Partitions, TopicPartition, numbers_by_topic, of_topic, text};
@@ -91,6 +91,11 @@ impl Admin {
         .await
     }
 
+    /// The broker that coordinates a transactional id, whether or not it exists.
+    pub async fn transaction_coordinator(&self, transactional_id: &str) -> Result<Broker, Error> {
+        self.coordinator(KeyType::Transaction, transactional_id).await
+    }
+
     /// The last transactions of these ids.
     pub async fn describe_transactions(
         &self,
@@ -130,6 +135,15 @@ impl Admin {
         &self,
         partitions: Partitions,
     ) -> Result<Each<TopicPartition, Vec<ProducerState>>, Error> {
+        self.describe_producers_on(None, partitions).await
+    }
+
+    /// The same as the replicas on one broker have it; `None` asks the leaders.
+    pub async fn describe_producers_on(
+        &self,
+        broker_id: Option<i32>,
+        partitions: Partitions,
+    ) -> Result<Each<TopicPartition, Vec<ProducerState>>, Error> {
         use describe_producers::{DescribeProducersRequest, TopicRequest};
         let build = |all: &[TopicPartition]| DescribeProducersRequest {
             topics: numbers_by_topic(all, |name, partition_indexes| TopicRequest { name, partition_indexes }),
@@ -144,7 +158,7 @@ impl Admin {
         };
         self.each(
             partitions.into_iter().collect(),
-            |at| Route::Leader(at.clone()),
+            |at| broker_id.map_or_else(|| Route::Leader(at.clone()), Route::Broker),
             build,
             |_, answer| {
                 partitions!(
