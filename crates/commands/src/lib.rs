@@ -13,6 +13,7 @@ mod contexts;
 mod exit;
 pub mod format;
 mod group;
+pub mod kafka;
 mod load;
 mod moves;
 mod produce;

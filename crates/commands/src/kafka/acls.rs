@@ -1,0 +1,261 @@
+//! `kafka-acls`. Resources and entries are sorted: Kafka's order comes from the addresses of Java objects.
+
+use std::collections::BTreeSet;
+use std::io::IsTerminal;
+
+use anyhow::{Result, ensure};
+use klamm_client::Admin;
+use klamm_client::admin::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
+
+use super::Tool;
+use super::exception::Exception;
+use super::options::{NO_CONTROLLERS, Options, Syntax, parse};
+use super::print::{joined, or, out};
+use crate::acl::Role;
+use crate::exit::wrong_use;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-acls",
+    syntax: Syntax { refused: &[NO_CONTROLLERS], ..Syntax::new("klamm acl", GRAMMAR) },
+    failure_text: Some(|it| format!("Error while executing ACL command: {}\n{it}\n", it.message)),
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --list: print ACLs
+    --add: add them
+    --remove: remove them; without a principal all of a resource
+    --force: do not ask; needed to remove without a terminal
+    --topic NAME...: a resource; * is all of its type
+    --group ID...: the same for a group
+    --transactional-id ID...: a transactional id
+    --delegation-token ID...: a token
+    --user-principal User:NAME...: a user, for whom tokens are made
+    --cluster: the cluster
+    --resource-pattern-type TYPE: literal or prefixed; to list and remove also any or match
+    --allow-principal User:NAME...: who may
+    --deny-principal User:NAME...: who may not
+    --allow-host ADDRESS...: from where it is allowed; else from anywhere
+    --deny-host ADDRESS...: from where it is denied; else from anywhere
+    --operation NAME...: Read, Write, Describe and so on; else All
+    --producer: the operations that a producer needs
+    --idempotent: and IdempotentWrite on the cluster
+    --consumer: those that a consumer needs
+    --principal User:NAME...: list only what names this one";
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Resource<'a> {
+    resource_type: ResourceType,
+    name: &'a str,
+    /// `None` is any.
+    pattern_type: Option<PatternType>,
+}
+
+impl<'a> Resource<'a> {
+    fn of(acl: &'a Acl) -> Self {
+        Self { resource_type: acl.resource_type, name: &acl.name, pattern_type: Some(acl.pattern_type) }
+    }
+
+    fn filter(&self) -> AclFilter {
+        let Self { resource_type, name, pattern_type } = *self;
+        AclFilter {
+            resource_type: Some(resource_type),
+            name: Some(name.to_owned()),
+            pattern_type,
+            ..AclFilter::default()
+        }
+    }
+}
+
+impl std::fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { resource_type, name, pattern_type } = *self;
+        write!(
+            f,
+            "ResourcePattern(resourceType={resource_type}, name={name}, patternType={})",
+            or(pattern_type, "ANY")
+        )
+    }
+}
+
+async fn run(options: &Options) -> Result<()> {
+    act(options).await.map_err(Exception::of_future)
+}
+
+async fn act(options: &Options) -> Result<()> {
+    let (action, resources) = (check(options)?, resources(options)?);
+    if action == "list" {
+        return list(options, &options.admin().await?, &resources).await;
+    }
+    ensure!(
+        !resources.is_empty(),
+        wrong_use("You must provide at least one resource, such as --topic or --cluster")
+    );
+    let all: Vec<_> = resources.iter().map(|it| acls(options, it)).collect::<Result<_>>()?;
+    let admin = options.admin().await?;
+    for (resource, acls) in resources.iter().zip(all) {
+        if action == "add" {
+            add(&admin, resource, acls).await?;
+        } else if options.has("force") || is_confirmed(resource, &acls)? {
+            let whole = acls.is_empty().then(|| resource.filter());
+            let single =
+                acls.into_iter().map(|it| AclFilter { pattern_type: resource.pattern_type, ..it.into() });
+            admin.delete_acls(single.chain(whole)).await?.all()?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives the action.
+fn check(options: &Options) -> Result<&'static str> {
+    options.excludes("list", &["producer", "consumer", "allow-principal", "deny-principal"])?;
+    options.excludes("operation", &["producer", "consumer"])?;
+    options.excludes("deny-principal", &["producer", "consumer"])?;
+    options.only_with("list", &["principal"])?;
+    options.only_with("topic", &["producer", "consumer"])?;
+    options.only_with("group", &["consumer"])?;
+    options.only_with("producer", &["idempotent"])?;
+    // Without a principal Kafka passes over these, and `--remove` then takes all that the resource has.
+    options.only_with("allow-principal", &["allow-host", "producer", "consumer"])?;
+    options.only_with("deny-principal", &["deny-host"])?;
+    if !options.has("deny-principal") {
+        options.only_with("allow-principal", &["add", "operation"])?;
+    }
+    options.exactly_one(&["list", "add", "remove"])
+}
+
+fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
+    let pattern = options.get("resource-pattern-type").unwrap_or("literal");
+    let pattern_type = (!pattern.eq_ignore_ascii_case("any"))
+        .then(|| parse("resource-pattern-type", pattern))
+        .transpose()?;
+    ensure!(
+        !(options.has("add") && matches!(pattern_type, None | Some(PatternType::Match))),
+        wrong_use(format!("A '--resource-pattern-type' value of '{pattern}' is not valid when adding acls."))
+    );
+    let all = options.given.iter().filter_map(|(option, name)| {
+        let (resource_type, name, pattern_type) = match *option {
+            "cluster" | "idempotent" => (ResourceType::Cluster, "kafka-cluster", Some(PatternType::Literal)),
+            "user-principal" => (ResourceType::User, name.trim(), pattern_type),
+            // The other options are named as their types are.
+            other => (other.parse().ok()?, name.trim(), pattern_type),
+        };
+        Some(Resource { resource_type, name, pattern_type })
+    });
+    Ok(all.collect())
+}
+
+fn operations(options: &Options, on: ResourceType) -> Result<Vec<Operation>> {
+    use Operation::*;
+    if options.has("producer") || options.has("consumer") {
+        let roles = [("producer", Role::Producer), ("consumer", Role::Consumer)]
+            .into_iter()
+            .filter(|it| options.has(it.0));
+        let mut all: Vec<_> = roles.flat_map(|it| it.1.operations(on)).copied().collect();
+        all.extend((on == ResourceType::Cluster && options.has("idempotent")).then_some(IdempotentWrite));
+        ensure!(!all.is_empty(), wrong_use(format!("that role has no operation on a {on}")));
+        return Ok(all);
+    }
+    let valid: &[_] = match on {
+        ResourceType::Topic => {
+            &[All, Read, Write, Create, Describe, Delete, Alter, DescribeConfigs, AlterConfigs]
+        }
+        ResourceType::Group => &[All, Read, Describe, Delete, DescribeConfigs, AlterConfigs],
+        ResourceType::Cluster => {
+            &[All, Create, ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite, Alter, Describe]
+        }
+        ResourceType::TransactionalId => &[All, Describe, Write, TwoPhaseCommit],
+        ResourceType::User => &[All, CreateTokens, DescribeTokens],
+        _ => &[All, Describe],
+    };
+    let given: Vec<_> =
+        options.all("operation").iter().map(|it| parse("operation", it.trim())).collect::<Result<_>>()?;
+    ensure!(
+        given.iter().all(|it| valid.contains(it)),
+        wrong_use(format!("ResourceType {on} only supports operations [{}]", joined(valid, ", ")))
+    );
+    Ok(if given.is_empty() { vec![All] } else { given })
+}
+
+fn acls(options: &Options, resource: &Resource<'_>) -> Result<BTreeSet<Acl>> {
+    let (operations, mut all) = (operations(options, resource.resource_type)?, BTreeSet::new());
+    for (side, permission) in [("allow", Permission::Allow), ("deny", Permission::Deny)] {
+        let hosts =
+            Some(options.all(&format!("{side}-host"))).filter(|it| !it.is_empty()).unwrap_or(vec!["*"]);
+        for principal in options.all(&format!("{side}-principal")) {
+            ensure!(
+                principal.contains(':'),
+                "expected a string in format principalType:principalName but got {principal}"
+            );
+            for host in &hosts {
+                all.extend(operations.iter().map(|&operation| Acl {
+                    resource_type: resource.resource_type,
+                    name: resource.name.to_owned(),
+                    pattern_type: resource.pattern_type.unwrap_or(PatternType::Unknown),
+                    principal: principal.trim().to_owned(),
+                    host: host.trim().to_owned(),
+                    operation,
+                    permission,
+                }));
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn entry(acl: &Acl) -> String {
+    let Acl { principal, host, operation, permission, .. } = acl;
+    format!("(principal={principal}, host={host}, operation={operation}, permissionType={permission})")
+}
+
+fn entries<'a>(acls: impl IntoIterator<Item = &'a Acl>) -> String {
+    joined(acls.into_iter().map(|it| format!("\t{}", entry(it))), "\n")
+}
+
+async fn list(options: &Options, admin: &Admin, resources: &BTreeSet<Resource<'_>>) -> Result<()> {
+    let mut all = BTreeSet::new();
+    for filter in resources.iter().map(Resource::filter).chain(resources.is_empty().then(AclFilter::default))
+    {
+        all.extend(admin.describe_acls(&filter).await?);
+    }
+    let print = |acls: Vec<&Acl>| {
+        for own in acls.chunk_by(|a, b| Resource::of(a) == Resource::of(b)) {
+            out!("Current ACLs for resource `{}`:\n{}\n", Resource::of(own[0]), entries(own.iter().copied()));
+        }
+    };
+    if !options.has("principal") {
+        print(all.iter().collect());
+    }
+    for principal in options.all("principal").into_iter().map(str::trim) {
+        out!("ACLs for principal `{principal}`");
+        print(all.iter().filter(|it| it.principal == principal).collect());
+    }
+    Ok(())
+}
+
+async fn add(admin: &Admin, resource: &Resource<'_>, mut acls: BTreeSet<Acl>) -> Result<()> {
+    for existing in admin.describe_acls(&resource.filter()).await?.iter().filter(|it| acls.remove(it)) {
+        out!("Acl (pattern={resource}, entry={}) already exists.", entry(existing));
+    }
+    if !acls.is_empty() {
+        out!("Adding ACLs for resource `{resource}`: \n {}\n", entries(&acls));
+        admin.create_acls(acls).await?.all()?;
+    }
+    Ok(())
+}
+
+fn is_confirmed(resource: &Resource<'_>, acls: &BTreeSet<Acl>) -> Result<bool> {
+    ensure!(
+        std::io::stdin().is_terminal(),
+        wrong_use("nothing was done: to remove ACLs without a terminal, add --force")
+    );
+    if acls.is_empty() {
+        out!("Are you sure you want to delete all ACLs for resource filter `{resource}`? (y/n)");
+    } else {
+        out!(
+            "Are you sure you want to remove ACLs: \n {}\n from resource filter `{resource}`? (y/n)",
+            entries(acls)
+        );
+    }
+    Ok(std::io::stdin().lines().next().transpose()?.is_some_and(|answer| answer.eq_ignore_ascii_case("y")))
+}

@@ -1,0 +1,49 @@
+//! `kafka-broker-api-versions`.
+
+use anyhow::Result;
+use klamm_client::Admin;
+use klamm_client::admin::{ApiVersion, Broker};
+
+use super::Tool;
+use super::exception::Exception;
+use super::options::{Options, Syntax};
+use super::print::{joined, or, out};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-broker-api-versions",
+    syntax: Syntax::new("klamm cluster api-versions", ""),
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+/// Health checks call this tool: unlike the others it does not wait for a broker to come up.
+async fn run(options: &Options) -> Result<()> {
+    print(&Admin::connect(options.client_properties(&[])?).await?).await
+}
+
+pub(super) async fn print(admin: &Admin) -> Result<()> {
+    let (cluster, versions) = tokio::try_join!(admin.describe_cluster(), admin.api_versions())?;
+    for Broker { id, host, port, rack, .. } in cluster.brokers {
+        let answer = match versions.get(&id) {
+            Some(Ok(all)) => format!("(\n\t{}\n)", joined(all.iter().map(line), ",\n\t")),
+            Some(Err(error)) => format!("ERROR: {}", Exception::of(error)),
+            None => continue,
+        };
+        out!("{host}:{port} (id: {id} rack: {} isFenced: false) -> {answer}", or(rack, "null"));
+    }
+    Ok(())
+}
+
+fn line(api: &ApiVersion) -> String {
+    let ApiVersion { key, name, served, known, .. } = api;
+    let Some((min, max)) = served.as_ref().map(|it| (it.start(), it.end())) else {
+        return format!("{name}({key}): UNSUPPORTED");
+    };
+    let usable = match known {
+        None => String::new(),
+        Some(known) if known.end() < min => " [unusable: node too new]".to_owned(),
+        Some(known) if known.start() > max => " [unusable: node too old]".to_owned(),
+        Some(known) => format!(" [usable: {}]", known.end().min(max)),
+    };
+    format!("{name}({key}): {min}{}{usable}", or((min < max).then(|| format!(" to {max}")), ""))
+}

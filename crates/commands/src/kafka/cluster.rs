@@ -1,0 +1,67 @@
+//! `kafka-cluster`.
+
+use anyhow::Result;
+
+use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::print::Width::{Fit, Fixed};
+use super::print::{cells, or, out, table};
+use super::{Tool, broker_api_versions};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-cluster",
+    syntax: Syntax {
+        is_argparse: true,
+        short: &[
+            ("-b", "bootstrap-server"),
+            ("-C", "bootstrap-controller"),
+            ("-c", "command-config"),
+            ("-i", "id"),
+        ],
+        deprecated: &[("config", "command-config")],
+        refused: &[
+            NO_CONTROLLERS,
+            ("--include-fenced-brokers", "only brokers that live are listed"),
+            ("unregister-controller", "only brokers are unregistered"),
+        ],
+        ..Syntax::new("klamm cluster", GRAMMAR)
+    },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    cluster-id: the cluster's id
+    list-endpoints: the brokers that live
+    api-versions: the requests that they serve
+    unregister: forget a broker that is gone for good
+    --id ID: which one";
+
+async fn run(options: &Options) -> Result<()> {
+    match options.subcommand {
+        "cluster-id" => out!("Cluster ID: {}", options.admin().await?.describe_cluster().await?.cluster_id),
+        "api-versions" => broker_api_versions::print(&options.admin().await?).await?,
+        "unregister" => {
+            let id = options.required("id")?;
+            options.admin().await?.unregister_broker(id).await?;
+            out!("Broker {id} is no longer registered.");
+        }
+        _ => {
+            let brokers = options.admin().await?.describe_cluster().await?.brokers;
+            let rack =
+                Fixed(brokers.iter().filter_map(|it| Some(it.rack.as_ref()?.len())).max().unwrap_or(10));
+            let columns = [
+                ("ID", Fixed(10)),
+                ("HOST", Fit(0)),
+                ("PORT", Fixed(10)),
+                ("RACK", rack),
+                ("STATE", Fixed(10)),
+                ("ENDPOINT_TYPE", Fixed(15)),
+            ];
+            let rows = brokers
+                .into_iter()
+                .map(|it| cells![it.id, it.host, it.port, or(it.rack, "null"), "unfenced", "broker"]);
+            out!("{}", table(&columns, &Vec::from_iter(rows)));
+        }
+    }
+    Ok(())
+}

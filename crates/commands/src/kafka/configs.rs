@@ -1,0 +1,334 @@
+//! `kafka-configs`: settings, quotas and the credentials of SCRAM.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result, bail, ensure};
+use klamm_client::admin::{
+    ConfigChange, ConfigKind, ConfigResource, QuotaEntity, ScramChange, ScramMechanism,
+};
+use klamm_client::{Admin, Error, ErrorCode, Properties};
+
+use super::exception::Exception;
+use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::print::{joined, or, out};
+use super::{Tool, groups, java};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-configs",
+    syntax: Syntax { refused: &[NO_CONTROLLERS], ..Syntax::new("klamm config", GRAMMAR) },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --describe: print what is set
+    --all: and the defaults too
+    --alter: change it
+    --add-config K=V,K=[V,V]: set these
+    --add-config-file FILE: or those of a properties file
+    --delete-config K,K...: take these back
+    --entity-type TYPE...: topics, brokers, broker-loggers, groups, client-metrics, users, clients or ips
+    --entity-name NAME...: which one of that type
+    --entity-default: or the default of that type
+    --topic NAME: type and name in one
+    --broker ID: the same for a broker
+    --broker-logger ID: its log levels
+    --group ID: a group
+    --client-metrics NAME: a subscription to metrics
+    --user NAME: a user's quotas and credentials
+    --client ID: a client's quotas
+    --ip ADDRESS: an address's quota
+    --broker-defaults: the default of all brokers
+    --user-defaults: of all users
+    --client-defaults: of all clients
+    --ip-defaults: of all addresses";
+
+/// Kafka's default, and its least.
+const SCRAM_ITERATIONS: i32 = 4096;
+
+#[derive(Clone, Copy)]
+struct Entity<'a> {
+    /// `topics`, `users` and so on.
+    entity_type: &'a str,
+    /// `None` is each, and empty the default.
+    name: Option<&'a str>,
+}
+
+/// `None` deletes.
+type Changes = BTreeMap<String, Option<String>>;
+
+impl Entity<'_> {
+    fn singular(&self) -> &str {
+        self.entity_type.strip_suffix('s').unwrap_or_default()
+    }
+
+    fn config_kind(&self) -> Option<ConfigKind> {
+        Some(match self.entity_type {
+            "topics" => ConfigKind::Topic,
+            "brokers" => ConfigKind::Broker,
+            "broker-loggers" => ConfigKind::BrokerLogger,
+            "groups" => ConfigKind::Group,
+            "client-metrics" => ConfigKind::ClientMetrics,
+            _ => return None,
+        })
+    }
+
+    fn quota_type(&self) -> &str {
+        if self.entity_type == "clients" { "client-id" } else { self.singular() }
+    }
+
+    fn check(&self, is_altered: bool) -> Result<()> {
+        match (self.entity_type, self.name) {
+            (other, _) if self.config_kind().is_none() && !["users", "clients", "ips"].contains(&other) => {
+                bail!("Invalid entity type {other}; --help lists them")
+            }
+            (any, None) if is_altered || any == "broker-loggers" => {
+                bail!("An entity name must be specified for {any}")
+            }
+            ("users" | "clients" | "ips", _) | ("brokers", Some("")) => Ok(()),
+            (any, Some("")) => bail!("--entity-default must not be specified for {any}"),
+            (any @ ("brokers" | "broker-loggers"), Some(id)) if id.parse::<i32>().is_err() => {
+                bail!("The entity name for {any} must be a valid integer broker id, but it is: {id}")
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+async fn run(options: &Options) -> Result<()> {
+    options.exactly_one(&["describe", "alter"])?;
+    options.only_with("alter", &["add-config", "add-config-file", "delete-config"])?;
+    let (entities, changes) = (entities(options)?, changes(options)?);
+    let first = *entities.first().context("At least one entity type must be specified")?;
+    let (admin, name) = (options.admin().await?, first.name.unwrap_or_default());
+    match (options.has("alter"), first.config_kind()) {
+        (false, Some(kind)) => return describe(&admin, first, kind, options.has("all")).await,
+        (false, None) => return describe_quotas(&admin, &entities).await,
+        (true, Some(kind)) => {
+            let changes = changes
+                .into_iter()
+                .map(|(key, value)| (key, value.map_or(ConfigChange::Delete, ConfigChange::Set)));
+            admin
+                .alter_configs([(ConfigResource::new(kind, name), changes.collect())].into())
+                .await?
+                .one()?;
+        }
+        (true, None) if changes.keys().any(|key| key.starts_with("SCRAM-")) => {
+            alter_user(&admin, &entities, changes).await?
+        }
+        (true, None) => alter_quotas(&admin, quota_entity(&entities), changes).await?,
+    }
+    match name {
+        "" => out!("Completed updating default config for {} in the cluster.", first.entity_type),
+        _ => out!("Completed updating config for {} {name}.", first.singular()),
+    }
+    Ok(())
+}
+
+fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
+    // Types and names are paired by their order, wherever they stand.
+    let mut names =
+        options.given.iter().filter(|it| ["entity-name", "entity-default"].contains(&it.0)).map(|it| &*it.1);
+    let mut all: Vec<_> = options
+        .all("entity-type")
+        .into_iter()
+        .map(|entity_type| Entity { entity_type, name: names.next() })
+        .collect();
+    ensure!(names.next().is_none(), "More entity names specified than entity types");
+    for end in ["", "-defaults"] {
+        for entity_type in
+            ["topics", "clients", "users", "brokers", "broker-loggers", "ips", "client-metrics", "groups"]
+        {
+            let stem =
+                if entity_type == "client-metrics" { entity_type } else { entity_type.trim_end_matches('s') };
+            let option = format!("{stem}{end}");
+            options.excludes("entity-type", &[&option])?;
+            all.extend(options.get(&option).map(|name| Entity { entity_type, name: Some(name) }));
+        }
+    }
+    let types: Vec<_> = all.iter().map(|it| it.entity_type).collect();
+    ensure!(
+        matches!(types[..], [] | [_] | ["users", "clients"] | ["clients", "users"]),
+        "Only 'users' and 'clients' entity types may be specified together"
+    );
+    all.iter().try_for_each(|it| it.check(options.has("alter"))).map(|()| all)
+}
+
+fn changes(options: &Options) -> Result<Changes> {
+    options.excludes("add-config", &["add-config-file"])?;
+    let mut all = pairs(options.get("add-config").unwrap_or_default())?;
+    let of_file = options.get("add-config-file").map(Properties::from_file).transpose()?.unwrap_or_default();
+    all.extend(of_file.iter().map(|(key, value)| (key.to_owned(), Some(value.to_owned()))));
+    for key in options.list::<String>("delete-config")? {
+        ensure!(all.insert(key.clone(), None).flatten().is_none(), "{key} is both added and deleted");
+    }
+    ensure!(
+        !(all.is_empty() && options.has("alter")),
+        "At least one of --add-config, --add-config-file, or --delete-config must be specified with --alter"
+    );
+    Ok(all)
+}
+
+/// `a=1,b=[2,3]`. An error does not repeat the text, which may hold a password.
+fn pairs(text: &str) -> Result<Changes> {
+    let mut is_in_brackets = false;
+    let parts = text.split_terminator(|letter| {
+        is_in_brackets = letter == '[' || is_in_brackets && letter != ']';
+        letter == ',' && !is_in_brackets
+    });
+    let pair = |part: &str| {
+        let (key, value) = part.split_once('=')?;
+        Some((key.trim().to_owned(), Some(value.replace(['[', ']'], "").trim().to_owned())))
+    };
+    parts
+        .map(pair)
+        .collect::<Option<_>>()
+        .context("Invalid entity config: write it as key=val or key=[val1,val2]")
+}
+
+async fn names(admin: &Admin, kind: ConfigKind) -> Result<Vec<String>> {
+    let mut all: BTreeSet<_> = match admin.list_config_resources(kind).await {
+        Err(
+            Error::Unsupported { .. } | Error::Refused { code: ErrorCode::CLUSTER_AUTHORIZATION_FAILED, .. },
+        ) if kind == ConfigKind::Group => BTreeSet::new(),
+        listed => listed?.into_iter().map(|it| it.name).collect(),
+    };
+    if kind == ConfigKind::Group {
+        all.extend(groups::list(admin).await?.into_iter().map(|it| it.group_id));
+    }
+    let mut all = java::hash_order(all, |it| java::hash(it));
+    all.extend((kind == ConfigKind::Broker).then(String::new));
+    Ok(all)
+}
+
+async fn describe(admin: &Admin, entity: Entity<'_>, kind: ConfigKind, shows_all: bool) -> Result<()> {
+    let names = match entity.name {
+        Some(name) if !shows_all && !names(admin, kind).await?.iter().any(|it| it == name) => {
+            out!("The {} '{name}' doesn't exist and doesn't have dynamic config.", entity.singular());
+            return Ok(());
+        }
+        Some(name) => vec![name.to_owned()],
+        None => names(admin, kind).await?,
+    };
+    let resources: Vec<_> = names.iter().map(|name| ConfigResource::new(kind, name)).collect();
+    let configs = admin.describe_configs(resources.clone()).await?;
+    for resource in resources {
+        match &*resource.name {
+            "" => out!("Default configs for {} in the cluster are:", entity.entity_type),
+            name => out!(
+                "{} configs for {} {name} are:",
+                if shows_all { "All" } else { "Dynamic" },
+                entity.singular()
+            ),
+        }
+        for (key, it) in
+            configs[&resource].clone()?.iter().filter(|it| shows_all || it.1.source == resource.own_source())
+        {
+            let synonyms = it
+                .synonyms
+                .iter()
+                .map(|(source, key, value)| format!("{source}:{key}={}", or(value.as_ref(), "null")));
+            let (value, synonyms) = (or(it.value.as_ref(), "null"), joined(synonyms, ", "));
+            out!("  {key}={value} sensitive={} synonyms={{{synonyms}}}", it.is_sensitive);
+        }
+    }
+    Ok(())
+}
+
+/// Of those that are named.
+fn quota_entity(entities: &[Entity<'_>]) -> QuotaEntity {
+    let part = |it: &Entity<'_>| {
+        Some((it.quota_type().to_owned(), Some(it.name?.to_owned()).filter(|it| !it.is_empty())))
+    };
+    QuotaEntity(entities.iter().filter_map(part).collect())
+}
+
+async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
+    let types: BTreeSet<_> = entities.iter().map(Entity::quota_type).collect();
+    let all = admin.describe_quotas(&quota_entity(entities)).await?;
+    for (entity, quotas) in all.into_iter().filter(|(entity, _)| entity.0.keys().eq(&types)) {
+        let parts = entity.0.iter().rev().map(|(kind, name)| {
+            let kind = kind.replace("user", "user-principal");
+            name.as_ref().map_or_else(|| format!("the default {kind}"), |name| format!("{kind} '{name}'"))
+        });
+        // The broker's map, then the client's.
+        let quotas = java::hash_order(quotas, |it| java::hash(&it.0));
+        let quotas = java::sized_hash_order(quotas.len(), quotas, |it| java::hash(&it.0));
+        let quotas = quotas.iter().map(|(key, value)| format!("{key}={}", java::double(*value)));
+        out!("Quota configs for {} are {}", joined(parts, ", "), joined(quotas, ", "));
+    }
+    if let [Entity { entity_type: "users", name }] = *entities
+        && name != Some("")
+    {
+        for (user, credentials) in
+            admin.list_users().await?.iter().filter(|it| name.is_none_or(|name| name == it.0))
+        {
+            let credentials =
+                credentials.iter().map(|(mechanism, count)| format!("{mechanism}=iterations={count}"));
+            out!("SCRAM credential configs for user-principal '{user}' are {}", joined(credentials, ", "));
+        }
+    }
+    Ok(())
+}
+
+async fn alter_quotas(admin: &Admin, entity: QuotaEntity, changes: Changes) -> Result<()> {
+    let (current, mut new) =
+        (admin.describe_quotas(&entity).await?.remove(&entity).unwrap_or_default(), BTreeMap::new());
+    for (key, value) in changes {
+        ensure!(
+            value.is_some() || current.contains_key(&key),
+            Exception::new("common.errors.InvalidConfiguration", format!("Invalid config(s): {key}"))
+        );
+        let number = value.map(|it| {
+            it.parse().with_context(|| format!("Cannot parse quota configuration value for {key}"))
+        });
+        new.insert(key, number.transpose()?);
+    }
+    Ok(admin.alter_quotas([(entity, new)].into()).await?.one()?)
+}
+
+async fn alter_user(admin: &Admin, entities: &[Entity<'_>], changes: Changes) -> Result<()> {
+    let [Entity { entity_type: "users", name: Some(user) }] = *entities else {
+        bail!("only a user has SCRAM credentials")
+    };
+    let changes: Result<Vec<_>> =
+        changes.iter().map(|(key, value)| credential(key, value.as_deref())).collect();
+    for change in changes? {
+        admin.alter_users([(user.to_owned(), change)].into()).await?.one()?;
+    }
+    Ok(())
+}
+
+fn credential(key: &str, value: Option<&str>) -> Result<ScramChange> {
+    let mechanism: ScramMechanism = key
+        .parse()
+        .ok()
+        .with_context(|| format!("{key} is no SCRAM mechanism; quotas take a call of their own"))?;
+    let Some(value) = value else { return Ok(ScramChange::Delete(mechanism)) };
+    let (count, rest) =
+        value.strip_prefix("iterations=").and_then(|it| it.split_once(',')).unwrap_or(("-1", value));
+    let (count, password) =
+        (count.parse().ok().zip(rest.strip_prefix("password=").filter(|it| !it.is_empty()))).with_context(
+            || format!("Invalid credential property: write it as {key}=[iterations=N,password=P]"),
+        )?;
+    Ok(ScramChange::Set(mechanism, password.to_owned(), if count == -1 { SCRAM_ITERATIONS } else { count }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn brackets_hold_commas() {
+        assert_eq!(
+            format!("{:?}", pairs("a = 1,b=[x=2,y],c=,").unwrap()),
+            r#"{"a": Some("1"), "b": Some("x=2,y"), "c": Some("")}"#
+        );
+        assert!(pairs("a=1,2").is_err());
+        let read = |value| credential("SCRAM-SHA-256", Some(value));
+        assert!(
+            matches!(read("iterations=8192,password=a,b"), Ok(ScramChange::Set(_, password, 8192)) if password == "a,b")
+        );
+        assert!(read("secret").is_err_and(|error| !error.to_string().contains("secret")));
+    }
+}

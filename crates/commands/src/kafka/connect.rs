@@ -1,0 +1,69 @@
+//! From options to clients. Contexts and `KLAMM_*` play no part: a script gets the cluster that it names.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use klamm_client::{Admin, Error, Properties};
+use tokio::time::Instant;
+
+use super::options::Options;
+use crate::exit::say;
+
+/// Kafka's `default.api.timeout.ms`.
+const PATIENCE_MS: u64 = 60_000;
+const PAUSE: Duration = Duration::from_millis(250);
+
+impl Options {
+    pub(super) async fn admin(&self) -> Result<Admin> {
+        self.required::<String>("bootstrap-server")?;
+        let properties = self.client_properties(&[])?;
+        patiently(&properties, || Admin::connect(&properties)).await
+    }
+
+    /// The weakest first: `defaults`, `--command-config`, `--command-property`, `--bootstrap-server`.
+    pub(super) fn client_properties(&self, defaults: &[(&str, &str)]) -> Result<Properties> {
+        let defaults = defaults.iter().fold(Properties::new(), |all, (key, value)| all.set(key, value));
+        let all = defaults.and(&self.properties("command-config", "command-property")?);
+        Ok(self.on_top(all, &[("bootstrap-server", "bootstrap.servers")]))
+    }
+
+    /// With a property for each of these options that is given.
+    pub(super) fn on_top(&self, all: Properties, keys_by_option: &[(&str, &str)]) -> Properties {
+        crate::session::with_flags(all, keys_by_option.iter().map(|(option, key)| (*key, self.get(option))))
+    }
+
+    /// Those in the file that one option names, and on top the `KEY=VALUE` of another.
+    pub(super) fn properties(&self, file_option: &str, pair_option: &str) -> Result<Properties> {
+        let of_file = self.get(file_option).map(Properties::from_file).transpose()?.unwrap_or_default();
+        // Read as a file, in which a key that only Java's client knows is a warning and not an error.
+        let escaped =
+            |text: &str| String::from_iter(text.encode_utf16().map(|unit| format!("\\u{unit:04x}")));
+        let pairs = self.all(pair_option).into_iter().map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let text: String =
+            pairs.map(|(key, value)| format!("{}={}\n", escaped(key), escaped(value))).collect();
+        Ok(of_file.and(&Properties::parse(&format!("--{pair_option}"), text.as_bytes())?))
+    }
+}
+
+/// Waits for a broker that is not up yet: start-up scripts rely on Kafka's tools doing so.
+pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+    properties: &Properties,
+    connect: impl Fn() -> F,
+) -> Result<T> {
+    let (property, began, mut has_warned) = ("default.api.timeout.ms", Instant::now(), false);
+    let after_ms = properties.get(property).and_then(|it| it.trim().parse().ok()).unwrap_or(PATIENCE_MS);
+    loop {
+        match connect().await {
+            Err(error @ Error::Network { .. }) if began.elapsed() >= Duration::from_millis(after_ms) => {
+                return Err(Error::TimedOut { property, after_ms, last: Some(error.into()) }.into());
+            }
+            Err(error @ Error::Network { .. }) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    say(format_args!("WARN {error}; trying for {after_ms} ms ({property})"));
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+            outcome => return Ok(outcome?),
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! `kafka-console-consumer`. As Kafka's, it ends with 0 after `--timeout-ms` and after a poll that fails.
+//!
+//! **Invariant:** what is committed has been written to stdout, or was passed over by `--skip-message-on-error`.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use klamm_client::{Class, ConsumedRecord, Consumer, Error, Position, Properties, Records, TopicPartition};
+
+use super::connect::patiently;
+use super::exception::Exception;
+use super::options::{Options, Syntax};
+use super::print::{or, out};
+use super::{Tool, java};
+use crate::consume::unread;
+use crate::exit::{Interrupted, interruption, say, wrong_use};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-console-consumer",
+    syntax: Syntax {
+        deprecated: &[
+            ("consumer-property", "command-property"),
+            ("consumer.config", "command-config"),
+            ("property", "formatter-property"),
+        ],
+        deprecation: "Option --OLD is deprecated and will be removed in a future version. Use --NEW instead.",
+        ..Syntax::new("klamm consume", GRAMMAR)
+    },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --topic NAME: what to read
+    --include REGEX: or all topics that match
+    --partition N: only this one
+    --offset OFFSET: where to begin in it; a number, earliest or latest
+    --from-beginning: where nothing is committed, begin at the first record
+    --group ID: be a member of this group, and commit
+    --max-messages N: end after so many records
+    --timeout-ms MS: end after so long without one
+    --isolation-level LEVEL: read_committed or read_uncommitted
+    --command-property KEY=VALUE...: a property of the consumer
+    --formatter-property KEY=VALUE...: print.*, key.separator, line.separator, headers.separator, null.literal
+    --formatter-config FILE: the same from a file
+    --formatter CLASS: only Kafka's DefaultMessageFormatter and NoOpMessageFormatter
+    --key-deserializer CLASS: one of Kafka's for text and numbers
+    --value-deserializer CLASS: the same for values
+    --skip-message-on-error: pass over a record that cannot be deserialized
+    --enable-systest-events: print shutdown_complete at the end";
+
+/// The next records; `None` after `idle` without any. What can pass, such as a topic that is not there yet, is waited for.
+pub(super) async fn poll(consumer: &mut Consumer, idle: Duration) -> Result<Option<Records>, Error> {
+    let next = async {
+        loop {
+            match consumer.poll().await {
+                Err(error) if error.class() == Class::Retriable => say(format_args!("WARN {error}")),
+                polled => return polled,
+            }
+        }
+    };
+    tokio::time::timeout(idle, next).await.unwrap_or(Ok(None))
+}
+
+async fn run(options: &Options) -> Result<()> {
+    options.exactly_one(&["topic", "include"])?;
+    options.only_with("topic", &["partition"])?;
+    options.only_with("partition", &["offset"])?;
+    options.excludes("offset", &["from-beginning"])?;
+    options.excludes("partition", &["group"])?;
+    let (formatter, properties, start) = (Formatter::new(options)?, properties(options)?, start(options)?);
+    let mut consumer = patiently(&properties, || Consumer::builder(&properties).connect()).await?;
+    match (options.get("topic"), options.parsed("partition")?) {
+        (Some(topic), Some(partition)) => {
+            let at = TopicPartition::new(topic, partition);
+            consumer.assign([at.clone()])?;
+            consumer.seek(&at, start)?;
+        }
+        (Some(topic), None) => consumer.subscribe([topic])?,
+        (None, _) => consumer.subscribe_matching(&options.required::<String>("include")?)?,
+    }
+    let mut count = 0;
+    let outcome = tokio::select! {
+        biased;
+        () = interruption() => Err(Interrupted.into()),
+        outcome = read(options, &mut consumer, &formatter, &mut count) => outcome,
+    };
+    if let Err(error) = consumer.close().await {
+        say(format_args!("WARN the offsets are not committed: {error}"));
+    }
+    say(format_args!("Processed a total of {count} messages"));
+    if options.has("enable-systest-events") {
+        out!("shutdown_complete");
+    }
+    outcome
+}
+
+fn properties(options: &Options) -> Result<Properties> {
+    let mut all = options.client_properties(&[("client.id", "console-consumer")])?;
+    let reset = options.has("from-beginning").then_some("earliest");
+    for (option, key, wanted) in
+        [("group", "group.id", options.get("group")), ("from-beginning", "auto.offset.reset", reset)]
+    {
+        let Some(wanted) = wanted else { continue };
+        let given = all.get(key).unwrap_or(wanted);
+        ensure!(given == wanted, wrong_use(format!("--{option} and {key}={given} do not match")));
+        all = all.set(key, wanted);
+    }
+    Ok(options.on_top(all, &[("isolation-level", "isolation.level")]))
+}
+
+fn start(options: &Options) -> Result<Position> {
+    let default = if options.has("from-beginning") { "earliest" } else { "latest" };
+    match &*options.get("offset").unwrap_or(default).to_lowercase() {
+        "earliest" => Ok(Position::Beginning),
+        "latest" => Ok(Position::End),
+        text => (text.parse().ok().filter(|it| *it >= 0).map(Position::Offset))
+            .ok_or_else(|| wrong_use("--offset is earliest, latest, or a number from 0 on")),
+    }
+}
+
+async fn read(
+    options: &Options,
+    consumer: &mut Consumer,
+    formatter: &Formatter,
+    count: &mut u64,
+) -> Result<()> {
+    let limit = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
+    let (count_max, idle) = (
+        limit("max-messages")?.unwrap_or(u64::MAX),
+        limit("timeout-ms")?.map_or(Duration::MAX, Duration::from_millis),
+    );
+    let (mut text, mut outcome) = (Vec::new(), Ok(()));
+    while *count < count_max && outcome.is_ok() {
+        let polled = poll(consumer, idle).await;
+        let Ok(Some(records)) = polled else {
+            let late = || Exception::new("common.errors.Timeout", "no record within --timeout-ms");
+            let exception = polled.as_ref().err().map_or_else(late, Exception::of);
+            say(format_args!("ERROR Error processing message, terminating consumer process: {exception}"));
+            break;
+        };
+        let mut rest = records.iter().peekable();
+        text.clear();
+        while let Some(record) = rest.peek().filter(|_| *count < count_max) {
+            let length = text.len();
+            if let Err(error) = formatter.write(record, &mut text) {
+                text.truncate(length);
+                if !options.has("skip-message-on-error") {
+                    outcome = Err(error);
+                    break;
+                }
+                say(format_args!("ERROR Error processing message, skipping this message: {error}"));
+            }
+            *count += 1;
+            rest.next();
+        }
+        if std::io::stdout().write_all(&text).and_then(|()| std::io::stdout().flush()).is_err() {
+            say("Unable to write to standard out, closing consumer.");
+            unread(consumer, records.iter());
+            break;
+        }
+        unread(consumer, rest);
+    }
+    outcome
+}
+
+/// From bytes to text; `None` if they have the wrong length.
+type Deserializer = fn(&[u8]) -> Option<String>;
+
+fn deserializer(class: &str) -> Option<Deserializer> {
+    Some(
+        match class.strip_prefix("org.apache.kafka.common.serialization.")?.strip_suffix("Deserializer")? {
+            "String" | "UUID" => |it| Some(String::from_utf8_lossy(it).into_owned()),
+            "Short" => |it| Some(i16::from_be_bytes(it.try_into().ok()?).to_string()),
+            "Integer" => |it| Some(i32::from_be_bytes(it.try_into().ok()?).to_string()),
+            "Long" => |it| Some(i64::from_be_bytes(it.try_into().ok()?).to_string()),
+            "Float" => |it| Some(java::double(f32::from_be_bytes(it.try_into().ok()?))),
+            "Double" => |it| Some(java::double(f64::from_be_bytes(it.try_into().ok()?))),
+            _ => return None,
+        },
+    )
+}
+
+struct Formatter {
+    /// What is printed, in its order.
+    fields: Vec<(&'static str, Option<Deserializer>)>,
+    key_separator: String,
+    line_separator: String,
+    headers_separator: String,
+    null_literal: String,
+}
+
+impl Formatter {
+    fn new(options: &Options) -> Result<Self> {
+        let no_class = |class| options.refuse(class, "Java classes are not loaded");
+        let names: &[_] = match options.get("formatter") {
+            None | Some("org.apache.kafka.tools.consumer.DefaultMessageFormatter") => {
+                &["timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value"]
+            }
+            Some("org.apache.kafka.tools.consumer.NoOpMessageFormatter") => &[],
+            Some(class) => return Err(no_class(class)),
+        };
+        let properties = options.on_top(
+            options.properties("formatter-config", "formatter-property")?,
+            &[("key-deserializer", "key.deserializer"), ("value-deserializer", "value.deserializer")],
+        );
+        if let Some((key, _)) = properties.iter().find(|it| it.0.contains(".deserializer.")) {
+            return Err(options.refuse(key, "deserializers have no settings"));
+        }
+        let mut fields = Vec::new();
+        for &name in names {
+            if java::boolean(&properties, &format!("print.{name}")).unwrap_or(name == "value") {
+                let class = properties.get(&format!("{name}.deserializer"));
+                fields
+                    .push((name, class.map(|it| deserializer(it).ok_or_else(|| no_class(it))).transpose()?));
+            }
+        }
+        Ok(Self {
+            fields,
+            key_separator: or(properties.get("key.separator"), "\t"),
+            line_separator: or(properties.get("line.separator"), "\n"),
+            headers_separator: or(properties.get("headers.separator"), ","),
+            null_literal: or(properties.get("null.literal"), "null"),
+        })
+    }
+
+    fn write(&self, record: &ConsumedRecord<'_>, text: &mut Vec<u8>) -> Result<()> {
+        for (&(name, deserializer), number) in self.fields.iter().zip(1..) {
+            match name {
+                "value" => self.write_bytes(record.value(), deserializer, text)?,
+                "key" => self.write_bytes(record.key(), deserializer, text)?,
+                "timestamp" if record.is_log_append_time() => {
+                    write!(text, "LogAppendTime:{}", record.timestamp())?
+                }
+                "timestamp" => write!(text, "CreateTime:{}", record.timestamp())?,
+                "partition" => write!(text, "Partition:{}", record.partition())?,
+                "offset" => write!(text, "Offset:{}", record.offset())?,
+                "delivery" => text.extend(b"Delivery:NOT_PRESENT"),
+                // Kafka's tool prints no epoch, whatever the record has.
+                "epoch" => text.extend(b"Epoch:NOT_PRESENT"),
+                _ if record.headers().len() == 0 => text.extend(b"NO_HEADERS"),
+                _ => {
+                    for (index, (name, value)) in record.headers().enumerate() {
+                        let separator = if index == 0 { "" } else { &self.headers_separator };
+                        text.extend([separator.as_bytes(), name, b":"].into_iter().flatten());
+                        self.write_bytes(value, deserializer, text)?;
+                    }
+                }
+            }
+            let end = if number == self.fields.len() { &self.line_separator } else { &self.key_separator };
+            text.extend(end.as_bytes());
+        }
+        Ok(())
+    }
+
+    fn write_bytes(
+        &self,
+        bytes: Option<&[u8]>,
+        deserializer: Option<Deserializer>,
+        text: &mut Vec<u8>,
+    ) -> Result<()> {
+        if let Some((bytes, deserialize)) = bytes.zip(deserializer) {
+            let wrong = || {
+                Exception::new(
+                    "common.errors.Serialization",
+                    format!("{} bytes are no such number", bytes.len()),
+                )
+            };
+            text.extend(deserialize(bytes).ok_or_else(wrong)?.as_bytes());
+        } else {
+            text.extend(bytes.unwrap_or(self.null_literal.as_bytes()));
+        }
+        Ok(())
+    }
+}

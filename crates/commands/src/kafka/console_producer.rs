@@ -1,0 +1,255 @@
+//! `kafka-console-producer`. As Kafka's, it tells of a record that fails and goes on, unless `--sync` is given.
+
+use std::io::IsTerminal;
+
+use anyhow::{Result, ensure};
+use klamm_client::{BatchReport, Class, Error, Header, Producer, Properties, Record};
+use regex::bytes::Regex;
+
+use super::connect::patiently;
+use super::exception::Exception;
+use super::options::{Options, Syntax};
+use super::print::{out, write};
+use super::{Tool, java};
+use crate::exit::{Interrupted, interruption, say};
+use crate::produce::read_ahead;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-console-producer",
+    syntax: Syntax {
+        deprecated: &[
+            ("producer-property", "command-property"),
+            ("producer.config", "command-config"),
+            ("property", "reader-property"),
+        ],
+        deprecation: "Warning: --OLD is deprecated and will be removed in a future version. Use --NEW instead.",
+        ..Syntax::new("klamm produce", GRAMMAR)
+    },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --topic NAME: where the lines of stdin go
+    --sync: wait for each record, and stop at one that fails
+    --reader-property KEY=VALUE...: parse.key, key.separator, parse.headers, headers.*, null.marker, ignore.error
+    --reader-config FILE: the same from a file
+    --line-reader CLASS: only Kafka's LineMessageReader
+    --command-property KEY=VALUE...: a property of the producer
+    --compression-codec [CODEC]: compression.type; gzip without a value
+    --batch-size BYTES: batch.size
+    --max-partition-memory-bytes BYTES: batch.size; deprecated
+    --message-send-max-retries N: retries
+    --retry-backoff-ms MS: retry.backoff.ms
+    --timeout MS: linger.ms
+    --request-required-acks ACKS: acks
+    --request-timeout-ms MS: request.timeout.ms
+    --metadata-expiry-ms MS: metadata.max.age.ms
+    --max-block-ms MS: max.block.ms
+    --max-memory-bytes BYTES: buffer.memory
+    --socket-buffer-size BYTES: send.buffer.bytes";
+
+const KEYS_BY_OPTION: &[(&str, &str)] = &[
+    ("batch-size", "batch.size"),
+    ("max-partition-memory-bytes", "batch.size"),
+    ("message-send-max-retries", "retries"),
+    ("retry-backoff-ms", "retry.backoff.ms"),
+    ("timeout", "linger.ms"),
+    ("request-required-acks", "acks"),
+    ("request-timeout-ms", "request.timeout.ms"),
+    ("metadata-expiry-ms", "metadata.max.age.ms"),
+    ("max-block-ms", "max.block.ms"),
+    ("max-memory-bytes", "buffer.memory"),
+    ("socket-buffer-size", "send.buffer.bytes"),
+];
+
+/// Above the 100 MiB that brokers take in one request; it bounds the memory for an input without line ends.
+const LINE_BYTES_MAX: usize = 256 << 20;
+
+async fn run(options: &Options) -> Result<()> {
+    let topic: String = options.required("topic")?;
+    if options.get("line-reader").is_some_and(|class| class != "org.apache.kafka.tools.LineMessageReader") {
+        return Err(options.refuse("--line-reader", "Java classes are not loaded"));
+    }
+    if options.has("max-partition-memory-bytes") {
+        out!(
+            "Warning: --max-partition-memory-bytes is deprecated and will be removed in Apache Kafka 5.0. \
+             Use --batch-size instead."
+        );
+    }
+    let reader = Reader::new(&options.properties("reader-config", "reader-property")?)?;
+    let mut properties =
+        options.on_top(options.client_properties(&[("client.id", "console-producer")])?, KEYS_BY_OPTION);
+    if let Some(codec) = options.get("compression-codec") {
+        properties = properties.set("compression.type", if codec.is_empty() { "gzip" } else { codec });
+    }
+    let report = |it: &BatchReport| {
+        if let Err(error) = it.result() {
+            tell(&it.partition().topic, it.record_count(), &error.cause);
+        }
+    };
+    let producer =
+        patiently(&properties, || Producer::builder(&properties).on_delivery(report).connect()).await?;
+    let send = async |line: &[u8], number| {
+        let Fields { headers, key, value } = reader.read(line, number)?;
+        match producer.enqueue(Record::to(&topic).key(key).value(value).headers(&headers)).await {
+            queued if options.has("sync") => _ = queued?.await.map_err(|error| error.cause)?,
+            Err(error) if error.class() == Class::Fatal && error.code().is_none() => return Err(error.into()),
+            Err(error) => tell(&topic, 1, &error),
+            Ok(_) => {}
+        }
+        Ok(())
+    };
+    let outcome = tokio::select! {
+        outcome = each_line(send) => outcome,
+        () = interruption() => Err(Interrupted.into()),
+    };
+    // `report` has told of each failure.
+    let _ = producer.flush().await;
+    outcome
+}
+
+fn tell(topic: &str, record_count: usize, error: &Error) {
+    say(format_args!(
+        "ERROR Error when sending message to topic {topic} ({record_count} of them): {}",
+        Exception::of(error)
+    ));
+}
+
+/// As in Java, a line ends with `\n`, `\r` or both.
+async fn each_line(handle: impl AsyncFn(&[u8], u64) -> Result<()>) -> Result<()> {
+    let is_typed = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    let (mut chunks, mut line, mut number, mut last_end) = (read_ahead(None), Vec::new(), 1, b'\n');
+    loop {
+        if is_typed {
+            write(">");
+        }
+        let Some(chunk) = chunks.recv().await.transpose()? else { break };
+        let mut start = 0;
+        for end in memchr::memchr2_iter(b'\n', b'\r', &chunk) {
+            line.extend_from_slice(&chunk[start..end]);
+            if !(line.is_empty() && [last_end, chunk[end]] == *b"\r\n") {
+                handle(&line, number).await?;
+                number += 1;
+            }
+            line.clear();
+            (start, last_end) = (end + 1, chunk[end]);
+        }
+        line.extend_from_slice(&chunk[start..]);
+        ensure!(line.len() <= LINE_BYTES_MAX, "line {number} has no end within {LINE_BYTES_MAX} bytes");
+    }
+    if line.is_empty() { Ok(()) } else { handle(&line, number).await }
+}
+
+/// Takes a line apart into headers, key and value.
+struct Reader {
+    /// `None` if lines have no headers.
+    headers_delimiter: Option<String>,
+    /// `None` if lines have no key.
+    key_separator: Option<String>,
+    headers_separator: Regex,
+    headers_key_separator: String,
+    null_marker: Option<String>,
+    ignores_errors: bool,
+}
+
+#[derive(Debug, PartialEq)]
+struct Fields<'a> {
+    headers: Vec<Header<'a>>,
+    key: Option<&'a [u8]>,
+    value: Option<&'a [u8]>,
+}
+
+impl Reader {
+    fn new(properties: &Properties) -> Result<Self> {
+        let is_on = |key| java::boolean(properties, key) == Some(true);
+        let all = [
+            ("key.separator", "\t"),
+            ("headers.delimiter", "\t"),
+            ("headers.separator", ","),
+            ("headers.key.separator", ":"),
+        ]
+        .map(|(key, default)| properties.get(key).unwrap_or(default));
+        let ([after_key, after_headers, between, within], null_marker) = (all, properties.get("null.marker"));
+        ensure!(
+            after_headers != between && after_headers != within && between != within,
+            "headers.delimiter, headers.separator and headers.key.separator may not be equal"
+        );
+        ensure!(
+            null_marker.is_none_or(|it| !all.contains(&it)),
+            "null.marker and a separator may not be equal"
+        );
+        Ok(Self {
+            headers_delimiter: is_on("parse.headers").then(|| after_headers.to_owned()),
+            key_separator: is_on("parse.key").then(|| after_key.to_owned()),
+            headers_separator: Regex::new(between)?,
+            headers_key_separator: within.to_owned(),
+            null_marker: null_marker.map(str::to_owned),
+            ignores_errors: is_on("ignore.error"),
+        })
+    }
+
+    fn read<'a>(&self, line: &'a [u8], number: u64) -> Result<Fields<'a>> {
+        let split = |text: &'a [u8], separator: Option<&str>, what| match separator
+            .map(|it| (memchr::memmem::find(text, it.as_bytes()), it.len()))
+        {
+            Some((Some(index), length)) => Ok(Some((&text[..index], &text[index + length..]))),
+            Some((None, _)) if !self.ignores_errors => {
+                let line = String::from_utf8_lossy(line);
+                Err(Exception::new(
+                    "common.Kafka",
+                    format!("No {what} found on line number {number}: '{line}'"),
+                ))
+            }
+            _ => Ok(None),
+        };
+        let unless_null =
+            |text: &'a [u8]| self.null_marker.as_ref().is_none_or(|it| it.as_bytes() != text).then_some(text);
+        let (block, rest) = split(line, self.headers_delimiter.as_deref(), "headers delimiter")?.unzip();
+        let (key, value) =
+            split(rest.unwrap_or(line), self.key_separator.as_deref(), "key separator")?.unzip();
+        let mut pairs: Vec<_> =
+            block.and_then(unless_null).iter().flat_map(|it| self.headers_separator.split(it)).collect();
+        // Java's `split` drops what is empty at the end.
+        while pairs.len() > 1 && pairs.pop_if(|it| it.is_empty()).is_some() {}
+        let header = |pair| {
+            let (name, value) =
+                split(pair, Some(&self.headers_key_separator), "header key separator")?.unzip();
+            ensure!(name.and_then(unless_null) == name, "line {number}: the name of a header cannot be null");
+            Ok((name.unwrap_or(pair), value.and_then(unless_null)))
+        };
+        Ok(Fields {
+            headers: pairs.into_iter().map(header).collect::<Result<_>>()?,
+            key: key.and_then(unless_null),
+            value: unless_null(value.or(rest).unwrap_or(line)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_have_headers_keys_and_nulls() {
+        let properties =
+            Properties::new().set("parse.key", true).set("parse.headers", true).set("null.marker", "N");
+        let strict = Reader::new(&properties).unwrap();
+        assert_eq!(
+            strict.read(b"a:1:2,b:N,\tN\tv\tw", 1).unwrap(),
+            Fields { headers: vec![(b"a", Some(b"1:2")), (b"b", None)], key: None, value: Some(b"v\tw") }
+        );
+        assert!(
+            strict
+                .read(b"a:1\tv", 7)
+                .unwrap_err()
+                .to_string()
+                .contains("No key separator found on line number 7")
+        );
+        let lenient = Reader::new(&properties.set("ignore.error", true)).unwrap();
+        assert_eq!(
+            lenient.read(b"v", 1).unwrap(),
+            Fields { headers: Vec::new(), key: None, value: Some(b"v") }
+        );
+    }
+}

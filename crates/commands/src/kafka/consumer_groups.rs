@@ -1,0 +1,210 @@
+//! `kafka-consumer-groups`. As Kafka's, it prints most failures on stdout and ends with 0.
+
+mod describe;
+mod reset;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use klamm_client::admin::GroupListing;
+use klamm_client::{Admin, Error, ErrorCode, Partitions, TopicPartition};
+
+use super::connect::patiently;
+use super::exception::Exception;
+use super::options::{Options, Syntax, parse};
+use super::print::Width::{Fit, Fixed};
+use super::print::{capitalized, cells, joined, or, out, table};
+use super::{Tool, groups, java};
+use crate::exit::{WrongUse, wrong_use};
+use crate::session::Selection;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-consumer-groups",
+    syntax: Syntax::new("klamm group", GRAMMAR),
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --list: print the names of consumer groups
+    --describe: print their offsets, members or state
+    --delete: delete groups without members
+    --delete-offsets: forget a group's offsets of some topics
+    --reset-offsets: move the offsets of groups without members
+    --validate-regex REGEX: check a pattern for a subscription
+    --group ID...: which group
+    --all-groups: or all
+    --topic NAME[:0,1]...: which topic, or which partitions of it
+    --all-topics: or all that the group has offsets of
+    --offsets: describe offsets and lag, which is the default
+    --members: describe members
+    --state [STATES]: describe the state; or list states, or only groups in these
+    --type [TYPES]: list types, or only groups of these
+    --verbose: describe epochs and assignments too
+    --to-earliest: reset to the first record
+    --to-latest: to the end
+    --to-current: to what is committed
+    --to-offset N: to that offset
+    --to-datetime 2026-01-31T12:00:00.000: to that time, in UTC unless it has an offset
+    --by-duration PT2H: to so long ago
+    --shift-by N: forward, or back if negative
+    --from-file FILE: to what --export has written
+    --dry-run: only show the new offsets
+    --execute: commit them
+    --export: print them as CSV
+    --timeout MS: how long to try";
+
+const STATES: [&str; 7] =
+    ["Dead", "CompletingRebalance", "Empty", "Stable", "Assigning", "Reconciling", "PreparingRebalance"];
+
+async fn run(options: &Options) -> Result<()> {
+    let action = options.exactly_one(&[
+        "list",
+        "describe",
+        "delete",
+        "reset-offsets",
+        "delete-offsets",
+        "validate-regex",
+    ])?;
+    if let Some(pattern) = options.get("validate-regex") {
+        let problem =
+            regex::Regex::new(pattern).err().map(|it| or(it.to_string().rsplit("error: ").next(), ""));
+        out!(
+            "The regular expression `{pattern}` is {}.",
+            or(problem.map(|it| format!("invalid: {it}")), "valid")
+        );
+        return Ok(());
+    }
+    check(options, action)?;
+    match act(options, action).await {
+        Err(error)
+            if !error.is::<WrongUse>() && !matches!(error.downcast_ref(), Some(Error::Config { .. })) =>
+        {
+            let cause =
+                error.downcast_ref().map_or_else(|| error.to_string(), |it| Exception::of(it).to_string());
+            out!("\nError: Executing consumer group command failed due to {cause}");
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+fn check(options: &Options, action: &str) -> Result<()> {
+    options.required::<String>("bootstrap-server")?;
+    if action != "list" {
+        options.exactly_one(&["group", "all-groups"])?;
+        ensure!(
+            options.list::<String>("state")?.is_empty(),
+            wrong_use("--state takes a value with --list only")
+        );
+    }
+    options.excludes("group", &["list"])?;
+    options.excludes("topic", &["list", "describe", "delete"])?;
+    options.excludes("dry-run", &["execute", "delete", "delete-offsets"])?;
+    options.only_with("group", &["delete-offsets"])?;
+    options.only_with("topic", &["delete-offsets"])?;
+    options.at_most_one(&["members", "offsets", "state"]).map(drop)
+}
+
+async fn act(options: &Options, action: &str) -> Result<()> {
+    let properties = options.client_properties(&[("default.api.timeout.ms", "30000")])?;
+    let properties = options.on_top(properties, &[("timeout", "default.api.timeout.ms")]);
+    let (admin, mut ids) =
+        (patiently(&properties, || Admin::connect(&properties)).await?, options.all("group"));
+    let mut listed = if ids.is_empty() { groups::list(&admin).await? } else { Vec::new() };
+    listed.retain(groups::is_of_consumers);
+    ids.extend(listed.iter().map(|it| &*it.group_id));
+    match (action, &ids[..]) {
+        ("list", _) => list(options, &listed),
+        ("describe", _) => describe::run(options, &admin, &ids).await,
+        ("reset-offsets", _) => reset::run(options, &admin, &ids).await,
+        ("delete", _) => delete(&admin, &ids).await,
+        (_, [id]) => delete_offsets(options, &admin, id).await,
+        _ => Err(wrong_use("--delete-offsets takes one --group")),
+    }
+}
+
+fn list(options: &Options, groups: &[GroupListing]) -> Result<()> {
+    let filter = |name: &str, valid: &[&str]| {
+        let wanted: Vec<String> = options.list(name)?;
+        if let Some(wrong) =
+            wanted.iter().find(|it| !valid.iter().any(|valid| valid.eq_ignore_ascii_case(it)))
+        {
+            return Err(wrong_use(format!(
+                "Invalid {name} list '{wrong}'. Valid {name}s are: {}",
+                valid.join(", ")
+            )));
+        }
+        Ok(move |value: &str| wanted.is_empty() || wanted.iter().any(|it| it.eq_ignore_ascii_case(value)))
+    };
+    let (takes_state, takes_type) = (filter("state", &STATES)?, filter("type", &["Classic", "Consumer"])?);
+    let groups = groups.iter().filter(|it| takes_state(&it.state) && takes_type(&it.group_type));
+    let [shows_type, shows_state] = ["type", "state"].map(|name| options.has(name));
+    if shows_type || shows_state {
+        let rows: Vec<_> =
+            groups.map(|it| cells![it.group_id, capitalized(&it.group_type), it.state]).collect();
+        let width = rows.iter().map(|row| row[0].chars().count()).fold(15, usize::max) + 10;
+        let columns = [
+            ("GROUP", Fixed(width)),
+            ("TYPE", Fixed(20).when(shows_type)),
+            ("STATE", Fixed(20).when(shows_state)),
+        ];
+        out!("{}", table(&columns, &rows));
+    } else {
+        groups.for_each(|it| out!("{}", it.group_id));
+    }
+    Ok(())
+}
+
+async fn delete(admin: &Admin, ids: &[&str]) -> Result<()> {
+    let results = java::hash_order(admin.delete_groups(ids).await?, |it| java::hash(&it.0));
+    let deleted = joined(results.iter().filter(|it| it.1.is_ok()).map(|it| format!("'{}'", it.0)), ", ");
+    if results.iter().all(|it| it.1.is_ok()) {
+        out!("Deletion of requested consumer groups ({deleted}) was successful.");
+        return Ok(());
+    }
+    out!("\nError: Deletion of some consumer groups failed:");
+    for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {
+        out!("* Group '{id}' could not be deleted due to: {}", Exception::of(&error));
+    }
+    if !deleted.is_empty() {
+        out!("\nThese consumer groups were deleted successfully: {deleted}");
+    }
+    Ok(())
+}
+
+fn selections(options: &Options) -> Result<Vec<Selection>> {
+    options.all("topic").into_iter().map(|it| parse("topic", it)).collect()
+}
+
+async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()> {
+    let (mut wanted, mut results) = (Partitions::new(), BTreeMap::new());
+    for Selection { topic, partitions } in selections(options)? {
+        wanted.extend(partitions.iter().map(|number| TopicPartition::new(&topic, *number)));
+        if partitions.is_empty() {
+            match admin.describe_topics([&topic]).await?.one() {
+                Ok(it) => wanted.extend(it.topic_partitions()),
+                Err(error) => _ = results.insert(TopicPartition::new(topic, -1), Err(error)),
+            }
+        }
+    }
+    let deleted = admin.delete_group_offsets(id, wanted).await?;
+    let of_group =
+        [ErrorCode::GROUP_ID_NOT_FOUND, ErrorCode::GROUP_AUTHORIZATION_FAILED, ErrorCode::NON_EMPTY_GROUP];
+    match deleted.clone().all() {
+        Ok(_) => out!("Request succeeded for deleting offsets from group {id}."),
+        Err(error) if error.code().is_some_and(|it| of_group.contains(&it)) => {
+            out!("\nError: {}", Exception::of(&error).message)
+        }
+        Err(_) => out!("\nError: Encountered some partition-level error, see the follow-up details."),
+    }
+    results.extend(deleted);
+    let rows = results.into_iter().map(|(at, result)| {
+        let status = or(result.err().map(|it| format!("Error: {}", Exception::of(&it))), "Successful");
+        cells![at.topic, or(Some(at.partition).filter(|it| *it >= 0), "-"), status]
+    });
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by_cached_key(|row| row[..2].concat());
+    out!("\n{}", table(&[("TOPIC", Fit(15)), ("PARTITION", Fixed(10)), ("STATUS", Fixed(15))], &rows));
+    Ok(())
+}

@@ -1,0 +1,162 @@
+//! `kafka-consumer-groups --describe`: a table for each group.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use klamm_client::admin::{Broker, GroupDescription};
+use klamm_client::{Admin, Offsets, Partitions, Position, TopicPartition};
+
+use crate::exit::say;
+use crate::kafka::options::Options;
+use crate::kafka::print::Width::{Fit, Fixed};
+use crate::kafka::print::{cells, joined, or, out, table};
+
+pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
+    let (groups, is_verbose) = (admin.describe_groups(ids).await?.all()?, options.has("verbose"));
+    let (mut committed, mut ends) = (BTreeMap::new(), BTreeMap::new());
+    if !options.has("members") && !options.has("state") {
+        committed = admin.group_offsets(ids).await?.all()?;
+        let assigned = groups.values().flat_map(|it| &it.members).flat_map(|it| &it.assignment);
+        ends =
+            end_offsets(admin, committed.values().flat_map(Offsets::keys).chain(assigned).collect()).await?;
+    }
+    for (id, group) in &groups {
+        match &*group.state {
+            "Empty" => say(format_args!("\nConsumer group '{id}' has no active members.")),
+            "Stable" => {}
+            _ => say(format_args!("\nWarning: Consumer group '{id}' is rebalancing.")),
+        }
+        if let Some(committed) = committed.get(id) {
+            print_offsets(id, group, committed, &ends, is_verbose);
+        } else if options.has("state") {
+            print_state(id, group, &admin.group_coordinator(id).await?, is_verbose);
+        } else {
+            print_members(id, group, is_verbose);
+        }
+    }
+    Ok(())
+}
+
+/// A partition without a leader is left out, and not waited for.
+async fn end_offsets(
+    admin: &Admin,
+    partitions: Vec<&TopicPartition>,
+) -> Result<BTreeMap<TopicPartition, i64>> {
+    let topics = admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes();
+    let leader = |at: &TopicPartition| {
+        topics.get(&*at.topic)?.partitions.get(usize::try_from(at.partition).ok()?)?.leader
+    };
+    Ok(admin
+        .offsets(partitions.into_iter().filter(|at| leader(at).is_some()).cloned(), Position::End)
+        .await?
+        .all()?)
+}
+
+fn print_offsets(
+    id: &str,
+    group: &GroupDescription,
+    committed: &Offsets,
+    ends: &BTreeMap<TopicPartition, i64>,
+    is_verbose: bool,
+) {
+    let mut members = Vec::from_iter(&group.members);
+    members.sort_by_key(|it| Reverse(it.assignment.len()));
+    let assigned =
+        members.iter().flat_map(|member| member.assignment.iter().map(move |at| (at, Some(member))));
+    let others = committed.keys().filter(|at| !members.iter().any(|it| it.assignment.contains(at)));
+    let rows = assigned.chain(others.map(|at| (at, None))).map(|(at, member)| {
+        let (offset, end) = (committed.get(at).map(|it| it.offset), ends.get(at).copied());
+        let mut row =
+            cells![id, at.topic, at.partition, or(committed.get(at).and_then(|it| it.leader_epoch), "-")];
+        row.extend([offset, end, end.zip(offset).map(|it| it.0.saturating_sub(it.1))].map(|it| or(it, "-")));
+        row.extend(member.map_or(["-"; 3], |it| [&it.member_id, &it.host, &it.client_id]).map(str::to_owned));
+        row
+    });
+    let columns = [
+        ("GROUP", Fit(15)),
+        ("TOPIC", Fit(15)),
+        ("PARTITION", Fixed(10)),
+        ("LEADER-EPOCH", Fixed(15).when(is_verbose)),
+        ("CURRENT-OFFSET", Fixed(15)),
+        ("LOG-END-OFFSET", Fixed(15)),
+        ("LAG", Fixed(15)),
+        ("CONSUMER-ID", Fit(15)),
+        ("HOST", Fit(15)),
+        ("CLIENT-ID", Fixed(0)),
+    ];
+    let rows = Vec::from_iter(rows);
+    if !rows.is_empty() {
+        out!("\n{}", table(&columns, &rows));
+    }
+}
+
+fn print_members(id: &str, group: &GroupDescription, is_verbose: bool) {
+    let members = &group.members;
+    let is_migrating = members.iter().any(|it| it.is_classic) && members.iter().any(|it| !it.is_classic);
+    let columns = [
+        ("GROUP", Fit(15)),
+        ("CONSUMER-ID", Fit(15)),
+        ("GROUP-INSTANCE-ID", Fit(17).when(members.iter().any(|it| it.instance_id.is_some()))),
+        ("HOST", Fit(15)),
+        ("CLIENT-ID", Fit(15)),
+        ("#PARTITIONS", Fixed(if is_verbose { 15 } else { 16 })),
+        ("CURRENT-EPOCH", Fixed(15).when(is_verbose)),
+        ("CURRENT-ASSIGNMENT", Fit(20).when(is_verbose)),
+        ("TARGET-EPOCH", Fixed(15).when(is_verbose)),
+        ("TARGET-ASSIGNMENT", Fit(20).when(is_verbose)),
+        ("UPGRADED", Fixed(0).when(is_verbose && is_migrating)),
+    ];
+    let rows = members.iter().map(|it| {
+        cells![
+            id,
+            it.member_id,
+            or(it.instance_id.as_ref(), ""),
+            it.host,
+            it.client_id,
+            it.assignment.len(),
+            or(it.epoch, "-"),
+            assignment(&it.assignment),
+            or(group.epochs.map(|it| it.1), "-"),
+            or(it.target.as_ref().map(assignment), "-"),
+            !it.is_classic
+        ]
+    });
+    out!("\n{}", table(&columns, &Vec::from_iter(rows)));
+}
+
+/// `a:0,1;b:0`.
+fn assignment(partitions: &Partitions) -> String {
+    let all = Vec::from_iter(partitions);
+    let topics = all.chunk_by(|a, b| a.topic == b.topic);
+    let text = joined(
+        topics.map(|it| format!("{}:{}", it[0].topic, joined(it.iter().map(|at| at.partition), ","))),
+        ";",
+    );
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
+fn print_state(id: &str, group: &GroupDescription, coordinator: &Broker, is_verbose: bool) {
+    let columns = [
+        ("GROUP", Fit(15)),
+        ("COORDINATOR (ID)", Fit(25)),
+        ("ASSIGNMENT-STRATEGY", Fixed(20)),
+        ("STATE", Fixed(20)),
+        ("GROUP-EPOCH", Fixed(15).when(is_verbose)),
+        ("TARGET-ASSIGNMENT-EPOCH", Fixed(25).when(is_verbose)),
+        ("#MEMBERS", Fixed(0)),
+    ];
+    let coordinator = format!("{}:{}  ({})", coordinator.host, coordinator.port, coordinator.id);
+    let (assignor, epochs) =
+        (if group.assignor.is_empty() { "-" } else { &group.assignor }, group.epochs.unzip());
+    let row = cells![
+        id,
+        coordinator,
+        assignor,
+        group.state,
+        or(epochs.0, "-"),
+        or(epochs.1, "-"),
+        group.members.len()
+    ];
+    out!("\n{}", table(&columns, &[row]));
+}

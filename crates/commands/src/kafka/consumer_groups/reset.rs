@@ -1,0 +1,183 @@
+//! `kafka-consumer-groups --reset-offsets`. Nothing is committed without `--execute`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
+
+use crate::exit::{say, wrong_use};
+use crate::group::read_offsets;
+use crate::kafka::exception::Exception;
+use crate::kafka::java;
+use crate::kafka::options::Options;
+use crate::kafka::print::Width::{Fit, Fixed};
+use crate::kafka::print::{cells, joined, out, table};
+use crate::session::{partitions_of, read_text};
+use crate::spec::{self, Spec};
+
+const SCENARIOS: [&str; 8] = [
+    "to-offset",
+    "shift-by",
+    "to-datetime",
+    "by-duration",
+    "to-earliest",
+    "to-latest",
+    "to-current",
+    "from-file",
+];
+
+type Plan = BTreeMap<TopicPartition, i64>;
+
+pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
+    let (scenario, mut rows) = (options.exactly_one(&SCENARIOS)?, Vec::new());
+    if scenario != "from-file" {
+        options.exactly_one(&["topic", "all-topics"])?;
+    }
+    if !options.has("dry-run") && !options.has("execute") {
+        say("WARN: No action will be performed as the --execute option is missing.");
+    }
+    for (id, described) in java::hash_order(admin.describe_groups(ids).await?, |it| java::hash(&it.0)) {
+        match described.map(|it| it.state) {
+            Ok(state) if state != "Empty" => {
+                out!(
+                    "\nError: Assignments can only be reset if the group '{id}' is inactive, but the current state is {state}."
+                );
+                continue;
+            }
+            Err(error) if error.code() != Some(ErrorCode::GROUP_ID_NOT_FOUND) => return Err(error.into()),
+            _ => {}
+        }
+        let plan =
+            java::hash_order(plan(options, scenario, admin, &id).await?, |it| java::partition_hash(&it.0));
+        rows.extend(plan.iter().map(|(at, offset)| cells![id, at.topic, at.partition, offset]));
+        if options.has("execute") {
+            admin
+                .alter_group_offsets(&id, plan.into_iter().map(|(at, offset)| (at, offset.into())).collect())
+                .await?
+                .all()?;
+        }
+    }
+    if options.has("export") {
+        let first = usize::from(options.all("group").len() == 1);
+        out!(
+            "{}",
+            joined(rows.iter().map(|row| joined(row[first..].iter().map(|it| quoted(it)), ",") + "\n"), "")
+        );
+    } else {
+        out!(
+            "\n{}",
+            table(
+                &[("GROUP", Fit(15)), ("TOPIC", Fit(15)), ("PARTITION", Fixed(10)), ("NEW-OFFSET", Fixed(0))],
+                &rows
+            )
+        );
+    }
+    Ok(())
+}
+
+async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Result<Plan> {
+    let value = options.get(scenario).unwrap_or_default();
+    if scenario == "from-file" {
+        let wanted = read_offsets(&read_text(value.as_ref())?, id)?;
+        if wanted.is_empty() {
+            out!("\nError: No reset plan for group {id} found.");
+        }
+        return Ok(spec::within(admin, &wanted.keys().cloned().collect(), |at, _| wanted[at]).await?);
+    }
+    let current = admin.group_offsets([id]).await?.one()?;
+    let partitions = if options.has("topic") {
+        selected(options, admin).await?
+    } else {
+        current.keys().cloned().collect()
+    };
+    let place = match scenario {
+        "to-offset" => Position::Offset(options.required(scenario)?),
+        "to-earliest" => Position::Beginning,
+        "to-latest" | "to-current" => Position::End,
+        "shift-by" => {
+            let shift = options.required(scenario)?;
+            if let Some(at) = partitions.iter().find(|at| !current.contains_key(at)) {
+                return Err(wrong_use(format!(
+                    "Cannot shift offset for partition {at} since there is no current committed offset"
+                )));
+            }
+            return Ok(
+                spec::within(admin, &partitions, |at, _| current[at].offset.saturating_add(shift)).await?
+            );
+        }
+        _ => {
+            let time_ms = if scenario == "by-duration" { ago_ms(value) } else { datetime_ms(value) };
+            return at_time(
+                admin,
+                partitions,
+                time_ms.with_context(|| format!("an unreadable --{scenario}: {value}"))?,
+            )
+            .await;
+        }
+    };
+    let mut plan = Spec::At(place).resolve(admin, &partitions).await?;
+    if scenario == "to-current" {
+        plan.extend(
+            current.into_iter().filter(|it| partitions.contains(&it.0)).map(|(at, it)| (at, it.offset)),
+        );
+    }
+    Ok(plan)
+}
+
+async fn selected(options: &Options, admin: &Admin) -> Result<Partitions> {
+    let selections = super::selections(options)?;
+    let named = selections
+        .iter()
+        .flat_map(|it| it.partitions.iter().map(|number| TopicPartition::new(&it.topic, *number)));
+    let named = Partitions::from_iter(named);
+    let existing = crate::moves::current(admin, &named).await?;
+    let missing = joined(named.iter().filter(|at| !existing.contains_key(at)), ",");
+    ensure!(missing.is_empty(), "The partitions \"{missing}\" do not exist");
+    // Here Kafka prints no class.
+    partitions_of(admin, &selections).await.map_err(|error| anyhow!(Exception::behind(&error).message))
+}
+
+async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<Plan> {
+    // The ends first: a record that comes between the two questions is not passed over.
+    let mut plan = admin.offsets(partitions.clone(), Position::End).await?.all()?;
+    let found =
+        admin.offsets_for_times(partitions.into_iter().map(|at| (at, time_ms.max(0))).collect()).await?;
+    for (at, found) in java::hash_order(found.all()?, |it| java::partition_hash(&it.0)) {
+        match found {
+            Some(found) => _ = plan.insert(at, found.offset),
+            None => out!(
+                "\nWarn: Partition {} from topic {} is empty. Falling back to latest known offset.",
+                at.partition,
+                at.topic
+            ),
+        }
+    }
+    Ok(plan)
+}
+
+fn ago_ms(duration: &str) -> Option<i64> {
+    spec::time_ms(duration).ok().filter(|_| duration.starts_with(['P', 'p']))
+}
+
+/// In UTC unless it says otherwise, whatever this machine's zone is.
+fn datetime_ms(text: &str) -> Option<i64> {
+    text.parse().or_else(|_| format!("{text}Z").parse()).ok().map(jiff::Timestamp::as_millisecond)
+}
+
+/// Jackson, which writes Kafka's CSV, quotes a long cell without looking at it.
+fn quoted(cell: &str) -> String {
+    let is_plain = cell.len() <= 24 && cell.chars().all(|letter| letter > ',');
+    if is_plain { cell.to_owned() } else { format!("\"{}\"", cell.replace('"', "\"\"")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_without_an_offset_is_utc() {
+        let times = ["1970-01-01T00:00:01.500", "1970-01-01T01:00:01.500+01:00", "1970-01-01"];
+        assert_eq!(times.map(datetime_ms), [Some(1_500), Some(1_500), None]);
+        assert_eq!(["PT1H", "3600"].map(|it| ago_ms(it).is_some()), [true, false]);
+    }
+}

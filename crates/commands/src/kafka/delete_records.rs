@@ -1,0 +1,34 @@
+//! `kafka-delete-records`. As Kafka's, it ends with 0 when single partitions are refused.
+
+use anyhow::{Context, Result};
+
+use super::exception::Exception;
+use super::options::{Options, Syntax};
+use super::print::out;
+use super::{Tool, java, json};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-delete-records",
+    syntax: Syntax::new("klamm topic trim", GRAMMAR),
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = r#"
+    --offset-json-file FILE: what is kept begins at {"partitions":[{"topic":"t","partition":0,"offset":7}]}"#;
+
+async fn run(options: &Options) -> Result<()> {
+    let file = json::read(options, "offset-json-file")?;
+    let offsets = json::partitions(&file)?.into_iter().map(|(at, it)| Some((at, it["offset"].as_i64()?)));
+    let offsets = offsets.collect::<Option<_>>().context("each partition needs an offset")?;
+    out!("Executing records delete operation");
+    let results = options.admin().await?.delete_records(offsets).await?;
+    out!("Records delete operation completed:");
+    for (at, result) in java::hash_order(results, |it| java::partition_hash(&it.0)) {
+        match result {
+            Ok(offset) => out!("partition: {at}\tlow_watermark: {offset}"),
+            Err(error) => out!("partition: {at}\terror: {}", Exception::of(&error)),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,129 @@
+//! `kafka-e2e-latency`: one record at a time, from the call that sends to the poll that has it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use klamm_client::{Consumer, NewTopic, Position, Producer, Record};
+
+use super::Tool;
+use super::console_consumer::poll;
+use super::java;
+use super::options::{Options, Syntax};
+use super::print::out;
+use super::producer_perf_test::size;
+use crate::exit::wrong_use;
+use crate::load::{Latencies, Values};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-e2e-latency",
+    syntax: Syntax { takes_operands: true, ..Syntax::new("klamm bench latency", GRAMMAR) },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --topic NAME: one that nobody else writes to; it is made if it is missing
+    --num-records N: how many records
+    --producer-acks ACKS: 1 or all
+    --record-size BYTES: of each value
+    --record-key-size BYTES: of each key
+    --num-headers N: how many headers
+    --record-header-key-size BYTES: of each one's name
+    --record-header-size BYTES: of each one's value; -1 for null";
+
+/// What the words mean in the form without names.
+const POSITIONS: [&str; 6] = [
+    "--bootstrap-server",
+    "--topic",
+    "--num-records",
+    "--producer-acks",
+    "--record-size",
+    "--command-config",
+];
+
+/// Kafka's.
+const POLL_LIMIT: Duration = Duration::from_secs(60);
+
+async fn run(options: &Options) -> Result<()> {
+    if options.operands.is_empty() {
+        return measure(options).await;
+    }
+    ensure!(
+        options.given.is_empty() && matches!(options.operands.len(), 5 | 6),
+        wrong_use("Invalid number of arguments")
+    );
+    out!(
+        "WARNING: Positional argument usage is deprecated and will be removed in Apache Kafka 5.0. \
+         Please use named arguments instead: {}",
+        POSITIONS.join(", ")
+    );
+    let words: Vec<_> =
+        POSITIONS.into_iter().zip(&options.operands).flat_map(|(name, value)| [name, value]).collect();
+    measure(&TOOL.syntax.parse(&words)?).await
+}
+
+async fn measure(options: &Options) -> Result<()> {
+    let (topic, count) = (
+        options.required::<String>("topic")?,
+        options.required::<std::num::NonZeroU64>("num-records")?.get(),
+    );
+    options.required::<usize>("record-size")?;
+    let letters = |name| size(options, name).map(|size_bytes| vec![b'A'; size_bytes]);
+    let (values, keys) =
+        (Values::new(size(options, "record-size")?), Values::new(size(options, "record-key-size")?));
+    let header_name = letters("record-header-key-size")?;
+    let header_value = (options.get("record-header-size") != Some("-1"))
+        .then(|| letters("record-header-size"))
+        .transpose()?;
+    let headers = vec![
+        (&header_name[..], header_value.as_deref());
+        options.parsed::<u16>("num-headers")?.unwrap_or(0).into()
+    ];
+    let (producer, mut consumer) = connect(options, &topic).await?;
+    let (mut latencies, mut sum_ms) = (Latencies::default(), 0.0);
+    for number in 0..count {
+        let (key, value, began) =
+            (Some(keys.get(number)).filter(|it| !it.is_empty()), values.get(number), Instant::now());
+        producer
+            .send(Record::to(&topic).key(key).value(value).headers(&headers))
+            .await
+            .map_err(|error| error.cause)?;
+        let records =
+            poll(&mut consumer, POLL_LIMIT).await?.context("the record did not arrive within a minute")?;
+        let latency = began.elapsed();
+        ensure!(
+            records.iter().map(|it| (it.key(), it.value())).eq([(key, Some(value))]),
+            "what was read is not what was sent: nobody else may write to {topic}"
+        );
+        let latency_ms = latency.as_nanos() as f64 / 1e6;
+        if number % 1_000 == 0 {
+            out!("{number}\t{}", java::double(latency_ms));
+        }
+        latencies.add(latency);
+        sum_ms += latency_ms;
+    }
+    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|share| latencies.quantile_ms(share) as u64);
+    out!("Avg latency: {:.4} ms", sum_ms / count as f64);
+    out!("Percentiles: 50th = {p50}, 99th = {p99}, 99.9th = {p999}");
+    Ok(())
+}
+
+/// The consumer stands at the end of the topic.
+async fn connect(options: &Options, topic: &str) -> Result<(Producer, Consumer)> {
+    let acks: String = options.required("producer-acks")?;
+    ensure!(acks == "1" || acks == "all", wrong_use("--producer-acks is 1 or all"));
+    let (admin, properties) = (options.admin().await?, options.client_properties(&[])?);
+    if !admin.list_topics().await?.contains_key(topic) {
+        out!(
+            "Topic \"{topic}\" does not exist. Will create topic with 1 partition(s) and replication factor = 1"
+        );
+        admin.create_topics([NewTopic::new(topic).partitions(1).replication_factor(1)]).await?.one()?;
+    }
+    let mut consumer = Consumer::builder(&properties).group("").connect().await?;
+    consumer.assign(admin.describe_topics([topic]).await?.one()?.topic_partitions())?;
+    for at in consumer.assignment() {
+        consumer.seek(&at, Position::End)?;
+        consumer.position(&at).await?;
+    }
+    Ok((Producer::builder(&properties).set("acks", acks).connect().await?, consumer))
+}

@@ -1,0 +1,99 @@
+//! `kafka-get-offsets`.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use anyhow::{Context, Result, ensure};
+use regex::Regex;
+
+use super::exception::Exception;
+use super::options::{Options, Syntax, parse};
+use super::print::out;
+use super::{Tool, topics};
+use crate::exit::{say, wrong_use};
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-get-offsets",
+    syntax: Syntax::new("klamm topic offsets", GRAMMAR),
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --topic REGEX: only these topics
+    --partitions 0,1: only these partitions
+    --topic-partitions a:1,b:0-3,c:5-,d: or both in one; a range leaves its end out
+    --time TIME: milliseconds, latest, earliest, max-timestamp, earliest-local, latest-tiered, earliest-pending-upload
+    --exclude-internal-topics: without the brokers' own topics";
+
+/// The protocol's times from -1 down.
+const SPECIAL_TIMES: [&str; 6] =
+    ["latest", "earliest", "max-timestamp", "earliest-local", "latest-tiered", "earliest-pending-upload"];
+
+async fn run(options: &Options) -> Result<()> {
+    options.excludes("topic-partitions", &["topic", "partitions"])?;
+    let time = options.get("time").unwrap_or("latest");
+    let time = SPECIAL_TIMES
+        .iter()
+        .position(|it| *it == time)
+        .map_or_else(|| parse("time", time), |index| Ok(-1 - index as i64))?;
+    let rules = match options.get("topic-partitions") {
+        Some(all) => all
+            .split_terminator(',')
+            .map(|it| rule(it).with_context(|| format!("Invalid rule specification: {it}")))
+            .collect::<Result<_>>()?,
+        None => vec![(topics::pattern(options.get("topic").unwrap_or(".*"))?, 0..i32::MAX)],
+    };
+    let (numbers, admin) = (options.list::<i32>("partitions")?, options.admin().await?);
+    let topics = admin
+        .list_topics()
+        .await?
+        .into_values()
+        .filter(|it| !(it.is_internal && options.has("exclude-internal-topics")));
+    let partitions = topics.flat_map(|it| it.topic_partitions()).filter(|at| {
+        rules.iter().any(|(pattern, range)| pattern.is_match(&at.topic) && range.contains(&at.partition))
+            && (numbers.is_empty() || numbers.contains(&at.partition))
+    });
+    let times: BTreeMap<_, _> = partitions.map(|at| (at, time)).collect();
+    ensure!(
+        !times.is_empty(),
+        wrong_use("Error occurred: Could not match any topic-partitions with the specified filters")
+    );
+    let mut found = Vec::from_iter(admin.offsets_for_times(times).await?);
+    // As text: 10 stands before 2.
+    found.sort_by_cached_key(|it| it.0.to_string());
+    for (at, result) in found {
+        match result {
+            Ok(found) => found.iter().for_each(|it| out!("{}:{}:{}", at.topic, at.partition, it.offset)),
+            Err(error) => say(format_args!(
+                "Skip getting offsets for topic-partition {at} due to error: {}",
+                Exception::of(&error)
+            )),
+        }
+    }
+    Ok(())
+}
+
+fn rule(text: &str) -> Option<(Regex, Range<i32>)> {
+    let (topic, numbers) = text.split_once(':').unwrap_or((text, ""));
+    let bound = |text: &str, open: i32| if text.is_empty() { Some(open) } else { text.parse().ok() };
+    let range = match numbers.split_once('-') {
+        Some((from, to)) => bound(from, 0)?..bound(to, i32::MAX)?,
+        None => bound(numbers, 0)?..bound(numbers, i32::MAX)?.saturating_add(1),
+    };
+    Some((topics::pattern(if topic.is_empty() { ".*" } else { topic }).ok()?, range))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_leaves_its_end_out() {
+        assert_eq!(
+            ["t", ":1", "t:1-3", "t:-3", "t:5-"].map(|it| rule(it).unwrap().1),
+            [0..i32::MAX, 1..2, 1..3, 0..3, 5..i32::MAX]
+        );
+        assert!(rule("t:x").is_none() && rule("(").is_none());
+    }
+}

@@ -1,0 +1,59 @@
+//! `kafka-groups`.
+
+use anyhow::{Result, ensure};
+use klamm_client::Admin;
+use klamm_client::admin::GroupListing;
+
+use super::options::{Options, Syntax};
+use super::print::Width::Fixed;
+use super::print::{capitalized, cells, out, table};
+use super::{Tool, java};
+use crate::exit::wrong_use;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-groups",
+    syntax: Syntax::new("klamm group list", GRAMMAR),
+    failure_text: Some(|it| format!("Error while executing groups command : {}", it.message)),
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --list: print groups of all types
+    --group-type TYPE: only classic, consumer, share or streams
+    --protocol NAME: only those of this protocol, such as connect
+    --consumer: only consumer groups, of either type
+    --share: only share groups
+    --streams: only streams groups";
+
+/// All groups, in the order of Kafka's tools.
+pub(super) async fn list(admin: &Admin) -> Result<Vec<GroupListing>> {
+    Ok(java::hash_order(admin.list_groups().await?.all()?.into_values().flatten(), |it| {
+        java::hash(&it.group_id)
+    }))
+}
+
+pub(super) fn is_of_consumers(group: &GroupListing) -> bool {
+    ["consumer", ""].contains(&&*group.protocol_type)
+}
+
+async fn run(options: &Options) -> Result<()> {
+    options.exactly_one(&["list"])?;
+    let kind = options.at_most_one(&["consumer", "share", "streams"])?;
+    options.excludes(kind.unwrap_or_default(), &["group-type", "protocol"])?;
+    let group_type = options.get("group-type").or(kind.filter(|it| *it != "consumer")).map(str::to_lowercase);
+    ensure!(
+        matches!(group_type.as_deref(), None | Some("classic" | "consumer" | "share" | "streams")),
+        wrong_use("--group-type must be a valid group type.")
+    );
+    let groups = list(&options.admin().await?).await?.into_iter().filter(|it| {
+        group_type.as_ref().is_none_or(|wanted| *wanted == it.group_type)
+            && options.get("protocol").is_none_or(|wanted| wanted == it.protocol_type)
+            && (kind != Some("consumer") || is_of_consumers(it))
+    });
+    let rows: Vec<_> =
+        groups.map(|it| cells![it.group_id, capitalized(&it.group_type), it.protocol_type]).collect();
+    let width = Fixed(rows.iter().flatten().map(|cell| cell.chars().count()).fold(20, usize::max));
+    let text = table(&[("GROUP", width), ("TYPE", width), ("PROTOCOL", width)], &rows);
+    text.lines().enumerate().for_each(|(index, line)| out!("{line}{}", if index == 0 { "" } else { " " }));
+    Ok(())
+}

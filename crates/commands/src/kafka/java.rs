@@ -1,0 +1,57 @@
+//! What of Java shows in the output of Kafka's tools: the order of a `HashMap`, and how a `double` prints.
+
+use klamm_client::{Properties, TopicPartition};
+
+pub(super) fn hash(text: &str) -> u32 {
+    text.encode_utf16().fold(0, |hash: u32, unit| hash.wrapping_mul(31).wrapping_add(unit.into()))
+}
+
+pub(super) fn partition_hash(at: &TopicPartition) -> u32 {
+    at.partition.cast_unsigned().wrapping_add(31).wrapping_mul(31).wrapping_add(hash(&at.topic))
+}
+
+/// As a `new HashMap<>()` gives them back. Those that share a bucket keep their order.
+pub(super) fn hash_order<T>(items: impl IntoIterator<Item = T>, hash: impl Fn(&T) -> u32) -> Vec<T> {
+    sized_hash_order(16, items, hash)
+}
+
+/// As a `new HashMap<>(capacity)` does.
+pub(super) fn sized_hash_order<T>(
+    capacity: usize,
+    items: impl IntoIterator<Item = T>,
+    hash: impl Fn(&T) -> u32,
+) -> Vec<T> {
+    let mut items = Vec::from_iter(items);
+    let bucket_count = (items.len() * 4).div_ceil(3).max(capacity).next_power_of_two();
+    items.sort_by_cached_key(|item| (hash(item) ^ (hash(item) >> 16)) as usize % bucket_count);
+    items
+}
+
+pub(super) fn double<T: Copy + Into<f64> + std::fmt::Debug + std::fmt::UpperExp>(number: T) -> String {
+    let size = number.into().abs();
+    if size == 0.0 || !size.is_finite() || (1e-3..1e7).contains(&size) {
+        return format!("{number:?}").replace("inf", "Infinity");
+    }
+    let text = format!("{number:E}");
+    if text.contains('.') { text } else { text.replace('E', ".0E") }
+}
+
+/// Whatever is not `true` is false.
+pub(super) fn boolean(properties: &Properties, key: &str) -> Option<bool> {
+    properties.get(key).map(|value| value.trim().eq_ignore_ascii_case("true"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_and_maps_print_as_in_java() {
+        assert_eq!(
+            [0.0, 2.5, 1048576.0, 1e7, 10485760.0, 1e-4].map(double).join(" "),
+            "0.0 2.5 1048576.0 1.0E7 1.048576E7 1.0E-4"
+        );
+        assert_eq!(hash("hello"), 99_162_322);
+        assert_eq!(hash_order(["apple", "banana", "cherry"], |it| hash(it)), ["banana", "apple", "cherry"]);
+    }
+}

@@ -1,0 +1,35 @@
+//! The JSON files that Kafka's tools take.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use klamm_client::TopicPartition;
+use serde_json::Value;
+
+use super::options::Options;
+use crate::session::read_text;
+
+/// The file that an option names.
+pub(super) fn read(options: &Options, name: &str) -> Result<Value> {
+    let text = read_text(&options.required::<PathBuf>(name)?)?;
+    let json: Value = serde_json::from_str(&text).context("The input string is not a valid JSON")?;
+    ensure!(
+        json["version"].is_null() || json["version"] == 1,
+        "Not supported version field value {}",
+        json["version"]
+    );
+    Ok(json)
+}
+
+/// The objects of `{"partitions": [{"topic": "t", "partition": 0}]}`.
+pub(super) fn partitions(json: &Value) -> Result<BTreeMap<TopicPartition, &Value>> {
+    let mut all = BTreeMap::new();
+    for it in json["partitions"].as_array().context("Missing partitions field")? {
+        let at =
+            || Some(TopicPartition::new(it["topic"].as_str()?, it["partition"].as_i64()?.try_into().ok()?));
+        let at = at().with_context(|| format!("{it} needs a topic and a partition"))?;
+        ensure!(all.insert(at.clone(), it).is_none(), "the file has {at} twice");
+    }
+    Ok(all)
+}

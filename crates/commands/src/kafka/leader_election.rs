@@ -1,0 +1,67 @@
+//! `kafka-leader-election`.
+
+use anyhow::{Result, ensure};
+use klamm_client::{ErrorCode, TopicPartition};
+
+use super::exception::Exception;
+use super::options::{Options, Syntax};
+use super::print::{joined, out};
+use super::{Tool, java, json};
+use crate::exit::wrong_use;
+use crate::session::partitions_of;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-leader-election",
+    syntax: Syntax {
+        deprecated: &[("admin.config", "command-config")],
+        ..Syntax::new("klamm cluster elect", GRAMMAR)
+    },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = r#"
+    --election-type TYPE: preferred; or unclean, which can lose records
+    --topic NAME: in one partition of this topic
+    --partition N: that one
+    --all-topic-partitions: or wherever it is needed
+    --path-to-json-file FILE: or in {"partitions":[{"topic":"t","partition":0}]}"#;
+
+async fn run(options: &Options) -> Result<()> {
+    let kind = options.required::<String>("election-type")?.to_uppercase();
+    ensure!(kind == "PREFERRED" || kind == "UNCLEAN", wrong_use("--election-type is preferred or unclean"));
+    options.only_with("topic", &["partition"])?;
+    let (scope, admin) = (
+        options.exactly_one(&["topic", "all-topic-partitions", "path-to-json-file"])?,
+        options.admin().await?,
+    );
+    let partitions = match scope {
+        "topic" => {
+            [TopicPartition::new(options.required::<String>(scope)?, options.required("partition")?)].into()
+        }
+        "all-topic-partitions" => partitions_of(&admin, &[]).await?,
+        _ => json::partitions(&json::read(options, scope)?)?.into_keys().collect(),
+    };
+    let (mut elected, mut unchanged, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, result) in admin.elect_leaders(partitions, kind == "UNCLEAN").await? {
+        match result {
+            Ok(()) => elected.push(at),
+            Err(error) if error.code() == Some(ErrorCode::ELECTION_NOT_NEEDED) => unchanged.push(at),
+            Err(error) => failed.push((at, Exception::of(&error))),
+        }
+    }
+    let [elected, unchanged] =
+        [elected, unchanged].map(|all| joined(java::hash_order(all, java::partition_hash), ", "));
+    if !elected.is_empty() {
+        out!("Successfully completed leader election ({kind}) for partitions {elected}");
+    }
+    if !unchanged.is_empty() && scope != "all-topic-partitions" {
+        out!("Valid replica already elected for partitions {unchanged}");
+    }
+    for (at, exception) in java::hash_order(&failed, |it| java::partition_hash(&it.0)) {
+        out!("Error completing leader election ({kind}) for partition: {at}: {exception}");
+    }
+    let message = format!("{} replica(s) could not be elected", failed.len());
+    ensure!(failed.is_empty(), Exception::new("tools.AdminCommandFailed", message));
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! `kafka-log-dirs`. Its JSON is written by hand, for Kafka's order of fields.
+
+use anyhow::{Result, ensure};
+use klamm_client::admin::{Each, LogDir};
+use serde_json::json;
+
+use super::exception::Exception;
+use super::options::{Options, Syntax};
+use super::print::{joined, out};
+use super::{Tool, java};
+use crate::exit::wrong_use;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-log-dirs",
+    syntax: Syntax::new("klamm cluster log-dirs", GRAMMAR),
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --describe: print the size of each replica, as JSON
+    --topic-list a,b: only of these topics
+    --broker-list 1,2: only on these brokers";
+
+async fn run(options: &Options) -> Result<()> {
+    options.exactly_one(&["describe"])?;
+    let (topics, ids) = (options.list("topic-list")?, options.list::<i32>("broker-list")?);
+    let Each(mut all) = options.admin().await?.describe_log_dirs().await?;
+    let (missing, alive) =
+        (joined(ids.iter().filter(|id| !all.contains_key(id)), ","), joined(all.keys(), ","));
+    ensure!(
+        missing.is_empty(),
+        wrong_use(format!(
+            "ERROR: The given brokers do not exist from --broker-list: {missing}. Current existent brokers: {alive}"
+        ))
+    );
+    all.retain(|id, _| ids.is_empty() || ids.contains(id));
+    out!("Querying brokers for log directories information");
+    let all = Each(all).all()?;
+    out!("Received log directory information from brokers {}", joined(all.keys(), ","));
+    let brokers = all.iter().map(|(id, dirs)| {
+        format!(
+            r#"{{"broker":{id},"logDirs":[{}]}}"#,
+            joined(dirs.iter().map(|it| directory(it, &topics)), ",")
+        )
+    });
+    out!(r#"{{"brokers":[{}],"version":1}}"#, joined(brokers, ","));
+    Ok(())
+}
+
+fn directory(dir: &LogDir, topics: &[String]) -> String {
+    let replicas =
+        dir.replicas.iter().filter(|(at, _)| topics.is_empty() || topics.iter().any(|it| **it == *at.topic));
+    let replicas = java::hash_order(replicas, |it| java::partition_hash(it.0)).into_iter().map(|(at, it)| {
+        format!(
+            r#"{{"partition":"{at}","size":{},"offsetLag":{},"isFuture":{}}}"#,
+            it.size_bytes, it.offset_lag, it.is_future
+        )
+    });
+    let error = json!(dir.error.as_ref().map(|it| Exception::of(it).class));
+    format!(r#"{{"partitions":[{}],"error":{error},"logDir":{}}}"#, joined(replicas, ","), json!(dir.path))
+}

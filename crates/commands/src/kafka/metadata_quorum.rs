@@ -1,0 +1,79 @@
+//! `kafka-metadata-quorum describe`.
+
+use anyhow::{Context, Result};
+use klamm_client::admin::{Quorum, QuorumReplica};
+
+use super::Tool;
+use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::print::{cells, joined, or, out, tabbed};
+use super::topics::ZERO_ID;
+use crate::spec::now_ms;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-metadata-quorum",
+    syntax: Syntax {
+        is_argparse: true,
+        refused: &[
+            NO_CONTROLLERS,
+            ("add-controller", "the quorum is only described"),
+            ("remove-controller", "the quorum is only described"),
+        ],
+        ..Syntax::new("klamm cluster quorum", GRAMMAR)
+    },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    describe: the controllers, and who follows their log
+    --status: a summary
+    --replication: a line for each node
+    --human-readable: with ages in place of times";
+
+async fn run(options: &Options) -> Result<()> {
+    options.only_with("replication", &["human-readable"])?;
+    let (view, admin) = (options.exactly_one(&["status", "replication"])?, options.admin().await?);
+    let quorum = admin.describe_quorum().await?;
+    let leader =
+        quorum.voters.iter().find(|it| it.id == quorum.leader_id).context("no voter leads the quorum")?;
+    if view == "status" {
+        print_status(&admin.describe_cluster().await?.cluster_id, &quorum, leader);
+        return Ok(());
+    }
+    let time = |ms: i64| {
+        if options.has("human-readable") { format!("{} ms ago", now_ms() - ms) } else { ms.to_string() }
+    };
+    let row = |it: &QuorumReplica, status: &str| {
+        let [fetched, caught_up] = [it.last_fetch_ms, it.last_caught_up_ms].map(|ms| or(ms.map(time), "-1"));
+        let lag = leader.log_end_offset.saturating_sub(it.log_end_offset);
+        cells![it.id, it.directory_id, it.log_end_offset, lag, fetched, caught_up, status]
+    };
+    let mut rows = vec![row(leader, "Leader")];
+    rows.extend(quorum.voters.iter().filter(|it| it.id != leader.id).map(|it| row(it, "Follower")));
+    rows.extend(quorum.observers.iter().map(|it| row(it, "Observer")));
+    out!(
+        "{}",
+        tabbed("NodeId DirectoryId LogEndOffset Lag LastFetchTimestamp LastCaughtUpTimestamp Status", &rows)
+    );
+    Ok(())
+}
+
+fn print_status(cluster_id: &str, quorum: &Quorum, leader: &QuorumReplica) {
+    let last = quorum.voters.iter().min_by_key(|it| it.log_end_offset).unwrap_or(leader);
+    let lag_ms = leader.last_caught_up_ms.zip(last.last_caught_up_ms).map_or(-1, |it| it.0 - it.1);
+    out!("ClusterId:              {cluster_id}");
+    out!("LeaderId:               {}", quorum.leader_id);
+    out!("LeaderEpoch:            {}", quorum.leader_epoch);
+    out!("HighWatermark:          {}", quorum.high_watermark);
+    out!("MaxFollowerLag:         {}", leader.log_end_offset.saturating_sub(last.log_end_offset));
+    out!("MaxFollowerLagTimeMs:   {}", if last.id == leader.id { 0 } else { lag_ms });
+    out!("CurrentVoters:          [{}]", joined(quorum.voters.iter().map(node), ", "));
+    out!("CurrentObservers:       [{}]", joined(quorum.observers.iter().map(node), ", "));
+}
+
+fn node(it: &QuorumReplica) -> String {
+    let directory =
+        (it.directory_id != ZERO_ID).then(|| format!(r#", "directoryId": "{}""#, it.directory_id));
+    let endpoints = (!it.endpoints.is_empty()).then(|| format!(r#", "endpoints": {:?}"#, it.endpoints));
+    format!(r#"{{"id": {}{}{}}}"#, it.id, or(directory, ""), or(endpoints, ""))
+}

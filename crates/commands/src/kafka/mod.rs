@@ -1,0 +1,177 @@
+//! The commands under the names of Kafka's tools, one file a tool.
+//!
+//! Scripts read them, so options, stdout and exit codes are those of Kafka 4.4.0, down to trailing blanks and to failures
+//! that end with 0. Java's log lines and stack traces are not imitated.
+//!
+//! **Invariant:** an option of Kafka's is honoured, or is an error that names the counterpart among our commands.
+
+mod connect;
+mod exception;
+mod java;
+mod json;
+mod options;
+mod print;
+
+mod acls;
+mod broker_api_versions;
+mod cluster;
+mod configs;
+mod console_consumer;
+mod console_producer;
+mod consumer_groups;
+mod consumer_perf_test;
+mod delete_records;
+mod e2e_latency;
+mod features;
+mod get_offsets;
+mod groups;
+mod leader_election;
+mod log_dirs;
+mod metadata_quorum;
+mod producer_perf_test;
+mod reassign_partitions;
+mod topics;
+mod transactions;
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::LocalBoxFuture;
+
+use self::exception::Exception;
+use self::options::{Options, Syntax};
+use self::print::out;
+use crate::exit::{self, Interrupted, WrongUse, say, wrong_use};
+
+/// The release whose tools these stand in for.
+const KAFKA_VERSION: &str = "4.4.0";
+
+const TOOLS: &[Tool] = &[
+    acls::TOOL,
+    broker_api_versions::TOOL,
+    cluster::TOOL,
+    configs::TOOL,
+    console_consumer::TOOL,
+    console_producer::TOOL,
+    consumer_groups::TOOL,
+    consumer_perf_test::TOOL,
+    delete_records::TOOL,
+    e2e_latency::TOOL,
+    features::TOOL,
+    get_offsets::TOOL,
+    groups::TOOL,
+    leader_election::TOOL,
+    log_dirs::TOOL,
+    metadata_quorum::TOOL,
+    producer_perf_test::TOOL,
+    reassign_partitions::TOOL,
+    topics::TOOL,
+    transactions::TOOL,
+];
+
+/// Runs the tool that the first argument names, with or without `.sh`; `None` if it names none of Kafka's.
+#[must_use]
+pub fn run(arguments: Vec<OsString>) -> Option<ExitCode> {
+    let (program, arguments) = arguments.split_first()?;
+    let name = Path::new(program).file_name()?.to_str()?;
+    let tool = TOOLS.iter().find(|tool| tool.name == name.strip_suffix(".sh").unwrap_or(name))?;
+    Some(tool.start(arguments).map_or_else(|error| tool.fail(error), |()| ExitCode::SUCCESS))
+}
+
+/// Makes a link to this executable in `directory` for each tool, with and without `.sh`. Links that are there stay.
+///
+/// # Errors
+/// One of the names is taken by anything else, and then no link is made; the directory cannot be written.
+pub fn links(directory: &Path) -> Result<()> {
+    let executable =
+        std::env::current_exe().and_then(std::fs::canonicalize).context("find this executable")?;
+    let paths =
+        TOOLS.iter().flat_map(|tool| ["", ".sh"].map(|end| directory.join(format!("{}{end}", tool.name))));
+    let missing: Vec<_> =
+        paths.filter(|path| !path.canonicalize().is_ok_and(|it| it == executable)).collect();
+    for path in &missing {
+        ensure!(
+            path.symlink_metadata().is_err(),
+            "{} exists and is no link to {}: remove it, or name another directory",
+            path.display(),
+            executable.display()
+        );
+    }
+    std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+    missing.iter().try_for_each(|path| {
+        std::os::unix::fs::symlink(&executable, path).with_context(|| format!("create {}", path.display()))
+    })
+}
+
+struct Tool {
+    name: &'static str,
+    syntax: Syntax,
+    /// What Kafka's tool prints of a failure on stdout.
+    failure_text: Option<fn(&Exception) -> String>,
+    run: fn(&Options) -> LocalBoxFuture<'_, Result<()>>,
+}
+
+impl Tool {
+    fn start(&'static self, arguments: &[OsString]) -> Result<()> {
+        let words: Option<Vec<_>> = arguments.iter().map(|it| it.to_str()).collect();
+        let options = self.syntax.parse(&words.ok_or_else(|| wrong_use("an argument is not UTF-8"))?)?;
+        if options.has("help") && self.syntax.is_argparse {
+            out!("{}", self.syntax.help(self.name));
+        } else if options.has("help") || arguments.is_empty() {
+            return Err(wrong_use(self.syntax.help(self.name)));
+        } else if options.has("version") {
+            out!("{KAFKA_VERSION}");
+        } else {
+            options.deprecations.iter().for_each(|warning| out!("{warning}"));
+            if !options.operands.is_empty() && !self.syntax.takes_operands {
+                // Keys alone: a value may be a password.
+                let words = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
+                say(format_args!("WARN passed over, as no option takes it: {words}"));
+            }
+            crate::session::log_warnings();
+            exit::block_on((self.run)(&options))?;
+        }
+        Ok(())
+    }
+
+    fn fail(&self, error: anyhow::Error) -> ExitCode {
+        if error.is::<Interrupted>() {
+            return exit::finish(Err(error));
+        }
+        if error.is::<WrongUse>() {
+            say(error);
+        } else {
+            let exception = Exception::behind(&error);
+            self.failure_text.iter().for_each(|text| out!("{}", text(&exception)));
+            say(exception);
+        }
+        exit::FAILED.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_names_are_left_alone() {
+        for name in ["klamm", "/opt/kafka-topics/klamm", "kafka-topics.sh.sh", "kafka-storage.sh", ""] {
+            assert!(run(vec![name.into(), "--version".into()]).is_none());
+        }
+    }
+
+    #[test]
+    fn links_can_be_made_again_and_replace_nothing() {
+        let directory = std::env::temp_dir().join(format!("klamm-links-{}", std::process::id()));
+        (0..2).for_each(|_| links(&directory).unwrap());
+        assert_eq!(directory.read_dir().unwrap().count(), 2 * TOOLS.len());
+        let script = directory.join("kafka-topics.sh");
+        std::fs::remove_file(&script).unwrap();
+        std::fs::write(&script, "Kafka's own").unwrap();
+        assert!(links(&directory).is_err());
+        assert_eq!(std::fs::read(&script).unwrap(), b"Kafka's own");
+        std::fs::remove_dir_all(directory).unwrap();
+    }
+}

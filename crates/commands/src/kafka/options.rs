@@ -1,0 +1,320 @@
+//! Command lines as Kafka's two parsers, JOpt Simple and argparse4j, read them. A tool's help text is its grammar.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use anyhow::Result;
+
+use crate::exit::wrong_use;
+
+/// What one tool takes.
+pub(super) struct Syntax {
+    /// Our command for the same job.
+    pub(super) counterpart: &'static str,
+    /// A line for each option: `--flag`, `--once VALUE`, `--repeated VALUE...` or `--optional [VALUE]`, then `: ` and what
+    /// it does. A line without dashes is a subcommand, and the options below it are its own.
+    pub(super) grammar: &'static str,
+    /// Kafka's options and subcommands that are not honoured, each with the reason.
+    pub(super) refused: &'static [(&'static str, &'static str)],
+    /// Old and new names (KIP-1147).
+    pub(super) deprecated: &'static [(&'static str, &'static str)],
+    /// The warning for those, with `OLD` and `NEW`.
+    pub(super) deprecation: &'static str,
+    /// Letters for options.
+    pub(super) short: &'static [(&'static str, &'static str)],
+    /// With argparse4j the last of two values counts, a repeated option takes several words, and a stray word is an error.
+    pub(super) is_argparse: bool,
+    pub(super) takes_operands: bool,
+}
+
+pub(super) const NO_CONTROLLERS: (&str, &str) =
+    ("--bootstrap-controller", "only brokers are asked, so give --bootstrap-server");
+
+pub(super) const NO_METRICS: (&str, &str) = ("--print-metrics", "those are metrics of Java's client");
+
+const OF_ALL_TOOLS: &str = "\
+    --bootstrap-server HOST:PORT: brokers to begin with
+    --command-config FILE: a client.properties
+    --help: this text
+    --version: the release of Kafka whose tool this stands in for";
+
+/// A command line that has been read. Options are named without their dashes, and by their new names.
+pub(super) struct Options {
+    syntax: &'static Syntax,
+    /// In their order; a flag's value is empty.
+    pub(super) given: Vec<(&'static str, String)>,
+    /// Empty for a tool that has none.
+    pub(super) subcommand: &'static str,
+    pub(super) operands: Vec<String>,
+    pub(super) deprecations: Vec<String>,
+}
+
+impl Syntax {
+    pub(super) const fn new(counterpart: &'static str, grammar: &'static str) -> Self {
+        Self {
+            counterpart,
+            grammar,
+            refused: &[],
+            deprecated: &[],
+            deprecation: "Option --OLD has been deprecated and will be removed in a future version. Use --NEW instead.",
+            short: &[],
+            is_argparse: false,
+            takes_operands: false,
+        }
+    }
+
+    pub(super) fn help(&self, name: &str) -> String {
+        let lines = self.lines().map(|(head, text)| {
+            if head.starts_with('-') {
+                format!("\n  {head:<42} {text}")
+            } else {
+                format!("\n\n{head}: {text}")
+            }
+        });
+        format!("{name}, by Klamm; see also `{}`\n{}", self.counterpart, lines.collect::<String>())
+    }
+
+    pub(super) fn parse(&'static self, words: &[&str]) -> Result<Options> {
+        let mut options = Options {
+            syntax: self,
+            given: Vec::new(),
+            subcommand: "",
+            operands: Vec::new(),
+            deprecations: Vec::new(),
+        };
+        let (mut words, mut spellings) = (words.iter().copied().peekable(), BTreeMap::new());
+        while let Some(word) = words.next() {
+            if word == "--" {
+                words.try_for_each(|word| options.add_operand(word))?;
+                break;
+            } else if !word.starts_with('-') {
+                options.add_operand(word)?;
+                continue;
+            }
+            let (written, attached) = word.split_once('=').map_or((word, None), |it| (it.0, Some(it.1)));
+            let (spelling, (name, shape)) = options.look_up(written)?;
+            let is_repeated = shape.ends_with("...");
+            match spellings.insert(name, spelling) {
+                Some(other) if other != spelling => {
+                    return Err(wrong_use(format!(
+                        "Options --{other} and --{spelling} cannot be specified together."
+                    )));
+                }
+                Some(_) if !(is_repeated || shape.is_empty() || self.is_argparse) => {
+                    return Err(wrong_use(format!("--{spelling} is given twice")));
+                }
+                _ => {}
+            }
+            let value = match attached {
+                // Kafka would take `--execute=false` for `--execute`.
+                Some(value) if shape.is_empty() && value != "true" => {
+                    return Err(wrong_use(format!("--{spelling} takes no value")));
+                }
+                _ if shape.is_empty() => "",
+                Some(value) => value,
+                None if shape.starts_with('[') => {
+                    words.next_if(|it| !it.starts_with('-')).unwrap_or_default()
+                }
+                None => words
+                    .next()
+                    .ok_or_else(|| wrong_use(format!("Option {spelling} requires an argument")))?,
+            };
+            options.given.push((name, value.to_owned()));
+            while let Some(more) = words.next_if(|it| self.is_argparse && is_repeated && !it.starts_with('-'))
+            {
+                options.given.push((name, more.to_owned()));
+            }
+        }
+        let used = self.deprecated.iter().filter(|(old, new)| spellings.get(new) == Some(old));
+        options.deprecations =
+            used.map(|(old, new)| self.deprecation.replace("OLD", old).replace("NEW", new)).collect();
+        options.check_subcommand().map(|()| options)
+    }
+
+    fn lines(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        OF_ALL_TOOLS.lines().chain(self.grammar.lines()).filter_map(|line| line.trim().split_once(": "))
+    }
+
+    fn subcommands(&self) -> impl Iterator<Item = &'static str> {
+        self.lines().map(|line| line.0).filter(|head| !head.starts_with('-'))
+    }
+}
+
+impl Options {
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.all(name).pop()
+    }
+
+    pub(super) fn all(&self, name: &str) -> Vec<&str> {
+        self.given.iter().filter(|it| it.0 == name).map(|it| &*it.1).collect()
+    }
+
+    pub(super) fn parsed<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+        self.get(name).map(|value| parse(name, value)).transpose()
+    }
+
+    pub(super) fn required<T: FromStr>(&self, name: &str) -> Result<T> {
+        self.parsed(name)?.ok_or_else(|| wrong_use(format!("Missing required argument \"[{name}]\"")))
+    }
+
+    /// What stands between commas, in all of its values.
+    pub(super) fn list<T: FromStr>(&self, name: &str) -> Result<Vec<T>> {
+        let items = self.all(name).into_iter().flat_map(|value| value.split(',')).map(str::trim);
+        items.filter(|it| !it.is_empty()).map(|it| parse(name, it)).collect()
+    }
+
+    /// Which of these is given; two are an error.
+    pub(super) fn at_most_one(&self, names: &[&'static str]) -> Result<Option<&'static str>> {
+        let Some(index) = names.iter().position(|name| self.has(name)) else { return Ok(None) };
+        self.excludes(names[index], &names[index + 1..]).map(|()| Some(names[index]))
+    }
+
+    pub(super) fn exactly_one(&self, names: &[&'static str]) -> Result<&'static str> {
+        let none = || wrong_use(format!("Command must include exactly one of: --{}", names.join(", --")));
+        self.at_most_one(names)?.ok_or_else(none)
+    }
+
+    pub(super) fn excludes(&self, name: &str, others: &[&str]) -> Result<()> {
+        others.iter().find(|other| self.has(name) && self.has(other)).map_or(Ok(()), |other| {
+            Err(wrong_use(format!("Option \"[{other}]\" can't be used with option \"[{name}]\"")))
+        })
+    }
+
+    pub(super) fn only_with(&self, needed: &str, names: &[&str]) -> Result<()> {
+        let alone = names.iter().find(|name| self.has(name) && !self.has(needed));
+        alone.map_or(Ok(()), |name| Err(wrong_use(format!("--{name} needs --{needed}"))))
+    }
+
+    /// For something that Kafka's tool does and this one does not.
+    pub(super) fn refuse(&self, what: &str, reason: &str) -> anyhow::Error {
+        wrong_use(format!("{what} is not supported: {reason}; see `{}`", self.syntax.counterpart))
+    }
+
+    /// The whole spelling of what was written; the option's name, and the shape of its value.
+    fn look_up(&self, written: &str) -> Result<(&'static str, (&'static str, &'static str))> {
+        let (mut known, mut applies) = (BTreeMap::new(), true);
+        for (head, _) in self.syntax.lines() {
+            match head.strip_prefix("--").map(|it| it.split_once(' ').unwrap_or((it, ""))) {
+                Some(option) => known.extend(applies.then_some((option.0, option))),
+                None => applies = head == self.subcommand,
+            }
+        }
+        for (old, new) in self.syntax.deprecated {
+            known.extend(known.get(new).map(|option| (*old, *option)));
+        }
+        let refused = self.syntax.refused.iter().filter_map(|it| it.0.strip_prefix("--"));
+        let long = self.syntax.short.iter().find(|it| it.0 == written).map_or(written, |it| it.1);
+        let spelling = complete(long.trim_start_matches('-'), known.keys().copied().chain(refused))?;
+        known
+            .get(spelling)
+            .map(|option| (spelling, *option))
+            .ok_or_else(|| self.refusal(&format!("--{spelling}")))
+    }
+
+    fn refusal(&self, what: &str) -> anyhow::Error {
+        self.refuse(what, self.syntax.refused.iter().find(|it| it.0 == what).map_or("", |it| it.1))
+    }
+
+    fn add_operand(&mut self, word: &str) -> Result<()> {
+        if !self.syntax.is_argparse {
+            self.operands.push(word.to_owned());
+        } else if self.subcommand.is_empty() {
+            let found =
+                complete(word, self.syntax.subcommands().chain(self.syntax.refused.iter().map(|it| it.0)))?;
+            self.subcommand =
+                self.syntax.subcommands().find(|it| *it == found).ok_or_else(|| self.refusal(found))?;
+        } else {
+            return Err(wrong_use(format!("unrecognized arguments: '{word}'")));
+        }
+        Ok(())
+    }
+
+    fn check_subcommand(&self) -> Result<()> {
+        let all: Vec<_> = self.syntax.subcommands().collect();
+        if self.subcommand.is_empty() && !all.is_empty() && !self.has("help") && !self.has("version") {
+            return Err(wrong_use(format!("a command is needed: {}", all.join(", "))));
+        }
+        Ok(())
+    }
+}
+
+/// One value of the option `name`.
+pub(super) fn parse<T: FromStr>(name: &str, value: &str) -> Result<T> {
+    value.parse().map_err(|_| wrong_use(format!("Cannot parse argument '{value}' of option {name}")))
+}
+
+fn complete(prefix: &str, names: impl Iterator<Item = &'static str>) -> Result<&'static str> {
+    let found: Vec<_> = names.filter(|name| !prefix.is_empty() && name.starts_with(prefix)).collect();
+    match (found.iter().find(|name| **name == prefix), &found[..]) {
+        (Some(name), _) | (None, [name]) => Ok(name),
+        (None, []) => Err(wrong_use(format!("{prefix} is not a recognized option; --help lists them"))),
+        (None, _) => {
+            Err(wrong_use(format!("{prefix} is not a recognized option; it begins {}", found.join(", "))))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOPT: Syntax = Syntax {
+        refused: &[NO_CONTROLLERS],
+        deprecated: &[("old.config", "command-config")],
+        deprecation: "OLD>NEW",
+        ..Syntax::new("klamm x", "--topic T: .\n--topic-id I: .\n--list: .\n--state [S]: .\n--set K=V...: .")
+    };
+    const ARGPARSE: Syntax = Syntax {
+        is_argparse: true,
+        short: &[("-b", "bootstrap-server")],
+        refused: &[("drop", "no")],
+        ..Syntax::new("klamm x", "list: .\n--set K=V...: .\nshow: .\n--id N: .")
+    };
+
+    fn read(syntax: &'static Syntax, line: &str) -> String {
+        syntax.parse(&Vec::from_iter(line.split(' '))).map_or_else(
+            |error| error.to_string(),
+            |it| {
+                let given = it.given.iter().map(|(name, value)| format!("{name}:{value}"));
+                Vec::from_iter(given.chain(it.deprecations).chain(it.operands)).join(" ")
+            },
+        )
+    }
+
+    #[test]
+    fn prefixes_values_and_old_names() {
+        assert_eq!(read(&JOPT, "--li stray -topic -1 --topic-i=a=b"), "list: topic:-1 topic-id:a=b stray");
+        assert_eq!(read(&JOPT, "--state --set a --set=b -- --list"), "state: set:a set:b --list");
+        assert_eq!(read(&JOPT, "--state x --old f"), "state:x command-config:f old.config>command-config");
+        assert_eq!(read(&ARGPARSE, "-b h li --set a b"), "bootstrap-server:h set:a set:b");
+    }
+
+    #[test]
+    fn what_is_unclear_or_not_honoured_is_an_error() {
+        for (syntax, line, part) in [
+            (&JOPT, "--top a", "it begins topic, topic-id"),
+            (&JOPT, "--topic", "requires an argument"),
+            (&JOPT, "--topic a --topic b", "twice"),
+            (&JOPT, "--list=false", "takes no value"),
+            (&JOPT, "--old.config a --command-config b", "together"),
+            (&JOPT, "--bootstrap-c h", "see `klamm x`"),
+            (&ARGPARSE, "drop", "see `klamm x`"),
+            (&ARGPARSE, "list --id 1", "not a recognized"),
+            (&ARGPARSE, "list show", "unrecognized"),
+            (&ARGPARSE, "-b h", "list, show"),
+        ] {
+            assert!(read(syntax, line).contains(part), "{line}: {}", read(syntax, line));
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_line_panics(line in "(-{0,3}[a-eltä=]{0,3} ){0,5}") {
+            super::super::TOOLS.iter().for_each(|tool| drop(read(&tool.syntax, &line)));
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! `kafka-producer-perf-test`. As in Kafka's, latency counts from the call that sends, and `linger.ms` runs its course.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use klamm_client::{Delivery, Error, Producer, Record};
+use tokio::sync::Notify;
+
+use super::Tool;
+use super::connect::patiently;
+use super::options::{NO_METRICS, Options, Syntax};
+use super::print::out;
+use crate::exit::wrong_use;
+use crate::load::{Latencies, Pace, Values};
+use crate::session::read_text;
+use crate::spec::now_ms;
+
+pub(super) const TOOL: Tool = Tool {
+    name: "kafka-producer-perf-test",
+    syntax: Syntax {
+        is_argparse: true,
+        deprecated: &[("producer-props", "command-property"), ("producer.config", "command-config")],
+        refused: &[NO_METRICS],
+        ..Syntax::new("klamm bench produce", GRAMMAR)
+    },
+    failure_text: None,
+    run: |options| Box::pin(run(options)),
+};
+
+const GRAMMAR: &str = "
+    --topic NAME: where to write
+    --num-records N: how many records
+    --throughput N: how many a second; -1 for as many as go
+    --record-size BYTES: values of so many letters
+    --payload-monotonic: or 0, 1, 2 and so on
+    --payload-file FILE: or lines of this file, at random
+    --payload-delimiter REGEX: what ends a line in it
+    --key-distribution HOW: none, range for keys in turn, or random
+    --record-key-range N: keys are numbers below this
+    --random-seed N: for keys and values
+    --command-property KEY=VALUE...: properties of the producer
+    --transactional-id ID: write in transactions
+    --transaction-duration-ms MS: commit after so long; else 3000
+    --warmup-records N: print a second summary without the first so many
+    --reporting-interval MS: between lines of progress; else 5000";
+
+/// What Kafka's tools call MB.
+pub(super) const MIB: f64 = 1_048_576.0;
+
+/// As in `klamm bench`: above what brokers take in one request.
+const SIZE_BYTES_MAX: usize = 1 << 27;
+
+/// An option that sizes an allocation.
+pub(super) fn size(options: &Options, name: &str) -> Result<usize> {
+    let size = options.parsed(name)?.unwrap_or(0);
+    ensure!(size <= SIZE_BYTES_MAX, wrong_use(format!("--{name} is at most {SIZE_BYTES_MAX}")));
+    Ok(size)
+}
+
+async fn run(options: &Options) -> Result<()> {
+    let properties = options.client_properties(&[("client.id", "perf-producer-client")])?;
+    let (mut load, duration_ms) = (Load::new(options)?, options.parsed("transaction-duration-ms")?);
+    let builder = || {
+        let settled = load.settled.clone();
+        Producer::builder(&properties).on_delivery(move |_| settled.notify_one())
+    };
+    let made_up = duration_ms.map(|_| format!("performance-producer-{}-{}", now_ms(), std::process::id()));
+    if let Some(id) =
+        options.get("transactional-id").or(properties.get("transactional.id")).or(made_up.as_deref())
+    {
+        let mut producer = patiently(&properties, || builder().connect_transactional(id)).await?;
+        while load.sent_count < load.count {
+            let (transaction, limit) =
+                (producer.begin().await?, Duration::from_millis(duration_ms.unwrap_or(3_000)));
+            load.send(limit, async |record| transaction.enqueue(record).await).await?;
+            load.meter.during(&load.settled, transaction.commit()).await?.map_err(Error::from)?;
+        }
+    } else {
+        let producer = patiently(&properties, || builder().connect()).await?;
+        load.send(Duration::MAX, async |record| producer.enqueue(record).await).await?;
+        load.meter.during(&load.settled, producer.flush()).await??;
+    }
+    load.meter.total.print_summary("");
+    if load.meter.warmup_count > 0 {
+        load.meter.steady.print_summary(" steady state");
+    }
+    Ok(())
+}
+
+enum Payload {
+    Letters(Values),
+    Lines(Vec<String>),
+    Monotonic,
+}
+
+impl Payload {
+    fn new(options: &Options) -> Result<Self> {
+        Ok(match options.exactly_one(&["record-size", "payload-file", "payload-monotonic"])? {
+            "record-size" => Self::Letters(Values::new(size(options, "record-size")?)),
+            "payload-monotonic" => Self::Monotonic,
+            name => {
+                let path = std::path::absolute(options.required::<String>(name)?)?;
+                out!("Reading payloads from: {}", path.display());
+                let delimiter = regex::Regex::new(options.get("payload-delimiter").unwrap_or("\n"))?;
+                let mut lines: Vec<_> = delimiter.split(&read_text(&path)?).map(str::to_owned).collect();
+                lines.pop_if(|it| it.is_empty());
+                ensure!(!lines.is_empty(), "{} is empty", path.display());
+                out!("Number of records read: {}", lines.len());
+                Self::Lines(lines)
+            }
+        })
+    }
+}
+
+struct Load {
+    topic: String,
+    count: u64,
+    sent_count: u64,
+    payload: Payload,
+    /// How many keys, and whether they are drawn at random.
+    keys: Option<(u64, bool)>,
+    seed: u64,
+    pace: Pace,
+    meter: Meter,
+    /// Tells that a batch is settled; to await a `Delivery` would end its linger.
+    settled: Arc<Notify>,
+}
+
+impl Load {
+    fn new(options: &Options) -> Result<Self> {
+        let (count, warmup_count) =
+            (options.required("num-records")?, options.parsed("warmup-records")?.unwrap_or(0));
+        ensure!(count > warmup_count, wrong_use("--num-records must be above 0 and above --warmup-records"));
+        let keys =
+            match (options.get("key-distribution").unwrap_or("none"), options.parsed("record-key-range")?) {
+                ("none", None) => None,
+                (how @ ("range" | "random"), Some(count @ 1..)) => Some((count, how == "random")),
+                _ => {
+                    return Err(wrong_use(
+                        "--key-distribution range or random and --record-key-range go together",
+                    ));
+                }
+            };
+        let rate = options.required::<String>("throughput")?;
+        let rate =
+            (!rate.starts_with('-')).then(|| crate::load::rate(&rate)).transpose().map_err(wrong_use)?;
+        let (payload, interval) = (
+            Payload::new(options)?,
+            Duration::from_millis(options.parsed("reporting-interval")?.unwrap_or(5_000)),
+        );
+        if warmup_count > 0 {
+            out!(
+                "Warmup first {warmup_count} records. Steady state results will print after the complete test summary."
+            );
+        }
+        Ok(Self {
+            topic: options.required("topic")?,
+            count,
+            sent_count: 0,
+            payload,
+            keys,
+            seed: options.parsed::<i64>("random-seed")?.unwrap_or(0).cast_unsigned(),
+            pace: Pace::new(rate),
+            meter: Meter { warmup_count, interval, ..Meter::default() },
+            settled: Arc::default(),
+        })
+    }
+
+    /// At least one record, and more until `limit` has passed.
+    async fn send(
+        &mut self,
+        limit: Duration,
+        enqueue: impl AsyncFn(Record<'_, Option<&str>, &[u8]>) -> Result<Delivery, Error>,
+    ) -> Result<()> {
+        let began = Instant::now();
+        for number in self.sent_count..self.count {
+            let random = |purpose: u8| {
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((self.seed, number, purpose))
+            };
+            let key = self
+                .keys
+                .map(|(count, is_random)| (if is_random { random(0) } else { number } % count).to_string());
+            let value = match &self.payload {
+                Payload::Letters(values) => values.get(number.wrapping_add(self.seed)),
+                Payload::Lines(lines) => lines[random(1) as usize % lines.len()].as_bytes(),
+                Payload::Monotonic => &number.to_string().into_bytes(),
+            };
+            let sending = async {
+                self.pace.next().await;
+                (Instant::now(), enqueue(Record::to(&self.topic).key(key.as_deref()).value(value)).await)
+            };
+            let (sent, delivery) = self.meter.during(&self.settled, sending).await?;
+            self.meter.unsettled.push_back((sent, value.len(), delivery?));
+            self.sent_count += 1;
+            if sent - began >= limit {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+struct Meter {
+    /// When each was sent, and its bytes.
+    unsettled: VecDeque<(Instant, usize, Delivery)>,
+    warmup_count: u64,
+    interval: Duration,
+    total: Tally,
+    steady: Tally,
+    window: Tally,
+}
+
+impl Meter {
+    /// Counts acknowledgements while `work` waits, and when it is done.
+    async fn during<T>(&mut self, settled: &Notify, work: impl Future<Output = T>) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return self.count().await.map(|()| done),
+                () = settled.notified() => self.count().await?,
+            }
+        }
+    }
+
+    async fn count(&mut self) -> Result<()> {
+        while let Some((sent, size_bytes, delivery)) = self.unsettled.pop_front_if(|it| it.2.is_settled()) {
+            delivery.await.map_err(|error| error.cause)?;
+            let (now, is_steady) =
+                (Instant::now(), (1..=self.total.latencies.count).contains(&self.warmup_count));
+            for tally in
+                [&mut self.total, &mut self.window].into_iter().chain(is_steady.then_some(&mut self.steady))
+            {
+                tally.began.get_or_insert(sent);
+                tally.size_bytes += size_bytes;
+                tally.latency_sum += now - sent;
+                tally.latencies.add(now - sent);
+            }
+            if self.window.began.is_some_and(|began| now - began >= self.interval) {
+                let (count, [rate, mib, mean, max]) = (self.window.latencies.count, self.window.figures());
+                out!(
+                    "{count} records sent, {rate:.1} records/sec ({mib:.2} MB/sec), {mean:.1} ms avg latency, \
+                     {max:.1} ms max latency."
+                );
+                self.window = Tally { began: Some(now), ..Tally::default() };
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+struct Tally {
+    began: Option<Instant>,
+    size_bytes: usize,
+    latency_sum: Duration,
+    latencies: Latencies,
+}
+
+impl Tally {
+    /// Records and MiB a second; the mean and the longest latency in milliseconds.
+    fn figures(&self) -> [f64; 4] {
+        let (seconds, count) =
+            (self.began.map_or(0.0, |it| it.elapsed().as_secs_f64()), self.latencies.count as f64);
+        let mean_ms = self.latency_sum.as_secs_f64() * 1e3 / count;
+        [
+            count / seconds,
+            self.size_bytes as f64 / MIB / seconds,
+            mean_ms,
+            self.latencies.quantile_ms(1.0).max(mean_ms),
+        ]
+    }
+
+    fn print_summary(&self, kind: &str) {
+        let (count, [rate, mib, mean, max]) = (self.latencies.count, self.figures());
+        let [p50, p95, p99, p999] =
+            [0.5, 0.95, 0.99, 0.999].map(|share| self.latencies.quantile_ms(share) as u64);
+        out!(
+            "{count}{kind} records sent, {rate:.6} records/sec ({mib:.2} MB/sec), {mean:.2} ms avg latency, \
+             {max:.2} ms max latency, {p50} ms 50th, {p95} ms 95th, {p99} ms 99th, {p999} ms 99.9th."
+        );
+    }
+}
