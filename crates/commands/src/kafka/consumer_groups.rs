@@ -177,6 +177,14 @@ fn selections(options: &Options) -> Result<Vec<Selection>> {
     options.all("topic").into_iter().map(|it| parse("topic", it)).collect()
 }
 
+/// To ask the others for an offset would be to wait out the timeout.
+async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions> {
+    let topics =
+        admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
+    let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
+    Ok(all.filter(|(at, it)| it.leader.is_some() && partitions.contains(at)).map(|it| it.0).collect())
+}
+
 async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()> {
     let (mut wanted, mut results) = (Partitions::new(), BTreeMap::new());
     for Selection { topic, partitions } in selections(options)? {
@@ -191,7 +199,18 @@ async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()
     let deleted = admin.delete_group_offsets(id, wanted).await?;
     let of_group =
         [ErrorCode::GROUP_ID_NOT_FOUND, ErrorCode::GROUP_AUTHORIZATION_FAILED, ErrorCode::NON_EMPTY_GROUP];
-    match deleted.clone().all() {
+    // Without a partition nothing was sent, and the group may not exist.
+    let verdict = if deleted.is_empty() {
+        let is_known = groups::list(admin).await?.iter().any(|it| it.group_id == id);
+        is_known.then_some(()).ok_or(Error::Refused {
+            code: ErrorCode::GROUP_ID_NOT_FOUND,
+            about: id.to_owned(),
+            message: None,
+        })
+    } else {
+        deleted.clone().all().map(drop)
+    };
+    match verdict {
         Ok(_) => out!("Request succeeded for deleting offsets from group {id}."),
         Err(error) if error.code().is_some_and(|it| of_group.contains(&it)) => {
             out!("\nError: {}", Exception::of(&error).message)

@@ -18,8 +18,8 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
     if !options.has("members") && !options.has("state") {
         committed = admin.group_offsets(ids).await?.all()?;
         let assigned = groups.values().flat_map(|it| &it.members).flat_map(|it| &it.assignment);
-        ends =
-            end_offsets(admin, committed.values().flat_map(Offsets::keys).chain(assigned).collect()).await?;
+        let partitions = committed.values().flat_map(Offsets::keys).chain(assigned).cloned().collect();
+        ends = admin.offsets(super::with_leader(admin, partitions).await?, Position::End).await?.all()?;
     }
     for (id, group) in &groups {
         match &*group.state {
@@ -36,21 +36,6 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
         }
     }
     Ok(())
-}
-
-/// A partition without a leader is left out, and not waited for.
-async fn end_offsets(
-    admin: &Admin,
-    partitions: Vec<&TopicPartition>,
-) -> Result<BTreeMap<TopicPartition, i64>> {
-    let topics = admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes();
-    let leader = |at: &TopicPartition| {
-        topics.get(&*at.topic)?.partitions.get(usize::try_from(at.partition).ok()?)?.leader
-    };
-    Ok(admin
-        .offsets(partitions.into_iter().filter(|at| leader(at).is_some()).cloned(), Position::End)
-        .await?
-        .all()?)
 }
 
 fn print_offsets(

@@ -40,7 +40,8 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
         match described.map(|it| it.state) {
             Ok(state) if state != "Empty" => {
                 out!(
-                    "\nError: Assignments can only be reset if the group '{id}' is inactive, but the current state is {state}."
+                    "\nError: Assignments can only be reset if the group '{id}' is inactive, but the \
+                     current state is {state}."
                 );
                 continue;
             }
@@ -90,6 +91,8 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
     } else {
         current.keys().cloned().collect()
     };
+    let offline = joined(&partitions - &super::with_leader(admin, partitions.clone()).await?, ",");
+    ensure!(offline.is_empty(), "The partitions \"{offline}\" have no leader");
     let place = match scenario {
         "to-offset" => Position::Offset(options.required(scenario)?),
         "to-earliest" => Position::Beginning,
