@@ -26,7 +26,8 @@ pub struct ServeArgs {
     /// Read Kafka's server.properties from FILE.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set one property, over the environment (KAFKA_*) and the file; may be repeated.
+    /// Set one property, over the environment (KAFKA_*) and the file; may be repeated. Other ports:
+    /// listeners=PLAINTEXT://127.0.0.1:19092, klamm.http.listener=127.0.0.1:18080 (empty for none).
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// The id of the cluster that new directories belong to; the same on all nodes.

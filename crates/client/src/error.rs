@@ -153,7 +153,8 @@ fn after(separator: &str, text: &Option<impl fmt::Display>) -> String {
 }
 
 impl Error {
-    /// What to do.
+    /// What to do. Retriable are timeouts, the network, a full buffer and `NotAssigned`; fatal are `NotLetIn`, `Unsupported`,
+    /// `Failed` and `Closed`; a refusal goes by its code; `TransactionLost` is abortable; the rest is the caller's.
     #[must_use]
     pub fn class(&self) -> Class {
         match self {
@@ -286,7 +287,9 @@ impl ErrorCode {
             | Code::FetchSessionTopicIdError
             | Code::StaleMemberEpoch
             | Code::RebootstrapRequired => Class::Retriable,
-            Code::TransactionAbortable => Class::Abortable,
+            Code::TransactionAbortable | Code::OutOfOrderSequenceNumber | Code::UnknownProducerId => {
+                Class::Abortable
+            }
             Code::UnknownServerError
             | Code::TopicAuthorizationFailed
             | Code::GroupAuthorizationFailed

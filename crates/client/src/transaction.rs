@@ -2,6 +2,7 @@
 
 use crate::bootstrap::Bootstrap;
 use crate::consumer::{Consumer, ConsumerHandle};
+use crate::core::consumer::state::Ending;
 use crate::core::producer::receipt::Delivery;
 use crate::core::producer::transaction::{Transactions, Verdict};
 use crate::encoding::Encode;
@@ -44,16 +45,18 @@ impl TransactionalProducer {
     /// # Errors
     /// Retriable after `max.block.ms`; fatal when the producer is fenced.
     pub async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
-        self.ready().await?;
-        self.change(Transactions::begin)?;
-        Ok(Transaction { producer: self, consumer: None, stage: Stage::Open })
+        Transaction { producer: self, consumer: None, stage: Stage::Over }.open().await
     }
 
     /// Begins one that also holds how far `consumer` has read: a commit commits the offsets of all records that it has
-    /// handed out, and any other end takes it back to its committed offsets. So each record takes effect exactly once.
+    /// handed out, and after any other end it gives them again. So each record takes effect exactly once.
+    ///
+    /// The consumer may be polled for more while the transaction is open; while it is being committed it hands out nothing. It
+    /// outlasts the producer: after a fatal error it asks its group where to go on. Give it `isolation.level=read_committed`,
+    /// or it copies what others have aborted.
     ///
     /// # Errors
-    /// Those of [`begin`](Self::begin), which take the consumer back too: drop its records, and poll. The consumer has no
+    /// Those of [`begin`](Self::begin), which take the consumer back, as cancelling does: drop its records, and poll. The consumer has no
     /// `group.id`, or has not `enable.auto.commit=false`.
     pub fn begin_with<'p>(
         &'p mut self,
@@ -62,10 +65,7 @@ impl TransactionalProducer {
         let consumer = consumer.handle();
         async move {
             consumer.change(|core, _| core.check_transactional())?;
-            let rewind = |_: &Error| consumer.change(|core, _| core.handle_transaction_ended(false));
-            let mut transaction = self.begin().await.inspect_err(rewind)?;
-            transaction.consumer = Some(consumer);
-            Ok(transaction)
+            Transaction { producer: self, consumer: Some(consumer), stage: Stage::Over }.open().await
         }
     }
 
@@ -138,7 +138,7 @@ impl<'p> Transaction<'p> {
         })
     }
 
-    /// Sends what is left, and commits.
+    /// Sends what is left, and commits. To cancel this is to drop an [`Undecided`].
     ///
     /// # Errors
     /// It was aborted, it is not decided yet, or the producer is done. `.map_err(Error::from)?` passes any of them on.
@@ -162,10 +162,34 @@ impl<'p> Transaction<'p> {
     ///
     /// # Errors
     /// Retriable after `max.block.ms`: the abort goes on, and `begin` waits for it. Fatal when the producer is fenced.
-    pub async fn abort(self) -> Result<(), Error> {
-        let producer = self.producer;
-        drop(self);
-        producer.ready().await
+    pub async fn abort(mut self) -> Result<(), Error> {
+        self.give_up();
+        self.producer.ready().await
+    }
+
+    /// If this fails or is cancelled, the drop takes the consumer back.
+    async fn open(mut self) -> Result<Self, Error> {
+        self.producer.ready().await?;
+        self.producer.change(Transactions::begin)?;
+        self.stage = Stage::Open;
+        Ok(self)
+    }
+
+    fn give_up(&mut self) {
+        match self.stage {
+            Stage::Open => self.producer.change(|transactions| {
+                transactions.lose(Error::Invalid("it was aborted".to_owned()));
+                transactions.end(None);
+            }),
+            // If it went on, it could commit offsets after the consumer has looked them up.
+            Stage::Committing(_) => self.producer.change(|transactions| {
+                transactions.fail(Error::Invalid(
+                    "a commit was left undecided; a new producer with this id decides it".to_owned(),
+                ));
+            }),
+            Stage::Committed | Stage::Over => return,
+        }
+        self.stage = Stage::Over;
     }
 
     async fn verdict(mut self) -> Result<(), CommitError<'p>> {
@@ -189,29 +213,23 @@ impl<'p> Transaction<'p> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        match self.stage {
-            Stage::Open => self.producer.change(|transactions| {
-                transactions.lose(Error::Invalid("it was aborted".to_owned()));
-                transactions.end(None);
-            }),
-            // If it went on, it could commit offsets after the consumer has looked them up.
-            Stage::Committing(_) => self.producer.change(|transactions| {
-                transactions.fail(Error::Invalid(
-                    "a commit was left undecided; a new producer with this id decides it".to_owned(),
-                ));
-            }),
-            Stage::Committed | Stage::Over => {}
-        }
-        if let Some(consumer) = &self.consumer {
-            consumer.change(|core, _| core.handle_transaction_ended(matches!(self.stage, Stage::Committed)));
-        }
+        self.give_up();
+        let has_failed = self.producer.0.change(|sender| sender.transactions.failed.is_some());
+        let ending = match self.stage {
+            Stage::Committed => Ending::Committed,
+            _ if has_failed => Ending::Unknown,
+            _ => Ending::Aborted,
+        };
+        self.consumer
+            .iter()
+            .for_each(|consumer| consumer.change(|core, _| core.handle_transaction_ended(ending)));
     }
 }
 
-/// A commit that did not succeed, or not yet.
+/// A commit that did not succeed, or not yet. It borrows the producer; as an [`Error`] it does not.
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError<'p> {
-    /// It was aborted instead; begin the next.
+    /// It was aborted instead; begin the next. The class of its [`root`](Error::root) says whether the same records can succeed.
     #[error("{0}")]
     Aborted(Error),
     /// `max.block.ms` has passed, which decides nothing.

@@ -321,6 +321,11 @@ impl Reassign {
             "topic partition replicas new",
             plan.iter().map(|(at, new)| row![*at.topic, at.partition, current.get(at), new]),
         );
+        session.report.table(
+            "dirs",
+            "broker new_path partitions",
+            dirs.iter().map(|((id, path), all)| row![id, path, crate::report::texts(all)]),
+        );
         if plan.is_empty() && dirs.is_empty() {
             session.hint("all is where it is meant to be");
         } else if session.may(self.consent, "move these partitions")? {
@@ -333,7 +338,7 @@ impl Reassign {
         &self,
         current: &moves::Plan,
         plan: moves::Plan,
-        dirs: BTreeMap<(i32, String), Partitions>,
+        dirs: moves::Dirs,
         admin: &Admin,
         session: &mut Session,
     ) -> Result<()> {

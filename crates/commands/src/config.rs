@@ -149,13 +149,17 @@ pub(crate) async fn set(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
+    change(resource, changes(values), is_dry, admin, session).await
+}
+
+pub(crate) fn changes(values: &[(String, String)]) -> BTreeMap<String, ConfigChange> {
     let changes =
         values.iter().cloned().map(|(key, value)| match (key.strip_suffix('+'), key.strip_suffix('-')) {
             (Some(key), _) => (key.to_owned(), ConfigChange::Append(value)),
             (_, Some(key)) => (key.to_owned(), ConfigChange::Subtract(value)),
             _ => (key, ConfigChange::Set(value)),
         });
-    change(resource, changes.collect(), is_dry, admin, session).await
+    changes.collect()
 }
 
 async fn change(

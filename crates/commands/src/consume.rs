@@ -30,6 +30,9 @@ Examples:
 /// A first assignment may be empty while other members still give partitions up, which takes them a heartbeat or two.
 const EMPTY_HANDED: Duration = Duration::from_secs(12);
 
+/// After so long without a record, who reads up to an end asks whether the brokers are there.
+const SILENCE: Duration = Duration::from_secs(2);
+
 #[derive(Args)]
 pub struct Consume {
     #[arg(value_name = "TOPIC", required = true)]
@@ -91,6 +94,7 @@ struct Reader {
     /// Of each partition that it ever had.
     ends: BTreeMap<TopicPartition, i64>,
     unfinished: Partitions,
+    is_placed: bool,
 }
 
 pub(crate) async fn run(mut args: Consume, session: &mut Session) -> Result<()> {
@@ -104,7 +108,12 @@ pub(crate) async fn run(mut args: Consume, session: &mut Session) -> Result<()> 
         ("auto.offset.reset", (args.from_beginning || args.offset.is_some()).then_some("earliest")),
     ];
     let properties = with_flags(defaults.and(&session.properties), flags);
-    args.group = properties.get("group.id").map(str::to_owned);
+    args.group = properties.get("group.id").filter(|id| !id.is_empty()).map(str::to_owned);
+    if args.group.is_some() && args.offset.is_some() {
+        return Err(wrong_use(
+            "a group begins at its offsets: leave --offset or --group out, or move them by klamm group reset",
+        ));
+    }
     args.exit |= args.offset.is_some_and(|range| range.to.is_some());
     let mut format = args
         .format
@@ -125,6 +134,7 @@ pub(crate) async fn run(mut args: Consume, session: &mut Session) -> Result<()> 
         records_left,
         ends: BTreeMap::new(),
         unfinished: Partitions::new(),
+        is_placed: false,
     };
     reader.subscribe().await?;
     if properties.get("auto.offset.reset").is_none() {
@@ -165,14 +175,9 @@ impl Reader {
         let idle = self.args.idle;
         let idle_end = || Instant::now().checked_add(idle?);
         // To join a group is not to be idle.
-        let mut deadline = idle_end().filter(|_| !self.ends.is_empty());
+        let mut deadline = idle_end().filter(|_| !self.args.partitions.is_empty());
         while self.records_left > 0 {
-            let event = match deadline {
-                Some(deadline) => {
-                    tokio::time::timeout_at(deadline, self.consumer.next()).await.unwrap_or(Ok(None))
-                }
-                None => self.consumer.next().await,
-            };
+            let event = self.next(deadline).await;
             let mut patience = None;
             match event {
                 Ok(None) => break,
@@ -204,6 +209,22 @@ impl Reader {
         Ok(())
     }
 
+    /// `None` at the deadline. Who is to end must not take a broker that is gone for a topic that is quiet.
+    async fn next(&mut self, deadline: Option<Instant>) -> Result<Option<Event>, Error> {
+        loop {
+            let Some(until) = deadline.or(self.args.exit.then(|| Instant::now() + SILENCE)) else {
+                return self.consumer.next().await;
+            };
+            if let Ok(event) = tokio::time::timeout_at(until, self.consumer.next()).await {
+                return event;
+            }
+            self.consumer.admin().offsets(self.consumer.assignment(), Position::End).await?.all()?;
+            if deadline.is_some() {
+                return Ok(None);
+            }
+        }
+    }
+
     /// Gives partitions their beginning, once, and their end.
     async fn place(&mut self, assigned: Partitions) -> Result<()> {
         let (admin, new) = (
@@ -211,7 +232,7 @@ impl Reader {
             assigned.iter().filter(|at| !self.ends.contains_key(at)).cloned().collect::<Partitions>(),
         );
         // All of a partition that was made while reading is new.
-        let is_late = self.args.group.is_none() && !self.ends.is_empty();
+        let is_late = self.args.group.is_none() && std::mem::replace(&mut self.is_placed, true);
         if let Some(from) =
             is_late.then_some(Spec::At(Position::Beginning)).or(self.args.offset.map(|range| range.from))
         {

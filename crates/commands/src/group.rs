@@ -267,6 +267,9 @@ impl Reset {
             );
         }
         let current = admin.group_offsets([group]).await?.one()?;
+        if current.is_empty() {
+            tracing::warn!("group {group} has no offsets yet");
+        }
         let of_file =
             self.from_file.as_ref().map(|path| read_offsets(&read_text(path)?, group)).transpose()?;
         let partitions: Partitions = match &of_file {

@@ -12,15 +12,18 @@ use crate::exit::wrong_use;
 /// The brokers of each partition, the preferred leader first.
 pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
 
+/// What goes into which directory of which broker.
+pub(crate) type Dirs = BTreeMap<(i32, String), Partitions>;
+
 const SIDES: [&str; 2] = ["leader", "follower"];
 
 /// `{"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}`, with the directories that are not `any`.
-pub(crate) fn parse(text: &str) -> Result<(Plan, BTreeMap<(i32, String), Partitions>)> {
+pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
     let json: Value =
         serde_json::from_str(text).map_err(|error| wrong_use(format!("the plan is no JSON: {error}")))?;
     let malformed =
         || wrong_use(r#"a plan is {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#);
-    let (mut plan, mut dirs) = (Plan::new(), BTreeMap::<_, Partitions>::new());
+    let (mut plan, mut dirs) = (Plan::new(), Dirs::new());
     for it in json["partitions"].as_array().ok_or_else(malformed)? {
         let fields =
             ["topic", "partition", "replicas", "log_dirs"].into_iter().map(|name| it[name].clone()).collect();

@@ -19,8 +19,9 @@ Examples:
   echo hello | klamm produce greetings
   klamm produce orders -K : orders.txt             each line KEY:VALUE
   klamm produce photos -f '%s' a.jpg b.jpg         each file one record
-  klamm consume a -o ..end --json | klamm produce b --json";
+  klamm consume a -o ..end --json | klamm produce b --json -p -1";
 
+const SIGNAL_DELAY_MAX: std::time::Duration = std::time::Duration::from_millis(200);
 const READ_BYTES: usize = 256 << 10;
 
 #[derive(Args)]
@@ -32,7 +33,7 @@ pub struct Produce {
     /// The key of all records that have none.
     #[arg(short, long)]
     key: Option<String>,
-    /// What stands before this in a line is its key.
+    /// What stands before this in a line is its key; a line without it has none.
     #[arg(short = 'K', long, value_name = "TEXT", group = "form")]
     key_separator: Option<String>,
     /// A header for all records.
@@ -86,12 +87,18 @@ struct Feeder<'a> {
     line_bytes_max: usize,
     prints_json: bool,
     written_count: u64,
+    last_written: (usize, u64),
 }
 
 pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     // A name that is misspelt shall not be found after half the input is sent.
     for path in args.files.iter().filter(|path| *path != "-") {
-        path.metadata().map_err(|error| wrong_use(format!("cannot read {}: {error}", path.display())))?;
+        path.metadata().map_err(|error| {
+            wrong_use(format!(
+                "cannot read the file {}: {error}; records come from files or from stdin",
+                path.display()
+            ))
+        })?;
     }
     let flags = [
         ("compression.type", &args.compression),
@@ -119,9 +126,10 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         line_bytes_max,
         prints_json: session.report.is_json,
         written_count: 0,
+        last_written: (0, 0),
     };
     let builder = Producer::builder(&properties);
-    if let Some(id) = properties.get("transactional.id") {
+    if let Some(id) = properties.get("transactional.id").filter(|id| !id.is_empty()) {
         let mut producer = builder.connect_transactional(id).await?;
         let transaction = producer.begin().await?;
         if let Err(error) = feeder.feed(&Sink::Transaction(&transaction), session).await {
@@ -152,11 +160,16 @@ impl Feeder<'_> {
             for file in 0..self.args.files.len().max(1) {
                 self.feed_file(sink, file).await?;
             }
+            // Ctrl-C ends whoever writes into the pipe too, and that end of the input may be here before the signal.
+            if let Sink::Transaction(_) = sink {
+                tokio::time::sleep(SIGNAL_DELAY_MAX).await;
+            }
             Ok(())
         };
         let mut outcome = tokio::select! {
-            outcome = all => outcome,
+            biased;
             () = interruption() => Err(Interrupted.into()),
+            outcome = all => outcome,
         };
         if let Sink::Plain(producer) = sink {
             // Each failure is told below, with its line.
@@ -166,7 +179,10 @@ impl Feeder<'_> {
             outcome = outcome.and(self.settle_first().await);
         }
         outcome.map_err(|error| match (self.written_count, sink) {
-            (count @ 1.., Sink::Plain(_)) => error.context(format!("stopped with {count} written")),
+            (count @ 1.., Sink::Plain(_)) => error.context(format!(
+                "stopped with {count} written, the last of {}",
+                self.place(self.last_written)
+            )),
             _ => error,
         })
     }
@@ -246,7 +262,7 @@ impl Feeder<'_> {
         let (place, result) = (*place, delivery.await);
         self.unsettled.pop_front();
         let written = result.map_err(|error| error.cause).with_context(|| self.place(place))?;
-        self.written_count += 1;
+        (self.written_count, self.last_written) = (self.written_count + 1, place);
         // The records matter more than who reads their offsets: a closed pipe ends nothing.
         let _ = match (self.args.print, self.prints_json) {
             (false, _) => Ok(()),

@@ -73,13 +73,20 @@ impl Options {
             .set("topic.metadata.propagation.max.ms", 3_000);
         let file = self.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
         let of_variable = variable("KLAMM_BOOTSTRAP_SERVER").filter(|_| self.context.is_none());
-        let mut given =
-            of_variable.into_iter().fold(file, |all, address| all.set("bootstrap.servers", address));
+        // An application's file must not make a look at a topic move its offsets, or fence its producer.
+        let mut given = of_variable
+            .into_iter()
+            .fold(file.set("group.id", "").set("transactional.id", ""), |all, address| {
+                all.set("bootstrap.servers", address)
+            });
         given = self.client_properties.iter().fold(given, |all, (key, value)| all.set(key, value));
         given =
             self.bootstrap_server.iter().fold(given, |all, address| all.set("bootstrap.servers", address));
         // The password of the context in use must not go to another cluster that was named by its address.
-        let named = self.context.clone().or_else(|| variable("KLAMM_CONTEXT"));
+        let named = self
+            .context
+            .clone()
+            .or_else(|| variable("KLAMM_CONTEXT").filter(|_| self.bootstrap_server.is_none()));
         if named.is_some() || given.get("bootstrap.servers").or(given.get("metadata.broker.list")).is_none() {
             let contexts = Contexts::load()?;
             if let Some(name) = named.as_ref().or(contexts.current.as_ref()) {

@@ -103,8 +103,19 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
             .map(|it| it.timestamp())
     };
     let moment = || text.parse().ok().or_else(local).map(jiff::Timestamp::as_millisecond);
-    let age = || Some(now_ms().saturating_sub(duration(text).ok()?.as_millis().try_into().ok()?).max(0));
-    let found = text.parse().ok().or_else(moment).or_else(age).filter(|ms| *ms >= 0);
+    let age = || {
+        text.parse::<f64>()
+            .err()
+            .and(Some(now_ms().saturating_sub(duration(text).ok()?.as_millis().try_into().ok()?).max(0)))
+    };
+    // A year, or seconds, would mean the first days of 1970, and so the beginning.
+    let found = text
+        .parse()
+        .ok()
+        .filter(|ms| !(1..100_000_000_000).contains(ms))
+        .or_else(moment)
+        .or_else(age)
+        .filter(|ms| *ms >= 0);
     found.ok_or_else(|| {
         "a time is 2026-01-31T12:00:00Z, milliseconds since 1970, or an age such as 2h".to_owned()
     })
@@ -126,9 +137,9 @@ mod tests {
         let range = |text: &str| text.parse::<Range>().map(|it| format!("{:?} {:?}", it.from, it.to)).ok();
         assert_eq!(range("-5").unwrap(), "BeforeEnd(5) None");
         assert_eq!(range("..7").unwrap(), "At(Beginning) Some(At(Offset(7)))");
-        assert_eq!(range("@1970-01-01T01:00:01.5+01:00..@99").unwrap(), "At(Time(1500)) Some(At(Time(99)))");
+        assert_eq!(range("@1970-01-01T01:00:01.5+01:00..@0").unwrap(), "At(Time(1500)) Some(At(Time(0)))");
         assert!(
-            ["", "--1", "@", "@-1", "ä", "1..2..3", "99999999999999999999"]
+            ["", "--1", "@", "@-1", "@2026", "ä", "1..2..3", "99999999999999999999"]
                 .into_iter()
                 .all(|text| range(text).is_none())
         );

@@ -198,6 +198,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 Spec::BeforeEnd(_) => before.resolve(&admin, &partitions).await?,
             };
             let spans = spans(&admin, partitions, session).await?;
+            if let Some((at, offset)) =
+                before.iter().find(|(at, offset)| spans.get(at).is_none_or(|span| span.1 < **offset))
+            {
+                anyhow::bail!(
+                    "nothing was done: {at} does not reach offset {offset}; -p names partitions, --before end takes all"
+                );
+            }
             session.report.table(
                 "plan",
                 "topic partition start new_start end",
@@ -238,6 +245,20 @@ async fn spans(
 impl Shape {
     async fn alter(&self, topic: &TopicDescription, admin: &Admin, session: &mut Session) -> Result<()> {
         let count = self.partitions.or(Some(self.replica_assignment.len() as i32).filter(|count| *count > 0));
+        // Partitions cannot be taken back, so a wrong key is found first.
+        if count.is_some() && !self.configs.is_empty() {
+            admin
+                .dry_run()
+                .alter_configs(
+                    [(
+                        ConfigResource::new(ConfigKind::Topic, &topic.name),
+                        crate::config::changes(&self.configs),
+                    )]
+                    .into(),
+                )
+                .await?
+                .all()?;
+        }
         if let Some(count) = count {
             let more = [NewPartitions {
                 topic: topic.name.clone(),

@@ -34,7 +34,7 @@ macro_rules! against_both {
         }
     )*};
 }
-against_both!(commands, doors, beside_strangers, exactly_once);
+against_both!(commands, kafkas_names, doors, beside_strangers, exactly_once);
 
 const SETTINGS: &[(&str, &str)] = &[
     ("authorizer.class.name", AUTHORIZER),
@@ -78,6 +78,22 @@ fn commands(desk: &Desk, product: Product<'_>) {
         server.kill_9();
         server.start();
     });
+}
+
+fn kafkas_names(desk: &Desk, product: Product<'_>) {
+    let (server, _) = serving(desk, product);
+    desk.sh("klamm links ours");
+    let run = |first: &str, line: &str| {
+        desk.try_sh(&format!("set +eu; export B={} PATH={first}$PATH\n{line}", server.bootstrap()))
+    };
+    let lines = include_str!("client/kafka_names.txt").lines();
+    for line in lines.filter(|line| matches!(product, Product::Kafka(_)) || !line.contains("# Kafka only")) {
+        let (compared, ours) = (line.strip_prefix("= "), run("$PWD/ours:", line.trim_start_matches("= ")));
+        match compared.map(|line| run("", line)) {
+            Some(kafkas) => assert_eq!((ours.status, ours.stdout), (kafkas.status, kafkas.stdout), "{line}"),
+            None => assert!(ours.status.success(), "{line}: {ours:?}"),
+        }
+    }
 }
 
 fn beside_strangers(desk: &Desk, product: Product<'_>) {

@@ -19,6 +19,16 @@ const TOOLS: &[(&str, &str)] = &[
     ("console-consumer", "consumer.ConsoleConsumer"),
     ("consumer-groups", "consumer.group.ConsumerGroupCommand"),
     ("producer-perf-test", "ProducerPerformance"),
+    ("get-offsets", "GetOffsetShell"),
+    ("groups", "GroupsCommand"),
+    ("transactions", "TransactionsCommand"),
+    ("cluster", "ClusterTool"),
+    ("features", "FeatureCommand"),
+    ("metadata-quorum", "MetadataQuorumCommand"),
+    ("broker-api-versions", "BrokerApiVersionsCommand"),
+    ("log-dirs", "LogDirsCommand"),
+    ("leader-election", "LeaderElectionCommand"),
+    ("reassign-partitions", "reassign.ReassignPartitionsCommand"),
 ];
 pub const AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 pub const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";

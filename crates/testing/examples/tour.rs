@@ -1,7 +1,8 @@
 //! The examples of the client's first page, one after the other: `cargo run -p klamm-testing --example tour`.
 
 use klamm_client::{
-    Admin, CommitError, Consumer, NewTopic, Order, Parallel, Producer, Record, Retry, TransactionalProducer,
+    Admin, Class, CommitError, Consumer, NewTopic, Order, Parallel, Producer, Record, Retry,
+    TransactionalProducer,
 };
 
 #[tokio::main]
@@ -55,8 +56,9 @@ async fn copy(address: &str) -> Result<(), klamm_client::Error> {
         }
         match transaction.commit().await {
             Ok(()) if records.iter().any(|record| record.value() == Some(b"bye")) => break,
-            // After an abort, as in a rebalance, the consumer gives the same records again.
-            Ok(()) | Err(CommitError::Aborted(_)) => {}
+            Ok(()) => {}
+            // As in a rebalance: the consumer gives the same records again.
+            Err(CommitError::Aborted(why)) if why.root().class() == Class::Retriable => {}
             Err(error) => return Err(error.into()),
         }
     }

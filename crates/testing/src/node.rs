@@ -82,7 +82,11 @@ impl Node {
                 }
             });
         }
-        async { told.await.into_iter().for_each(|why| panic!("the broker does not start: {why}")) }
+        async {
+            if let Ok(why) = told.await {
+                panic!("the broker does not start: {why}")
+            }
+        }
     }
 
     pub(crate) fn kill(&mut self, is_power_cut: bool) {

@@ -145,7 +145,9 @@ fn every_code_of_every_api_ends_in_time_and_what_can_pass_does() {
                 let kind = if api.starts_with("consumer") { "consumer" } else { "range" };
                 match timeout(ms(60_000), day(&peer, &format!("c{code}"), kind)).await {
                     Ok(Ok(1)) => {}
-                    Ok(Err(Error::NotAssigned(_) | Error::Corrupt { .. })) if !passing.contains(&code) => {}
+                    Ok(Err(error))
+                        if matches!(error.root(), Error::NotAssigned(_) | Error::Corrupt { .. })
+                            && !passing.contains(&code) => {}
                     Ok(Err(error)) if error.code().is_some() && !passing.contains(&code) => {}
                     other => panic!("{api} with {}: {other:?}", ErrorCode(code)),
                 }

@@ -201,3 +201,21 @@ fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kil
         });
     }
 }
+
+#[test]
+fn a_panic_in_a_batch_costs_only_the_record_that_causes_it() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..6).await;
+        let parallel = stopped_after(&cluster, 9_000)
+            .await
+            .dead_letter(&Producer::connect(&cluster).await.unwrap(), "out");
+        parallel
+            .run_batches(6, async |records| {
+                assert!(records.iter().all(|it| it.get().offset() != 4));
+                Ok(())
+            })
+            .await
+            .unwrap();
+        assert_eq!(numbers_in(&cluster, "out").await, [4]);
+    });
+}

@@ -80,6 +80,7 @@ fn a_refused_record_hears_why_and_flush_tells_of_those_that_nobody_asked_about()
             &producer.send(Record::to("c")).await.unwrap_err(),
             &["c-0: INVALID_RECORD: a compacted"],
         );
+        assert!(producer.clone().flush().await.is_err(), "and it takes the failure from no other clone");
         assert_says(
             &producer.flush().await.unwrap_err(),
             &["1 of the records", "c-0", "a record of its batch"],

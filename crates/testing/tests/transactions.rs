@@ -129,3 +129,30 @@ fn a_transaction_that_its_coordinator_does_not_know_hangs_and_can_be_aborted() {
         assert_eq!(timeout(ms(5_000), numbers_in(&cluster, "out")).await, Ok(vec![]));
     });
 }
+
+#[test]
+fn records_come_again_after_a_seek_and_a_cancelled_begin_and_none_come_during_a_commit() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..9).await;
+        cluster.admin().alter_group_offsets("g", [(at(0), 8.into())].into()).await.unwrap().all().unwrap();
+        let mut consumer = member(with(&cluster, "enable.auto.commit=false max.poll.records=1"), "range")
+            .connect()
+            .await
+            .unwrap();
+        let mut producer = TransactionalProducer::connect(&cluster, "x").await.unwrap();
+        assert!(matches!(consumer.next().await, Ok(Some(Event::Assigned(_)))));
+        consumer.seek(&at(0), Position::Offset(2)).unwrap();
+        assert_eq!(numbers(&mut consumer).await, [2]);
+        cluster.set_delay(ms(100));
+        drop(writing(&mut producer, 0).await);
+        assert!(timeout(ms(1), producer.begin_with(&consumer)).await.is_err());
+        assert_eq!(numbers(&mut consumer).await, [2]);
+        let transaction = producer.begin_with(&consumer).await.unwrap();
+        assert_eq!(
+            tokio::join!(async { transaction.commit().await.is_ok() }, numbers(&mut consumer)),
+            (true, vec![3])
+        );
+        producer.begin_with(&consumer).await.unwrap().abort().await.unwrap();
+        assert_eq!((numbers(&mut consumer).await, committed(&cluster).await), (vec![3], vec![3]));
+    });
+}

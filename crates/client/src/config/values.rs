@@ -53,7 +53,14 @@ impl Values {
             } else if !key.starts_with("config.providers") {
                 let nearest = nearest_key(key, definitions().map(|(_, definition)| definition.0));
                 let hint = nearest.map_or(String::new(), |key| format!("; did you mean {key}?"));
-                let error = entry.error(format!("this client has no such property{hint}"));
+                // A word alone on a line of a file may be the rest of a password.
+                let shown = if value.is_empty() && nearest.is_none() && entry.origin.is_some() {
+                    "a key without a value"
+                } else {
+                    key
+                };
+                let error = Entry { key: shown.to_owned(), ..entry.clone() }
+                    .error(format!("this client has no such property{hint}"));
                 if entry.origin.is_none() {
                     return Err(error);
                 }

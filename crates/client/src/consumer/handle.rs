@@ -19,7 +19,8 @@ use crate::partition::{Offsets, Partitions, TopicPartition};
 pub struct ConsumerHandle(pub(crate) Arc<Shared>);
 
 impl ConsumerHandle {
-    /// Commits all that was handed out so far. It is under way at once, awaited or not.
+    /// Commits all that was handed out so far. It is under way at once, awaited or not. It fails as retriable when the
+    /// group has gone on or no coordinator answers within `default.api.timeout.ms`, and with what a broker refuses.
     pub fn commit(&self) -> Commit {
         Commit::of(self.change(|core, now| {
             core.positions().mark_handled();
@@ -28,6 +29,7 @@ impl ConsumerHandle {
     }
 
     /// Commits these, each the offset of the next record to read: `[(partition, (offset + 1).into())].into()`.
+    /// A member's commit fails as a whole if one partition is not its own.
     pub fn commit_offsets(&self, offsets: Offsets) -> Commit {
         Commit::of(self.change(|core, now| core.commit(now, Some(offsets))))
     }
@@ -48,7 +50,7 @@ impl ConsumerHandle {
         self.change(|core, _| core.set_paused(partition, false))
     }
 
-    /// Makes every poll, one that waits too, give `None`.
+    /// Makes every poll, one that waits too, give `None`. No `Revoking` comes: commits work until `close`.
     pub fn stop(&self) {
         self.change(|core, _| core.is_stopped = true);
     }

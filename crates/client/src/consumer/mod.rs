@@ -52,7 +52,7 @@ impl Consumer {
     ///
     /// # Errors
     /// A topic does not exist or may not be read, a partition cannot go on by itself, the group refuses. Polling may go on
-    /// after any error but [`Error::Failed`]. A broker that is away is waited for, and is no error.
+    /// after any error but [`Error::Failed`] and [`Error::NotLetIn`]. A broker that is away is waited for, and is no error.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
         // On a runtime of one thread a caller that always finds records would starve heartbeats and fetches.
         tokio::task::coop::consume_budget().await;

@@ -26,7 +26,7 @@ pub(crate) struct Dialer {
     buffers: SocketBuffers,
     tls: Option<Tls>,
     login: Option<Login>,
-    /// A refused login is not tried again: that locks users out.
+    /// A refused password is not tried again: that locks users out.
     refused: OnceLock<Error>,
 }
 
@@ -96,7 +96,7 @@ impl Dialer {
             let began = self.runtime.mono();
             let lifetime_ms =
                 login.run(&link.connection, &link.served, &*self.runtime).await.inspect_err(|error| {
-                    if !error.is_retriable() {
+                    if !error.is_retriable() && matches!(login, Login::Password(_)) {
                         self.refused.get_or_init(|| error.clone());
                     }
                 })?;

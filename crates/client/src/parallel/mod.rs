@@ -72,6 +72,7 @@ impl Parallel {
     }
 
     /// So many records are held at most (10,000), and one poll more: a partition pauses at its share of them.
+    /// Bytes are not counted: lower it for large records.
     pub fn buffer_records(self, count: usize) -> Self {
         Self { buffer_records: count.max(1), ..self }
     }

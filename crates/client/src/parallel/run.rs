@@ -25,7 +25,8 @@ const DRAIN_MS_MAX: u64 = 30_000;
 type Handler = Arc<dyn Fn(Vec<OwnedRecord>) -> BoxFuture<'static, Result<(), BatchFailure>> + Send + Sync>;
 
 enum Finished {
-    Handler(Vec<Item<OwnedRecord>>, Result<(), BatchFailure>),
+    /// Without a result it has panicked.
+    Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
     Letter(Item<OwnedRecord>, Result<(), Error>),
     Commit(Result<(), Error>),
 }
@@ -43,6 +44,8 @@ pub(super) struct Run {
     scheduler: Scheduler<OwnedRecord>,
     under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
     running: usize,
+    /// So many more jobs get one record each, to find the one that a batch has panicked at.
+    singly: usize,
     /// With the first open offset at the last commit, and for how many commits that has been so.
     paused: BTreeMap<TopicPartition, (i64, u32)>,
     metadata_bytes_max: usize,
@@ -78,6 +81,7 @@ impl Run {
             scheduler: Scheduler::new(),
             under_way: FuturesUnordered::new(),
             running: 0,
+            singly: 0,
             paused: BTreeMap::new(),
             metadata_bytes_max: METADATA_BYTES_MAX,
             commit_interval_ms: cluster.values.number::<u64>("auto.commit.interval.ms").max(1),
@@ -158,7 +162,7 @@ impl Run {
 
     fn start_handlers(&mut self, timer: &mut Timer) {
         while self.running < self.plan.concurrency && self.failure.is_none() {
-            let items = self.scheduler.take(timer, self.batch_records);
+            let items = self.scheduler.take(timer, if self.singly > 0 { 1 } else { self.batch_records });
             if items.is_empty() {
                 return;
             }
@@ -168,13 +172,8 @@ impl Run {
                 tokio::sync::oneshot::channel(),
             );
             self.runtime.spawn(Box::pin(async move { drop(tell.send(handler(records).await)) }));
-            self.under_way.push(Box::pin(async {
-                Finished::Handler(
-                    items,
-                    told.await.unwrap_or_else(|_| Err(BatchFailure::at(0, "the handler panicked"))),
-                )
-            }));
-            self.running += 1;
+            self.under_way.push(Box::pin(async { Finished::Handler(items, told.await.ok()) }));
+            (self.running, self.singly) = (self.running + 1, self.singly.saturating_sub(1));
         }
     }
 
@@ -205,9 +204,15 @@ impl Run {
 
     fn handle_finished(&mut self, finished: Finished) {
         match finished {
+            Finished::Handler(items, None) if items.len() > 1 => {
+                (self.running, self.singly) = (self.running - 1, self.singly + items.len());
+                items.into_iter().rev().for_each(|item| self.scheduler.give_back(item, false));
+            }
             Finished::Handler(mut items, result) => {
                 self.running -= 1;
-                if let Err(BatchFailure { index, failure }) = result {
+                if let Err(BatchFailure { index, failure }) =
+                    result.unwrap_or_else(|| Err(BatchFailure::at(0, "the handler panicked")))
+                {
                     items
                         .drain(index.min(items.len() - 1) + 1..)
                         .rev()

@@ -72,10 +72,7 @@ impl ProducerBuilder {
             );
         }
         settings.partitioner = self.partitioner.map_or(settings.partitioner, Partitioner::Own);
-        Ok(Producer(Arc::new(Owner(Shared::start(
-            self.bootstrap.connect(values).await?,
-            settings,
-            self.hooks,
-        )))))
+        let shared = Shared::start(self.bootstrap.connect(values).await?, settings, self.hooks);
+        Ok(Producer { owner: Arc::new(Owner(shared)), known_failures: 0.into() })
     }
 }

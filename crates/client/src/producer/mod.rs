@@ -6,6 +6,7 @@ pub(crate) mod task;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 pub use self::builder::ProducerBuilder;
@@ -23,8 +24,17 @@ use crate::record::{EncodedRecord, Record, RecordMetadata};
 ///
 /// What is still in a batch when the process ends is lost: end with [`flush`](Self::flush) or [`close`](Self::close), or
 /// await each record.
-#[derive(Clone)]
-pub struct Producer(Arc<Owner>);
+pub struct Producer {
+    owner: Arc<Owner>,
+    /// The failures that a flush of this clone has told, or that were before it.
+    known_failures: AtomicUsize,
+}
+
+impl Clone for Producer {
+    fn clone(&self) -> Self {
+        Self { owner: self.owner.clone(), known_failures: self.change(|sender| sender.untold.count).into() }
+    }
+}
 
 /// When the last clone is gone, the task sends what is left and ends.
 struct Owner(Arc<Shared>);
@@ -62,7 +72,8 @@ impl Producer {
     }
 
     /// Copies a record into its batch. Waits up to `max.block.ms` for room in `buffer.memory` and for a new topic's
-    /// metadata. The [`Delivery`] may be awaited or dropped.
+    /// metadata. The [`Delivery`] may be awaited or dropped. A call that is cancelled may have taken the record;
+    /// [`try_enqueue`](Self::try_enqueue) leaves no doubt.
     ///
     /// # Errors
     /// The record is too large or cannot be encoded; its topic or partition does not exist; the wait is over.
@@ -76,7 +87,7 @@ impl Producer {
         drop(scratch);
         // On a runtime of one thread nothing would leave before the buffer is full.
         if has_woken {
-            task::yield_once().await;
+            tokio::task::yield_now().await;
         }
         Ok(delivery)
     }
@@ -105,8 +116,10 @@ impl Producer {
     /// Sends all that was enqueued so far, and waits until each record is acknowledged or has failed.
     ///
     /// # Errors
-    /// Records have failed since the last flush, and their `Delivery` has not told so.
+    /// Records of any clone have failed since the last flush of this one, and their `Delivery` has not told so. Give each
+    /// task that flushes a clone of its own.
     pub async fn flush(&self) -> Result<(), FlushError> {
+        let known = self.known_failures.load(Relaxed);
         let mut receipts: Vec<_> = self.change(|sender| {
             sender.close_all();
             sender.unsettled().map(|batch| batch.receipt.clone()).collect()
@@ -117,7 +130,8 @@ impl Producer {
             }
         }
         self.shared().report();
-        self.change(|sender| sender.untold.take())
+        self.change(|sender| sender.untold.beyond(known))
+            .inspect_err(|error| _ = self.known_failures.fetch_max(known + error.count, Relaxed))
     }
 
     /// Flushes, fails what is left after `within`, and ends this producer and its clones.
@@ -139,7 +153,7 @@ impl Producer {
     }
 
     pub(crate) fn shared(&self) -> &Shared {
-        &self.0.0
+        &self.owner.0
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Sender) -> T) -> T {

@@ -114,11 +114,6 @@ impl Shared {
     }
 }
 
-/// Lets the runtime's other tasks run, the sender's among them.
-pub(super) async fn yield_once() {
-    tokio::task::yield_now().await;
-}
-
 /// If the runtime drops it, nobody waits for ever.
 struct Task(Arc<Shared>);
 

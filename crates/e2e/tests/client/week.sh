@@ -9,6 +9,7 @@ klamm config unset topic more segment.ms
 soon says 'VALUE|more cleanup.policy DYNAMIC_TOPIC_CONFIG delete,compact|$' klamm config get topic more
 klamm config set broker default log.retention.ms=999999999
 soon says 'DYNAMIC_DEFAULT_BROKER_CONFIG 999999999' klamm config get broker 1 log.retention.ms
+gives 1 INVALID_CONFIG klamm topic alter orders --partitions 9 -c retension.ms=1
 klamm topic alter orders --partitions 3 -c retention.ms=99000000
 soon says '|orders 3 1 .* retention.ms=99000000|' klamm topic describe orders
 id=$(klamm topic describe orders | awk 'NR == 2 { print $4 }')
@@ -19,6 +20,8 @@ says '|more 1 1|$' klamm topic list --at-min-isr --match 'm.*'
 # Who lags, and a reset.
 seq 10 | klamm produce orders -p 1 --timestamp 3h
 says '^1|2|3|4|$' klamm consume orders -g billing --from-beginning -n 4
+klamm consume orders -o ..end --command-config <(echo group.id=billing)
+gives 2 'klamm group reset' klamm consume orders -o ..end -g billing
 says '|billing classic Empty 0 6 10[89]..|' klamm group list
 diff <(klamm group describe billing | awk '$2 == "orders" { print $3, $4, $5, $6 }') \
   <(kafka-consumer-groups.sh --bootstrap-server $B --describe --group billing | awk '$2 == "orders" { print $3, $4, $5, $6 }' | sort)
@@ -30,7 +33,7 @@ says '^8|9|10|$' klamm consume orders -g billing -e -X group.protocol=consumer
 gives 1 GROUP_ID_NOT_FOUND klamm group describe nobody
 klamm group delete billing --topic orders:0 --yes
 says 'deleted billing' klamm group delete billing --yes
-gives 1 OFFSET_OUT_OF_RANGE klamm topic trim orders -p 1 --before 11 --yes
+gives 1 'nothing was done: orders-0 does not reach' klamm topic trim orders --before 9 --yes
 klamm topic trim orders --before -3 --yes
 says '|orders 1 7 10|$' klamm topic offsets orders:1
 says '|orders 1 10|$' klamm topic offsets orders:1 --at @1h
@@ -72,5 +75,5 @@ klamm context use secret
 says '^600|' stat -c %a config/klamm/config.toml
 gives 3 'wants no login' klamm topic list
 says orders klamm topic list --context here
-says orders klamm topic list -b $B
+KLAMM_CONTEXT=secret says orders klamm topic list -b $B
 klamm context delete secret

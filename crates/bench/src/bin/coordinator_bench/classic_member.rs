@@ -98,7 +98,7 @@ impl Member {
             protocols: vec![protocol],
             ..Default::default()
         };
-        connection.call(&request, JOIN_VERSION).await
+        Ok(connection.call(&request, JOIN_VERSION).await?)
     }
 
     /// Waits for the assignment, which the leader hands in here. False if the group rebalances again.

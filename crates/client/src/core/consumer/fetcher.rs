@@ -82,7 +82,7 @@ impl Fetcher {
                 cursor.backoff.reset();
             }
             if id != Uuid::ZERO && ![id, Uuid::ZERO].contains(&std::mem::replace(&mut cursor.topic_id, id)) {
-                (cursor.first, cursor.committed) = (None, None);
+                (cursor.dirty_from, cursor.committed) = (None, None);
                 replaced.push(at.clone());
             }
         }

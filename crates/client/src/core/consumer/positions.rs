@@ -40,10 +40,10 @@ pub(crate) struct Cursor {
     pub(crate) handled: Option<Mark>,
     /// What the group is known to have.
     pub(crate) committed: Option<CommittedOffset>,
-    /// Where an aborted transaction goes back to while nothing is committed.
-    pub(crate) first: Option<Mark>,
-    /// Records were handed out since the last transaction ended.
-    pub(crate) is_dirty: bool,
+    /// What the group has committed counts only from here on: where a transaction began whose end is unknown.
+    pub(crate) floor: Option<Mark>,
+    /// From here on records were handed out since the last transaction ended.
+    pub(crate) dirty_from: Option<Mark>,
     pub(crate) is_paused: bool,
     /// Whatever `auto.offset.reset` says.
     pub(crate) resets_to_beginning: bool,
@@ -65,6 +65,8 @@ pub(crate) struct Positions {
     pub(crate) cursors: BTreeMap<TopicPartition, Cursor>,
     /// As they came.
     pub(crate) chunks: VecDeque<Chunk>,
+    /// A transaction is being committed: records that were handed out meanwhile would belong to none.
+    pub(crate) is_held: bool,
     /// Whose chunk is being read outside the lock; forgotten when that is void.
     lent: Option<TopicPartition>,
     /// Partitions whose `next` has moved since they were last called handled.
@@ -89,6 +91,7 @@ impl Positions {
             backoff,
             cursors: BTreeMap::new(),
             chunks: VecDeque::new(),
+            is_held: false,
             lent: None,
             moved: Vec::new(),
             ended: VecDeque::new(),
@@ -104,8 +107,8 @@ impl Positions {
             next: None,
             handled: None,
             committed: None,
-            first: None,
-            is_dirty: false,
+            floor: None,
+            dirty_from: None,
             is_paused: false,
             end: i64::MAX,
             resets_to_beginning: false,
@@ -157,7 +160,7 @@ impl Positions {
             self.lent.take_if(|lent| lent == at);
         }
         (cursor.stage, cursor.next, cursor.asked, cursor.checked_epoch) = (stage, next, None, -1);
-        (cursor.fetch, cursor.first) = (next.unwrap_or(cursor.fetch), cursor.first.or(next));
+        cursor.fetch = next.unwrap_or(cursor.fetch);
         // Who goes back has not handled what lies ahead.
         cursor.handled.take_if(|handled| next.is_none_or(|next| next.offset < handled.offset));
         self.note_moved(at);
@@ -213,7 +216,10 @@ impl Positions {
 
     /// The oldest chunk that may be read; to be given back before the next.
     pub(crate) fn lend(&mut self) -> Option<Lent> {
-        let index = self.chunks.iter().position(|chunk| !self.cursors[&chunk.partition].is_paused)?;
+        let index = self
+            .chunks
+            .iter()
+            .position(|chunk| !self.is_held && !self.cursors[&chunk.partition].is_paused)?;
         let chunk = self.chunks.remove(index)?;
         let cursor = &self.cursors[&chunk.partition];
         self.lent = Some(chunk.partition.clone());
@@ -225,7 +231,7 @@ impl Positions {
         let Some(at) = self.lent.take() else { return false };
         self.cursors
             .entry(at.clone())
-            .and_modify(|cursor| (cursor.next, cursor.is_dirty) = (Some(next), true));
+            .and_modify(|cursor| cursor.dirty_from = cursor.dirty_from.or(cursor.next.replace(next)));
         match failure {
             Some(error) => self.stop(&at, error),
             None if next.offset >= end => self.refetch(&at),

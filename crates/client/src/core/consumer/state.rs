@@ -55,6 +55,15 @@ pub(crate) enum Action {
     Lookup(u64, OffsetFetchRequest),
 }
 
+/// How a transaction has ended.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Ending {
+    Committed,
+    Aborted,
+    /// Or another producer has taken over, and may have copied anything.
+    Unknown,
+}
+
 pub(crate) struct Core {
     pub(crate) settings: Arc<Settings>,
     pub(crate) fetcher: Fetcher,
@@ -155,7 +164,7 @@ impl Core {
 
     fn remove(&mut self, partitions: &Partitions) {
         for at in partitions {
-            self.is_tainted |= self.positions().remove(at).is_some_and(|cursor| cursor.is_dirty);
+            self.is_tainted |= self.positions().remove(at).is_some_and(|cursor| cursor.dirty_from.is_some());
             self.member.owned.remove(at);
         }
     }
@@ -281,6 +290,8 @@ impl Core {
         if is_for_all {
             self.recommits_at = now.plus_ms(RECOMMIT_MS);
         }
+        // What the group has is not known while a commit is under way.
+        let is_for_all = is_for_all || self.commits.unfinished().next().is_some();
         let is_new = |mark: &Mark, known: Option<i64>| is_for_all || known != Some(mark.offset);
         let offsets = self.positions().offsets(|_, cursor| {
             cursor.handled.filter(|mark| is_new(mark, cursor.committed.as_ref().map(|it| it.offset)))
@@ -500,8 +511,8 @@ impl Core {
                     let cursor = positions.cursors.get_mut(&at).expect("its own");
                     let mark = committed
                         .as_ref()
-                        .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) })
-                        .or(cursor.first);
+                        .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
+                    let mark = cursor.floor.take().into_iter().chain(mark).max_by_key(|mark| mark.offset);
                     cursor.committed = committed;
                     positions.restart(&at, if mark.is_some() { Stage::Reading } else { Stage::Reset }, mark);
                 }
@@ -521,7 +532,8 @@ impl Core {
     }
 
     /// With member id and generation, so that a member that was replaced commits nothing (KIP-447).
-    pub(crate) fn transaction_offsets(&self) -> Result<TxnOffsetCommitRequest, Error> {
+    pub(crate) fn transaction_offsets(&mut self) -> Result<TxnOffsetCommitRequest, Error> {
+        self.positions().is_held = true;
         if self.is_rewound {
             return Err(Error::NotAssigned(
                 "the consumer was taken back, and its last records come again".to_owned(),
@@ -530,7 +542,7 @@ impl Core {
         if self.is_tainted {
             return Err(gone_on());
         }
-        let offsets = self.fetcher.positions.offsets(|_, cursor| cursor.next.filter(|_| cursor.is_dirty));
+        let offsets = self.fetcher.positions.offsets(|_, cursor| cursor.dirty_from.and(cursor.next));
         let partitions = offsets.iter().map(|(at, it)| {
             (
                 at,
@@ -559,16 +571,21 @@ impl Core {
     }
 
     /// Unless it is committed, what was handed out comes again; an older lookup that is under way is void.
-    pub(crate) fn handle_transaction_ended(&mut self, is_committed: bool) {
-        let dirty = self
-            .positions()
-            .cursors
-            .iter_mut()
-            .filter_map(|(at, cursor)| std::mem::take(&mut cursor.is_dirty).then(|| at.clone()));
-        for at in dirty.collect::<Vec<_>>().iter().filter(|_| !is_committed) {
-            self.positions().restart(at, Stage::Committed, None);
+    pub(crate) fn handle_transaction_ended(&mut self, ending: Ending) {
+        let positions = self.positions();
+        for at in positions.cursors.keys().cloned().collect::<Vec<_>>() {
+            let cursor = positions.cursors.get_mut(&at).expect("its own");
+            match (ending, cursor.dirty_from.take()) {
+                (Ending::Aborted, Some(began)) => positions.start(&at, began),
+                (Ending::Unknown, began) => {
+                    cursor.floor = began.or(cursor.next).or(cursor.floor);
+                    positions.restart(&at, Stage::Committed, None);
+                }
+                _ => {}
+            }
         }
-        (self.is_tainted, self.is_rewound) = (false, !is_committed);
+        positions.is_held = false;
+        (self.is_tainted, self.is_rewound) = (false, ending != Ending::Committed);
     }
 }
 

@@ -120,10 +120,12 @@ impl BatchReport {
     }
 }
 
-/// Failures since the last flush.
+/// Failures that no delivery has told. They are counted for ever, so that one flush cannot take them from another.
 #[derive(Default)]
 pub(crate) struct Untold {
-    sum: Option<FlushError>,
+    pub(crate) count: usize,
+    /// The first since a flush, and whether another flush has come.
+    first: Option<(FlushError, bool)>,
     /// Those that a delivery may still tell.
     open: Vec<BatchReport>,
 }
@@ -136,9 +138,13 @@ impl Untold {
         self.open.push(report);
     }
 
-    pub(crate) fn take(&mut self) -> Result<(), FlushError> {
+    pub(crate) fn beyond(&mut self, known_count: usize) -> Result<(), FlushError> {
         self.sum_up(|_| true);
-        self.sum.take().map_or(Ok(()), Err)
+        let Some((first, is_flushed)) = self.first.as_mut().filter(|_| self.count > known_count) else {
+            return Ok(());
+        };
+        *is_flushed = true;
+        Err(FlushError { count: self.count - known_count, ..first.clone() })
     }
 
     fn sum_up(&mut self, is_final: fn(&mut BatchReport) -> bool) {
@@ -151,7 +157,9 @@ impl Untold {
                     partition: report.partition().clone(),
                     cause: error.cause.clone(),
                 };
-                self.sum.get_or_insert_with(first).count += count;
+                self.first.take_if(|(_, is_flushed)| *is_flushed);
+                self.first.get_or_insert_with(|| (first(), false));
+                self.count += count;
             }
         }
     }

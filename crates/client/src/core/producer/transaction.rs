@@ -263,7 +263,13 @@ impl Transactions {
         });
         let done = done.map_err(|error| match error.wire_code() {
             // To ask again would be with the same generation.
-            Code::RebalanceInProgress | Code::StaleMemberEpoch => Error::TransactionLost(Box::new(error)),
+            Code::RebalanceInProgress
+            | Code::StaleMemberEpoch
+            | Code::IllegalGeneration
+            | Code::UnknownMemberId
+            | Code::FencedMemberEpoch => {
+                Error::TransactionLost(Box::new(Error::NotAssigned(error.to_string())))
+            }
             _ => error,
         });
         self.handle_step(now, done, |open, ()| open.offsets = None);
