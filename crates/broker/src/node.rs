@@ -26,12 +26,13 @@ use crate::limits::memory::MemoryBudget;
 use crate::metadata::applier::Published;
 use crate::metadata::parts::MetadataTasks;
 use crate::metrics::Metrics;
+use crate::monitor_door::MonitorDoor;
 use crate::net::listener::accept_loop;
 use crate::producer_ids::ProducerIds;
 use crate::replication::{fetching, isr};
 use crate::security::{Authorizing, Security};
 use crate::transactions;
-use klamm_host::{Host, Listener, Pool};
+use klamm_host::{Host, Listener, Pool, RealHost};
 use klamm_storage::checkpoints;
 use klamm_storage::cleaner;
 use klamm_storage::idle_files;
@@ -182,6 +183,14 @@ impl<H: Host> Broker<H> {
             progress.tell_during(&broker.host, membership.serve()).await;
         }
         Ok(Running { broker, addresses: bound, identity, stop, metadata, lost })
+    }
+}
+
+impl Running<RealHost> {
+    /// For the lag monitor in this process.
+    #[must_use]
+    pub fn monitor_door(&self) -> MonitorDoor {
+        MonitorDoor { broker: self.broker.clone(), stop: self.stop.subscribe() }
     }
 }
 

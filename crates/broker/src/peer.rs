@@ -127,6 +127,11 @@ pub(crate) async fn within<H: Host, A>(
 }
 
 impl<T: Transport> Peer<T> {
+    /// The connection, logged in, for who speaks on it by itself.
+    pub(crate) fn into_transport(self) -> Channel<T> {
+        self.transport
+    }
+
     /// Connects, asks for the versions that are served, and logs in.
     pub(crate) async fn connect<H: Host<Transport = T>>(
         host: &H,

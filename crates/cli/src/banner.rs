@@ -12,6 +12,8 @@ pub struct Banner<'a> {
     /// Name of the listener and the address that it is bound to.
     pub listeners: &'a [(String, SocketAddr)],
     pub http: Option<SocketAddr>,
+    /// Where the lag monitor answers, or why it does not.
+    pub lag: Option<String>,
     pub log_dirs: &'a [String],
     pub durability: Durability,
     pub start_ms: u128,
@@ -54,6 +56,7 @@ impl Banner<'_> {
             Some(address) => line("http", &format!("http://{address}/metrics, /livez, /readyz")),
             None => line("http", "off"),
         }
+        self.lag.iter().for_each(|lag| line("lag", lag));
         line("data", &self.log_dirs.join(", "));
         line(
             "durability",
@@ -100,6 +103,7 @@ mod tests {
             log_dirs: &["/data".to_owned()],
             durability: Durability::Flushed,
             start_ms: 12,
+            lag: None,
 
             hints: None,
         };

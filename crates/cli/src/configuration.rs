@@ -35,6 +35,7 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     let warn = |warning| eprintln!("warning: {warning}");
     warnings.into_iter().for_each(warn);
     klamm_broker::check_security(&RealHost::new(), &config)?.into_iter().for_each(warn);
+    crate::console::Planned::of(&config)?;
     println!("{}: nothing in it would stop a start", file.display());
     Ok(ExitCode::SUCCESS)
 }

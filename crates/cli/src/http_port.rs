@@ -47,7 +47,16 @@ impl HttpPort {
     /// It is not to be had; the text says what to do.
     pub async fn take(config: &BrokerConfig) -> anyhow::Result<Option<Self>> {
         let Some(wanted) = config.http_listener.clone() else { return Ok(None) };
-        let is_default = config.is_http_listener_default;
+        Self::at(wanted, config.is_http_listener_default).await.map(Some)
+    }
+
+    /// Where it is.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The same for an address; one that `is_default` gives way to a free port.
+    pub async fn at(wanted: HostPort, is_default: bool) -> anyhow::Result<Self> {
         let mut socket = bind(&wanted.host, wanted.port).await;
         if is_default && socket.as_ref().is_err_and(is_taken) {
             // Half the world has something on 8080; the banner says where this is.
@@ -55,7 +64,7 @@ impl HttpPort {
         }
         let socket = socket.with_context(|| hint(&wanted))?;
         let address = socket.local_addr().context("cannot read the HTTP port's address")?;
-        Ok(Some(Self { socket: Some(socket), address, routes: watch::Sender::default(), wanted, is_default }))
+        Ok(Self { socket: Some(socket), address, routes: watch::Sender::default(), wanted, is_default })
     }
 
     /// Serves these routes to new connections, as long as the process lives; returns the address.

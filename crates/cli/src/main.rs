@@ -2,6 +2,7 @@
 
 mod banner;
 mod configuration;
+mod console;
 mod dev_cluster;
 mod host_name;
 mod http_port;
@@ -33,6 +34,10 @@ enum Command {
     /// Read and change the settings of topics, brokers and groups; check a server.properties.
     #[command(subcommand)]
     Config(configuration::ConfigCommand),
+    /// Watch the lag of any Kafka, without a broker of ours: Prometheus, Burrow's API, webhooks.
+    Console(console::ConsoleArgs),
+    /// Make links in a directory by which this binary is kafka-topics.sh and Kafka's other tools.
+    Links { directory: PathBuf },
     /// Print the script that completes these commands: source <(klamm completion bash)
     Completion { shell: clap_complete::Shell },
     /// Write the man pages into a directory.
@@ -52,9 +57,14 @@ Exit codes: 0 done, 1 refused or failed, 2 wrong use, 3 nobody reached or not le
 
 fn main() -> ExitCode {
     memory::limit_arenas();
+    if let Some(code) = klamm_commands::kafka::run(std::env::args_os().collect()) {
+        return code;
+    }
     let outcome = match Cli::parse().command {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),
+        Command::Console(args) => console::run(args),
+        Command::Links { directory } => klamm_commands::kafka::links(&directory).map(|()| ExitCode::SUCCESS),
         Command::Client(command) => Ok(command.run()),
         Command::Completion { shell } => Ok(manual::completion(Cli::command(), shell)),
         Command::Man { directory } => manual::pages(Cli::command(), &directory),

@@ -18,7 +18,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::banner::Banner;
 use crate::http_port::HttpPort;
 use crate::secure::Secure;
-use crate::{configuration, dev_cluster, notify};
+use crate::{configuration, console, dev_cluster, notify};
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -48,7 +48,7 @@ pub struct ServeArgs {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum LogFormat {
+pub enum LogFormat {
     /// One line an event, for people.
     Text,
     /// One JSON object an event, for machines.
@@ -85,6 +85,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         true => None,
         false => Some(signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?),
     };
+    let console = console::Planned::of(&config)?;
     let mut http_port = HttpPort::take(&config).await?;
     let waits_for_others = config.controller_quorum.is_some();
     let progress = Progress::default();
@@ -107,15 +108,18 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
             anyhow::bail!("stopped before it had joined the cluster")
         }
     };
+    let console = console.start(&running, http_port.as_ref().map(HttpPort::address))?;
     let http_address = match http_port {
         None => None,
-        Some(mut port) => match port.serve(http::router(Arc::clone(running.broker()))).await {
-            Ok(address) => Some(address),
-            Err(error) => {
-                running.stop().await;
-                return Err(error);
+        Some(mut port) => {
+            match port.serve(http::router(Arc::clone(running.broker())).merge(console.router())).await {
+                Ok(address) => Some(address),
+                Err(error) => {
+                    running.stop().await;
+                    return Err(error);
+                }
             }
-        },
+        }
     };
     let told = listeners.iter().zip(running.addresses()).find_map(|(listener, (_, bound))| {
         listener
@@ -130,6 +134,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         node_id: running.node_id().0,
         listeners: running.addresses(),
         http: http_address,
+        lag: http_address.map(|address| console::where_it_is(&console, address)),
         log_dirs: &log_dirs,
         durability: running.durability(),
         start_ms: started.elapsed().as_millis(),
@@ -162,6 +167,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         break;
     }
     notify::tell(notify::State::Stopping);
+    console.stop().await;
     Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -206,7 +212,7 @@ async fn serve_controller(
     Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
+pub async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -282,7 +288,10 @@ fn other_arguments(arguments: Vec<String>) -> Vec<String> {
         if argument == "--set" && rest.next_if(|value| value.starts_with("listeners=")).is_some() {
             continue;
         }
-        if argument.contains("password") || argument.contains("jaas") || argument.contains("keystore.key") {
+        if ["password", "jaas", "keystore.key", "key.pem", "secret", "notify.url", "notify.headers"]
+            .iter()
+            .any(|word| argument.contains(word))
+        {
             others.push("'(as before)'".to_owned());
             continue;
         }
@@ -299,7 +308,7 @@ fn absolute(dir: &Path) -> String {
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string()
 }
 
-fn init_logging(format: LogFormat) -> anyhow::Result<()> {
+pub fn init_logging(format: LogFormat) -> anyhow::Result<()> {
     let wanted = match std::env::var("KLAMM_LOG") {
         Err(std::env::VarError::NotPresent) => "warn".to_owned(),
         given => given.context("KLAMM_LOG")?,

@@ -21,6 +21,14 @@ pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// The properties of one context.
+///
+/// # Errors
+/// There is none of that name, or the file cannot be read.
+pub fn context_properties(name: &str) -> Result<Properties> {
+    Contexts::load()?.properties(name)
+}
+
 fn path() -> Option<PathBuf> {
     let folder = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"))?;
     Some(PathBuf::from(folder).join("klamm/config.toml"))

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
 use klamm_client::admin::{GroupDescription, GroupListing};
-use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
+use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
 
-use crate::exit::wrong_use;
+use crate::exit::{told, wrong_use};
+use crate::monitor;
 use crate::report::{row, texts};
 use crate::session::{Consent, Selection, Session, partitions_of, read_text};
 use crate::spec::{self, Spec};
@@ -50,6 +51,9 @@ pub struct Filter {
     /// Only groups in these states.
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',', ignore_case = true, value_parser = STATES)]
     states: Vec<String>,
+    /// Show each group's status too, from the HTTP port of `klamm serve` or `klamm console` [default: klamm.monitor of the context]
+    #[arg(long, value_name = "URL")]
+    monitor: Option<String>,
 }
 
 const STATES: [&str; 8] = [
@@ -168,7 +172,20 @@ async fn show(
         .iter()
         .filter(|it| filter.takes(&it.group_type, &it.state))
         .map(|it| row![it.group_id, it.group_type, it.state, (), (), ()]);
-    session.report.table("groups", "group type state members lag lag_seconds", rows.chain(others));
+    let (mut rows, mut columns) =
+        (Vec::from_iter(rows.chain(others)), "group type state members lag lag_seconds".to_owned());
+    if let Some(url) = filter.monitor.as_deref().or(session.properties.get(monitor::KEY)) {
+        let statuses = monitor::statuses(url, admin)
+            .await
+            .map_err(|error| session.report.fail("the monitor", &Error::Invalid(told(&error))))
+            .unwrap_or_default();
+        for row in &mut rows {
+            let own = &statuses[row[0].as_str().unwrap_or_default()];
+            row.extend(row![own["status"], own["reason"]]);
+        }
+        columns += " status reason";
+    }
+    session.report.table("groups", &columns, rows);
     if by_member == Some(true) {
         let rows = groups.iter().flat_map(|(name, group)| {
             group.members.iter().map(move |it| {

@@ -15,6 +15,7 @@ pub mod format;
 mod group;
 pub mod kafka;
 mod load;
+mod monitor;
 mod moves;
 mod produce;
 mod quota;
@@ -30,6 +31,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 
 pub use crate::config::ConfigCommand;
+pub use crate::contexts::context_properties;
 pub use crate::exit::told;
 use crate::session::{Options, Session};
 

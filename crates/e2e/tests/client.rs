@@ -1,9 +1,7 @@
 //! `klamm-client` and the commands on it: one suite, run against Klamm and against Apache Kafka. Most of it is shell, in
 //! `client/`, as a user would type it.
 
-mod strangers;
-
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use klamm_e2e::broker::{self, Broker};
@@ -35,6 +33,9 @@ macro_rules! against_both {
     )*};
 }
 against_both!(commands, kafkas_names, doors, beside_strangers, exactly_once);
+
+mod lag;
+mod strangers;
 
 const SETTINGS: &[(&str, &str)] = &[
     ("authorizer.class.name", AUTHORIZER),
@@ -169,26 +170,31 @@ fn doors(desk: &Desk, product: Product<'_>) {
 
 /// Gives the file's token to `app:secret`, and 401 to all else.
 fn token_endpoint(file: String) -> SocketAddr {
+    endpoint(move |head, _| match head.contains("Basic YXBwOnNlY3JldA==") {
+        true => {
+            (200, serde_json::json!({"access_token": std::fs::read_to_string(&file).unwrap()}).to_string())
+        }
+        false => (401, r#"{"error":"invalid_client"}"#.to_owned()),
+    })
+}
+
+/// An HTTP server: status and body for a request's head and body.
+fn endpoint(mut answer: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
-        for mut client in listener.incoming().flatten() {
-            let head: Vec<_> = BufReader::new(&client)
-                .lines()
-                .map_while(Result::ok)
-                .take_while(|line| !line.is_empty())
-                .collect();
-            let (status, body) = match head.iter().any(|line| line.ends_with("Basic YXBwOnNlY3JldA==")) {
-                true => (
-                    200,
-                    serde_json::json!({"access_token": std::fs::read_to_string(&file).unwrap()}).to_string(),
-                ),
-                false => (401, r#"{"error":"invalid_client"}"#.to_owned()),
-            };
-            let _ = client.write_all(
-                format!("HTTP/1.1 {status} \r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
-            );
-            let _ = std::io::copy(&mut client, &mut std::io::sink());
+        for mut client in listener.incoming().flatten().map(BufReader::new) {
+            let head: Vec<_> =
+                (&mut client).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            let mut body = vec![0; length.unwrap_or(0)];
+            if client.read_exact(&mut body).is_ok() {
+                let (status, body) = answer(&head.join("\n"), &body);
+                let _ = client.get_mut().write_all(
+                    format!("HTTP/1.1 {status} \r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+                );
+                let _ = std::io::copy(&mut client, &mut std::io::sink());
+            }
         }
     });
     address

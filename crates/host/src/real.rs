@@ -44,6 +44,14 @@ impl RealHost {
         Self::on(Arc::new(RealDisk))
     }
 
+    /// The two ends of a connection that nobody else can reach.
+    ///
+    /// # Errors
+    /// No descriptors are left.
+    pub fn pair() -> io::Result<(TcpTransport, TcpTransport)> {
+        TcpTransport::pair()
+    }
+
     /// The same with another disk, such as one in memory.
     #[must_use]
     pub fn on(disk: Arc<dyn Disk>) -> Self {

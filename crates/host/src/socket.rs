@@ -146,6 +146,16 @@ impl Listener for TcpListener {
 pub struct TcpTransport(tokio::net::TcpStream);
 
 impl TcpTransport {
+    /// A pair of local sockets, which take all calls that a transport makes.
+    pub(super) fn pair() -> io::Result<(Self, Self)> {
+        let (one, other) = std::os::unix::net::UnixStream::pair()?;
+        let [one, other] = [one, other].map(|end| {
+            end.set_nonblocking(true)?;
+            tokio::net::TcpStream::from_std(std::os::fd::OwnedFd::from(end).into()).map(Self)
+        });
+        Ok((one?, other?))
+    }
+
     /// Connects to the first address that takes the connection.
     pub(super) async fn connect(addresses: &[IpAddr], port: u16) -> io::Result<Self> {
         let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");

@@ -31,6 +31,8 @@ pub struct Asker {
 impl Asker {
     /// The principal of who has not said who they are.
     pub const ANONYMOUS: &str = "User:ANONYMOUS";
+    /// The lag monitor in the broker's process, which may look at everything and change nothing. No login gives its type.
+    pub const MONITOR: &str = "Klamm:monitor";
 
     /// `principal` at `ip`.
     #[must_use]
@@ -132,6 +134,11 @@ impl Authorizer {
         kind: ResourceType,
         name: &str,
     ) -> Result<(), Option<&'a AclEntry>> {
+        if asker.principal == Asker::MONITOR {
+            return matches!(operation, Operation::Describe | Operation::DescribeConfigs | Operation::Read)
+                .then_some(())
+                .ok_or(None);
+        }
         if self.is_super_user(&asker.principal) {
             return Ok(());
         }

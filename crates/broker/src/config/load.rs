@@ -125,7 +125,8 @@ fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
 /// What there is to say about one given key: a warning or a problem.
 fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
     let Some(definition) = broker_definition(key) else {
-        return Ok(Some(about_unknown(key)));
+        // Behind this stand the client properties of other clusters, which the console checks.
+        return Ok((!key.starts_with("klamm.cluster.")).then(|| about_unknown(key)));
     };
     parse_value(definition, &given.value).map_err(|error| about_value(definition, &given.value, &error))?;
     Ok(match definition.support {

@@ -101,6 +101,17 @@ pub(crate) async fn serve<H: Host>(
     drop(permits);
 }
 
+/// Serves the lag monitor of this process, which has no login and takes no client's place.
+pub(crate) async fn serve_monitor<H: Host>(
+    broker: Arc<Broker<H>>,
+    transport: H::Transport,
+    listener_name: Arc<str>,
+    stop: watch::Receiver<bool>,
+) {
+    let context = Arc::new(ConnectionContext::new(broker, listener_name, Session::monitor()));
+    connection(Channel::plain(transport), context, stop).run().await;
+}
+
 fn connection<H: Host>(
     transport: Channel<H::Transport>,
     context: Arc<ConnectionContext<H>>,

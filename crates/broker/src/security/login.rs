@@ -47,6 +47,10 @@ enum User {
 }
 
 impl Session {
+    pub(crate) fn monitor() -> Self {
+        Self { asker: Arc::new(Asker::new(Asker::MONITOR.to_owned(), [127, 0, 0, 1].into())), user: None }
+    }
+
     pub(crate) fn anonymous(ip: IpAddr) -> Self {
         Self { asker: Arc::new(Asker::new(Asker::ANONYMOUS.to_owned(), ip)), user: None }
     }

@@ -7,7 +7,6 @@ use klamm_protocol::records::{BatchHeader, Scratch};
 
 use super::scatter::{Route, partitions};
 use super::{Admin, Each};
-use crate::config::Values;
 use crate::core::consumer::Settings;
 use crate::core::consumer::chunk::{Chunk, Mark};
 use crate::error::Error;
@@ -28,7 +27,7 @@ impl Admin {
         &self,
         from: BTreeMap<TopicPartition, i64>,
     ) -> Result<Each<TopicPartition, Peeked>, Error> {
-        let settings = Settings::of(&Values::default())?;
+        let settings = Settings::of(&self.cluster.values)?;
         let build = |all: &[TopicPartition]| {
             let partitions = all.iter().map(|at| {
                 (
@@ -43,6 +42,7 @@ impl Admin {
             });
             FetchRequest {
                 max_bytes: 16 << 20,
+                isolation_level: settings.reads_committed.into(),
                 topics: by_topic(partitions, |topic, partitions| FetchTopic {
                     topic,
                     partitions,
@@ -83,8 +83,11 @@ fn peeked(
 ) -> Result<Peeked, Error> {
     let bytes = data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
     let is_whole = BatchHeader::parse(&bytes).is_ok_and(|first| first.batch_bytes as usize <= bytes.len());
-    let (mut chunk, mut next, mut records) =
-        (Chunk::new(at.clone(), (0, 0), bytes, Vec::new()), Mark { offset, epoch: -1 }, Records::default());
+    let (mut chunk, mut next, mut records) = (
+        Chunk::new(at.clone(), (0, 0), bytes, data.aborted_transactions.clone().unwrap_or_default()),
+        Mark { offset, epoch: -1 },
+        Records::default(),
+    );
     while is_whole && records.is_empty() && !chunk.is_done() {
         chunk
             .read(&mut next, i64::MAX, 1, settings, &mut Scratch::new())?
@@ -92,6 +95,7 @@ fn peeked(
             .for_each(|run| records.push(run));
     }
     let time = records.iter().next().map(|record| record.timestamp());
-    let has_more = time.is_none() && next.offset < data.high_watermark && (next.offset > offset || !is_first);
+    let end = if settings.reads_committed { data.last_stable_offset } else { data.high_watermark };
+    let has_more = time.is_none() && next.offset < end && (next.offset > offset || !is_first);
     Ok(if has_more { Peeked::GoOnAt(next.offset) } else { Peeked::Time(time) })
 }

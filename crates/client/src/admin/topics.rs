@@ -105,6 +105,8 @@ pub struct FoundOffset {
     pub offset: i64,
     /// The time of its record, if it was found by time.
     pub timestamp_ms: Option<i64>,
+    /// The leader epoch that it belongs to; for an end the leader's own.
+    pub leader_epoch: Option<i32>,
 }
 
 /// A broker learns of a new topic from the controller's log, a moment after the controller has answered.
@@ -363,15 +365,20 @@ impl Admin {
             |at| Route::Leader(at.clone()),
             build,
             |_, answer| {
-                let found =
-                    |offset, time| Some(FoundOffset { offset: known(offset)?, timestamp_ms: known(time) });
+                let found = |offset, time, epoch| {
+                    Some(FoundOffset {
+                        offset: known(offset)?,
+                        timestamp_ms: known(time),
+                        leader_epoch: known(epoch),
+                    })
+                };
                 partitions!(
                     answer.topics,
                     name,
                     partitions,
                     |it| it.partition_index,
                     None,
-                    found(it.offset, it.timestamp)
+                    found(it.offset, it.timestamp, it.leader_epoch)
                 )
             },
         )

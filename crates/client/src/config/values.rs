@@ -11,6 +11,9 @@ use crate::error::Error;
 /// Finds what `${provider:argument}` stands for, or says why not; `None` for a provider that is none.
 pub(crate) type Provider<'a> = &'a dyn Fn(&str, &str) -> Option<Result<String, String>>;
 
+/// Java declares the providers that are always there; the other is the command line's.
+const PASSED_OVER: [&str; 2] = ["config.providers", "klamm.monitor"];
+
 #[derive(Clone, Default)]
 pub(crate) struct Values {
     given: BTreeMap<&'static str, Entry>,
@@ -50,7 +53,7 @@ impl Values {
                         "{value} is a Java class, and none is loaded here; leave the property out"
                     )));
                 }
-            } else if !key.starts_with("config.providers") {
+            } else if !PASSED_OVER.iter().any(|prefix| key.starts_with(prefix)) {
                 let nearest = nearest_key(key, definitions().map(|(_, definition)| definition.0));
                 let hint = nearest.map_or(String::new(), |key| format!("; did you mean {key}?"));
                 // A word alone on a line of a file may be the rest of a password.

@@ -47,7 +47,7 @@ impl Dialer {
     ) -> Result<Self, Error> {
         let protocol = values.text("security.protocol");
         let tls = protocol.ends_with("SSL").then(|| Tls::of(values, runtime.wall())).transpose()?;
-        let login = protocol.starts_with("SASL").then(|| Login::of(values, tokens, &*runtime)).transpose()?;
+        let login = protocol.starts_with("SASL").then(|| Login::of(values, tokens)).transpose()?;
         let advice = [
             match tls {
                 None => {

@@ -19,11 +19,7 @@ pub(super) enum Login {
 }
 
 impl Login {
-    pub(super) fn of(
-        values: &Values,
-        source: Option<TokenSource>,
-        runtime: &dyn Runtime,
-    ) -> Result<Self, Error> {
+    pub(super) fn of(values: &Values, source: Option<TokenSource>) -> Result<Self, Error> {
         let modules = jaas::parse(values.text("sasl.jaas.config"))
             .map_err(|error| values.error("sasl.jaas.config", error))?;
         let options = modules.into_iter().next().map(|module| module.options).unwrap_or_default();
@@ -32,8 +28,8 @@ impl Login {
             let extensions = options
                 .iter()
                 .filter_map(|(key, value)| Some(format!("{}={value}\x01", key.strip_prefix("extension_")?)));
-            let tokens = source
-                .map_or_else(|| Tokens::of(values, &options, runtime), |source| Ok(Tokens::Own(source)))?;
+            let tokens =
+                source.map_or_else(|| Tokens::of(values, &options), |source| Ok(Tokens::Own(source)))?;
             return Ok(Self::Token(tokens, extensions.collect()));
         }
         let allowed = "allowed: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER";

@@ -5,6 +5,7 @@ pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod dialer;
 mod files;
+pub(crate) mod http;
 mod login;
 pub(crate) mod oauth;
 pub(crate) mod runtime;

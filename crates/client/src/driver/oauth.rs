@@ -4,16 +4,13 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
-use http_body_util::{BodyExt, Limited};
-use hyper::{Request, StatusCode, Uri};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::MonoMs;
 
 use super::files;
-use super::runtime::{Runtime, SocketBuffers};
-use super::tls::Tls;
-use crate::config::{Properties, Role, Values};
-use crate::core::metadata::Address;
+use super::http::{Http, basic};
+use super::runtime::Runtime;
+use crate::config::{Properties, Values};
 use crate::error::Error;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -33,9 +30,7 @@ pub(super) enum Tokens {
 }
 
 pub(super) struct Endpoint {
-    url: Uri,
-    address: Address,
-    tls: Option<Tls>,
+    http: Http,
     authorization: String,
     form: String,
     /// The last token, and until when it is used.
@@ -44,11 +39,7 @@ pub(super) struct Endpoint {
 
 impl Tokens {
     /// `options` are those of `sasl.jaas.config`.
-    pub(super) fn of(
-        values: &Values,
-        options: &BTreeMap<String, String>,
-        runtime: &dyn Runtime,
-    ) -> Result<Self, Error> {
+    pub(super) fn of(values: &Values, options: &BTreeMap<String, String>) -> Result<Self, Error> {
         let Some(url) = values.optional(URL) else {
             let subject = options.get("unsecuredLoginStringClaim_sub").cloned();
             let subject =
@@ -59,9 +50,6 @@ impl Tokens {
         if let Some(path) = url.strip_prefix("file:") {
             return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).to_owned()));
         }
-        let url = url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-        let url =
-            url.ok_or_else(|| values.error(URL, "is no URL that begins with https:, http: or file:"))?;
         let either =
             |key: &str, option: &str| values.optional(key).or(options.get(option).map(String::as_str));
         let needed = |key, option| {
@@ -79,15 +67,9 @@ impl Tokens {
             .iter()
             .filter(|(key, _)| key.starts_with("ssl."))
             .fold(Properties::new(), |all, (key, value)| all.set(key, value));
-        let is_tls = url.scheme_str() == Some("https");
-        let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
         Ok(Self::Endpoint(Box::new(Endpoint {
-            address: Address::new(url.host().unwrap_or_default().trim_matches(['[', ']']), port.into()),
-            url,
-            tls: is_tls
-                .then(|| Tls::of(&Values::check(&own, Role::Any, &|_, _| None)?, runtime.wall()))
-                .transpose()?,
-            authorization: format!("Basic {}", BASE64_STANDARD.encode(format!("{id}:{secret}"))),
+            http: Http::new(url, &own).map_err(|error| values.error(URL, error))?,
+            authorization: basic(&format!("{id}:{secret}")),
             form: format!("grant_type=client_credentials{}", scope.unwrap_or_default()),
             kept: tokio::sync::Mutex::default(),
         })))
@@ -115,24 +97,27 @@ impl Tokens {
 impl Endpoint {
     async fn token(&self, runtime: &dyn Runtime) -> Result<String, Error> {
         let mut kept = self.kept.lock().await;
-        let (asked_at, address) = (runtime.mono(), self.url.to_string());
+        let (asked_at, address) = (runtime.mono(), self.http.address.to_string());
         if asked_at < kept.1 {
             return Ok(kept.0.clone());
         }
-        let (status, answer) = self
-            .post(runtime)
-            .await
-            .map_err(|error| Error::Network { address: address.clone(), reason: error.to_string() })?;
+        let headers = [
+            ("authorization", &*self.authorization),
+            ("accept", "application/json"),
+            ("content-type", "application/x-www-form-urlencoded"),
+        ];
+        let (status, body) = self.http.call(runtime, &headers, Some(&self.form), ANSWER_BYTES_MAX).await?;
+        let answer: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let Some(token) = answer["access_token"].as_str() else {
-            let reason =
-                format!("{status} and no token: {}", answer["error"].as_str().unwrap_or("no reason given"));
+            let reason = format!(
+                "status {status} and no token: {}",
+                answer["error"].as_str().unwrap_or("no reason given")
+            );
             return Err(match status {
-                StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                    Error::NotLetIn {
-                        address,
-                        reason: format!("{reason}; see sasl.oauthbearer.client.credentials.client.secret"),
-                    }
-                }
+                400 | 401 | 403 => Error::NotLetIn {
+                    address,
+                    reason: format!("{reason}; see sasl.oauthbearer.client.credentials.client.secret"),
+                },
                 _ => Error::Network { address, reason },
             });
         };
@@ -142,24 +127,5 @@ impl Endpoint {
             asked_at.plus_ms(answer["expires_in"].as_u64().unwrap_or(0).saturating_mul(800)),
         );
         Ok(token.to_owned())
-    }
-
-    async fn post(&self, runtime: &dyn Runtime) -> Result<(StatusCode, serde_json::Value), AnyError> {
-        let mut stream =
-            runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
-        if let Some(tls) = &self.tls {
-            stream = tls.wrap(stream, &self.address).await?;
-        }
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
-        runtime.spawn(Box::pin(async { drop(connection.await) }));
-        let request = Request::post(self.url.path_and_query().map_or("/", |path| path.as_str()))
-            .header("host", self.url.authority().map_or("", |authority| authority.as_str()))
-            .header("authorization", &self.authorization)
-            .header("accept", "application/json")
-            .header("content-type", "application/x-www-form-urlencoded");
-        let (head, body) = sender.send_request(request.body(self.form.clone())?).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes();
-        Ok((head.status, serde_json::from_slice(&body).unwrap_or_default()))
     }
 }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 pub use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
@@ -64,7 +65,10 @@ impl dyn Runtime {
 pub struct Tokio {
     handle: tokio::runtime::Handle,
     started: tokio::time::Instant,
+    connector: Option<Connector>,
 }
+
+type Connector = Box<dyn Fn(&str, u16) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync>;
 
 /// The head start of each address of a name before the next (RFC 8305): one that is silent must not hide the others.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -77,7 +81,21 @@ impl Tokio {
     /// Outside of one.
     #[must_use]
     pub fn current() -> Self {
-        Self { handle: tokio::runtime::Handle::current(), started: tokio::time::Instant::now() }
+        Self {
+            handle: tokio::runtime::Handle::current(),
+            started: tokio::time::Instant::now(),
+            connector: None,
+        }
+    }
+
+    /// With another way to a host and port than TCP, such as to a broker in the same process.
+    #[cfg(feature = "wire")]
+    #[must_use]
+    pub fn connecting_by<F>(self, connect: impl Fn(&str, u16) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = io::Result<Box<dyn Stream>>> + Send + 'static,
+    {
+        Self { connector: Some(Box::new(move |host, port| Box::pin(connect(host, port)))), ..self }
     }
 }
 
@@ -111,7 +129,9 @@ impl Runtime for Tokio {
         port: u16,
         buffers: SocketBuffers,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        use futures_util::stream::{FuturesUnordered, StreamExt};
+        if let Some(connect) = &self.connector {
+            return connect(host, port);
+        }
         Box::pin(async move {
             let mut addresses = tokio::net::lookup_host((host, port)).await?;
             let (mut tries, mut failure) =

@@ -14,7 +14,8 @@ const FILE_LINES_LONG: usize = 500;
 const PURE: &[&str] = &["cluster", "coordinator", "quorum", "security"];
 
 /// The same within a crate that has its shell too.
-const PURE_FOLDERS: &[&str] = &["crates/client/src/config/", "crates/client/src/core/"];
+const PURE_FOLDERS: &[&str] =
+    &["crates/client/src/config/", "crates/client/src/core/", "crates/console/src/lag/"];
 
 /// What a pure crate may not name, and what it does instead.
 const IMPURE: &[(&str, &str)] = &[

@@ -168,7 +168,7 @@ async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<(
         member.introduce(&place.connection).await?;
     }
     // The first one alone begins the group; then its second join is the one that all others wait for.
-    members[0].join(&mut places[0].connection).await?;
+    members[0].join(&places[0].connection).await?;
     let joined = loop {
         let joins =
             places.iter_mut().zip(&mut members).enumerate().map(|(index, (place, member))| async move {

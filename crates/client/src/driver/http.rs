@@ -1,0 +1,101 @@
+//! One HTTP request over the client's runtime, for token endpoints, webhooks and monitors. No redirect is followed.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use hyper::{Method, Request, Uri};
+use klamm_protocol::time::WallMs;
+
+use super::runtime::{Runtime, SocketBuffers};
+use super::tls::Tls;
+use crate::config::{Properties, Role, Values};
+use crate::core::metadata::Address;
+use crate::error::Error;
+
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A URL. It may hold a token, so errors name its host and port alone.
+pub struct Http {
+    url: Uri,
+    pub(super) address: Address,
+    tls: Option<Tls>,
+}
+
+impl Http {
+    /// `ssl` has the `ssl.*` properties for `https:`; without any, the system's authorities are trusted.
+    ///
+    /// # Errors
+    /// It is no such URL; a store cannot be read.
+    #[allow(clippy::disallowed_methods, reason = "certificates go by the real clock, as rustls does")]
+    pub fn new(url: &str, ssl: &Properties) -> Result<Self, Error> {
+        let url = url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+        let url = url
+            .ok_or_else(|| Error::Invalid("it is no URL that begins with https:// or http://".to_owned()))?;
+        let (is_tls, now) = (
+            url.scheme_str() == Some("https"),
+            WallMs(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64),
+        );
+        let address = Address::new(
+            url.host().unwrap_or_default().trim_matches(['[', ']']),
+            url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }).into(),
+        );
+        Ok(Self {
+            url,
+            address,
+            tls: is_tls.then(|| Tls::of(&Values::check(ssl, Role::Any, &|_, _| None)?, now)).transpose()?,
+        })
+    }
+
+    /// A POST of `body`, or without one a GET; gives status and body. The caller bounds its time.
+    ///
+    /// # Errors
+    /// No answer, or one of more than `answer_bytes_max`.
+    pub async fn call(
+        &self,
+        runtime: &dyn Runtime,
+        headers: &[(&str, &str)],
+        body: Option<&str>,
+        answer_bytes_max: usize,
+    ) -> Result<(u16, Bytes), Error> {
+        let authority = self.url.authority().map_or("", |it| it.as_str());
+        let (login, host) =
+            authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
+        let mut request = Request::builder()
+            .method(body.map_or(Method::GET, |_| Method::POST))
+            .uri(self.url.path_and_query().map_or("/", |it| it.as_str()))
+            .header("host", host);
+        request =
+            login.into_iter().fold(request, |request, login| request.header("authorization", basic(login)));
+        let request = headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, *value))
+            .body(body.unwrap_or_default().to_owned());
+        let answer = async { self.exchange(runtime, request?, answer_bytes_max).await };
+        answer
+            .await
+            .map_err(|error| Error::Network { address: self.address.to_string(), reason: error.to_string() })
+    }
+
+    async fn exchange(
+        &self,
+        runtime: &dyn Runtime,
+        request: Request<String>,
+        answer_bytes_max: usize,
+    ) -> Result<(u16, Bytes), AnyError> {
+        let mut stream =
+            runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
+        if let Some(tls) = &self.tls {
+            stream = tls.wrap(stream, &self.address).await?;
+        }
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
+        runtime.spawn(Box::pin(async { drop(connection.await) }));
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok((head.status.as_u16(), Limited::new(body, answer_bytes_max).collect().await?.to_bytes()))
+    }
+}
+
+/// Of `user:password`.
+pub(super) fn basic(login: &str) -> String {
+    format!("Basic {}", BASE64_STANDARD.encode(login))
+}

@@ -1,0 +1,155 @@
+//! Burrow's `/v3`, with what it lacks in further fields: seconds, reasons, and what could not be seen.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+
+use super::{Api, unescaped};
+use crate::lag::cluster::{ClusterLag, Group};
+use crate::lag::pair::{Pair, Reason, SLOTS, Slot, Status};
+
+/// The message and the fields of an answer, or the message of a 404.
+type Found = Result<(&'static str, Value), &'static str>;
+
+pub(super) fn answer(api: &Api, path: &str, host: &str) -> Response {
+    let parts: Vec<_> = path.trim_end_matches('/').split('/').skip(2).map(unescaped).collect();
+    let parts: Vec<_> = parts.iter().map(String::as_str).collect();
+    let lag = parts.get(1).and_then(|name| api.clusters.get(*name)).map(|lag| lag.get());
+    let found = match &parts[..] {
+        ["kafka"] => {
+            let ids: BTreeMap<_, _> =
+                api.clusters.iter().map(|(name, lag)| (name, lag.get().cluster_id.clone())).collect();
+            Some(Ok((
+                "cluster list returned",
+                json!({"clusters": Vec::from_iter(ids.keys()), "cluster_ids": ids}),
+            )))
+        }
+        ["kafka", cluster, rest @ ..] => of_cluster(cluster, lag.as_deref(), rest),
+        _ => None,
+    };
+    let mut body = json!({"error": true, "message": "invalid request type", "result": {}});
+    if let Some(found) = found {
+        let (is_error, (message, fields)) =
+            (found.is_err(), found.unwrap_or_else(|message| (message, json!({}))));
+        body = fields;
+        (body["error"], body["message"], body["request"]) =
+            (is_error.into(), message.into(), json!({"url": path, "host": host}));
+        if let Some(lag) = lag {
+            body["missing"] = lag
+                .missing
+                .iter()
+                .map(|(what, (since, why))| json!({"what": what, "since": since, "why": why}))
+                .collect();
+        }
+    }
+    let code = if body["error"] == true || body["status"]["status"] == "NOTFOUND" {
+        StatusCode::NOT_FOUND
+    } else {
+        StatusCode::OK
+    };
+    (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
+}
+
+fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<Found> {
+    let (known, group) = (lag.ok_or("cluster not found"), |name| lag?.group(name));
+    Some(match *path {
+        ["topic"] => {
+            known.map(|lag| ("topic list returned", json!({"topics": Vec::from_iter(lag.topics.keys())})))
+        }
+        ["topic", topic] => {
+            lag.and_then(|lag| lag.topics.get(topic)).ok_or("cluster or topic not found").map(|topic| {
+                (
+                    "topic offsets returned",
+                    json!({"offsets": Vec::from_iter(topic.partitions.iter().map(|it| it.1.end()))}),
+                )
+            })
+        }
+        ["topic", topic, "consumers"] => known.map(|lag| {
+            let readers =
+                lag.shown_groups().filter(|(_, group)| group.pairs.keys().any(|at| *at.0 == *topic));
+            ("consumers of topic returned", json!({"consumers": Vec::from_iter(readers.map(|it| it.0))}))
+        }),
+        ["consumer"] => known.map(|lag| {
+            let statuses: BTreeMap<_, _> = lag
+                .shown_groups()
+                .map(|(name, it)| (name, json!({"status": it.status(), "reason": it.words()})))
+                .collect();
+            (
+                "consumer list returned",
+                json!({"consumers": Vec::from_iter(statuses.keys()), "statuses": statuses}),
+            )
+        }),
+        ["consumer", name] => group(name)
+            .ok_or("cluster or consumer not found")
+            .map(|it| ("consumer detail returned", json!({"topics": windows(it)}))),
+        ["consumer", name, view @ ("status" | "lag")] => Ok((
+            "consumer status returned",
+            json!({"status": status(cluster, name, group(name), view == "lag")}),
+        )),
+        _ => return None,
+    })
+}
+
+/// Lists by partition, so those without a commit have their place too.
+fn windows(group: &Group) -> BTreeMap<&str, Vec<Value>> {
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    for ((topic, index), pair) in &group.pairs {
+        let (all, owner) = (topics.entry(&**topic).or_default(), pair.owner.clone().unwrap_or_default());
+        all.resize(
+            *index as usize,
+            json!({"offsets": vec![(); SLOTS], "owner": "", "client_id": "", "current-lag": 0}),
+        );
+        let offsets: Value =
+            (pair.slots.len()..SLOTS).map(|_| Value::Null).chain(pair.slots.iter().map(slot)).collect();
+        all.push(json!({"offsets": offsets, "owner": owner.host, "client_id": owner.client_id, "current-lag": pair.verdict.lag}));
+    }
+    topics
+}
+
+pub(crate) fn status(cluster: &str, name: &str, group: Option<&Group>, shows_all: bool) -> Value {
+    let pairs = || group.into_iter().flat_map(|group| &group.pairs).map(|(at, pair)| (at, &**pair));
+    json!({
+        "cluster": cluster,
+        "group": name,
+        "status": group.map_or(json!("NOTFOUND"), |it| json!(it.status())),
+        "complete": group.map_or(1.0, Group::completeness),
+        "partitions": Vec::from_iter(pairs().filter(|(_, pair)| shows_all || pair.status() > Status::Ok).map(partition)),
+        "partition_count": pairs().count(),
+        "maxlag": pairs().max_by_key(|(_, pair)| pair.verdict.lag).map(partition),
+        "totallag": group.map_or(0, Group::lag),
+        "lag_seconds": seconds(group.and_then(Group::age_ms)),
+        "reason": group.map_or("the group is not there".to_owned(), Group::words),
+    })
+}
+
+fn partition(((topic, index), pair): (&(Arc<str>, i32), &Pair)) -> Value {
+    let (owner, verdict) = (pair.owner.clone().unwrap_or_default(), pair.verdict);
+    json!({
+        "topic": topic,
+        "partition": index,
+        "owner": owner.host,
+        "client_id": owner.client_id,
+        "status": pair.status(),
+        "start": pair.slots.front().map(slot),
+        "end": slot(&pair.last()),
+        "current_lag": verdict.lag,
+        "complete": pair.slots.len() as f64 / SLOTS as f64,
+        "lag_seconds": seconds(verdict.age_ms),
+        "estimated": verdict.is_estimated,
+        "reason": pair.words(),
+        "expired": verdict.expired,
+        "beyond_end": verdict.reason == Reason::BeyondEnd,
+        "judged_at": verdict.time,
+    })
+}
+
+fn slot(it: &Slot) -> Value {
+    json!({"offset": it.offset, "timestamp": it.time, "observedAt": it.time, "lag": it.lag})
+}
+
+fn seconds(ms: Option<i64>) -> Option<f64> {
+    ms.map(|ms| ms as f64 / 1_000.0)
+}

@@ -1,0 +1,234 @@
+//! One cluster: its topics with their ends, its groups with their pairs, and what could not be seen of it.
+//!
+//! **Invariant:** a pair is judged only in a round that saw both its partition's end and its group's commits.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_client::TopicPartition;
+use serde::{Deserialize, Serialize};
+
+use super::ends::Ends;
+use super::pair::{Grain, Owner, Pair, Probe, SLOTS, Status};
+
+const PROBES_MAX: usize = 100;
+/// A group without members is left out after so long without a commit.
+const FORGOTTEN_MS: i64 = 7 * 86_400_000;
+
+/// What is not skipped lasts through a restart.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ClusterLag {
+    pub(crate) cluster_id: String,
+    pub(crate) topics: BTreeMap<Arc<str>, Topic>,
+    pub(crate) groups: BTreeMap<String, Group>,
+    /// By group.
+    pub(crate) incidents: BTreeMap<String, Incident>,
+    /// The end of the last round.
+    pub(crate) time: i64,
+    #[serde(skip)]
+    pub(crate) grain: Grain,
+    #[serde(skip)]
+    pub(crate) brokers: BTreeMap<i32, String>,
+    /// For each thing: since when, and why.
+    #[serde(skip)]
+    pub(crate) missing: BTreeMap<&'static str, (i64, String)>,
+    /// How long the last round took; `None` before the first.
+    #[serde(skip)]
+    pub(crate) round_ms: Option<i64>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Topic {
+    id: String,
+    #[serde(skip)]
+    pub(crate) partitions: Vec<(Placement, Ends)>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Placement {
+    pub(crate) leader: Option<i32>,
+    pub(crate) is_preferred: bool,
+    pub(crate) replica_count: u16,
+    pub(crate) in_sync_count: u16,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Group {
+    /// Boxed: a node of the map has room for eleven.
+    pub(crate) pairs: BTreeMap<(Arc<str>, i32), Box<Pair>>,
+    /// When its commits were last known.
+    pub(crate) seen_at: i64,
+    #[serde(skip)]
+    pub(crate) member_count: usize,
+    /// It only keeps offsets.
+    #[serde(skip)]
+    pub(crate) is_simple: bool,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Incident {
+    /// Empty until it is open.
+    pub(crate) id: String,
+    pub(crate) since: i64,
+    /// The worst that was told, and when it was told last.
+    pub(crate) told: Option<(Status, i64)>,
+    /// It was well in the last round.
+    pub(crate) is_calm: bool,
+}
+
+impl Group {
+    /// The partition that says the most: the worst, and of those the one whose records wait the longest.
+    pub(crate) fn worst(&self) -> Option<(&(Arc<str>, i32), &Pair)> {
+        self.pairs
+            .iter()
+            .map(|(at, pair)| (at, &**pair))
+            .max_by_key(|(_, pair)| (pair.status(), pair.verdict.age_ms, pair.verdict.lag))
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.worst().map_or(Status::Ok, |(_, pair)| pair.status().min(Status::Err))
+    }
+
+    pub(crate) fn words(&self) -> String {
+        match self.worst() {
+            None => "nothing is committed".to_owned(),
+            Some((_, pair)) if pair.verdict.reason == super::pair::Reason::CaughtUp => pair.words(),
+            Some(((topic, partition), pair)) => format!("{topic}-{partition}: {}", pair.words()),
+        }
+    }
+
+    pub(crate) fn lag(&self) -> i64 {
+        self.pairs.values().fold(0, |sum, pair| sum.saturating_add(pair.verdict.lag))
+    }
+
+    /// Unknown if it is for any partition: that may be the oldest.
+    pub(crate) fn age_ms(&self) -> Option<i64> {
+        self.pairs.values().try_fold(None, |most, pair| Some(most.max(Some(pair.verdict.age_ms?))))?
+    }
+
+    pub(crate) fn completeness(&self) -> f64 {
+        self.pairs.values().filter(|pair| pair.slots.len() == SLOTS).count() as f64
+            / self.pairs.len().max(1) as f64
+    }
+
+    /// `owners` has each member's partitions.
+    pub(crate) fn handle_members(&mut self, owners: Vec<(Owner, klamm_client::Partitions)>) {
+        self.member_count = owners.len();
+        self.pairs.values_mut().for_each(|pair| pair.owner = None);
+        for (owner, partitions) in owners.into_iter().map(|(owner, partitions)| (Arc::new(owner), partitions))
+        {
+            for at in partitions {
+                self.pairs
+                    .entry((at.topic, at.partition))
+                    .and_modify(|pair| pair.owner = Some(owner.clone()));
+            }
+        }
+    }
+}
+
+fn ends_of<'a>(
+    topics: &'a BTreeMap<Arc<str>, Topic>,
+    (topic, partition): &(Arc<str>, i32),
+) -> Option<&'a Ends> {
+    Some(&topics.get(topic)?.partitions.get(*partition as usize)?.1)
+}
+
+impl ClusterLag {
+    pub(crate) fn group(&self, name: &str) -> Option<&Group> {
+        self.groups.get(name).filter(|it| {
+            it.member_count > 0 || it.pairs.values().any(|pair| self.time - pair.last().time < FORGOTTEN_MS)
+        })
+    }
+
+    pub(crate) fn shown_groups(&self) -> impl Iterator<Item = (&String, &Group)> {
+        self.groups.keys().filter_map(|name| Some((name, self.group(name)?)))
+    }
+
+    /// All topics, each with its id. One that is gone, or has a new id, takes its pairs with it.
+    pub(crate) fn handle_topics(&mut self, topics: impl Iterator<Item = (String, String, Vec<Placement>)>) {
+        let mut gone = std::mem::take(&mut self.topics);
+        for (name, id, placements) in topics {
+            let kept =
+                gone.get(&*name).is_some_and(|it| it.id == id).then(|| gone.remove_entry(&*name)).flatten();
+            let (name, mut topic) =
+                kept.unwrap_or_else(|| (name.into(), Topic { id, partitions: Vec::new() }));
+            topic.partitions.resize_with(placements.len(), Default::default);
+            topic.partitions.iter_mut().zip(placements).for_each(|(own, placement)| own.0 = placement);
+            self.topics.insert(name, topic);
+        }
+        self.groups
+            .values_mut()
+            .filter(|_| !gone.is_empty())
+            .for_each(|group| group.pairs.retain(|at, _| !gone.contains_key(&at.0)));
+    }
+
+    pub(crate) fn ends(&mut self, at: &TopicPartition) -> Option<&mut Ends> {
+        Some(&mut self.topics.get_mut(&at.topic)?.partitions.get_mut(at.partition as usize)?.1)
+    }
+
+    /// `is_commit`: it is known to be new, even if the offset is the old one.
+    pub(crate) fn handle_offset(
+        &mut self,
+        now: i64,
+        group: &str,
+        at: &TopicPartition,
+        offset: i64,
+        is_commit: bool,
+    ) -> Option<&mut Pair> {
+        let key = (self.topics.get_key_value(&at.topic)?.0.clone(), at.partition);
+        let (end, pair) =
+            (ends_of(&self.topics, &key)?.end(), self.groups.get_mut(group)?.pairs.entry(key).or_default());
+        if pair.slots.back().is_none_or(|last| last.time < now && (is_commit || last.offset != offset)) {
+            pair.commit(now, offset, end);
+        }
+        Some(pair)
+    }
+
+    fn seen_pairs(&mut self, now: i64) -> impl Iterator<Item = (&(Arc<str>, i32), &mut Pair, &Ends)> {
+        let (topics, pairs) = (
+            &self.topics,
+            self.groups
+                .values_mut()
+                .filter(move |group| group.seen_at == now)
+                .flat_map(|group| &mut group.pairs),
+        );
+        pairs.filter_map(move |(at, pair)| {
+            Some((at, &mut **pair, ends_of(topics, at).filter(|ends| ends.seen_at == now)?))
+        })
+    }
+
+    /// The records to look at in this round; the others wait, and are estimated meanwhile.
+    pub(crate) fn probes(&mut self, now: i64) -> Vec<(TopicPartition, i64)> {
+        let grain = self.grain;
+        let needs = self.seen_pairs(now).filter_map(|(at, pair, ends)| {
+            Some((pair.need_of_probe(now, ends, grain)?, at, pair.first_unread(ends)))
+        });
+        let mut needs: Vec<_> = needs.collect();
+        needs.sort_unstable();
+        needs.dedup();
+        needs
+            .into_iter()
+            .rev()
+            .take(PROBES_MAX)
+            .map(|(_, at, offset)| (TopicPartition::new(&at.0, at.1), offset))
+            .collect()
+    }
+
+    pub(crate) fn judge(
+        &mut self,
+        now: i64,
+        probes: &BTreeMap<(TopicPartition, i64), Probe>,
+        sees_all_commits: bool,
+    ) {
+        let grain = self.grain;
+        for (at, pair, ends) in self.seen_pairs(now) {
+            if let Some(probe) = probes
+                .get(&(TopicPartition { topic: at.0.clone(), partition: at.1 }, pair.first_unread(ends)))
+            {
+                pair.handle_probe(*probe, ends);
+            }
+            pair.judge(now, ends, grain, sees_all_commits);
+        }
+        self.time = now;
+    }
+}

@@ -1,0 +1,281 @@
+//! Histories of one group in one partition, in rounds of ten seconds, beside Burrow's own rules.
+
+use klamm_client::TopicPartition;
+use proptest::prelude::*;
+
+use super::cluster::{ClusterLag, Placement};
+use super::ends::Ends;
+use super::pair::{Owner, Probe, Slot, Status};
+use crate::settings::Settings;
+
+const BEGINNING: i64 = 1 << 40;
+
+/// The truth, and a monitor that looks at it.
+struct World {
+    lag: ClusterLag,
+    now: i64,
+    /// When each offset was appended; `None` is a marker, or compacted away.
+    log: Vec<Option<i64>>,
+    start: i64,
+    offset: i64,
+    topic_id: u8,
+    has_member: bool,
+    may_read: bool,
+    /// For Burrow.
+    commits: Vec<Slot>,
+    ends: Vec<i64>,
+}
+
+impl World {
+    fn new() -> Self {
+        let lag =
+            ClusterLag { grain: Settings::of(&Default::default()).unwrap().grain, ..Default::default() };
+        let mut this = Self {
+            lag,
+            now: BEGINNING,
+            log: vec![],
+            start: 0,
+            offset: 0,
+            topic_id: 0,
+            has_member: true,
+            may_read: true,
+            commits: vec![],
+            ends: vec![],
+        };
+        this.round(0, Some(0));
+        this
+    }
+
+    /// So many records come, and the group commits after it has read so many.
+    fn round(&mut self, records: i64, read: Option<i64>) -> Status {
+        self.log.extend((0..records).map(|index| Some(self.now + 1 + index % 9_999)));
+        self.now += 10_000;
+        let (at, now, end) = (TopicPartition::new("t", 0), self.now, self.log.len() as i64);
+        self.offset = read.map_or(self.offset, |read| (self.offset + read).clamp(0, end));
+        self.commits.extend(read.map(|_| Slot { offset: self.offset, time: now, lag: end - self.offset }));
+        self.ends.push(end);
+        self.lag.handle_topics(
+            [("t".to_owned(), self.topic_id.to_string(), vec![Placement::default()])].into_iter(),
+        );
+        self.lag.ends(&at).unwrap().observe(now, end, Some(0));
+        self.lag.ends(&at).unwrap().start = Some(self.start);
+        self.lag.groups.entry("g".to_owned()).or_default().seen_at = now;
+        self.lag.handle_offset(now, "g", &at, self.offset, read.is_some() && self.may_read);
+        let owner = Owner { client_id: "app".to_owned(), host: "/10.0.0.7".to_owned(), ..Owner::default() };
+        self.lag
+            .groups
+            .get_mut("g")
+            .unwrap()
+            .handle_members(Vec::from_iter(self.has_member.then_some((owner, [at].into()))));
+        let probe = |world: &Self, offset| {
+            if world.may_read {
+                world.first_time(offset).map_or(Probe::NothingBefore(end), Probe::Time)
+            } else {
+                Probe::Refused
+            }
+        };
+        let probes =
+            self.lag.probes(now).into_iter().map(|place| (place.clone(), probe(self, place.1))).collect();
+        self.lag.judge(now, &probes, self.may_read);
+        self.lag.groups["g"].worst().unwrap().1.status()
+    }
+
+    fn first_time(&self, offset: i64) -> Option<i64> {
+        self.log.iter().skip(offset as usize).find_map(|time| *time)
+    }
+
+    /// Each status with the rounds that it lasts, ours and Burrow's. A step is so many equal rounds.
+    fn play(&mut self, steps: &[(usize, i64, Option<i64>)]) -> [String; 2] {
+        let rounds = steps.iter().flat_map(|step| vec![step; step.0]);
+        let (ours, burrows): (Vec<_>, Vec<_>) =
+            rounds.map(|(_, records, read)| (self.round(*records, *read), self.burrow())).unzip();
+        [ours, burrows].map(|all| {
+            all.chunk_by(Status::eq)
+                .map(|run| format!("{:?} {}", run[0], run.len()))
+                .collect::<Vec<_>>()
+                .join(", ")
+        })
+    }
+
+    fn words(&self) -> String {
+        self.lag.groups["g"].words()
+    }
+
+    /// As Burrow describes its rules, over the last ten commits and ends.
+    fn burrow(&self) -> Status {
+        let window = &self.commits[self.commits.len().saturating_sub(10)..];
+        let (first, last) = (window[0], window[window.len() - 1]);
+        let was_at_an_end = self.ends.iter().rev().take(10).any(|end| *end <= last.offset);
+        match () {
+            () if last.offset >= self.log.len() as i64 => Status::Ok,
+            () if self.now - last.time > last.time - first.time && !was_at_an_end => Status::Stop,
+            () if window.iter().any(|slot| slot.offset > last.offset) => Status::Rewind,
+            () if window.iter().any(|slot| slot.lag == 0) => Status::Ok,
+            () if window.iter().all(|slot| slot.offset == last.offset) => Status::Stall,
+            () if window.is_sorted_by_key(|slot| slot.lag) => Status::Warn,
+            () => Status::Ok,
+        }
+    }
+}
+
+const ALL: Option<i64> = Some(1 << 30);
+
+#[test]
+fn a_consumer_that_hangs_is_named_after_ninety_seconds() {
+    let mut world = World::new();
+    assert_eq!(world.play(&[(20, 100, ALL), (84, 100, None)])[0], "Ok 29, Stop 75");
+    assert_eq!(
+        world.words(),
+        "t-0: no commit for 13 min while 8,400 records wait, the oldest for 13 min; app at 10.0.0.7 has the partition"
+    );
+    assert_eq!(
+        world.play(&[(20, 100, Some(900)), (12, 100, Some(0)), (1, 0, Some(-5)), (1, 0, Some(5))])[0],
+        "Ok 29, Stall 3, Rewind 1, Ok 1"
+    );
+    let mut by_api = World { may_read: false, ..World::new() };
+    assert_eq!(by_api.play(&[(12, 100, None)])[0], "Ok 9, Stall 3");
+}
+
+#[test]
+fn a_quiet_topic_is_no_alarm_and_a_hang_on_it_is() {
+    let mut world = World::new();
+    assert_eq!(world.play(&[(300, 0, None), (1, 1, None), (1, 0, ALL)].repeat(10))[0], "Ok 3020");
+    assert_eq!(world.play(&[(300, 0, None), (1, 1, None), (99, 0, None)]), ["Ok 309, Stop 91", "Ok 400"]);
+}
+
+#[test]
+fn a_single_commit_is_no_stop() {
+    let mut world = World::new();
+    (world.lag.groups, world.commits, world.ends) = Default::default();
+    assert_eq!(world.play(&[(1, 9, Some(4)), (5, 0, None)]), ["Ok 6", "Stall 1, Stop 5"]);
+}
+
+#[test]
+fn markers_and_a_compacted_tail_are_no_lag() {
+    for (gap, may_read) in [(1, true), (500, true), (1, false)] {
+        let mut world = World { may_read, ..World::new() };
+        world.round(5, ALL);
+        world.log.extend(vec![None; gap]);
+        assert_eq!(world.play(&[(50, 0, None)]), ["Ok 50", "Ok 9, Stop 41"]);
+        assert_eq!(world.lag.groups["g"].lag(), i64::from(!may_read));
+        assert_eq!(
+            world.play(&[(2, 1, None), (1, 0, ALL)])[0],
+            "Ok 3",
+            "the record behind them has only just come"
+        );
+    }
+}
+
+#[test]
+fn a_burst_and_a_steady_little_lag_are_no_alarm_but_falling_behind_is() {
+    let mut world = World::new();
+    assert_eq!(world.play(&[(1, 145, Some(0)), (19, 900, Some(900))]), ["Ok 20", "Ok 9, Warn 11"]);
+    assert_eq!(world.play(&[(1, 90_000, Some(3_000)), (50, 900, Some(3_000))])[0], "Ok 51");
+    assert_eq!(world.play(&[(30, 900, Some(450))])[0], "Ok 18, Warn 12");
+}
+
+#[test]
+fn an_hourly_job_and_a_slow_consumer_are_named_once_and_then_when_they_are_late() {
+    let mut world = World::new();
+    let mut hour = |rounds| {
+        world.has_member = false;
+        let pause = world.play(&[(rounds, 10, None)]);
+        world.has_member = true;
+        world.play(&[(2, 10, None), (28, 10, Some(140))]);
+        pause[0].clone()
+    };
+    assert_eq!(hour(330), "Ok 9, Stop 321");
+    (0..30).for_each(|turn| assert_eq!(hour(330 - turn), format!("Ok {}", 330 - turn)));
+    assert!(hour(900).contains("Stop"));
+    let slow = [(1, 1, Some(0)), (19, 0, Some(0)), (1, 0, ALL)].repeat(9);
+    assert_eq!(World::new().play(&slow)[0], "Ok 9, Stall 11, Ok 169");
+}
+
+#[test]
+fn records_that_were_deleted_unread_are_a_warning() {
+    let mut world = World::new();
+    world.round(2_000, Some(10));
+    world.start = 1_500;
+    assert_eq!(world.play(&[(1, 0, Some(10))]), ["Warn 1", "Ok 1"]);
+    assert!(world.words().starts_with("t-0: 1,480 deleted unread; "));
+}
+
+#[test]
+fn an_outage_a_new_topic_of_the_old_name_and_an_offset_beyond_the_end_are_no_alarm() {
+    let mut world = World::new();
+    world.play(&[(12, 100, Some(99))]);
+    world.now += 3_600_000;
+    assert_eq!(world.play(&[(4, 0, None), (1, 0, ALL)])[0], "Ok 5");
+    (world.topic_id, world.offset, world.log) = (1, 0, vec![]);
+    assert_eq!(world.play(&[(3, 9, Some(8))])[0], "Ok 3");
+    world.offset = 999;
+    assert_eq!((world.round(0, None), world.lag.groups["g"].lag()), (Status::Ok, 0));
+    assert_eq!(world.words(), "t-0: the committed offset 999 lies beyond the end");
+}
+
+#[test]
+fn an_end_of_an_older_epoch_is_dropped_and_falls_only_with_a_newer() {
+    let mut ends = Ends::default();
+    let seen = [(50, 3), (9_000_000, 2), (40, 3), (30, 4)].map(|(end, epoch)| {
+        ends.observe(1, end, Some(epoch));
+        ends.end().unwrap()
+    });
+    assert_eq!(seen, [50, 50, 50, 30]);
+}
+
+#[test]
+fn an_incident_has_one_id_through_repeats_a_restart_and_a_move() {
+    let (mut world, policy, mut told) =
+        (World::new(), Settings::of(&Default::default()).unwrap().policy, Vec::new());
+    for round in 1..=500 {
+        world.round(10, ALL.filter(|_| round >= 450));
+        told.extend(
+            policy.follow(&mut world.lag, round != 400).into_iter().map(|it| (round, it.is_open, it.id)),
+        );
+        if round == 100 {
+            let saved = crate::state::encode(&[("c".to_owned(), world.lag.clone().into())].into());
+            world.lag = ClusterLag {
+                grain: world.lag.grain,
+                ..crate::state::decode(&saved).unwrap().remove("c").unwrap()
+            };
+            world.now += 100_000;
+        }
+    }
+    assert_eq!(
+        Vec::from_iter(told.iter().map(|it| (it.0, it.1))),
+        [(11, true), (361, true), (401, true), (451, false)]
+    );
+    assert!(told.iter().all(|it| it.2 == told[0].2));
+}
+
+proptest! {
+    #[test]
+    fn seconds_are_right_and_each_difference_from_burrow_has_its_name(
+        steps in prop::collection::vec((1..25, prop::sample::select(&[0, 0, 1, 10, 1_000][..]), prop::option::of(prop::sample::select(&[0, 0, 5, 10, 9_999, -3][..]))), 1..12),
+    ) {
+        let (mut world, mut moved_at, mut waits) = (World::new(), 0, vec![0]);
+        for (records, read) in steps.into_iter().flat_map(|(rounds, records, read)| vec![(records, read); rounds as usize]) {
+            let before = world.offset;
+            let (ours, burrows, now) = (world.round(records, read), world.burrow(), world.now);
+            let age_of = |offset| now - world.first_time(offset).unwrap_or(now);
+            if world.offset != before {
+                waits.push(age_of(before).min(now - std::mem::replace(&mut moved_at, now)));
+            }
+            let (age, told) = (age_of(world.offset), world.lag.groups["g"].age_ms().unwrap());
+            prop_assert!((age - told).abs() <= 10_000.max(age / 20), "{told} for {age}");
+            // Within what the grain of the measurement leaves open.
+            let (bound, still) = (90_000.max(2 * waits.iter().rev().take(10).max().unwrap()), age.min(now - moved_at));
+            let (may_be_early, may_be_late) = (|ms| ms < bound + 30_000, |ms| ms >= 80_000.max(bound - 30_000));
+            let is_named = match (ours, burrows) {
+                _ if ours == burrows => true,
+                // Records have waited for longer than ever, whatever lies in Burrow's window.
+                (Status::Stop | Status::Stall, _) => may_be_late(still),
+                // They have not waited for long, or the group has gone back and commits on.
+                (_, Status::Stop | Status::Stall) => may_be_early(still) || ours == Status::Rewind,
+                (Status::Ok, Status::Warn) => may_be_early(age),
+                _ => false,
+            };
+            prop_assert!(is_named && (may_be_early(still) || ours > Status::Err), "{ours:?}, Burrow {burrows:?}, still for {still} of {bound}");
+        }
+    }
+}

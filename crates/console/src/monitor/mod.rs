@@ -1,0 +1,362 @@
+//! One cluster's rounds: it asks, and feeds `lag`. What cannot be had is noted with its reason, and the rest goes on.
+//!
+//! Commits are read before ends, so that no commit seems to lie beyond an end.
+
+mod commit_log;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use klamm_client::admin::{Each, GroupDescription, GroupListing, TopicDescription};
+use klamm_client::wire::Runtime;
+use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Offsets, Position, TopicPartition};
+
+pub(crate) use self::commit_log::OFFSETS_TOPIC;
+use self::commit_log::{CommitLog, Commits};
+use crate::lag::cluster::{ClusterLag, Placement};
+use crate::lag::pair::{Owner, Probe, Status};
+
+/// What changes seldom is asked for in one round of so many.
+const FULL_ROUND_EVERY: u64 = 6;
+const GROUPS_A_REQUEST: usize = 200;
+/// A broker that is silent holds the round up for so long, in each of its steps.
+const CALL_MS_MAX: u64 = 4_000;
+/// A login that was refused is tried again so seldom that it locks nobody out.
+const REFUSED_PAUSE_MS: i64 = 600_000;
+
+/// What a monitor knows. It is copied only when a round changes it while an answer is still being written from it.
+#[derive(Clone)]
+pub(crate) struct Published(Arc<Mutex<Arc<ClusterLag>>>);
+
+impl Published {
+    pub(crate) fn new(lag: ClusterLag) -> Self {
+        Self(Arc::new(Mutex::new(Arc::new(lag))))
+    }
+
+    pub(crate) fn get(&self) -> Arc<ClusterLag> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClusterLag) -> T) -> T {
+        change(Arc::make_mut(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+}
+
+pub(crate) struct Monitor {
+    name: String,
+    to: Bootstrap,
+    runtime: Arc<dyn Runtime>,
+    lag: Published,
+    follows_log: bool,
+    /// The monitor's time minus the runtime's steady one.
+    origin: i64,
+    clients: Option<(Admin, CommitLog)>,
+    refused: Option<(Error, i64)>,
+    round_count: u64,
+    /// Of each group as it was described last: its state in the list, and how many pairs it had.
+    described: BTreeMap<String, (String, usize)>,
+    missing: BTreeMap<&'static str, String>,
+}
+
+/// What a round has learnt of groups.
+struct Groups {
+    listed: BTreeMap<String, GroupListing>,
+    /// Every broker that coordinates any has answered.
+    is_list_whole: bool,
+    offsets: BTreeMap<String, Offsets>,
+    commits: Option<Commits>,
+}
+
+impl Monitor {
+    pub(crate) fn new(
+        name: String,
+        to: Bootstrap,
+        runtime: Arc<dyn Runtime>,
+        lag: Published,
+        follows_log: bool,
+    ) -> Self {
+        let limits = ["default.api.timeout.ms", "request.timeout.ms", "socket.connection.setup.timeout.ms"];
+        let to = limits
+            .into_iter()
+            .fold(to, |to, key| to.set(key, CALL_MS_MAX))
+            .set("client.id", "klamm-monitor")
+            .set("allow.auto.create.topics", false);
+        let origin = runtime.wall().0.max(lag.get().time) - runtime.mono().0 as i64;
+        Self {
+            name,
+            to,
+            runtime,
+            lag,
+            follows_log,
+            origin,
+            clients: None,
+            refused: None,
+            round_count: 0,
+            described: BTreeMap::new(),
+            missing: BTreeMap::new(),
+        }
+    }
+
+    fn now(&self) -> i64 {
+        self.origin + self.runtime.mono().0 as i64
+    }
+
+    pub(crate) async fn round(&mut self) {
+        let began = self.now();
+        let asked = match self.connect().await {
+            Ok((admin, mut log)) => {
+                Box::pin(self.ask(&admin, &mut log)).await.map(|()| self.clients = Some((admin, log)))
+            }
+            Err(error) => Err(error),
+        };
+        let (now, is_down) = (self.now(), self.note("cluster", asked).is_none());
+        self.lag.change(|lag| {
+            lag.missing.retain(|what, _| self.missing.contains_key(what));
+            for (what, why) in std::mem::take(&mut self.missing) {
+                if is_down && !lag.missing.contains_key(what) {
+                    tracing::warn!("the lag monitor cannot see cluster {}: {why}", self.name);
+                }
+                lag.missing.entry(what).or_insert((began, String::new())).1 = why;
+            }
+            (lag.round_ms, lag.time) = (Some(now - began), if is_down { now } else { lag.time });
+        });
+    }
+
+    async fn connect(&mut self) -> Result<(Admin, CommitLog), Error> {
+        match (self.clients.take(), &self.refused) {
+            (Some(clients), _) => return Ok(clients),
+            (_, Some((error, at))) if self.now() - at < REFUSED_PAUSE_MS => return Err(error.clone()),
+            _ => self.round_count = 0,
+        }
+        let admin = Admin::connect(&self.to).await;
+        self.refused = admin
+            .as_ref()
+            .err()
+            .filter(|error| matches!(error, Error::NotLetIn { .. }))
+            .map(|error| (error.clone(), self.now()));
+        let admin = admin?;
+        let reader = Consumer::builder(&admin)
+            .from_beginning()
+            .set("isolation.level", "read_committed")
+            .set("klamm.fetch.buffer.bytes", 2 << 20);
+        Ok((admin, CommitLog::new(reader.connect().await?, self.runtime.clone())))
+    }
+
+    fn note<T>(&mut self, what: &'static str, result: Result<T, Error>) -> Option<T> {
+        result.inspect_err(|error| _ = self.missing.entry(what).or_insert_with(|| error.to_string())).ok()
+    }
+
+    /// What is gone since it was listed is not missing.
+    fn note_each<K: Ord, T>(
+        &mut self,
+        what: &'static str,
+        each: Result<Each<K, T>, Error>,
+    ) -> BTreeMap<K, T> {
+        let is_gone = |error: &Error| {
+            matches!(
+                error.code(),
+                Some(ErrorCode::GROUP_ID_NOT_FOUND | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
+            )
+        };
+        let all = self
+            .note(what, each)
+            .into_iter()
+            .flatten()
+            .filter(|(_, result)| !result.as_ref().is_err_and(is_gone));
+        all.filter_map(|(key, result)| Some((key, self.note(what, result)?))).collect()
+    }
+
+    async fn ask(&mut self, admin: &Admin, log: &mut CommitLog) -> Result<(), Error> {
+        let (cluster, topics) = (admin.describe_cluster().await?, admin.list_topics().await?);
+        let is_full = self.round_count.is_multiple_of(FULL_ROUND_EVERY);
+        self.round_count += 1;
+        let groups = self.ask_groups(admin, log, topics.get(OFFSETS_TOPIC), is_full).await;
+        let (led, leaderless): (Vec<_>, Vec<_>) = topics
+            .values()
+            .flat_map(|topic| topic.topic_partitions().zip(&topic.partitions))
+            .partition(|(_, it)| it.leader.is_some());
+        self.missing.extend(leaderless.first().map(|(at, _)| {
+            ("ends", format!("{} partitions have no leader, such as {at}", leaderless.len()))
+        }));
+        let starts = self.note_each(
+            "starts",
+            admin.offsets(led.iter().filter(|_| is_full).map(|it| it.0.clone()), Position::Beginning).await,
+        );
+        let ends = self
+            .note_each("ends", admin.offsets_for_times(led.into_iter().map(|it| (it.0, -1)).collect()).await);
+        let (now, sees_all_commits) = (self.now().max(self.lag.get().time + 1), groups.commits.is_some());
+        let (ahead_ms, states) = (
+            now - self.runtime.wall().0,
+            groups.listed.iter().map(|(name, it)| (name.clone(), it.state.clone())).collect(),
+        );
+        let places = self.lag.change(|lag| {
+            lag.cluster_id = cluster.cluster_id;
+            lag.brokers =
+                cluster.brokers.iter().map(|it| (it.id, format!("{}:{}", it.host, it.port))).collect();
+            lag.handle_topics(topics.into_values().map(placed));
+            for (at, found) in ends {
+                let (Some(ends), Some(found)) = (lag.ends(&at), found) else { continue };
+                ends.observe(now, found.offset, found.leader_epoch);
+                ends.start = starts.get(&at).copied().or(ends.start);
+            }
+            groups.apply(lag, now, ahead_ms);
+            lag.probes(now)
+        });
+        self.ask_members(admin, states, is_full).await;
+        let probes = self.probe(&log.admin(), places, ahead_ms).await;
+        self.lag.change(|lag| lag.judge(now, &probes, sees_all_commits));
+        Ok(())
+    }
+
+    async fn ask_groups(
+        &mut self,
+        admin: &Admin,
+        log: &mut CommitLog,
+        topic: Option<&TopicDescription>,
+        is_full: bool,
+    ) -> Groups {
+        let listed = self
+            .note_each("groups", admin.list_groups().await)
+            .into_values()
+            .flatten()
+            .filter(|it| it.group_type != "share");
+        let listed: BTreeMap<_, _> = listed.map(|it| (it.group_id.clone(), it)).collect();
+        let is_led = topic.is_none_or(|topic| topic.partitions.iter().all(|it| it.leader.is_some()));
+        // Whoever stands still is asked for too: a transaction that hangs in the log hides all commits behind it.
+        let lag = self.lag.get();
+        let is_moving = |name: &String| {
+            lag.groups.get(name).is_some_and(|it| {
+                it.seen_at == lag.time
+                    && it.pairs.values().all(|it| it.verdict.lag == 0 || it.last().time == lag.time)
+            })
+        };
+        let names: Vec<_> =
+            listed.keys().filter(|name| is_full || !log.is_following() || !is_moving(name)).collect();
+        let mut offsets = BTreeMap::new();
+        for some in names.chunks(GROUPS_A_REQUEST) {
+            offsets.extend(self.note_each("offsets", admin.group_offsets(some).await));
+        }
+        let commits = match topic {
+            _ if !self.follows_log || listed.is_empty() => None,
+            Some(topic) => self.note("commit log", log.read(topic).await),
+            None => self.note("commit log", Err(Error::Invalid(format!("{OFFSETS_TOPIC} may not be seen")))),
+        };
+        Groups { is_list_whole: is_led && !self.missing.contains_key("groups"), listed, offsets, commits }
+    }
+
+    async fn ask_members(&mut self, admin: &Admin, states: BTreeMap<String, String>, is_full: bool) {
+        let (lag, before) = (self.lag.get(), std::mem::take(&mut self.described));
+        self.described = states
+            .into_iter()
+            .map(|(name, state)| (name.clone(), (state, lag.groups[&name].pairs.len())))
+            .collect();
+        let is_due = |(name, own): &(&String, &(String, usize))| {
+            before.get(*name) != Some(own)
+                || own.0 != "Empty" && (is_full || lag.groups[*name].status() > Status::Ok)
+        };
+        let names: Vec<_> = self.described.iter().filter(is_due).map(|it| it.0.clone()).collect();
+        drop(lag);
+        for some in names.chunks(GROUPS_A_REQUEST) {
+            for (name, GroupDescription { members, .. }) in
+                self.note_each("members", admin.describe_groups(some).await)
+            {
+                let owners = members.into_iter().map(|it| {
+                    (Owner { member_id: it.member_id, client_id: it.client_id, host: it.host }, it.assignment)
+                });
+                self.lag.change(|lag| {
+                    lag.groups.get_mut(&name).map(|group| group.handle_members(owners.collect()))
+                });
+            }
+        }
+    }
+
+    /// `admin` reads committed records; the monitor's clock is `ahead_ms` before the time of day.
+    async fn probe(
+        &mut self,
+        admin: &Admin,
+        places: Vec<(TopicPartition, i64)>,
+        ahead_ms: i64,
+    ) -> BTreeMap<(TopicPartition, i64), Probe> {
+        // Before the records: what is found empty afterwards is so up to here.
+        let stable = self.note_each(
+            "records",
+            admin.offsets(places.iter().map(|place| place.0.clone()), Position::End).await,
+        );
+        let found = self.note(
+            "records",
+            admin
+                .record_times(places.into_iter().filter(|place| stable.contains_key(&place.0)).collect())
+                .await,
+        );
+        let probe = |(place, time): ((TopicPartition, i64), Result<Option<i64>, Error>)| {
+            let probe = match time {
+                Ok(Some(time @ 0..)) => Probe::Time(time.saturating_add(ahead_ms)),
+                Ok(Some(_)) => Probe::Time(i64::MAX),
+                Ok(None) if stable[&place.0] > place.1 => Probe::NothingBefore(stable[&place.0]),
+                Ok(None) => Probe::OpenTransaction,
+                // Retention has been there: the next round asks where the log begins.
+                Err(error) if error.code() == Some(ErrorCode::OFFSET_OUT_OF_RANGE) => {
+                    self.round_count = 0;
+                    Probe::NotYet
+                }
+                Err(error) => self.note("records", Err(error)).unwrap_or(Probe::Refused),
+            };
+            (place, probe)
+        };
+        found.into_iter().flatten().map(probe).collect()
+    }
+}
+
+impl Groups {
+    fn apply(self, lag: &mut ClusterLag, now: i64, ahead_ms: i64) {
+        // A coordinator that has just moved may leave a group out for a moment.
+        let grain = lag.grain;
+        lag.groups.retain(|name, group| {
+            self.listed.contains_key(name)
+                || !self.is_list_whole
+                || now - group.seen_at <= 2 * grain.interval_ms
+        });
+        for (name, listing) in self.listed {
+            let (offsets, group) = (self.offsets.get(&name), lag.groups.entry(name).or_default());
+            group.is_simple = listing.protocol_type.is_empty();
+            if offsets.is_some() || self.commits.is_some() && group.seen_at == lag.time {
+                group.seen_at = now;
+            }
+            group.pairs.retain(|at, _| {
+                offsets.is_none_or(|all| {
+                    all.contains_key(&TopicPartition { topic: at.0.clone(), partition: at.1 })
+                })
+            });
+        }
+        // The log was read last, so it has the last word: a pair takes one offset in a round.
+        let Commits { is_past, all } = self.commits.unwrap_or_default();
+        for (name, at, commit) in all.iter().filter(|_| !is_past) {
+            commit.offset.and_then(|offset| lag.handle_offset(now, name, at, offset, true));
+        }
+        for (name, offsets) in &self.offsets {
+            offsets.iter().for_each(|(at, it)| _ = lag.handle_offset(now, name, at, it.offset, false));
+        }
+        for (name, at, commit) in all {
+            let (Some(group), key) = (lag.groups.get_mut(&name), (at.topic, at.partition)) else { continue };
+            match (commit.offset, group.pairs.get_mut(&key)) {
+                (None, _) if !is_past => _ = group.pairs.remove(&key),
+                (_, Some(pair)) if is_past => {
+                    pair.note_pause(commit.pause.0, now.min(commit.pause.1.saturating_add(ahead_ms)).max(0))
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+fn placed(topic: TopicDescription) -> (String, String, Vec<Placement>) {
+    let placements = topic.partitions.iter().map(|it| Placement {
+        leader: it.leader,
+        is_preferred: it.leader.as_ref() == it.replicas.first(),
+        replica_count: it.replicas.len() as u16,
+        in_sync_count: it.isr.len() as u16,
+    });
+    (topic.name, topic.id, placements.collect())
+}

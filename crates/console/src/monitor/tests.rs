@@ -1,0 +1,146 @@
+//! The monitor on a real broker, in virtual time.
+
+use std::time::Duration;
+
+use klamm_client::{NewTopic, Producer, Record, TransactionalProducer};
+use klamm_testing::Cluster;
+
+use super::*;
+use crate::settings::Settings;
+
+struct Watched {
+    cluster: Cluster,
+    monitor: Monitor,
+    producer: Producer,
+}
+
+fn watch(test: impl AsyncFn(&mut Watched)) {
+    for follows_log in [true, false] {
+        Cluster::builder().simulate(1, async |cluster| {
+            cluster.admin().create_topics([NewTopic::new("t")]).await.unwrap().all().unwrap();
+            let lag = Published::new(ClusterLag {
+                grain: Settings::of(&Default::default()).unwrap().grain,
+                ..Default::default()
+            });
+            let monitor =
+                Monitor::new("c".to_owned(), (&cluster).into(), cluster.runtime(), lag, follows_log);
+            test(&mut Watched { producer: Producer::connect(&cluster).await.unwrap(), cluster, monitor })
+                .await;
+        });
+    }
+}
+
+async fn pass(seconds: u64) {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+}
+
+impl Watched {
+    async fn write(&self, clock_ahead_ms: i64) -> i64 {
+        self.producer
+            .send(Record::to("t").timestamp(self.cluster.runtime().wall().0 + clock_ahead_ms))
+            .await
+            .unwrap()
+            .offset
+    }
+
+    async fn commit(&self, offset: i64) {
+        self.cluster
+            .admin()
+            .alter_group_offsets("g", [(TopicPartition::new("t", 0), offset.into())].into())
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+    }
+
+    /// What is said of the group after so many rounds.
+    async fn after(&mut self, rounds: usize) -> String {
+        for _ in 0..rounds {
+            pass(10).await;
+            self.monitor.round().await;
+        }
+        self.monitor.lag.get().group("g").map_or("gone".to_owned(), |it| {
+            format!("{:?} {}", it.worst().map_or(Status::Ok, |it| it.1.status()), it.words())
+        })
+    }
+}
+
+#[test]
+fn three_hours_behind_and_a_producer_whose_clock_is_wrong() {
+    watch(async |it| {
+        it.commit(it.write(-3 * 3_600_000).await).await;
+        assert_eq!(it.after(1).await, "Ok t-0: 1 record waits, the oldest for 3 h");
+        it.commit(it.write(-86_400_000).await).await;
+        assert_eq!(it.after(3).await, "Ok t-0: 1 record waits, the oldest for 30 s");
+        it.commit(it.write(3_000_000).await).await;
+        assert_eq!(
+            it.after(10).await,
+            "Stop t-0: no commit for 90 s while 1 record waits, the oldest for 90 s; no member has the partition"
+        );
+        it.commit(2).await;
+        assert_eq!(
+            it.after(1).await.starts_with("Stall"),
+            it.monitor.follows_log,
+            "only the log shows a commit that changes nothing"
+        );
+    });
+}
+
+#[test]
+fn an_open_transaction_is_named_and_an_aborted_one_is_no_lag() {
+    watch(async |it| {
+        it.commit(0).await;
+        let mut producer = TransactionalProducer::connect(
+            Bootstrap::from(&it.cluster).set("transaction.timeout.ms", 900_000),
+            "x",
+        )
+        .await
+        .unwrap();
+        let transaction = producer.begin().await.unwrap();
+        transaction.enqueue(Record::to("t")).await.unwrap();
+        assert!(it.after(12).await.starts_with("Warn t-0: an open transaction"));
+        transaction.abort().await.unwrap();
+        assert_eq!(it.after(1).await, "Ok nothing is left to read");
+    });
+}
+
+#[test]
+fn a_cluster_that_is_down_is_told_with_since_when_and_is_no_alarm_afterwards() {
+    watch(async |it| {
+        it.after(1).await;
+        assert_eq!(it.cluster.admin().list_topics().await.unwrap().len(), 1, "to watch makes no topic");
+        it.commit(it.write(0).await).await;
+        it.after(2).await;
+        it.cluster.kill(1);
+        it.after(30).await;
+        let lag = it.monitor.lag.get();
+        assert!(
+            lag.time - lag.missing["cluster"].0 > 290_000 && lag.missing["cluster"].1.contains("n1:9092")
+        );
+        it.cluster.restart(1).await;
+        assert!(
+            it.after(3).await.starts_with("Ok t-0: 1 record waits, the oldest for 5 min")
+                && it.monitor.lag.get().missing.is_empty()
+        );
+        it.cluster
+            .admin()
+            .delete_records([(TopicPartition::new("t", 0), 1)].into())
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        assert_eq!(it.after(6).await, "Warn t-0: 1 deleted unread; nothing is left to read");
+        it.cluster.admin().delete_groups(["g"]).await.unwrap().all().unwrap();
+        assert_eq!(it.after(3).await, "gone");
+    });
+}
+
+#[test]
+fn the_rhythm_of_a_job_is_known_from_before_the_start() {
+    watch(async |it| {
+        it.commit(it.write(0).await).await;
+        pass(600).await;
+        it.commit(it.write(0).await).await;
+        assert_eq!(it.after(30).await.starts_with("Ok"), it.monitor.follows_log);
+    });
+}

@@ -1,0 +1,76 @@
+//! The file that carries windows, habits and incidents over a restart. It can be lost without harm, so it never fails a start.
+//!
+//! Eight bytes that name the format, a CRC-32C, then the clusters by name in postcard's encoding.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use klamm_protocol::records::crc32c;
+
+use crate::lag::cluster::ClusterLag;
+
+/// The last byte goes up with any change of what is saved.
+const FORMAT: &[u8] = b"klammlg1";
+const AGE_MS_MAX: i64 = 86_400_000;
+
+pub(crate) fn encode(clusters: &BTreeMap<String, Arc<ClusterLag>>) -> Vec<u8> {
+    let body = postcard::to_allocvec(clusters).expect("maps of plain values");
+    [FORMAT, &crc32c(&body).to_be_bytes(), &body].concat()
+}
+
+pub(crate) fn decode(bytes: &[u8]) -> Option<BTreeMap<String, ClusterLag>> {
+    let (crc, body) = bytes.strip_prefix(FORMAT)?.split_first_chunk()?;
+    (*crc == crc32c(body).to_be_bytes()).then(|| postcard::from_bytes(body).ok())?
+}
+
+pub(crate) fn load(path: &Path, now: i64) -> BTreeMap<String, ClusterLag> {
+    let why = match std::fs::read(path).map(|bytes| decode(&bytes)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return BTreeMap::new(),
+        Ok(Some(all)) if all.values().any(|it| (now - it.time).abs() < AGE_MS_MAX) => return all,
+        Ok(Some(_)) => "it is older than a day".to_owned(),
+        Ok(None) => "it is damaged, or of another release".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!("the lag monitor begins without {}: {why}", path.display());
+    BTreeMap::new()
+}
+
+pub(crate) fn save(path: &Path, clusters: &BTreeMap<String, Arc<ClusterLag>>) {
+    let beside = path.with_added_extension("new");
+    let write = || {
+        let mut file = std::fs::File::create(&beside)?;
+        file.write_all(&encode(clusters))?;
+        file.sync_all()?;
+        std::fs::rename(&beside, path)
+    };
+    if (path.exists() || clusters.values().any(|it| !it.groups.is_empty()))
+        && let Err(error) = write()
+    {
+        let _ = std::fs::remove_file(&beside);
+        tracing::warn!("the lag monitor cannot write {}: {error}", path.display());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Written by `klamm console` with a group that hangs.
+    const KEPT: &[u8] = include_bytes!("../testdata/klamm-lag-state-1");
+
+    #[test]
+    fn a_file_of_format_1_opens_and_no_damaged_one_does() {
+        let lag = &decode(KEPT).unwrap()["local"];
+        assert!(
+            lag.groups["hung"].words().starts_with("orders-0: no commit for")
+                && lag.incidents["hung"].id.len() == 16
+        );
+        assert!((0..KEPT.len()).all(|place| {
+            decode(&KEPT[..place])
+                .or(decode(&[&KEPT[..place], &[!KEPT[place]], &KEPT[place + 1..]].concat()))
+                .is_none()
+        }));
+    }
+}

@@ -1,0 +1,66 @@
+//! The lag monitor: `klamm console` on either broker, and within `klamm serve`.
+
+use super::*;
+
+/// The rest of a script's head.
+fn words(desk: &Desk) -> (String, SocketAddr) {
+    let mut notices = std::fs::File::create(desk.path("notices")).unwrap();
+    let hook = endpoint(move |head, body| {
+        if head.contains("x-token: 7") {
+            notices.write_all(body).unwrap();
+        }
+        (204, String::new())
+    });
+    let [down, prometheus] = [(); 2].map(|()| broker::reserve_port());
+    (
+        format!(
+            "HOOK={hook} DOWN=127.0.0.1:{down} PROMETHEUS=127.0.0.1:{prometheus}\n{}",
+            include_str!("lag.sh")
+        ),
+        hook,
+    )
+}
+
+fn has_programs() -> bool {
+    ["curl", "jq", "prometheus"]
+        .into_iter()
+        .all(|program| klamm_e2e::skip::need("client::lag", program).is_some())
+}
+
+against_both!(watched_from_outside);
+
+fn watched_from_outside(desk: &Desk, product: Product<'_>) {
+    if has_programs() {
+        let (_server, head) = serving(desk, product);
+        desk.sh(&(head
+            + &words(desk).0
+            + "who_hangs; burrows_routes; dashboards; one_incident_over_a_restart; seconds"));
+    }
+}
+
+#[test]
+fn behind_logins() {
+    let Some(desk) = Desk::new().filter(|_| has_programs()) else { return };
+    desk.sh(&[include_str!("words.sh"), &words(&desk).0, "behind_logins"].concat());
+}
+
+#[test]
+fn three_nodes_tell_one_incident_while_each_is_restarted() {
+    let Some(desk) = Desk::new().filter(|_| has_programs()) else { return };
+    let (words, hook) = words(&desk);
+    let settings = [
+        ("klamm.lag.interval.ms", "300"),
+        ("klamm.lag.patience.ms", "1000"),
+        ("klamm.lag.notify.url", &format!("http://{hook}")),
+        ("klamm.lag.notify.headers", "X-Token: 7"),
+    ];
+    let mut cluster = Cluster::start(&[Product::Klamm; 3], desk.folder.path(), false, &settings);
+    let head = head(&cluster.bootstrap(), Product::Klamm) + &words;
+    desk.sh(&format!("{head}of_three_nodes"));
+    for index in 0..3 {
+        cluster.stop(index);
+        cluster.start_stopped();
+        cluster.wait_for_all_in_sync();
+    }
+    desk.sh(&format!(r#"{head}told 'all(.state == "open")'; commit hung t end; soon told '.[-1].state == "closed"'; told 'unique_by(.id) | length == 1'"#));
+}
