@@ -1,6 +1,7 @@
 //! The loads, and the table. A run's figure is of its steady state: connecting and the first record are not in it.
 
 mod clients;
+mod parallel;
 
 use std::process::Command;
 use std::sync::Arc;
@@ -107,6 +108,15 @@ async fn main() -> Result<()> {
         Run { load: Load { work: Work::Produce, ..load }, ..run.clone() }.measure::<Rdkafka>().await?;
         run.compare(index, rounds)?;
         admin.delete_topics([&run.topic]).await?.all()?;
+    }
+    for round in (0..rounds).filter(|_| arguments.get(2).is_none_or(|part| part == "parallel")) {
+        for partitions in if round % 2 == 0 { [1, 64] } else { [64, 1] } {
+            let topic = format!("parallel-{}-{round}-{partitions}", std::process::id());
+            println!(
+                "64 handlers on {partitions} partitions: {}/s",
+                parallel::measure(&admin, &topic, partitions).await?
+            );
+        }
     }
     Ok(())
 }
