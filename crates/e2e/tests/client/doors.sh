@@ -31,7 +31,7 @@ for pair in PLAIN:plain.Plain SCRAM-SHA-256:scram.Scram SCRAM-SHA-512:scram.Scra
   gives 3 'ann or the password is wrong.*sasl.jaas.config' by $LOGINS topic list -X sasl.password=no
 done
 klamm links ours
-says '^t|$' ours/kafka-topics --bootstrap-server $LOGINS --command-config client.properties --list
+says '^t|$' ours/kafka-topics --bootstrap-server $LOGINS --command-config client.properties --list --exclude-internal
 gives 2 'sasl.mechanism: GSSAPI is not spoken' by $LOGINS topic list -X sasl.mechanism=GSSAPI
 
 file security.protocol=SASL_SSL sasl.mechanism=OAUTHBEARER sasl.oauthbearer.token.endpoint.url=http://$HTTP/token \
