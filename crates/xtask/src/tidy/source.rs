@@ -11,7 +11,7 @@ const FILE_LINES_MAX: usize = 800;
 const FILE_LINES_LONG: usize = 500;
 
 /// Crates (folders under `crates/`) without I/O, clock, threads or randomness of their own.
-const PURE: &[&str] = &["cluster", "coordinator", "quorum", "security"];
+const PURE: &[&str] = &["cluster", "coordinator", "quorum", "schema", "security"];
 
 /// The same within a crate that has its shell too.
 const PURE_FOLDERS: &[&str] =

@@ -1,0 +1,306 @@
+//! From JSON to the types of an Avro schema. A name may be used before it is defined, and defined again in the same way.
+
+use super::types::{
+    Attributes, Avro, Enum, Field, Kind, Naming, Record, Type, TypeIndex, qualify, split_name,
+};
+use crate::error::{Below, Fault, fail};
+use crate::json::{self, Json, Object, java_float};
+use crate::limits::{Budget, check_name_size};
+use crate::source::{Dependency, Validation};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// No attributes, on whichever type they stand.
+const TYPE_KEYWORDS: &[&str] =
+    &["type", "name", "namespace", "doc", "aliases", "fields", "symbols", "items", "values", "size"];
+const FIELD_KEYWORDS: &[&str] = &["name", "type", "doc", "default", "order", "aliases"];
+
+impl Avro {
+    pub(crate) fn parse(
+        text: &str,
+        dependencies: &[Dependency],
+        validation: Validation,
+    ) -> Result<Self, Fault> {
+        let mut parser = Parser::default();
+        for dependency in dependencies {
+            parser.document(&dependency.text).map_err(|fault| fault.in_reference(&dependency.name))?;
+        }
+        let referenced = parser.names.keys().filter(|name| parser.is_defined(name)).cloned().collect();
+        parser.avro.referenced = referenced;
+        parser.is_strict = validation == Validation::Strict;
+        let own_start = parser.avro.types.len();
+        parser.avro.root = parser.document(text)?;
+        parser.check_all_are_defined()?;
+        if parser.is_strict {
+            parser.check_defaults(own_start, Budget::for_input(text.len()))?;
+        }
+        Ok(parser.avro)
+    }
+}
+
+#[derive(Default)]
+struct Parser {
+    avro: Avro,
+    names: BTreeMap<String, TypeIndex>,
+    /// Names that were only used so far, each with the record and field where that was first.
+    undefined: BTreeMap<TypeIndex, Option<(TypeIndex, String)>>,
+    current_field: Option<(TypeIndex, String)>,
+    is_strict: bool,
+}
+
+impl Parser {
+    fn document(&mut self, text: &str) -> Result<TypeIndex, Fault> {
+        let mut document = json::parse_with_comments(text)?;
+        document.change_each(&|value| match value {
+            Json::Number(text) if text == "-0" => *text = "0".to_owned(),
+            Json::Number(text) if text.contains(['.', 'e', 'E']) => {
+                *value = double(text).unwrap_or(Json::Null)
+            }
+            _ => {}
+        });
+        self.any_type(&document, "")
+    }
+
+    fn any_type(&mut self, value: &Json, namespace: &str) -> Result<TypeIndex, Fault> {
+        let object = match value {
+            Json::String(name) => return self.by_name(name, namespace),
+            Json::Array(branches) => return self.union(branches, namespace),
+            Json::Object(object) => object,
+            other => return fail!("expected a type, found {}", other.in_short()),
+        };
+        let kind = match text(object, "type")? {
+            keyword @ ("record" | "error" | "enum" | "fixed") => {
+                return self.definition(keyword, object, namespace);
+            }
+            "array" => Kind::Array(self.inner_type(object, "items", namespace)?),
+            "map" => Kind::Map(self.inner_type(object, "values", namespace)?),
+            name => match Kind::primitive(name) {
+                Some(kind) => kind,
+                None => return self.by_name(name, namespace),
+            },
+        };
+        Ok(self.add(kind, attributes(object, TYPE_KEYWORDS)))
+    }
+
+    fn inner_type(&mut self, object: &Object, keyword: &str, namespace: &str) -> Result<TypeIndex, Fault> {
+        self.any_type(member(object, keyword)?, namespace).below(keyword)
+    }
+
+    fn add(&mut self, kind: Kind, attributes: Attributes) -> TypeIndex {
+        self.avro.types.push(Type { kind, naming: None, attributes });
+        self.avro.types.len() - 1
+    }
+
+    fn is_defined(&self, full_name: &str) -> bool {
+        self.names.get(full_name).is_some_and(|index| !self.undefined.contains_key(index))
+    }
+
+    fn by_name(&mut self, name: &str, namespace: &str) -> Result<TypeIndex, Fault> {
+        if let Some(kind) = Kind::primitive(name) {
+            return Ok(self.add(kind, Vec::new()));
+        }
+        let full_name = qualify(name, namespace);
+        let has_no_namespace = !self.is_defined(&full_name) && self.is_defined(name);
+        self.index_of(if has_no_namespace { name } else { &full_name })
+    }
+
+    fn index_of(&mut self, full_name: &str) -> Result<TypeIndex, Fault> {
+        check_name_size(full_name)?;
+        if let Some(index) = self.names.get(full_name) {
+            return Ok(*index);
+        }
+        let index = self.add(Kind::Null, Vec::new());
+        self.avro.types[index].naming =
+            Some(Box::new(Naming { full_name: full_name.to_owned(), ..Naming::default() }));
+        self.names.insert(full_name.to_owned(), index);
+        self.undefined.insert(index, self.current_field.clone());
+        Ok(index)
+    }
+
+    fn union(&mut self, values: &[Json], namespace: &str) -> Result<TypeIndex, Fault> {
+        let mut branches = Vec::new();
+        for (position, value) in values.iter().enumerate() {
+            if value.as_array().is_some() {
+                return fail!("a union directly in a union").below(position);
+            }
+            branches.push(self.any_type(value, namespace).below(position)?);
+        }
+        indexes("branch", branches.iter().map(|branch| self.avro.types[*branch].label()))?;
+        Ok(self.add(Kind::Union(branches), Vec::new()))
+    }
+
+    fn definition(&mut self, keyword: &str, object: &Object, namespace: &str) -> Result<TypeIndex, Fault> {
+        let naming = self.naming(object, namespace)?;
+        let index = self.index_of(&naming.full_name)?;
+        let is_first = self.undefined.remove(&index).is_some();
+        let mut attributes = attributes(object, TYPE_KEYWORDS);
+        let kind = match keyword {
+            "enum" => {
+                attributes.retain(|(name, _)| name != "default");
+                Kind::Enum(self.enumeration(object)?)
+            }
+            "fixed" => match member(object, "size")?.as_number::<i32>().map(u32::try_from) {
+                Some(Ok(size)) => Kind::Fixed(size),
+                _ => return fail!("expected a number of bytes").below("size"),
+            },
+            _ => Kind::Record(self.record(index, object, split_name(&naming.full_name).0)?),
+        };
+        let defined = Type { kind, naming: Some(naming), attributes };
+        if is_first {
+            self.avro.types[index] = defined;
+        } else if self.avro.outline(&defined) != self.avro.outline(&self.avro.types[index]) {
+            return fail!("`{}` is already defined in another way", defined.label());
+        }
+        Ok(index)
+    }
+
+    fn naming(&self, object: &Object, namespace: &str) -> Result<Box<Naming>, Fault> {
+        let full_name = qualify(text(object, "name")?, object.text("namespace").unwrap_or(namespace));
+        check_name_size(&full_name)?;
+        full_name.split('.').try_for_each(|part| self.check_name(part)).below("name")?;
+        if Kind::primitive(&full_name).is_some() {
+            return fail!("`{full_name}` is a primitive type").below("name");
+        }
+        let aliases = aliases(object, |alias| qualify(alias, split_name(&full_name).0))?;
+        Ok(Box::new(Naming { full_name, doc: object.text("doc").map(str::to_owned), aliases }))
+    }
+
+    fn record(&mut self, index: TypeIndex, object: &Object, namespace: &str) -> Result<Record, Fault> {
+        let Json::Array(values) = member(object, "fields")? else {
+            return fail!("expected an array").below("fields");
+        };
+        let mut fields = Vec::new();
+        for (position, value) in values.iter().enumerate() {
+            fields.push(self.field(index, value, namespace).below(position).below("fields")?);
+        }
+        let indexes = indexes("field", fields.iter().map(|field| field.name.as_str())).below("fields")?;
+        Ok(Record { is_error: object.text("type") == Some("error"), fields, indexes })
+    }
+
+    fn field(&mut self, record: TypeIndex, value: &Json, namespace: &str) -> Result<Field, Fault> {
+        let Some(object) = value.as_object() else {
+            return fail!("expected a field, found {}", value.in_short());
+        };
+        let name = text(object, "name")?;
+        self.check_name(name).below("name")?;
+        let outer_field = self.current_field.replace((record, name.to_owned()));
+        let type_index = self.inner_type(object, "type", namespace)?;
+        self.current_field = outer_field;
+        let default =
+            object.get("default").map(|default| match (default, &self.avro.types[type_index].kind) {
+                (Json::String(text), Kind::Float | Kind::Double) => {
+                    double(text).unwrap_or_else(|| default.clone())
+                }
+                _ => default.clone(),
+            });
+        let order = object.get("order").map(|order| order.as_str().unwrap_or_default().to_ascii_lowercase());
+        let order = match order.as_deref() {
+            None | Some("ascending") => None,
+            Some("descending") => Some("descending"),
+            Some("ignore") => Some("ignore"),
+            Some(_) => return fail!("expected ascending, descending or ignore").below("order"),
+        };
+        Ok(Field {
+            name: name.to_owned(),
+            type_index,
+            doc: object.text("doc").map(str::to_owned),
+            default,
+            order,
+            aliases: aliases(object, str::to_owned)?,
+            attributes: attributes(object, FIELD_KEYWORDS),
+        })
+    }
+
+    fn enumeration(&self, object: &Object) -> Result<Enum, Fault> {
+        let symbols = strings(member(object, "symbols")?).below("symbols")?;
+        symbols.iter().try_for_each(|symbol| self.check_name(symbol)).below("symbols")?;
+        let indexes = indexes("symbol", symbols.iter().copied()).below("symbols")?;
+        let default = object.text("default");
+        if let Some(default) = default.filter(|default| self.is_strict && !indexes.contains_key(*default)) {
+            return fail!("`{default}` is none of the symbols").below("default");
+        }
+        Ok(Enum {
+            symbols: symbols.into_iter().map(str::to_owned).collect(),
+            indexes,
+            default: default.map(str::to_owned),
+        })
+    }
+
+    /// The specification allows ASCII only; Java takes the letters of every script, and schemas in use have them.
+    fn check_name(&self, name: &str) -> Result<(), Fault> {
+        let is_valid = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
+            && name.chars().all(|character| character.is_alphanumeric() || character == '_');
+        if self.is_strict && !is_valid {
+            return fail!("`{name:.100}` is no name: it takes letters, digits and `_`, and no digit first");
+        }
+        check_name_size(name)
+    }
+
+    fn check_all_are_defined(&self) -> Result<(), Fault> {
+        let Some((index, user)) = self.undefined.first_key_value() else { return Ok(()) };
+        let failure = fail!(
+            "the type `{}` is defined neither here nor in a reference",
+            self.avro.types[*index].label()
+        );
+        match user {
+            Some((record, field)) => failure.below(field).below(self.avro.types[*record].label()),
+            None => failure,
+        }
+    }
+
+    fn check_defaults(&self, own_start: TypeIndex, mut budget: Budget) -> Result<(), Fault> {
+        for own in &self.avro.types[own_start..] {
+            let Kind::Record(record) = &own.kind else { continue };
+            for field in &record.fields {
+                let Some(default) = &field.default else { continue };
+                let checked = self.avro.check_default(field.type_index, default, &mut budget);
+                checked.below("default").below(&field.name).below(own.label())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Java holds a number with a fraction as a double, and prints that.
+fn double(text: &str) -> Option<Json> {
+    json::parse(&java_float(text.trim().parse::<f64>().ok()?)).ok()
+}
+
+fn member<'a>(object: &'a Object, name: &str) -> Result<&'a Json, Fault> {
+    object.get(name).map_or_else(|| fail!("`{name}` is missing"), Ok)
+}
+
+fn text<'a>(object: &'a Object, name: &str) -> Result<&'a str, Fault> {
+    let value = member(object, name)?;
+    value.as_str().map_or_else(|| fail!("expected a string, found {}", value.in_short()).below(name), Ok)
+}
+
+fn strings(value: &Json) -> Result<Vec<&str>, Fault> {
+    let strings = value.as_array().and_then(|items| items.iter().map(Json::as_str).collect());
+    strings.ok_or_else(|| Fault::new("expected an array of strings"))
+}
+
+fn aliases(object: &Object, complete: impl Fn(&str) -> String) -> Result<Vec<String>, Fault> {
+    let Some(value) = object.get("aliases") else { return Ok(Vec::new()) };
+    let mut seen = BTreeSet::new();
+    Ok(strings(value)
+        .below("aliases")?
+        .into_iter()
+        .map(complete)
+        .filter(|alias| seen.insert(alias.clone()))
+        .collect())
+}
+
+fn attributes(object: &Object, keywords: &[&str]) -> Attributes {
+    let others = object.iter().filter(|(name, _)| !keywords.contains(name));
+    others.map(|(name, value)| (name.to_owned(), value.clone())).collect()
+}
+
+fn indexes<'a>(what: &str, names: impl Iterator<Item = &'a str>) -> Result<BTreeMap<String, usize>, Fault> {
+    let mut indexes = BTreeMap::new();
+    for (index, name) in names.enumerate() {
+        if indexes.insert(name.to_owned(), index).is_some() {
+            return fail!("the {what} `{name}` is there twice");
+        }
+    }
+    Ok(indexes)
+}

@@ -1,0 +1,143 @@
+//! The types of an Avro schema and its dependencies, in one list: they refer to each other by index, also in circles.
+
+use crate::json::Json;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) type TypeIndex = usize;
+
+/// What the specification does not define, such as `logicalType` or `connect.name`, in the order of the text.
+pub(super) type Attributes = Vec<(String, Json)>;
+
+#[derive(Default)]
+pub(crate) struct Avro {
+    pub(super) types: Vec<Type>,
+    pub(super) root: TypeIndex,
+    /// The full names that dependencies define.
+    pub(super) referenced: BTreeSet<String>,
+}
+
+pub(super) struct Type {
+    pub(super) kind: Kind,
+    /// Of records, enums and fixed types.
+    pub(super) naming: Option<Box<Naming>>,
+    pub(super) attributes: Attributes,
+}
+
+pub(super) enum Kind {
+    Null,
+    Boolean,
+    Int,
+    Long,
+    Float,
+    Double,
+    Bytes,
+    String,
+    Array(TypeIndex),
+    Map(TypeIndex),
+    Union(Vec<TypeIndex>),
+    Record(Record),
+    Enum(Enum),
+    Fixed(u32),
+}
+
+#[derive(Default)]
+pub(super) struct Naming {
+    pub(super) full_name: String,
+    pub(super) doc: Option<String>,
+    /// Full names.
+    pub(super) aliases: Vec<String>,
+}
+
+pub(super) struct Record {
+    pub(super) is_error: bool,
+    pub(super) fields: Vec<Field>,
+    pub(super) indexes: BTreeMap<String, usize>,
+}
+
+pub(super) struct Field {
+    pub(super) name: String,
+    pub(super) type_index: TypeIndex,
+    pub(super) doc: Option<String>,
+    pub(super) default: Option<Json>,
+    /// Unless it is ascending.
+    pub(super) order: Option<&'static str>,
+    pub(super) aliases: Vec<String>,
+    pub(super) attributes: Attributes,
+}
+
+pub(super) struct Enum {
+    pub(super) symbols: Vec<String>,
+    pub(super) indexes: BTreeMap<String, usize>,
+    pub(super) default: Option<String>,
+}
+
+impl Avro {
+    pub(crate) fn field_names(&self) -> Vec<String> {
+        match &self.types[self.root].kind {
+            Kind::Record(record) => record.fields.iter().map(|field| field.name.clone()).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Serializers write a record of the schema `"bytes"` as it is, without a length.
+    pub(super) fn is_bare_bytes(&self) -> bool {
+        matches!(self.types[self.root].kind, Kind::Bytes)
+    }
+}
+
+impl Type {
+    /// What tells it from the other branches of a union.
+    pub(super) fn label(&self) -> &str {
+        self.naming.as_ref().map_or(self.kind.keyword(), |naming| &naming.full_name)
+    }
+}
+
+impl Kind {
+    pub(super) fn primitive(name: &str) -> Option<Self> {
+        [
+            Self::Null,
+            Self::Boolean,
+            Self::Int,
+            Self::Long,
+            Self::Float,
+            Self::Double,
+            Self::Bytes,
+            Self::String,
+        ]
+        .into_iter()
+        .find(|kind| kind.keyword() == name)
+    }
+
+    pub(super) fn keyword(&self) -> &'static str {
+        match self {
+            Self::Null => "null",
+            Self::Boolean => "boolean",
+            Self::Int => "int",
+            Self::Long => "long",
+            Self::Float => "float",
+            Self::Double => "double",
+            Self::Bytes => "bytes",
+            Self::String => "string",
+            Self::Array(_) => "array",
+            Self::Map(_) => "map",
+            Self::Union(_) => "union",
+            Self::Record(Record { is_error: true, .. }) => "error",
+            Self::Record(_) => "record",
+            Self::Enum(_) => "enum",
+            Self::Fixed(_) => "fixed",
+        }
+    }
+}
+
+/// The namespace, empty for none, and the short name.
+pub(super) fn split_name(full_name: &str) -> (&str, &str) {
+    full_name.rsplit_once('.').unwrap_or(("", full_name))
+}
+
+/// The full name of `name` where it is written in `namespace`. A leading dot stands for no namespace.
+pub(super) fn qualify(name: &str, namespace: &str) -> String {
+    match name.rsplit_once('.').unwrap_or((namespace, name)) {
+        ("", short) => short.to_owned(),
+        (namespace, short) => format!("{namespace}.{short}"),
+    }
+}

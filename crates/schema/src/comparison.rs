@@ -1,0 +1,184 @@
+//! What the three checks of compatibility share: a walk over pairs of types that remembers, counts and reports.
+//!
+//! A pair that is met while it is being compared counts as compatible. If it then is not, all that was concluded
+//! meanwhile is forgotten, since it may rest on that.
+
+use crate::error::{TooComplex, path, shortened};
+use crate::limits::{BYTES_PER_STEP, COMPARISONS_MAX, INCOMPATIBILITIES_MAX, WALK_DEPTH_MAX};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// How the properties of a JSON Schema may change; the other languages know no difference.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Policy {
+    /// Open content may hold any property with any value.
+    #[default]
+    Strict,
+    /// Writers are taken to write only the properties that they declare.
+    Lenient,
+}
+
+/// One reason why a schema does not read what another wrote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Incompatibility {
+    /// Where, as in `/customer/address`.
+    pub path: String,
+    /// Which rule, as in `TYPE_MISMATCH`.
+    pub rule: &'static str,
+    /// The same for people.
+    pub description: String,
+}
+
+impl fmt::Display for Incompatibility {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} at {}: {}", self.rule, self.path, self.description)
+    }
+}
+
+/// Fields, symbols and branches looked at: a single pair may have thousands.
+const STEPS_MAX: usize = 50 * COMPARISONS_MAX;
+
+/// The walk went on to its end; what it found is in the [`Comparison`].
+pub(crate) type Walked = Result<(), TooComplex>;
+
+pub(crate) struct Comparison<'a, Language> {
+    pub(crate) reader: &'a Language,
+    pub(crate) writer: &'a Language,
+    pub(crate) policy: Policy,
+    verdicts: BTreeMap<(usize, usize), Verdict>,
+    compatible_in_order: Vec<(usize, usize)>,
+    path: Vec<Cow<'a, str>>,
+    found: Vec<Incompatibility>,
+    failure_count: usize,
+    is_trying: bool,
+    depth: usize,
+    comparison_count: usize,
+    step_count: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Verdict {
+    Open,
+    Assumed,
+    Compatible,
+    Failed,
+    Reported,
+}
+
+impl<'a, Language> Comparison<'a, Language> {
+    pub(crate) fn run(
+        reader: &'a Language,
+        writer: &'a Language,
+        policy: Policy,
+        walk: impl FnOnce(&mut Self) -> Walked,
+    ) -> Result<Vec<Incompatibility>, TooComplex> {
+        let mut comparison = Self {
+            reader,
+            writer,
+            policy,
+            verdicts: BTreeMap::new(),
+            compatible_in_order: Vec::new(),
+            path: Vec::new(),
+            found: Vec::new(),
+            failure_count: 0,
+            is_trying: false,
+            depth: 0,
+            comparison_count: 0,
+            step_count: 0,
+        };
+        walk(&mut comparison)?;
+        Ok(comparison.found)
+    }
+
+    /// Has `compare` look at a type of the reader and one of the writer, unless the answer is known.
+    pub(crate) fn pair(
+        &mut self,
+        reader: usize,
+        writer: usize,
+        compare: fn(&mut Self, usize, usize) -> Walked,
+    ) -> Walked {
+        self.spend(1)?;
+        if self.recall((reader, writer)) {
+            return Ok(());
+        }
+        self.comparison_count += 1;
+        if self.comparison_count > COMPARISONS_MAX || self.depth >= WALK_DEPTH_MAX {
+            return Err(TooComplex);
+        }
+        let (failure_count, compatible_count) = (self.failure_count, self.compatible_in_order.len());
+        self.verdicts.insert((reader, writer), Verdict::Open);
+        self.depth += 1;
+        compare(self, reader, writer)?;
+        self.depth -= 1;
+        self.remember((reader, writer), self.failure_count == failure_count, compatible_count);
+        Ok(())
+    }
+
+    /// Whether `walk` finds nothing. What it does find is not reported.
+    pub(crate) fn holds(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Result<bool, TooComplex> {
+        let (was_trying, failure_count) = (self.is_trying, self.failure_count);
+        self.is_trying = true;
+        walk(self)?;
+        self.is_trying = was_trying;
+        Ok(std::mem::replace(&mut self.failure_count, failure_count) == failure_count)
+    }
+
+    pub(crate) fn below(
+        &mut self,
+        step: impl Into<Cow<'a, str>>,
+        walk: impl FnOnce(&mut Self) -> Walked,
+    ) -> Walked {
+        let step = step.into();
+        self.spend_on(&step)?;
+        self.path.push(step);
+        walk(self)?;
+        self.path.pop();
+        Ok(())
+    }
+
+    pub(crate) fn report(&mut self, rule: &'static str, description: impl fmt::Display) {
+        self.failure_count += 1;
+        if !self.is_trying && self.found.len() < INCOMPATIBILITIES_MAX {
+            self.found.push(Incompatibility {
+                path: path(self.path.iter()),
+                rule,
+                description: shortened(description),
+            });
+        }
+    }
+
+    pub(crate) fn spend(&mut self, step_count: usize) -> Walked {
+        self.step_count = self.step_count.saturating_add(step_count);
+        if self.step_count > STEPS_MAX { Err(TooComplex) } else { Ok(()) }
+    }
+
+    pub(crate) fn spend_on(&mut self, text: &str) -> Walked {
+        self.spend(1 + text.len() / BYTES_PER_STEP)
+    }
+
+    fn recall(&mut self, pair: (usize, usize)) -> bool {
+        match self.verdicts.get_mut(&pair) {
+            None => return false,
+            Some(Verdict::Failed) if !self.is_trying => return false,
+            Some(Verdict::Failed | Verdict::Reported) => self.failure_count += 1,
+            Some(verdict @ Verdict::Open) => *verdict = Verdict::Assumed,
+            Some(Verdict::Assumed | Verdict::Compatible) => {}
+        }
+        true
+    }
+
+    fn remember(&mut self, pair: (usize, usize), is_compatible: bool, compatible_count_before: usize) {
+        if is_compatible {
+            self.verdicts.insert(pair, Verdict::Compatible);
+            self.compatible_in_order.push(pair);
+            return;
+        }
+        let verdict = if self.is_trying { Verdict::Failed } else { Verdict::Reported };
+        if self.verdicts.insert(pair, verdict) == Some(Verdict::Assumed) {
+            for concluded in self.compatible_in_order.drain(compatible_count_before..) {
+                self.verdicts.remove(&concluded);
+            }
+        }
+    }
+}

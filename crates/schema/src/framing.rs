@@ -1,0 +1,84 @@
+//! How a record names its schema: a prefix of its bytes, or the same prefix in a header.
+
+use std::borrow::Cow;
+use std::fmt;
+
+/// The header that names the schema of a record's key.
+pub const KEY_SCHEMA_ID_HEADER: &str = "__key_schema_id";
+/// The header that names the schema of a record's value.
+pub const VALUE_SCHEMA_ID_HEADER: &str = "__value_schema_id";
+
+/// By what a registry finds a schema.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum SchemaId {
+    /// Its number in a context: byte 0 and four bytes, big endian.
+    Id(i32),
+    /// Its fingerprint: byte 1 and sixteen bytes.
+    Guid([u8; 16]),
+}
+
+impl SchemaId {
+    /// The id that `bytes` begin with, and what follows it.
+    pub fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        match bytes.split_first()? {
+            (0, rest) => rest.split_first_chunk().map(|(id, rest)| (Self::Id(i32::from_be_bytes(*id)), rest)),
+            (1, rest) => rest.split_first_chunk().map(|(guid, rest)| (Self::Guid(*guid), rest)),
+            _ => None,
+        }
+    }
+
+    /// The bytes that go before a payload.
+    pub fn prefix(&self) -> Vec<u8> {
+        match self {
+            Self::Id(id) => [&[0][..], &id.to_be_bytes()].concat(),
+            Self::Guid(guid) => [&[1][..], guid].concat(),
+        }
+    }
+}
+
+impl fmt::Display for SchemaId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id(id) => id.fmt(formatter),
+            Self::Guid(guid) => guid.iter().enumerate().try_for_each(|(index, byte)| {
+                let dash = if matches!(index, 4 | 6 | 8 | 10) { "-" } else { "" };
+                write!(formatter, "{dash}{byte:02x}")
+            }),
+        }
+    }
+}
+
+/// The schema of a key or value, and the payload for [`Schema::decode`](crate::Schema::decode).
+///
+/// `header` is the value of [`KEY_SCHEMA_ID_HEADER`] or [`VALUE_SCHEMA_ID_HEADER`]. If it holds an id, `data` has no
+/// prefix, and the path to a Protobuf message follows the id in the header.
+pub fn split_record<'a>(header: Option<&[u8]>, data: &'a [u8]) -> Option<(SchemaId, Cow<'a, [u8]>)> {
+    match header.and_then(SchemaId::split) {
+        Some((id, [])) => Some((id, Cow::Borrowed(data))),
+        Some((id, message_path)) => Some((id, Cow::Owned([message_path, data].concat()))),
+        None => SchemaId::split(data).map(|(id, payload)| (id, Cow::Borrowed(payload))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_found_in_the_data_or_in_the_header() {
+        let guid = SchemaId::Guid(std::array::from_fn(|index| index as u8));
+        assert_eq!(guid.to_string(), "00010203-0405-0607-0809-0a0b0c0d0e0f");
+        assert_eq!(SchemaId::Id(258).prefix(), [0, 0, 0, 1, 2]);
+        for id in [SchemaId::Id(258), guid] {
+            let expected = Some((id, Cow::Borrowed(&[0, 9][..])));
+            let whole = [id.prefix(), vec![0, 9]].concat();
+            assert_eq!(split_record(None, &whole), expected);
+            assert_eq!(split_record(Some(b"no id"), &whole), expected);
+            assert_eq!(split_record(Some(&id.prefix()), &[0, 9]), expected);
+            assert_eq!(split_record(Some(&whole[..whole.len() - 1]), &[9]), expected);
+            assert_eq!(split_record(None, &whole[..whole.len() - 3]), None);
+        }
+        assert_eq!(split_record(None, b""), None);
+        assert_eq!(split_record(None, b"plain text, and long enough"), None);
+    }
+}

@@ -1,0 +1,196 @@
+//! Reads JSON by RFC 8259, to a bounded depth. A mistake has its line and column.
+
+use super::value::Json;
+use crate::error::{Fault, fail};
+use crate::limits::{NESTING_MAX, deeper};
+
+pub(crate) fn parse(text: &str) -> Result<Json, Fault> {
+    Parser { rest: text, has_comments: false }.whole()
+}
+
+/// Also takes `//` and `/* */`, as Avro's Java library does.
+pub(crate) fn parse_with_comments(text: &str) -> Result<Json, Fault> {
+    Parser { rest: text, has_comments: true }.whole()
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+    has_comments: bool,
+}
+
+impl Parser<'_> {
+    fn whole(mut self) -> Result<Json, Fault> {
+        let text = self.rest;
+        let outcome = self.value(0).and_then(|value| {
+            self.skip_space();
+            if self.rest.is_empty() { Ok(value) } else { self.expected("the end") }
+        });
+        outcome.map_err(|fault| fault.at_offset(text, text.len() - self.rest.len()))
+    }
+
+    fn value(&mut self, depth: usize) -> Result<Json, Fault> {
+        self.skip_space();
+        match self.rest.bytes().next() {
+            Some(b'"') => self.string().map(Json::String),
+            Some(b'-' | b'0'..=b'9') => self.number(),
+            _ if self.eat("[") => self.array(deeper(depth, NESTING_MAX)?),
+            _ if self.eat("{") => self.object(deeper(depth, NESTING_MAX)?),
+            _ if self.eat("null") => Ok(Json::Null),
+            _ if self.eat("true") => Ok(Json::Bool(true)),
+            _ if self.eat("false") => Ok(Json::Bool(false)),
+            _ => self.expected("a JSON value"),
+        }
+    }
+
+    fn array(&mut self, depth: usize) -> Result<Json, Fault> {
+        let mut items = Vec::new();
+        while !self.eat_after_space("]") {
+            if !items.is_empty() && !self.eat(",") {
+                return self.expected("`,` or `]`");
+            }
+            items.push(self.value(depth)?);
+        }
+        Ok(Json::Array(items))
+    }
+
+    fn object(&mut self, depth: usize) -> Result<Json, Fault> {
+        let mut members = Vec::new();
+        while !self.eat_after_space("}") {
+            if !members.is_empty() && !self.eat(",") {
+                return self.expected("`,` or `}`");
+            }
+            let name = self.string()?;
+            if !self.eat_after_space(":") {
+                return self.expected("`:`");
+            }
+            members.push((name, self.value(depth)?));
+        }
+        Ok(Json::Object(members.into_iter().collect()))
+    }
+
+    fn number(&mut self) -> Result<Json, Fault> {
+        let start = self.rest;
+        self.eat("-");
+        if !self.eat("0") {
+            self.digits()?;
+        }
+        if self.eat(".") {
+            self.digits()?;
+        }
+        if self.eat("e") || self.eat("E") {
+            let _has_sign = self.eat("+") || self.eat("-");
+            self.digits()?;
+        }
+        Ok(Json::Number(start[..start.len() - self.rest.len()].to_owned()))
+    }
+
+    fn digits(&mut self) -> Result<(), Fault> {
+        let count = self.rest.bytes().take_while(u8::is_ascii_digit).count();
+        self.rest = &self.rest[count..];
+        if count == 0 { self.expected("a digit") } else { Ok(()) }
+    }
+
+    fn string(&mut self) -> Result<String, Fault> {
+        if !self.eat_after_space("\"") {
+            return self.expected("a name in double quotes");
+        }
+        let mut text = String::new();
+        loop {
+            let special = self.rest.bytes().position(|byte| matches!(byte, ..b' ' | b'"' | b'\\'));
+            let (plain, rest) = self.rest.split_at(special.unwrap_or(self.rest.len()));
+            text.push_str(plain);
+            self.rest = rest;
+            if self.eat("\"") {
+                return Ok(text);
+            }
+            if !self.eat("\\") {
+                return self.expected("the closing quote");
+            }
+            text.push(self.escape()?);
+        }
+    }
+
+    fn escape(&mut self) -> Result<char, Fault> {
+        if self.eat("u") {
+            let first = self.code_unit()?;
+            let is_pair = (0xd800..0xdc00).contains(&first) && self.eat("\\u");
+            let second = if is_pair { self.code_unit()? } else { 0 };
+            let character = char::decode_utf16([first, second]).next().and_then(Result::ok);
+            return character.ok_or_else(|| Fault::new("half a surrogate pair"));
+        }
+        let character = match self.rest.chars().next() {
+            Some(same @ ('"' | '\\' | '/')) => same,
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('t') => '\t',
+            Some('b') => '\u{8}',
+            Some('f') => '\u{c}',
+            _ => return self.expected("an escape of JSON"),
+        };
+        self.rest = &self.rest[1..];
+        Ok(character)
+    }
+
+    fn code_unit(&mut self) -> Result<u16, Fault> {
+        let digits = self.rest.get(..4).filter(|digits| !digits.starts_with('+'));
+        let Some(unit) = digits.and_then(|digits| u16::from_str_radix(digits, 16).ok()) else {
+            return self.expected("four hexadecimal digits");
+        };
+        self.rest = &self.rest[4..];
+        Ok(unit)
+    }
+
+    fn skip_space(&mut self) {
+        loop {
+            self.rest = match self.rest.as_bytes() {
+                [b' ' | b'\t' | b'\n' | b'\r', ..] => &self.rest[1..],
+                [b'/', b'/', ..] if self.has_comments => {
+                    self.rest.split_once('\n').map_or("", |parts| parts.1)
+                }
+                [b'/', b'*', ..] if self.has_comments => match self.rest[2..].split_once("*/") {
+                    Some((_, rest)) => rest,
+                    None => return,
+                },
+                _ => return,
+            };
+        }
+    }
+
+    fn eat(&mut self, token: &str) -> bool {
+        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn eat_after_space(&mut self, token: &str) -> bool {
+        self.skip_space();
+        self.eat(token)
+    }
+
+    fn expected<T>(&self, what: &str) -> Result<T, Fault> {
+        match self.rest.chars().next() {
+            Some(found) => fail!("expected {what}, found {found:?}"),
+            None => fail!("expected {what}, found the end"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn order_and_spelling_are_kept() {
+        let text = r#" { "b": 0, "a": [1.50, -0, 1E+3], "b": "\u00e4\ud83d\ude00\/\u001f\n" } "#;
+        assert_eq!(parse(text).unwrap().to_string(), r#"{"b":"ä😀/\u001F\n","a":[1.50,-0,1E+3]}"#);
+        assert_eq!(parse_with_comments("/* a */ [1, // b\n 2] //").unwrap().to_string(), "[1,2]");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5_000))]
+        #[test]
+        fn agrees_with_serde_json(text in r#"(\[|\]|\{|\}|,|"a":|"|\\|\\ud83d|\\ude00|0|1|-|\.|e1 | |\n|null|//|ä){1,7}"#) {
+            let theirs = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
+            prop_assert_eq!(parse(&text).ok().map(|ours| theirs(&ours.to_string()).unwrap()), theirs(&text));
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The tree of a JSON text. Its depth is bounded by the reader, so that it may be walked by recursion.
+
+use super::write::Quoted;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Displays without spaces.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Json {
+    Null,
+    Bool(bool),
+    /// As it was written.
+    Number(String),
+    String(String),
+    Array(Vec<Json>),
+    Object(Object),
+}
+
+/// Members in the order of the text. Of a name that comes twice the first place and the last value count.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Object {
+    members: Box<[(String, Json)]>,
+    indexes_by_name: Box<[usize]>,
+}
+
+impl Json {
+    pub(crate) fn as_str(&self) -> Option<&str> {
+        if let Self::String(text) = self { Some(text) } else { None }
+    }
+
+    pub(crate) fn as_array(&self) -> Option<&[Json]> {
+        if let Self::Array(items) = self { Some(items) } else { None }
+    }
+
+    pub(crate) fn as_object(&self) -> Option<&Object> {
+        if let Self::Object(object) = self { Some(object) } else { None }
+    }
+
+    pub(crate) fn as_number<Number: std::str::FromStr>(&self) -> Option<Number> {
+        if let Self::Number(text) = self { text.parse().ok() } else { None }
+    }
+
+    /// The length of a string or a number; of others none.
+    pub(crate) fn text_bytes(&self) -> usize {
+        if let Self::Number(text) | Self::String(text) = self { text.len() } else { 0 }
+    }
+
+    /// For a message about a value that does not fit.
+    pub(crate) fn in_short(&self) -> String {
+        match self {
+            Self::Array(_) => "an array".to_owned(),
+            Self::Object(_) => "an object".to_owned(),
+            Self::String(text) => Quoted(&format!("{text:.60}")).to_string(),
+            Self::Number(text) => format!("{text:.60}"),
+            Self::Null | Self::Bool(_) => self.to_string(),
+        }
+    }
+
+    /// With the members of all objects in the order of their names.
+    pub(crate) fn sorted(mut self) -> Self {
+        self.change_each(&|value| {
+            if let Self::Object(object) = value {
+                object.members.sort_by(|left, right| left.0.cmp(&right.0));
+                object.indexes_by_name.sort_unstable();
+            }
+        });
+        self
+    }
+
+    /// Calls `change` for every value, inner ones first.
+    pub(crate) fn change_each(&mut self, change: &dyn Fn(&mut Json)) {
+        match self {
+            Self::Array(items) => items.iter_mut().for_each(|item| item.change_each(change)),
+            Self::Object(object) => object.members.iter_mut().for_each(|member| member.1.change_each(change)),
+            _ => {}
+        }
+        change(self);
+    }
+}
+
+impl fmt::Display for Json {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let comma = |index| if index == 0 { "" } else { "," };
+        match self {
+            Self::Null => formatter.write_str("null"),
+            Self::Bool(value) => write!(formatter, "{value}"),
+            Self::Number(text) => formatter.write_str(text),
+            Self::String(text) => Quoted(text).fmt(formatter),
+            Self::Array(items) => {
+                formatter.write_str("[")?;
+                for (index, item) in items.iter().enumerate() {
+                    write!(formatter, "{}{item}", comma(index))?;
+                }
+                formatter.write_str("]")
+            }
+            Self::Object(object) => {
+                formatter.write_str("{")?;
+                for (index, (name, value)) in object.iter().enumerate() {
+                    write!(formatter, "{}{}:{value}", comma(index), Quoted(name))?;
+                }
+                formatter.write_str("}")
+            }
+        }
+    }
+}
+
+impl Object {
+    pub(crate) fn get(&self, name: &str) -> Option<&Json> {
+        let found = self.indexes_by_name.binary_search_by(|index| self.members[*index].0.as_str().cmp(name));
+        Some(&self.members[self.indexes_by_name[found.ok()?]].1)
+    }
+
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+        self.get(name)?.as_str()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Json)> {
+        self.members.iter().map(|(name, value)| (name.as_str(), value))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.members.len()
+    }
+}
+
+impl FromIterator<(String, Json)> for Object {
+    fn from_iter<Members: IntoIterator<Item = (String, Json)>>(written: Members) -> Self {
+        let mut members: Vec<(String, Json)> = Vec::new();
+        let mut indexes = BTreeMap::new();
+        for (name, value) in written {
+            let index = *indexes.entry(name).or_insert(members.len());
+            match members.get_mut(index) {
+                Some(earlier) => earlier.1 = value,
+                None => members.push((String::new(), value)),
+            }
+        }
+        let indexes_by_name = indexes.values().copied().collect();
+        for (name, index) in indexes {
+            members[index].0 = name;
+        }
+        Self { members: members.into(), indexes_by_name }
+    }
+}

@@ -1,0 +1,160 @@
+//! A parsed schema of any of the three languages: all that the crate offers, handed on to the language's module.
+
+use crate::avro::{Avro, Form};
+use crate::comparison::{Incompatibility, Policy};
+use crate::error::{DecodeError, EncodeError, Fault, InvalidSchema, TooComplex};
+use crate::json;
+use crate::limits::TEXT_BYTES_MAX;
+use crate::source::{Dependency, SchemaType, Validation};
+use std::fmt;
+use std::sync::OnceLock;
+
+/// A schema with all that it refers to.
+pub struct Schema {
+    language: Language,
+    canonical: String,
+    structure_hash: OnceLock<u64>,
+}
+
+enum Language {
+    Avro(Avro),
+}
+
+impl Schema {
+    /// Reads `text`, which for Protobuf may also be base64 of a `FileDescriptorProto`.
+    ///
+    /// `dependencies` are its references and theirs, each before its users.
+    ///
+    /// # Errors
+    /// If the text or a dependency is no schema, names what none of them defines, or is beyond the limits.
+    pub fn parse(
+        schema_type: SchemaType,
+        text: &str,
+        dependencies: &[Dependency],
+        validation: Validation,
+    ) -> Result<Self, InvalidSchema> {
+        if text.len() + dependencies.iter().map(|dependency| dependency.text.len()).sum::<usize>()
+            > TEXT_BYTES_MAX
+        {
+            return Err(
+                Fault::new(format_args!("more than {TEXT_BYTES_MAX} bytes with its references")).into()
+            );
+        }
+        let language = match schema_type {
+            SchemaType::Avro => Language::Avro(Avro::parse(text, dependencies, validation)?),
+            other => return Err(Fault::new(format_args!("{other} is not supported")).into()),
+        };
+        let canonical = match &language {
+            Language::Avro(avro) => {
+                // Definitions move to their first use, which may nest them too deep to be read again.
+                let canonical = avro.print(Form::Canonical);
+                json::parse(&canonical)?;
+                canonical
+            }
+        };
+        Ok(Self { language, canonical, structure_hash: OnceLock::new() })
+    }
+
+    /// Its language.
+    pub fn schema_type(&self) -> SchemaType {
+        match self.language {
+            Language::Avro(_) => SchemaType::Avro,
+        }
+    }
+
+    /// The text that a registry stores and takes the fingerprint of. Parsed again, it gives itself.
+    pub fn canonical(&self) -> &str {
+        &self.canonical
+    }
+
+    /// The canonical text of the normal form, in which all is sorted whose order means nothing.
+    pub fn normalized(&self) -> String {
+        match &self.language {
+            Language::Avro(avro) => avro.print(Form::Normal),
+        }
+    }
+
+    /// `resolved` of Avro: with its references written out. `serialized` of Protobuf: base64 of its
+    /// `FileDescriptorProto`. `None` for a format that the language does not have.
+    pub fn formatted(&self, format: &str) -> Option<String> {
+        match (&self.language, format.to_ascii_lowercase().as_str()) {
+            (Language::Avro(avro), "resolved") => Some(avro.print(Form::Resolved)),
+            _ => None,
+        }
+    }
+
+    /// Whether both say the same, dependencies included, however they were printed. An Avro schema with its
+    /// references written out is the same as the one with references.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        self.schema_type() == other.schema_type()
+            && self.structure_hash() == other.structure_hash()
+            && self.structure() == other.structure()
+    }
+
+    /// Shared by schemas of which [`Schema::is_same_as`] holds. For an index in memory: a release may change it.
+    pub fn structure_hash(&self) -> u64 {
+        *self.structure_hash.get_or_init(|| xxhash_rust::xxh3::xxh3_64(self.structure().as_bytes()))
+    }
+
+    /// Why this schema does not read what `writer` wrote; empty if it is backward compatible with it.
+    ///
+    /// # Errors
+    /// If the answer takes more work than the limits allow.
+    pub fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
+        match (&self.language, &writer.language) {
+            _ if self.is_same_as(writer) => Ok(Vec::new()),
+            (Language::Avro(reader), Language::Avro(writer)) => reader.reads(writer),
+            _ => Ok(vec![Incompatibility {
+                path: "/".to_owned(),
+                rule: "SCHEMA_TYPE_CHANGED",
+                description: format!(
+                    "the reader is {}, the writer {}",
+                    self.schema_type(),
+                    writer.schema_type()
+                ),
+            }]),
+        }
+    }
+
+    /// The fields of the outermost record, the properties of the outermost object, or the fields of the outermost
+    /// messages.
+    pub fn field_names(&self) -> Vec<String> {
+        match &self.language {
+            Language::Avro(avro) => avro.field_names(),
+        }
+    }
+
+    /// A record as JSON without spaces. `payload` is what follows the id, with the path to a Protobuf message.
+    ///
+    /// # Errors
+    /// If the bytes are no record of this schema, or the text would be beyond the limits. A record of JSON Schema only
+    /// has to be JSON: serializers do not validate unless they are told to.
+    pub fn decode(&self, payload: &[u8]) -> Result<String, DecodeError> {
+        Ok(match &self.language {
+            Language::Avro(avro) => avro.decode(payload),
+        }?)
+    }
+
+    /// The payload of the record that `json` spells as [`Schema::decode`] does; the value of an Avro union may also
+    /// stand alone. `message` names a Protobuf message, with or without its package; the default is the first.
+    ///
+    /// # Errors
+    /// If the text is no JSON, does not fit the schema, or is beyond the limits.
+    pub fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, EncodeError> {
+        Ok(match &self.language {
+            Language::Avro(avro) => avro.encode(json),
+        }?)
+    }
+
+    fn structure(&self) -> String {
+        match &self.language {
+            Language::Avro(avro) => avro.print(Form::Structure),
+        }
+    }
+}
+
+impl fmt::Debug for Schema {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_tuple("Schema").field(&self.schema_type()).field(&self.canonical).finish()
+    }
+}
