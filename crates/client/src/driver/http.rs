@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use hyper::{Method, Request, Uri};
+use hyper::{Request, Uri};
 use klamm_protocol::time::WallMs;
 
 use super::runtime::{Runtime, SocketBuffers};
@@ -57,13 +57,33 @@ impl Http {
         body: Option<&str>,
         answer_bytes_max: usize,
     ) -> Result<(u16, Bytes), Error> {
+        let target = self.url.path_and_query().map_or("/", |it| it.as_str());
+        self.send(runtime, (body.map_or("GET", |_| "POST"), target), headers, body, answer_bytes_max).await
+    }
+
+    /// The path of the URL.
+    #[cfg(feature = "wire")]
+    #[must_use]
+    pub fn path(&self) -> &str {
+        self.url.path()
+    }
+
+    /// The same with any method, and another path and query at the URL's host.
+    ///
+    /// # Errors
+    /// No answer, or one of more than `answer_bytes_max`.
+    pub async fn send(
+        &self,
+        runtime: &dyn Runtime,
+        (method, target): (&str, &str),
+        headers: &[(&str, &str)],
+        body: Option<&str>,
+        answer_bytes_max: usize,
+    ) -> Result<(u16, Bytes), Error> {
         let authority = self.url.authority().map_or("", |it| it.as_str());
         let (login, host) =
             authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
-        let mut request = Request::builder()
-            .method(body.map_or(Method::GET, |_| Method::POST))
-            .uri(self.url.path_and_query().map_or("/", |it| it.as_str()))
-            .header("host", host);
+        let mut request = Request::builder().method(method).uri(target).header("host", host);
         request =
             login.into_iter().fold(request, |request, login| request.header("authorization", basic(login)));
         let request = headers
