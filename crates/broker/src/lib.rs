@@ -15,6 +15,7 @@ mod corruption_tests;
 #[cfg(test)]
 mod crash_tests;
 mod directories;
+mod doors;
 mod fetch_sessions;
 mod framing;
 mod handlers;
@@ -24,7 +25,6 @@ pub mod loggers;
 mod membership;
 mod metadata;
 mod metrics;
-mod monitor_door;
 mod net;
 mod node;
 mod peer;
@@ -41,8 +41,8 @@ mod transactions;
 
 pub use boot::{Progress, RunningController, StartError, new_cluster_id};
 pub use broker::Broker;
+pub use doors::{MonitorDoor, VisitorDoor};
 pub use klamm_host as host;
 pub use metadata::{member::observe, observed::Observed};
-pub use monitor_door::MonitorDoor;
 pub use node::Running;
 pub use security::{SecurityError, check_security};

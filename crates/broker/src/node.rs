@@ -20,13 +20,13 @@ use crate::brokers::Brokers;
 use crate::config::BrokerConfig;
 use crate::directories::moving;
 use crate::directories::watching;
+use crate::doors::{MonitorDoor, VisitorDoor};
 use crate::fetch_sessions::FetchSessions;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
 use crate::metadata::applier::Published;
 use crate::metadata::parts::MetadataTasks;
 use crate::metrics::Metrics;
-use crate::monitor_door::MonitorDoor;
 use crate::net::listener::accept_loop;
 use crate::producer_ids::ProducerIds;
 use crate::replication::{fetching, isr};
@@ -191,6 +191,14 @@ impl Running<RealHost> {
     #[must_use]
     pub fn monitor_door(&self) -> MonitorDoor {
         MonitorDoor { broker: self.broker.clone(), stop: self.stop.subscribe() }
+    }
+
+    /// For users of the HTTP ports, who log in as on that listener; `None` if it is not open here.
+    #[must_use]
+    pub fn visitor_door(&self, listener: &str) -> Option<VisitorDoor> {
+        let listener =
+            self.broker.config.listeners.iter().find(|it| it.name == listener)?.name.as_str().into();
+        Some(VisitorDoor { broker: self.broker.clone(), stop: self.stop.subscribe(), listener })
     }
 }
 

@@ -15,8 +15,6 @@ use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_protocol::wire::{DecodeError, EncodeError, Request, decode_response, encode_request};
-use klamm_security::rustls::ClientConnection;
-use klamm_security::rustls::pki_types::ServerName;
 use klamm_security::sasl::{Login, Mechanism};
 
 use crate::framing::{read_frame, send_all};
@@ -140,14 +138,7 @@ impl<T: Transport> Peer<T> {
         caller: &Caller,
     ) -> Result<Self, PeerError> {
         let (socket, security) = (host.connect(name, port).await?, caller.security());
-        let transport = match security.client.clone() {
-            None => Channel::plain(socket),
-            Some(settings) => {
-                let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-                let connection = ClientConnection::new(settings, name).map_err(io::Error::other)?;
-                Box::pin(Channel::secure(host, socket, connection.into(), false, |_| Ok(()))).await?
-            }
-        };
+        let transport = Channel::to(host, socket, name, security.client.clone()).await?;
         let mut this = Self {
             transport,
             client_id: caller.client_id.clone(),

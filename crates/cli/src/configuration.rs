@@ -36,6 +36,7 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     warnings.into_iter().for_each(warn);
     klamm_broker::check_security(&RealHost::new(), &config)?.into_iter().for_each(warn);
     crate::console::Planned::of(&config)?;
+    crate::visitors::Visitors::of(&config)?;
     println!("{}: nothing in it would stop a start", file.display());
     Ok(ExitCode::SUCCESS)
 }

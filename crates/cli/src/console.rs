@@ -6,20 +6,19 @@ use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use axum::routing::get;
 use clap::Args;
+use klamm_broker::Running;
 use klamm_broker::config::{BrokerConfig, HostPort, SecurityProtocol};
 use klamm_broker::host::RealHost;
-use klamm_broker::{MonitorDoor, Running};
-use klamm_client::wire::{Stream, Tokio};
-use klamm_client::{Bootstrap, Properties};
+use klamm_client::Properties;
 use klamm_console::{Console, Own, Settings};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_port::HttpPort;
+use crate::visitors::through;
 
 /// In the first log directory; a plain file, which Kafka leaves alone.
 const STATE_FILE: &str = "klamm-lag-state";
@@ -59,7 +58,7 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let wanted = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
             .with_context(|| format!("{LISTENER}: write HOST:PORT"))?;
-        let mut port = HttpPort::at(wanted, listener.is_none()).await?;
+        let mut port = HttpPort::at(wanted, listener.is_none(), &klamm_gate::Rules::default()).await?;
         let console = Console::start(settings, None, Some(port.address()), args.state)?;
         let address = port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
         // Nobody may be reading; it goes on all the same.
@@ -138,13 +137,7 @@ impl Planned {
     /// On the broker's runtime.
     pub fn start(self, running: &Running<RealHost>, http: Option<SocketAddr>) -> Result<Console> {
         let (door, of_broker) = (running.monitor_door(), tokio::runtime::Handle::current());
-        let connect = move |name: &str, port| {
-            let opening = of_broker.spawn(door.clone().open(name.to_owned(), port));
-            async { Ok(Box::new(opening.await??) as Box<dyn Stream>) }
-        };
-        let bootstrap = Box::new(|| {
-            Bootstrap::from(MonitorDoor::HERE).runtime(Arc::new(Tokio::current().connecting_by(connect)))
-        });
+        let bootstrap = Box::new(|| through(of_broker, move |name, port| door.clone().open(name, port)));
         let own = Own { bootstrap, node_id: running.node_id().0, is_guarded: self.is_guarded };
         Console::start(self.settings, Some(own), http, self.state_file)
             .context("cannot start the lag monitor")

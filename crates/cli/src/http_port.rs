@@ -12,11 +12,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::Router;
 use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use klamm_broker::config::{BrokerConfig, HostPort};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use klamm_gate::{Peer, Port, Rules};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Semaphore, watch};
+use tokio_rustls::TlsAcceptor;
 
 /// Monitors, probes and a browser or two.
 const CONNECTIONS_MAX: usize = 256;
@@ -25,6 +29,9 @@ const REQUEST_SECONDS_MAX: u64 = 60;
 /// A connection is asked to end after so long, and ends soon after: a monitor makes another one.
 const CONNECTION_SECONDS_MAX: u64 = 600;
 const FAREWELL_SECONDS_MAX: u64 = 10;
+const HANDSHAKE: Duration = Duration::from_secs(10);
+/// A search that goes on has an offset for each partition in its address.
+const HEAD_BYTES_MAX: usize = 160 << 10;
 const BACKLOG: u32 = 128;
 /// The pause after a failed accept, for want of file descriptors for example: they come back when others end.
 const ACCEPT_RETRY_MS: u64 = 100;
@@ -34,6 +41,7 @@ pub struct HttpPort {
     /// While nobody can connect.
     socket: Option<TcpSocket>,
     address: SocketAddr,
+    rules: Rules,
     routes: watch::Sender<Router>,
     wanted: HostPort,
     /// Another port will do.
@@ -45,9 +53,9 @@ impl HttpPort {
     ///
     /// # Errors
     /// It is not to be had; the text says what to do.
-    pub async fn take(config: &BrokerConfig) -> anyhow::Result<Option<Self>> {
+    pub async fn take(config: &BrokerConfig, rules: &Rules) -> anyhow::Result<Option<Self>> {
         let Some(wanted) = config.http_listener.clone() else { return Ok(None) };
-        Self::at(wanted, config.is_http_listener_default).await.map(Some)
+        Self::at(wanted, config.is_http_listener_default, rules).await.map(Some)
     }
 
     /// Where it is.
@@ -55,8 +63,13 @@ impl HttpPort {
         self.address
     }
 
+    /// Its address with its rules.
+    pub fn port(&self) -> Port {
+        Port { address: self.address, rules: self.rules.clone() }
+    }
+
     /// The same for an address; one that `is_default` gives way to a free port.
-    pub async fn at(wanted: HostPort, is_default: bool) -> anyhow::Result<Self> {
+    pub async fn at(wanted: HostPort, is_default: bool, rules: &Rules) -> anyhow::Result<Self> {
         let mut socket = bind(&wanted.host, wanted.port).await;
         if is_default && socket.as_ref().is_err_and(is_taken) {
             // Half the world has something on 8080; the banner says where this is.
@@ -64,7 +77,14 @@ impl HttpPort {
         }
         let socket = socket.with_context(|| hint(&wanted))?;
         let address = socket.local_addr().context("cannot read the HTTP port's address")?;
-        Ok(Self { socket: Some(socket), address, routes: watch::Sender::default(), wanted, is_default })
+        Ok(Self {
+            socket: Some(socket),
+            address,
+            rules: rules.clone(),
+            routes: watch::Sender::default(),
+            wanted,
+            is_default,
+        })
     }
 
     /// Serves these routes to new connections, as long as the process lives; returns the address.
@@ -83,20 +103,29 @@ impl HttpPort {
         };
         let listener = listener.with_context(|| hint(wanted))?;
         self.address = listener.local_addr().context("cannot read the HTTP port's address")?;
-        tokio::spawn(accept(listener, self.routes.subscribe()));
+        tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone()));
         Ok(self.address)
     }
 }
 
-async fn accept(listener: TcpListener, routes: watch::Receiver<Router>) {
+async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: Rules) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok(place) = places.clone().acquire_owned().await else { return };
         match listener.accept().await {
-            Ok((stream, _)) => {
-                let router = routes.borrow().clone();
+            Ok((stream, from)) => {
+                let (router, rules, peer) =
+                    (routes.borrow().clone(), rules.clone(), Peer(from.ip().to_canonical()));
+                let _ = stream.set_nodelay(true);
                 tokio::spawn(async move {
-                    serve_connection(stream, router).await;
+                    if !rules.has_tls() {
+                        serve_connection(stream, peer, router).await;
+                    } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || rules.tls()).await
+                        && let Ok(Ok(stream)) =
+                            tokio::time::timeout(HANDSHAKE, TlsAcceptor::from(tls).accept(stream)).await
+                    {
+                        serve_connection(stream, peer, router).await;
+                    }
                     drop(place);
                 });
             }
@@ -108,10 +137,17 @@ async fn accept(listener: TcpListener, routes: watch::Receiver<Router>) {
     }
 }
 
-async fn serve_connection(stream: TcpStream, router: Router) {
+async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, peer: Peer, router: Router) {
+    let routes = TowerToHyperService::new(router);
+    let service = service_fn(|mut request| {
+        request.extensions_mut().insert(peer);
+        routes.call(request)
+    });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(REQUEST_SECONDS_MAX));
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
+    http.max_buf_size(HEAD_BYTES_MAX)
+        .timer(TokioTimer::new())
+        .header_read_timeout(Duration::from_secs(REQUEST_SECONDS_MAX));
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     // A peer that breaks off is nobody's business.
     let lifetime = Duration::from_secs(CONNECTION_SECONDS_MAX);
     if tokio::time::timeout(lifetime, connection.as_mut()).await.is_err() {

@@ -11,6 +11,7 @@ mod memory;
 mod notify;
 mod secure;
 mod serve;
+mod visitors;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

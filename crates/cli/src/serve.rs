@@ -18,6 +18,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::banner::Banner;
 use crate::http_port::HttpPort;
 use crate::secure::Secure;
+use crate::visitors::Visitors;
 use crate::{configuration, console, dev_cluster, notify};
 
 /// Options of `klamm serve`.
@@ -86,7 +87,8 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         false => Some(signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?),
     };
     let console = console::Planned::of(&config)?;
-    let mut http_port = HttpPort::take(&config).await?;
+    let visitors = Visitors::of(&config)?;
+    let mut http_port = HttpPort::take(&config, &visitors.rules).await?;
     let waits_for_others = config.controller_quorum.is_some();
     let progress = Progress::default();
     if let Some(port) = http_port.as_mut().filter(|_| waits_for_others) {

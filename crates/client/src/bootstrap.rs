@@ -56,6 +56,15 @@ impl Bootstrap {
         Ok(values(Role::Any)?.unknown.into_keys().collect())
     }
 
+    /// How to reach the cluster and to log in: in Java's spelling, with what `${…}` stands for.
+    ///
+    /// # Errors
+    /// [`Error::Config`].
+    #[cfg(feature = "wire")]
+    pub fn common(&self) -> Result<Properties, Error> {
+        Ok(Values::check(&self.properties, Role::Any, &provide)?.common())
+    }
+
     /// In another world than tokio's.
     #[cfg(feature = "wire")]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> Self {

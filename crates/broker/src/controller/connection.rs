@@ -49,6 +49,7 @@ async fn serve<H: Host>(node: &Arc<ControllerNode<H>>, socket: H::Transport, pee
         (observed.has_caught_up && !observed.image.is_empty()).then(|| Arc::new(observed.image.clone()))
     };
     let entrance = Entrance {
+        is_within: false,
         host: &node.host,
         security: &node.security,
         listener: &node.config.controller_listeners[0].name,

@@ -65,14 +65,14 @@ type Unpacking = Pin<Box<dyn Future<Output = Unpacked> + Send>>;
 /// What [`handlers::produce::collect_aside`] gave, and the part of the memory budget that it needed.
 type Unpacked = (ProduceGroup, Result<Collected, CloseReason>, MemoryClaim);
 
-/// Serves one connection until it ends.
+/// Serves one connection until it ends. One without `permits` comes from this process, on behalf of `peer`.
 pub(crate) async fn serve<H: Host>(
     broker: Arc<Broker<H>>,
     transport: H::Transport,
     peer: SocketAddr,
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
-    permits: [ConnectionPermit; 2],
+    permits: Option<[ConnectionPermit; 2]>,
 ) {
     let context = |session| Arc::new(ConnectionContext::new(broker.clone(), listener_name.clone(), session));
     let entrance = Entrance {
@@ -80,6 +80,7 @@ pub(crate) async fn serve<H: Host>(
         security: &broker.security,
         listener: &listener_name,
         peer: peer.ip(),
+        is_within: permits.is_none(),
         image: &|| Some(broker.image.load_full()),
         api_versions: &|frame| {
             handlers::api_versions::handle(

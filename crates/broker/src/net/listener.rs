@@ -58,7 +58,7 @@ pub(crate) async fn accept_loop<H: Host>(
                             peer,
                             listener_name.clone(),
                             stop.clone(),
-                            permits,
+                            Some(permits),
                         );
                         broker.host.spawn("connection", task);
                     }

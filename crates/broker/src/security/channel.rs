@@ -4,10 +4,12 @@
 //! has to ask about a second queue; and while anything is read and not handed on, the channel is ready.
 
 use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write as _};
+use std::sync::Arc;
 
 use bytes::{Buf as _, BytesMut};
 use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, Sent, Transport};
-use klamm_security::rustls::Connection;
+use klamm_security::rustls::pki_types::ServerName;
+use klamm_security::rustls::{ClientConfig, ClientConnection, Connection};
 
 use crate::framing::send_all;
 
@@ -38,6 +40,19 @@ struct Tls {
 impl<T: Transport> Channel<T> {
     pub(crate) fn plain(socket: T) -> Self {
         Self { socket, tls: None }
+    }
+
+    /// As the client of the server `name`.
+    pub(crate) async fn to<H: Host>(
+        host: &H,
+        socket: T,
+        name: &str,
+        tls: Option<Arc<ClientConfig>>,
+    ) -> io::Result<Self> {
+        let Some(settings) = tls else { return Ok(Self::plain(socket)) };
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        let connection = ClientConnection::new(settings, name).map_err(io::Error::other)?;
+        Box::pin(Self::secure(host, socket, connection.into(), false, |_| Ok(()))).await
     }
 
     /// Shakes hands; off this thread where a signature `is_slow`. `may_take` is asked for each piece that arrives.
@@ -212,10 +227,10 @@ impl Tls {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
     use klamm_host::{RealHost, sim};
-    use klamm_security::rustls::{ClientConnection, ServerConnection};
+    use klamm_security::rustls::ServerConnection;
     use klamm_security::tls::{Ciphers, Identity};
     use klamm_security::{authority, stores::Store};
 

@@ -49,10 +49,14 @@ pub(crate) struct ListenerSecurity {
     pub(super) identity: Option<Identity>,
     pub(super) server: Option<Arc<ServerConfig>>,
     pub(crate) client: Option<Arc<ClientConfig>>,
+    /// The same without this node's certificate, on behalf of somebody else.
+    pub(crate) visitor: Option<Arc<ClientConfig>>,
+    /// Nobody comes in without one.
+    pub(crate) wants_certificate: bool,
     /// Where a certificate says who a client is.
     pub(super) rules: Option<MappingRules>,
     /// None where nobody logs in.
-    pub(super) mechanisms: Vec<Mechanism>,
+    pub(crate) mechanisms: Vec<Mechanism>,
     pub(super) plain_users: BTreeMap<String, String>,
     /// As whom this node logs in to others.
     pub(crate) login: Option<Login>,
@@ -120,6 +124,7 @@ impl ListenerSecurity {
             })
         };
         let unusable = |error| keys.error(TRUST_STORE, error);
+        let checks_name = keys.get("ssl.endpoint.identification.algorithm").is_some();
         if uses.opens.is_some() {
             let identity = self
                 .identity
@@ -131,6 +136,9 @@ impl ListenerSecurity {
                 Some(wish) => Some((trust("clients")?, !wish.eq_ignore_ascii_case("requested"))),
                 None => None,
             };
+            self.wants_certificate = clients.is_some_and(|(_, is_required)| is_required);
+            self.visitor =
+                trusted.as_ref().and_then(|trusted| ciphers.client(None, trusted, checks_name).ok());
             self.server = Some(ciphers.server(identity, clients).map_err(unusable)?);
             if clients.is_some() && !uses.protocol.has_sasl() {
                 let key = "ssl.principal.mapping.rules";
@@ -141,7 +149,6 @@ impl ListenerSecurity {
             }
         }
         if uses.connects.is_some() {
-            let checks_name = keys.get("ssl.endpoint.identification.algorithm").is_some();
             self.client = Some(
                 ciphers
                     .client(self.identity.as_ref(), trust("the other nodes")?, checks_name)

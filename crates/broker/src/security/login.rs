@@ -72,6 +72,8 @@ pub(crate) struct Entrance<'a, H> {
     pub(crate) security: &'a Security,
     pub(crate) listener: &'a str,
     pub(crate) peer: IpAddr,
+    /// The connection does not leave this process, and goes without TLS.
+    pub(crate) is_within: bool,
     /// The metadata with its users; `None` for a controller that has none yet, and knows its own login alone.
     pub(crate) image: &'a (dyn Fn() -> Option<Arc<MetadataImage>> + Sync),
     pub(crate) api_versions: &'a (dyn Fn(Frame) -> Handled + Sync),
@@ -114,17 +116,18 @@ impl<H: Host> Entrance<'_, H> {
         let settings = listener.in_force.load_full();
         let mut allowance =
             Allowance { claim: MemoryClaim::new(self.security.strangers_memory.clone()), bytes: 0 };
-        let channel = match settings.server.clone().zip(settings.identity.as_ref()) {
-            None => Channel::plain(socket),
-            Some((server, identity)) => {
-                let connection =
-                    ServerConnection::new(server).map_err(|error| CloseReason::Io(error.to_string()))?;
-                Channel::secure(self.host, socket, connection.into(), identity.is_slow(), |bytes| {
-                    allowance.take(bytes)
-                })
-                .await?
-            }
-        };
+        let channel =
+            match settings.server.clone().zip(settings.identity.as_ref()).filter(|_| !self.is_within) {
+                None => Channel::plain(socket),
+                Some((server, identity)) => {
+                    let connection =
+                        ServerConnection::new(server).map_err(|error| CloseReason::Io(error.to_string()))?;
+                    Channel::secure(self.host, socket, connection.into(), identity.is_slow(), |bytes| {
+                        allowance.take(bytes)
+                    })
+                    .await?
+                }
+            };
         let session = |name: &str, user| Session {
             asker: Arc::new(Asker::new(format!("User:{name}"), self.peer)),
             user,

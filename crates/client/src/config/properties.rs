@@ -19,6 +19,8 @@ pub(super) struct Entry {
     pub(super) value: String,
     /// `file:line`.
     pub(super) origin: Option<String>,
+    /// Not to be trimmed or looked up.
+    pub(super) is_verbatim: bool,
 }
 
 impl Entry {
@@ -49,6 +51,7 @@ impl Properties {
             key: it.key,
             value: it.value,
             origin: Some(format!("{name}:{}", it.line)),
+            is_verbatim: false,
         });
         Ok(Self { entries: entries.collect() })
     }
@@ -56,7 +59,24 @@ impl Properties {
     /// With one more.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
-        self.entries.push(Entry { key: key.to_owned(), value: value.to_string(), origin: None });
+        self.entries.push(Entry {
+            key: key.to_owned(),
+            value: value.to_string(),
+            origin: None,
+            is_verbatim: false,
+        });
+        self
+    }
+
+    /// The same for a value that somebody else has typed, such as a password: its spaces count, and `${…}` is just text.
+    #[must_use]
+    pub fn set_verbatim(mut self, key: &str, value: impl ToString) -> Self {
+        self.entries.push(Entry {
+            key: key.to_owned(),
+            value: value.to_string(),
+            origin: None,
+            is_verbatim: true,
+        });
         self
     }
 

@@ -40,10 +40,19 @@ impl Values {
             if let Some((reader, (key, kind, _))) = definitions().find(|(_, definition)| definition.0 == key)
             {
                 if [role, Role::Any].contains(&reader) {
-                    let value = substituted(value, provider).and_then(|value| normal(*kind, value));
+                    let value = if entry.is_verbatim {
+                        Ok(entry.value.clone())
+                    } else {
+                        substituted(value, provider)
+                    };
+                    let value = value.and_then(|value| normal(*kind, value));
                     this.given.insert(
                         key,
-                        Entry { value: value.map_err(|problem| entry.error(problem))?, ..entry.clone() },
+                        Entry {
+                            value: value.map_err(|problem| entry.error(problem))?,
+                            is_verbatim: true,
+                            ..entry.clone()
+                        },
                     );
                 }
             } else if let Some((_, reader, package)) = CLASS_KEYS.iter().find(|class_key| class_key.0 == key)
@@ -195,6 +204,15 @@ pub(crate) fn iso_duration_ms(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_verbatim_stays_so_from_client_to_client() {
+        let check = |properties| {
+            Values::check(&properties, Role::Any, &|_, _| Some(Ok("secret".to_owned()))).unwrap()
+        };
+        let first = check(Properties::new().set_verbatim("sasl.password", " ${env:A}"));
+        assert_eq!(check(first.common()).text("sasl.password"), " ${env:A}");
+    }
 
     #[test]
     fn a_wrong_property_is_told_with_its_line_and_what_is_allowed() {

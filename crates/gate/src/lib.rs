@@ -1,0 +1,13 @@
+//! Who is let in at an HTTP port, and as whom they reach a cluster.
+//!
+//! There are no users or rights here: a [`Door`] logs in to the cluster with what the caller has brought, and the brokers
+//! decide. A [`Port`] says whether that may be tried at its address at all.
+
+mod credential;
+mod door;
+mod port;
+mod tls;
+
+pub use crate::credential::{Credential, Seal};
+pub use crate::door::{Door, Refusal, Visitor, Wants};
+pub use crate::port::{Admission, Anonymous, Peer, Port, Rules};

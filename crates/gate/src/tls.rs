@@ -1,0 +1,68 @@
+//! The certificate of an HTTP port. Its file is read again when it has changed; after a fault the old one stays.
+
+use std::io::Read as _;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use klamm_protocol::time::WallMs;
+use klamm_security::rustls::ServerConfig;
+use klamm_security::stores::Store;
+use klamm_security::tls::{Ciphers, Identity};
+
+const FILE_BYTES_MAX: u64 = 8 << 20;
+
+pub(crate) struct Tls {
+    source: Source,
+    /// With the time and length of the file that was tried last.
+    last: Mutex<(Stamp, Arc<ServerConfig>)>,
+}
+
+type Stamp = Option<(SystemTime, u64)>;
+
+struct Source {
+    path: String,
+    store_password: Option<String>,
+    key_password: Option<String>,
+}
+
+impl Tls {
+    pub(crate) fn open(
+        path: String,
+        store_password: Option<String>,
+        key_password: Option<String>,
+    ) -> Result<Self, String> {
+        let source = Source { path, store_password, key_password };
+        let last = (source.stamp(), source.read().map_err(|why| format!("{}: {why}", source.path))?);
+        Ok(Self { source, last: Mutex::new(last) })
+    }
+
+    pub(crate) fn in_force(&self) -> Arc<ServerConfig> {
+        let (mut last, stamp) =
+            (self.last.lock().unwrap_or_else(PoisonError::into_inner), self.source.stamp());
+        if std::mem::replace(&mut last.0, stamp) != stamp {
+            match self.source.read() {
+                Ok(config) => last.1 = config,
+                Err(why) => {
+                    tracing::error!("{}: {why}; the HTTP port keeps its certificate", self.source.path)
+                }
+            }
+        }
+        last.1.clone()
+    }
+}
+
+impl Source {
+    fn stamp(&self) -> Stamp {
+        std::fs::metadata(&self.path).and_then(|it| Ok((it.modified()?, it.len()))).ok()
+    }
+
+    fn read(&self) -> Result<Arc<ServerConfig>, Box<dyn std::error::Error>> {
+        let (mut bytes, password) = (Vec::new(), self.store_password.as_deref());
+        std::fs::File::open(&self.path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        let store = Store::read(&bytes, password, self.key_password.as_deref().or(password).or(Some("")))?;
+        let identity = Identity::of(&store, WallMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64))?;
+        let ciphers =
+            Ciphers::new(&["TLSv1.2", "TLSv1.3"].map(str::to_owned), &[]).map_err(|(_, why)| why)?;
+        Ok(ciphers.server(&identity, None)?)
+    }
+}
