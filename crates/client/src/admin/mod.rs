@@ -1,10 +1,13 @@
 //! Administration: one call is one request to each broker that it concerns, and has a result for each item.
 
 mod acls;
+#[cfg(feature = "wire")]
+mod batches;
 mod cluster;
 mod configs;
 mod each;
 mod groups;
+mod operations;
 mod peek;
 mod quotas;
 mod replicas;

@@ -11,8 +11,9 @@ use crate::error::Error;
 /// Finds what `${provider:argument}` stands for, or says why not; `None` for a provider that is none.
 pub(crate) type Provider<'a> = &'a dyn Fn(&str, &str) -> Option<Result<String, String>>;
 
-/// Java declares the providers that are always there; the other is the command line's.
-const PASSED_OVER: [&str; 2] = ["config.providers", "klamm.monitor"];
+/// Java declares the providers that are always there; the others are the command line's and the serializers'.
+const PASSED_OVER: [&str; 5] =
+    ["config.providers", "klamm.monitor", "schema.registry.", "basic.auth.", "bearer.auth."];
 
 #[derive(Clone, Default)]
 pub(crate) struct Values {

@@ -69,7 +69,16 @@ macro_rules! up_to {
 }
 
 asks! {
-    metadata::MetadataRequest, "0.8";
+    metadata::MetadataRequest, "0.8" => {
+        /// An older broker would seem to say that nothing is allowed.
+        fn versions(&self) -> RangeInclusive<i16> {
+            match (self.include_cluster_authorized_operations, self.include_topic_authorized_operations) {
+                (true, _) => 8..=10,
+                (false, true) => 8..=i16::MAX,
+                (false, false) => ANY,
+            }
+        }
+    };
     produce::ProduceRequest, "0.8" => {
         fn versions(&self) -> RangeInclusive<i16> {
             if self.topic_data.iter().any(|topic| topic.topic_id == Uuid::ZERO) { 0..=12 } else { ANY }

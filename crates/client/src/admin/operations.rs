@@ -1,0 +1,47 @@
+//! What the caller may do, as the broker's authorizer sees it (KIP-430).
+
+use klamm_protocol::messages::metadata::MetadataRequest;
+
+use super::scatter::{Route, metadata_of};
+use super::{Admin, Each, Operation, owned};
+use crate::error::Error;
+
+impl Admin {
+    /// With each of these topics, whether it exists or not. Of one that the caller may not describe, nothing is told.
+    pub async fn topic_operations(
+        &self,
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Each<String, Vec<Operation>>, Error> {
+        let build = |names: &[String]| MetadataRequest {
+            include_topic_authorized_operations: true,
+            ..metadata_of(names)
+        };
+        self.each(
+            owned(names),
+            |_| Route::Any,
+            build,
+            |_, answer| {
+                let all = answer.topics.into_iter();
+                Ok(all
+                    .map(|it| {
+                        (
+                            it.name.unwrap_or_default().to_string(),
+                            Ok(operations(it.topic_authorized_operations)),
+                        )
+                    })
+                    .collect())
+            },
+        )
+        .await
+    }
+
+    /// With the cluster. To a caller who may not describe it, nothing is told.
+    pub async fn cluster_operations(&self) -> Result<Vec<Operation>, Error> {
+        let request = MetadataRequest { include_cluster_authorized_operations: true, ..metadata_of([""; 0]) };
+        self.one(Route::Any, request, |answer| Ok(operations(answer.cluster_authorized_operations))).await
+    }
+}
+
+fn operations(bits: i32) -> Vec<Operation> {
+    Operation::ALL.iter().copied().filter(|operation| bits >> *operation as i32 & 1 == 1).collect()
+}
