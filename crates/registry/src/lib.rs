@@ -1,7 +1,21 @@
-//! The client of any schema registry with Confluent's API.
+//! A schema registry with Confluent's REST API and its topic `_schemas`, and the client of any such registry.
+//!
+//! A [`Registry`] is a client of its cluster, also within a broker. `state` decides and is pure, `store` keeps the topic,
+//! `http` has the routes. Any number of registries serve one topic: there is no election and no forwarding, as the
+//! partition takes one decision for each state (ADR 0023).
 
-mod names;
-mod recent;
+mod registry;
 mod remote;
 
+mod http;
+mod state;
+mod store;
+
+mod error;
+mod names;
+mod recent;
+
+#[doc(hidden)]
+pub use crate::http::Rehearsal;
+pub use crate::registry::{NotReady, Registry, Settings};
 pub use crate::remote::{Decoded, Remote, RemoteError};

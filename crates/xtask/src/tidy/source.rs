@@ -14,8 +14,12 @@ const FILE_LINES_LONG: usize = 500;
 const PURE: &[&str] = &["cluster", "coordinator", "quorum", "schema", "security"];
 
 /// The same within a crate that has its shell too.
-const PURE_FOLDERS: &[&str] =
-    &["crates/client/src/config/", "crates/client/src/core/", "crates/console/src/lag/"];
+const PURE_FOLDERS: &[&str] = &[
+    "crates/client/src/config/",
+    "crates/client/src/core/",
+    "crates/console/src/lag/",
+    "crates/registry/src/state/",
+];
 
 /// What a pure crate may not name, and what it does instead.
 const IMPURE: &[(&str, &str)] = &[

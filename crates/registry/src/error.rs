@@ -1,0 +1,63 @@
+//! The API's errors. Clients try a status of 5xx again, so none of those is for a mistake of the caller's.
+
+/// `error_code`; its first three digits are the HTTP status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    BadRequest = 400,
+    NoRoute = 404,
+    WrongMethod = 405,
+    NotLoggedIn = 40101,
+    NotAllowed = 40301,
+    UnknownSubject = 40401,
+    UnknownVersion = 40402,
+    UnknownSchema = 40403,
+    SubjectSoftDeleted = 40404,
+    SubjectNotSoftDeleted = 40405,
+    VersionSoftDeleted = 40406,
+    VersionNotSoftDeleted = 40407,
+    NoConfig = 40408,
+    NoMode = 40409,
+    Incompatible = 40901,
+    InvalidSchema = 42201,
+    InvalidVersion = 42202,
+    InvalidLevel = 42203,
+    InvalidMode = 42204,
+    NotPermitted = 42205,
+    Referenced = 42206,
+    IdTaken = 42207,
+    InvalidSubject = 42208,
+    TooLarge = 42209,
+    StoreFailed = 50001,
+    TimedOut = 50002,
+}
+
+/// What a request is answered with instead.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    pub code: Code,
+    pub message: String,
+}
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl Code {
+    pub fn because(self, message: impl ToString) -> Error {
+        Error { code: self, message: message.to_string() }
+    }
+
+    pub fn status(self) -> u16 {
+        match self as u16 {
+            code @ ..1000 => code,
+            code => code / 100,
+        }
+    }
+}
+
+/// Returns that error, with a message as `format!` makes it.
+macro_rules! refuse {
+    ($code:ident, $($message:tt)+) => {
+        return Err($crate::error::Code::$code.because(format_args!($($message)+)))
+    };
+}
+pub(crate) use refuse;

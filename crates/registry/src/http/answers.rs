@@ -1,0 +1,309 @@
+//! What each route needs of its caller, and answers from one state. Nothing here waits.
+//!
+//! Lists hold what the caller may see, and an id of which they may see no subject is not there.
+
+use std::collections::BTreeSet;
+
+use klamm_client::admin::Operation;
+use serde_json::{Value, json};
+
+use super::call::{Action, Call, OfId, Route, Verb};
+use super::rights::Rights;
+use crate::error::{Code, Result, refuse};
+use crate::names::{
+    DEFAULT_CONTEXT, context_of, guid_text, has_prefix, is_context, qualified, split, topic_of,
+};
+use crate::state::{Decision, Desk, Shown, State, Submission, Version};
+
+const SCHEMAS_MAX: usize = 1000;
+/// The format in which a schema shows what it refers to.
+const RESOLVED: &str = "resolved";
+const ASSOCIATION: [&str; 9] = [
+    "subject",
+    "guid",
+    "resourceName",
+    "resourceNamespace",
+    "resourceId",
+    "resourceType",
+    "associationType",
+    "lifecycle",
+    "frozen",
+];
+
+/// One call at one state.
+#[derive(Clone, Copy)]
+pub struct Asked<'a> {
+    pub call: &'a Call,
+    pub desk: Desk<'a>,
+    pub rights: &'a Rights,
+}
+
+impl Call {
+    /// On the topic of its subject.
+    pub fn operation(&self) -> Operation {
+        match self.route {
+            Route::Subject(_, Action::Register) => Operation::Write,
+            Route::Subject(_, Action::Delete(_)) => Operation::Delete,
+            Route::Subject(
+                _,
+                Action::Config(Verb::Put | Verb::Delete) | Action::Mode(Verb::Put | Verb::Delete),
+            ) => Operation::AlterConfigs,
+            _ => Operation::Describe,
+        }
+    }
+
+    /// Those whose rights the answer may depend on.
+    pub fn topics(&self, state: &State) -> BTreeSet<String> {
+        let mut subjects = Vec::new();
+        let mut versions: Vec<_> = match &self.route {
+            Route::Constant(_) | Route::ClusterId => Vec::new(),
+            Route::Contexts | Route::Subjects | Route::Schemas => self.listed(state).collect(),
+            Route::Id(id, _) => state.with_id(*id).collect(),
+            Route::Guid(guid) | Route::IdsOfGuid(guid) => state.with_guid(*guid).collect(),
+            Route::Associations { name, .. } => return BTreeSet::from([topic_of(name).to_owned()]),
+            Route::Subject(subject, action) => {
+                subjects.push(subject.clone());
+                subjects
+                    .extend(Submission::of(&self.body).iter().flat_map(|it| referred(state, subject, it)));
+                let own = state.versions(subject, Shown::All);
+                match action {
+                    Action::ReferencedBy(_) => own.flat_map(|version| state.referrers(version)).collect(),
+                    _ => own.collect(),
+                }
+            }
+        };
+        if self.is_resolved() {
+            let all = versions.iter().flat_map(|it| state.dependencies(it.context(), it.content())).flatten();
+            versions.extend(Vec::from_iter(all.map(|(_, version)| version)));
+        }
+        let all = versions.iter().map(|it| &*it.subject).chain(subjects.iter().map(String::as_str));
+        all.map(|subject| topic_of(subject).to_owned()).collect()
+    }
+
+    fn is_resolved(&self) -> bool {
+        self.text("format").is_some_and(|format| format.trim().eq_ignore_ascii_case(RESOLVED))
+    }
+
+    fn listed<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Version> + use<'a> {
+        let prefix = self.subject_in("subjectPrefix");
+        state.all().filter(move |it| prefix.as_ref().is_none_or(|prefix| has_prefix(&it.subject, prefix)))
+    }
+}
+
+impl<'a> Asked<'a> {
+    pub fn decide(self) -> Result<Decision> {
+        let (call, state, shown) = (self.call, self.desk.state, self.call.shown());
+        let listed = || call.listed(state).filter(|it| self.rights.sees(&it.subject));
+        Ok(Decision::from(match &call.route {
+            Route::Subject(subject, action) => return self.of_subject(subject, *action),
+            Route::Constant(answer) => answer.clone(),
+            Route::ClusterId => refuse!(NoRoute, "a state does not know its cluster"),
+            Route::Contexts => {
+                let declared = state
+                    .contexts()
+                    .filter(|it| *it == DEFAULT_CONTEXT || matches!(self.rights, Rights::All));
+                call.page(BTreeSet::from_iter(listed().map(Version::context).chain(declared)))?.collect()
+            }
+            Route::Subjects => {
+                let mut all = BTreeSet::from_iter(listed().filter(|it| shown.has(it)).map(|it| &*it.subject));
+                all.retain(|it| shown != Shown::Deleted || state.versions(it, Shown::Live).next().is_none());
+                call.page(all)?.collect()
+            }
+            Route::Schemas => {
+                let mut all = Vec::from_iter(listed().filter(|it| shown.has(it)));
+                if call.flag("latestOnly") {
+                    all = all
+                        .chunk_by(|a, b| a.subject == b.subject)
+                        .filter_map(<[_]>::last)
+                        .copied()
+                        .collect();
+                }
+                call.page(all)?.take(SCHEMAS_MAX).map(|it| self.version(it)).collect::<Result<_>>()?
+            }
+            Route::Id(id, what) => self.of_id(*id, *what)?,
+            Route::Guid(guid) => self.schema(self.with_guid(*guid)?[0])?,
+            Route::IdsOfGuid(guid) => {
+                let all = BTreeSet::from_iter(self.with_guid(*guid)?.iter().map(|it| (it.context(), it.id)));
+                call.page(all)?.map(|(context, id)| json!({ "context": context, "id": id })).collect()
+            }
+            Route::Associations { namespace, name } => self.associations(namespace, name)?,
+        }))
+    }
+
+    fn of_subject(self, subject: &str, action: Action) -> Result<Decision> {
+        let Self { call, desk, rights } = self;
+        let (state, shown, normalizes) = (desk.state, call.shown(), call.flag("normalize"));
+        // What a context sets is in force for everybody's subjects, so everybody may read it.
+        if !(is_context(subject) && matches!(action, Action::Config(Verb::Get) | Action::Mode(Verb::Get))) {
+            rights.check(call.operation(), subject)?;
+        }
+        let submission = || {
+            let given = Submission::of(&call.body)?;
+            referred(state, subject, &given)
+                .iter()
+                .try_for_each(|it| rights.check(Operation::Describe, it))?;
+            Ok(given)
+        };
+        let inherits = call.flag("defaultToGlobal");
+        Ok(Decision::from(match action {
+            Action::Register => {
+                // It sets the subject's compatibility aside, which a mere producer could not change.
+                if call.flag("force") {
+                    rights.check(Operation::AlterConfigs, subject)?;
+                }
+                let (records, version) =
+                    desk.register(subject, &submission()?, normalizes, call.flag("force"))?;
+                let answer =
+                    if call.takes_all { self.version(&version)? } else { json!({ "id": version.id }) };
+                return Ok(Decision { records, answer });
+            }
+            Action::LookUp => {
+                self.version(desk.look_up(subject, &submission()?.content, normalizes, shown)?)?
+            }
+            Action::Test(against) => self
+                .verdict(submission().and_then(|it| desk.test(subject, against, &it.content, normalizes)))?,
+            Action::Versions => {
+                state.subject(subject, if shown == Shown::Live { shown } else { Shown::All })?;
+                call.page(state.versions(subject, shown))?.map(|it| it.number).collect()
+            }
+            Action::Version(wanted) => self.version(state.version(subject, wanted, shown)?)?,
+            Action::Text(wanted) => self.schema(state.version(subject, wanted, shown)?)?["schema"].take(),
+            Action::ReferencedBy(wanted) => {
+                let all = state.referrers(state.version(subject, wanted, Shown::All)?);
+                call.page(BTreeSet::from_iter(
+                    all.filter(|it| shown.has(it) && rights.sees(&it.subject)).map(|it| it.id),
+                ))?
+                .collect()
+            }
+            Action::WithMetadata => self.with_metadata(subject)?,
+            Action::Delete(None) => return state.delete_subject(subject, call.flag("permanent")),
+            Action::Delete(Some(wanted)) => {
+                return state.delete_version(subject, wanted, call.flag("permanent"));
+            }
+            Action::Config(Verb::Get) if inherits => state.config(subject),
+            Action::Config(Verb::Get) => state.own_config(subject)?,
+            Action::Config(Verb::Put) => return state.set_config(subject, &call.body),
+            Action::Config(Verb::Delete) => return state.delete_config(subject),
+            Action::Mode(Verb::Get) if inherits => json!({ "mode": state.mode(subject) }),
+            Action::Mode(Verb::Get) => json!({ "mode": state.own_mode(subject)? }),
+            Action::Mode(Verb::Put) => return state.set_mode(subject, &call.body, call.flag("force")),
+            Action::Mode(Verb::Delete) => return state.delete_mode(subject),
+        }))
+    }
+
+    fn verdict(self, objections: Result<Vec<String>>) -> Result<Value> {
+        if !self.call.flag("verbose") {
+            return Ok(json!({ "is_compatible": objections?.is_empty() }));
+        }
+        let messages = objections
+            .or_else(|it| if it.code == Code::InvalidSchema { Ok(vec![it.message]) } else { Err(it) })?;
+        Ok(json!({ "is_compatible": messages.is_empty(), "messages": messages }))
+    }
+
+    fn with_metadata(self, subject: &str) -> Result<Value> {
+        let wanted = || self.call.values("key").zip(self.call.values("value"));
+        let all = self.desk.state.subject(subject, self.call.shown())?;
+        match all.iter().rfind(|it| wanted().all(|(key, value)| it.content().property(key) == Some(value))) {
+            Some(version) => self.version(version),
+            None => refuse!(UnknownSchema, "no version of '{subject}' has this metadata"),
+        }
+    }
+
+    fn of_id(self, id: i32, what: OfId) -> Result<Value> {
+        let (call, state) = (self.call, self.desk.state);
+        let (subject, mut all) = (call.subject_in("subject"), Vec::from_iter(state.with_id(id)));
+        let (wanted, name) = split(subject.as_deref().unwrap_or_default());
+        let has_name = |it: &Version| split(&it.subject).1 == name;
+        // The context is chosen whatever the rights are: another's schema of that id would read the record wrongly.
+        let is_elsewhere_too = |it: &Version| subject.is_none() || wanted == DEFAULT_CONTEXT && has_name(it);
+        let fitting = all.iter().filter(|it| it.context() == wanted || is_elsewhere_too(it));
+        let context = fitting.min_by_key(|it| (!has_name(it), it.context() != wanted)).map(|it| it.context());
+        all.retain(|it| Some(it.context()) == context && self.rights.sees(&it.subject));
+        let Some(best) = all.iter().min_by_key(|it| (!has_name(it), it.is_deleted)) else {
+            refuse!(UnknownSchema, "there is no schema with the id {id}");
+        };
+        let shown = all.iter().filter(|it| call.shown().has(it));
+        Ok(match what {
+            OfId::Schema => {
+                let mut answer = self.schema(best)?;
+                if call.flag("fetchMaxId") {
+                    answer["maxId"] = state.highest_id(best.context()).into();
+                }
+                answer
+            }
+            OfId::Text => self.schema(best)?["schema"].take(),
+            OfId::Subjects => call.page(BTreeSet::from_iter(shown.map(|it| &*it.subject)))?.collect(),
+            OfId::Versions => {
+                call.page(shown)?.map(|it| json!({ "subject": &*it.subject, "version": it.number })).collect()
+            }
+        })
+    }
+
+    /// At least one; those of the path's context first.
+    fn with_guid(self, guid: [u8; 16]) -> Result<Vec<&'a Version>> {
+        let mut all =
+            Vec::from_iter(self.desk.state.with_guid(guid).filter(|it| self.rights.sees(&it.subject)));
+        all.sort_by_key(|it| {
+            (it.context() != self.call.context.as_deref().unwrap_or(DEFAULT_CONTEXT), it.id)
+        });
+        if all.is_empty() {
+            refuse!(UnknownSchema, "there is no schema with the GUID {}", guid_text(guid));
+        }
+        Ok(all)
+    }
+
+    /// Never refused: it is the first request of serializers, which stop at any error but 404.
+    fn associations(self, namespace: &str, name: &str) -> Result<Value> {
+        let fits = |it: &Value, key| {
+            self.call.text(key).is_none() || self.call.values(key).any(|value| it[key] == value)
+        };
+        let all = self.desk.state.associations().filter(|it| {
+            it["resourceName"] == name
+                && (namespace == "-" || it["resourceNamespace"] == namespace)
+                && ["resourceType", "associationType", "lifecycle"].into_iter().all(|key| fits(it, key))
+                && self.rights.sees(name)
+        });
+        let told = |it: &Value| {
+            Value::from_iter(ASSOCIATION.into_iter().filter_map(|key| Some((key, it.get(key)?.clone()))))
+        };
+        Ok(self.call.page(all)?.map(told).collect())
+    }
+
+    fn schema(self, version: &Version) -> Result<Value> {
+        let mut all = version.content().to_json();
+        if self.call.is_resolved() {
+            let referred = self.desk.state.dependencies(version.context(), version.content())?;
+            referred.iter().try_for_each(|(_, it)| self.rights.check(Operation::Describe, &it.subject))?;
+        }
+        if let Some(format) = self.call.text("format")
+            && let Some(text) = self.desk.schema(version)?.formatted(format)
+        {
+            all["schema"] = text.into();
+        }
+        if self.call.takes_all {
+            (all["subject"], all["version"]) = ((*version.subject).into(), version.number.into());
+            all["guid"] = guid_text(version.stored.guid).into();
+            if version.time_ms >= 0 {
+                all["ts"] = version.time_ms.into();
+            }
+        }
+        Ok(all)
+    }
+
+    fn version(self, version: &Version) -> Result<Value> {
+        let mut all = self.schema(version)?;
+        (all["subject"], all["version"], all["id"]) =
+            ((*version.subject).into(), version.number.into(), version.id.into());
+        if version.is_deleted && self.call.takes_all {
+            all["deleted"] = true.into();
+        }
+        Ok(all)
+    }
+}
+
+/// The subjects that a schema draws on: errors and formats would show their content.
+fn referred(state: &State, subject: &str, given: &Submission) -> Vec<String> {
+    let direct = given.content.references.iter().map(|it| qualified(context_of(subject), &it.subject));
+    let all = state.dependencies(context_of(subject), &given.content).unwrap_or_default();
+    direct.chain(all.iter().map(|(_, version)| version.subject.to_string())).collect()
+}

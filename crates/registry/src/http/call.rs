@@ -1,0 +1,227 @@
+//! Method, path and query, as what they ask for. All subjects in a [`Call`] have their one spelling.
+
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
+
+use crate::error::{Code, Result, refuse};
+use crate::names::{DEFAULT_CONTEXT, guid_of, qualified};
+use crate::state::{Shown, Wanted};
+
+/// A topic's name and a record's full name fit many times.
+pub const SUBJECT_BYTES_MAX: usize = 4096;
+const METHODS: [&str; 4] = ["GET", "POST", "PUT", "DELETE"];
+
+pub struct Call {
+    pub route: Route,
+    /// Of `/contexts/{context}/…`.
+    pub context: Option<String>,
+    query: Vec<(String, String)>,
+    /// `Confluent-Accept-Unknown-Properties`.
+    pub takes_all: bool,
+    /// An object where the route has a body, else null.
+    pub body: Value,
+}
+
+pub enum Route {
+    /// The same for all, whatever the state.
+    Constant(Value),
+    ClusterId,
+    Contexts,
+    Subjects,
+    Schemas,
+    Id(i32, OfId),
+    Guid([u8; 16]),
+    IdsOfGuid([u8; 16]),
+    Associations {
+        namespace: String,
+        name: String,
+    },
+    /// For configs and modes it may be a context.
+    Subject(String, Action),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OfId {
+    Schema,
+    Text,
+    Subjects,
+    Versions,
+}
+
+#[derive(Clone, Copy)]
+pub enum Action {
+    Register,
+    LookUp,
+    Test(Option<Wanted>),
+    Versions,
+    Version(Wanted),
+    Text(Wanted),
+    ReferencedBy(Wanted),
+    WithMetadata,
+    Delete(Option<Wanted>),
+    Config(Verb),
+    Mode(Verb),
+}
+
+#[derive(Clone, Copy)]
+pub enum Verb {
+    Get,
+    Put,
+    Delete,
+}
+
+impl Call {
+    pub fn of(method: &str, path: &str, query: &str, takes_all: bool) -> Result<Self> {
+        let decoded = path.trim_matches('/').split('/').map(|it| percent_decode_str(it).decode_utf8());
+        let Ok(decoded) = decoded.collect::<Result<Vec<_>, _>>() else {
+            refuse!(BadRequest, "the path is not UTF-8")
+        };
+        let segments = Vec::from_iter(decoded.iter().map(|segment| &**segment));
+        let (context, segments) = match &segments[..] {
+            ["contexts", name, rest @ ..] if !rest.is_empty() => (Some(context_named(name)?), rest),
+            all => (None, all),
+        };
+        let routed = |method| route(method, context.as_deref().unwrap_or(DEFAULT_CONTEXT), segments);
+        let Some(route) = routed(if method == "HEAD" { "GET" } else { method })? else {
+            match Vec::from_iter(METHODS.into_iter().filter(|other| !matches!(routed(other), Ok(None)))) {
+                others if others.is_empty() => refuse!(NoRoute, "there is no such route"),
+                others => refuse!(WrongMethod, "this route takes {}", others.join(", ")),
+            }
+        };
+        let text = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
+        let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let query = pairs.map(|(name, value)| (text(name), text(value))).collect();
+        Ok(Self { route, context, query, takes_all, body: Value::Null })
+    }
+
+    pub fn has_body(&self) -> bool {
+        use Action::{Config, LookUp, Mode, Register, Test};
+        matches!(
+            self.route,
+            Route::Subject(_, Register | LookUp | Test(_) | Config(Verb::Put) | Mode(Verb::Put))
+        )
+    }
+
+    pub fn values(&self, name: &'static str) -> impl Iterator<Item = &str> {
+        self.query.iter().filter(move |(given, _)| given == name).map(|(_, value)| value.as_str())
+    }
+
+    pub fn text(&self, name: &'static str) -> Option<&str> {
+        self.values(name).find(|value| !value.is_empty())
+    }
+
+    /// Anything else is false: clients write `None` and `undefined`.
+    pub fn flag(&self, name: &'static str) -> bool {
+        self.values(name).next().is_some_and(|it| matches!(it, "" | "1") || it.eq_ignore_ascii_case("true"))
+    }
+
+    pub fn shown(&self) -> Shown {
+        match (self.flag("deletedOnly"), self.flag("deleted")) {
+            (true, _) => Shown::Deleted,
+            (false, true) => Shown::All,
+            (false, false) => Shown::Live,
+        }
+    }
+
+    /// A parameter that is a subject or its beginning, within the path's context.
+    pub fn subject_in(&self, name: &'static str) -> Option<String> {
+        match (self.context.as_deref(), self.text(name)) {
+            (Some(context), given) => {
+                Some(qualified(context, given.unwrap_or_default().trim_start_matches(":*:")))
+            }
+            (None, given) => given.map(|given| qualified(DEFAULT_CONTEXT, given)),
+        }
+    }
+
+    /// By `offset` and `limit`.
+    pub fn page<T>(&self, all: impl IntoIterator<Item = T>) -> Result<impl Iterator<Item = T>> {
+        let number = |name| match self.text(name).map(str::parse::<i64>).transpose() {
+            Ok(number) => Ok(number.and_then(|number| usize::try_from(number).ok())),
+            Err(_) => refuse!(BadRequest, "{name} must be a number"),
+        };
+        let limit = number("limit")?.filter(|limit| *limit > 0);
+        Ok(all.into_iter().skip(number("offset")?.unwrap_or(0)).take(limit.unwrap_or(usize::MAX)))
+    }
+}
+
+fn route(method: &str, context: &str, segments: &[&str]) -> Result<Option<Route>> {
+    let id = |text: &str| text.parse().map_err(|_| Code::UnknownSchema.because(format!("'{text}' is no id")));
+    let guid =
+        |text: &str| guid_of(text).ok_or_else(|| Code::UnknownSchema.because(format!("'{text}' is no GUID")));
+    Ok(Some(match (method, segments) {
+        ("GET" | "POST", [""]) => Route::Constant(serde_json::json!({})),
+        ("GET", ["schemas", "types"]) => Route::Constant(["JSON", "PROTOBUF", "AVRO"].into()),
+        ("GET", ["v1", "metadata", "version"]) => {
+            Route::Constant(serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "commitId": "klamm" }))
+        }
+        ("GET", ["v1", "metadata", "id"]) => Route::ClusterId,
+        ("GET", ["contexts"]) => Route::Contexts,
+        ("GET", ["subjects"]) => Route::Subjects,
+        ("GET", ["schemas"]) => Route::Schemas,
+        ("GET", ["schemas", "ids", text]) => Route::Id(id(text)?, OfId::Schema),
+        ("GET", ["schemas", "ids", text, "schema"]) => Route::Id(id(text)?, OfId::Text),
+        ("GET", ["schemas", "ids", text, "subjects"]) => Route::Id(id(text)?, OfId::Subjects),
+        ("GET", ["schemas", "ids", text, "versions"]) => Route::Id(id(text)?, OfId::Versions),
+        ("GET", ["schemas", "guids", text]) => Route::Guid(guid(text)?),
+        ("GET", ["schemas", "guids", text, "ids"]) => Route::IdsOfGuid(guid(text)?),
+        ("GET", ["associations", "resources", namespace, name]) => {
+            Route::Associations { namespace: (*namespace).to_owned(), name: (*name).to_owned() }
+        }
+        _ => match action(method, segments)? {
+            Some((subject, _)) if context.len() + subject.len() > SUBJECT_BYTES_MAX => {
+                refuse!(InvalidSubject, "a subject has at most {SUBJECT_BYTES_MAX} bytes")
+            }
+            Some((subject, action)) => Route::Subject(qualified(context, subject), action),
+            None => return Ok(None),
+        },
+    }))
+}
+
+fn action<'a>(method: &str, segments: &[&'a str]) -> Result<Option<(&'a str, Action)>> {
+    Ok(Some(match (method, segments) {
+        ("POST", ["subjects", subject]) => (subject, Action::LookUp),
+        ("POST", ["subjects", subject, "versions"]) => (subject, Action::Register),
+        ("POST", ["compatibility", "subjects", subject, "versions"]) => (subject, Action::Test(None)),
+        ("POST", ["compatibility", "subjects", subject, "versions", it]) => {
+            (subject, Action::Test(Some(wanted(it)?)))
+        }
+        ("GET", ["subjects", subject, "metadata"]) => (subject, Action::WithMetadata),
+        ("GET", ["subjects", subject, "versions"]) => (subject, Action::Versions),
+        ("GET", ["subjects", subject, "versions", it]) => (subject, Action::Version(wanted(it)?)),
+        ("GET", ["subjects", subject, "versions", it, "schema"]) => (subject, Action::Text(wanted(it)?)),
+        ("GET", ["subjects", subject, "versions", it, "referencedby"]) => {
+            (subject, Action::ReferencedBy(wanted(it)?))
+        }
+        ("DELETE", ["subjects", subject]) => (subject, Action::Delete(None)),
+        ("DELETE", ["subjects", subject, "versions", it]) => (subject, Action::Delete(Some(wanted(it)?))),
+        (_, [what @ ("config" | "mode"), scope @ ..]) if scope.len() <= 1 => {
+            let verb = match method {
+                "GET" => Verb::Get,
+                "PUT" => Verb::Put,
+                "DELETE" => Verb::Delete,
+                _ => return Ok(None),
+            };
+            (
+                scope.first().unwrap_or(&""),
+                if *what == "config" { Action::Config(verb) } else { Action::Mode(verb) },
+            )
+        }
+        _ => return Ok(None),
+    }))
+}
+
+fn wanted(text: &str) -> Result<Wanted> {
+    match text.parse() {
+        Ok(number @ 1..) => Ok(Wanted::Number(number)),
+        _ if text == "-1" || text.eq_ignore_ascii_case("latest") => Ok(Wanted::Latest),
+        _ => refuse!(InvalidVersion, "'{text}' is no version: write 1 to 2147483647, or latest"),
+    }
+}
+
+/// Written as `sales`, `.sales` or `:.sales:`.
+fn context_named(text: &str) -> Result<String> {
+    match text.trim_matches(':') {
+        name if name.contains(':') => refuse!(InvalidSubject, "the name of a context has no colon"),
+        name => Ok(format!(".{}", name.strip_prefix('.').unwrap_or(name))),
+    }
+}

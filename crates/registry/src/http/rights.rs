@@ -1,0 +1,119 @@
+//! What a caller may do with subjects: what the cluster, asked as that caller, says of their topics (KIP-430).
+//!
+//! **Invariant:** what the cluster was not asked about, or has not answered, is not allowed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use klamm_client::admin::Operation;
+use klamm_gate::Visitor;
+use tokio::time::Instant;
+
+use super::call::SUBJECT_BYTES_MAX;
+use crate::error::{Code, Result, refuse};
+use crate::names::topic_of;
+use crate::recent::Recent;
+
+/// For so long a right outlives its ACL. Refusals are not remembered.
+const REMEMBERED: Duration = Duration::from_secs(2);
+const REMEMBERED_BYTES_MAX: usize = 4 << 20;
+const ENTRY_BYTES: usize = 200;
+/// Stands for the cluster, as it is the "topic" of a context.
+const CLUSTER: &str = "";
+
+pub enum Rights {
+    /// The cluster has no authorizer.
+    All,
+    ByTopic(BTreeMap<String, Vec<Operation>>),
+}
+
+/// Answers of the cluster, by the visitor's address in memory and the topic.
+pub struct Grants(Recent<(usize, String), Grant>);
+
+#[derive(Clone)]
+struct Grant {
+    operations: Vec<Operation>,
+    since: Instant,
+    /// Keeps that address from becoming another visitor's.
+    _visitor: Weak<Visitor>,
+}
+
+impl Rights {
+    pub fn sees(&self, subject: &str) -> bool {
+        self.allows(Operation::Describe, subject)
+    }
+
+    pub fn check(&self, operation: Operation, subject: &str) -> Result<()> {
+        let and = if operation == Operation::AlterConfigs { " and DESCRIBE" } else { "" };
+        match topic_of(subject) {
+            _ if self.allows(operation, subject) => Ok(()),
+            CLUSTER => refuse!(NotAllowed, "that needs {operation}{and} on the cluster"),
+            topic => refuse!(NotAllowed, "that needs {operation}{and} on the topic '{topic}'"),
+        }
+    }
+
+    fn allows(&self, operation: Operation, subject: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::ByTopic(all) => {
+                all.get(topic_of(subject)).is_some_and(|granted| granted.contains(&operation))
+            }
+        }
+    }
+}
+
+impl Default for Grants {
+    fn default() -> Self {
+        Self(Recent::new(REMEMBERED_BYTES_MAX))
+    }
+}
+
+impl Grants {
+    /// For these topics; those where `needed` is not known to be granted are asked about.
+    pub async fn rights(
+        &self,
+        visitor: &Arc<Visitor>,
+        topics: BTreeSet<String>,
+        needed: Operation,
+    ) -> Result<Rights> {
+        let (who, since) = (Arc::as_ptr(visitor).addr(), Instant::now());
+        let (mut all, mut open) = (BTreeMap::new(), BTreeSet::new());
+        for key in
+            topics.into_iter().filter(|topic| topic.len() <= SUBJECT_BYTES_MAX).map(|topic| (who, topic))
+        {
+            match self
+                .0
+                .get(&key)
+                .filter(|it| since < it.since + REMEMBERED && it.operations.contains(&needed))
+            {
+                Some(grant) => _ = all.insert(key.1, grant.operations),
+                None => _ = open.insert(key.1),
+            }
+        }
+        if !open.is_empty() {
+            let told = Box::pin(ask(visitor, open)).await;
+            for (topic, operations) in told.map_err(|why| {
+                Code::StoreFailed.because(format!("the caller's rights are not known: {why}"))
+            })? {
+                let grant =
+                    Grant { operations: operations.clone(), since, _visitor: Arc::downgrade(visitor) };
+                self.0.insert((who, topic.clone()), grant, ENTRY_BYTES + topic.len());
+                all.insert(topic, operations);
+            }
+        }
+        Ok(Rights::ByTopic(all))
+    }
+}
+
+async fn ask(
+    visitor: &Visitor,
+    mut topics: BTreeSet<String>,
+) -> Result<BTreeMap<String, Vec<Operation>>, klamm_client::Error> {
+    let has_cluster = topics.remove(CLUSTER);
+    let mut all = visitor.admin.topic_operations(topics).await?.all()?;
+    if has_cluster {
+        all.insert(CLUSTER.to_owned(), visitor.admin.cluster_operations().await?);
+    }
+    Ok(all)
+}

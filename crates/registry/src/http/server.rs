@@ -1,0 +1,275 @@
+//! The way of one request: the port's rules, the login, the body, a view, rights, a decision, and perhaps a write.
+//!
+//! **Invariant:** nothing is refused or called unknown by a view that may be behind. A consumer meets an id a moment
+//! after another registry has given it.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::Response;
+use http_body_util::BodyExt as _;
+use klamm_client::Admin;
+use klamm_client::admin::Operation;
+use klamm_gate::{Admission, Credential, Door, Peer, Port, Refusal, Visitor};
+use serde_json::{Value, json};
+use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
+
+use super::answers::Asked;
+use super::call::{Action, Call, OfId, Route};
+use super::rights::{Grants, Rights};
+use crate::error::{Code, Error, Result, refuse};
+use crate::names::DEFAULT_CONTEXT;
+use crate::state::{Decision, Desk, Parsed};
+use crate::store::{Aside, Reader, Topic, View, Writer};
+
+const BODY_BYTES_MAX: usize = 1 << 20;
+/// A larger body is read on up to here, so that its sender gets to hear the answer.
+const DRAINED_BYTES_MAX: usize = 16 << 20;
+/// Bodies above the first are in memory only so many at a time.
+const SMALL_BODY_BYTES: usize = 16 << 10;
+const LARGE_BODIES_MAX: usize = 16;
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
+/// An id keeps its schema, so this is only how long it outlives a permanent deletion at another registry.
+const ID_AGE_MS_MAX: u64 = 1_000;
+/// For schemas that callers bring, and as many for all else: one kind never waits for the other.
+const THREADS_MAX: usize = 2;
+
+pub struct Server {
+    pub reader: Reader,
+    pub writer: Writer,
+    topic: Topic,
+    door: Door,
+    has_authorizer: bool,
+    grants: Grants,
+    parsed: Arc<Parsed>,
+    for_bodies: Aside,
+    for_others: Aside,
+    large_bodies: Semaphore,
+    cluster_id: OnceCell<String>,
+}
+
+impl Server {
+    pub fn new(topic: Topic, door: Door, has_authorizer: bool) -> Self {
+        let reader = Reader::start(topic.clone(), Aside::threads(1));
+        Self {
+            writer: Writer::new(reader.clone()),
+            reader,
+            topic,
+            door,
+            has_authorizer,
+            grants: Grants::default(),
+            parsed: Arc::default(),
+            for_bodies: Aside::threads(THREADS_MAX),
+            for_others: Aside::threads(THREADS_MAX),
+            large_bodies: Semaphore::new(LARGE_BODIES_MAX),
+            cluster_id: OnceCell::new(),
+        }
+    }
+
+    pub fn router(self: Arc<Self>, port: Option<Port>) -> Router {
+        let shared = Arc::new((self, port));
+        Router::new().fallback(async move |request: Request| {
+            let (this, port) = &*shared;
+            let outcome = tokio::time::timeout(REQUEST_TIME_MAX, this.answer(port.as_ref(), request)).await;
+            this.response(outcome.unwrap_or_else(|_| Err(this.timed_out())))
+        })
+    }
+
+    async fn answer(&self, port: Option<&Port>, request: Request) -> Result<Value> {
+        let (head, body) = request.into_parts();
+        let admission = port.map_or(Ok(Admission::Full), |port| self.admit(port, &head))?;
+        let visitor = self.enter(&head).await?;
+        let takes_all = head
+            .headers
+            .get("confluent-accept-unknown-properties")
+            .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"true"));
+        let mut call =
+            Call::of(head.method.as_str(), head.uri.path(), head.uri.query().unwrap_or_default(), takes_all)?;
+        let mut _place = None;
+        match call.route {
+            Route::Constant(answer) => return Ok(answer),
+            Route::ClusterId => return Box::pin(self.cluster_id()).await,
+            _ if call.has_body() => (call.body, _place) = Box::pin(self.body(body)).await?,
+            _ => {}
+        }
+        if admission == Admission::ReadOnly && call.operation() != Operation::Describe {
+            refuse!(NotAllowed, "nothing can be changed here, by klamm.console.anonymous=read");
+        }
+        let call = Arc::new(call);
+        let decide = |view| self.decide(&call, visitor.as_ref(), view);
+        let (mut view, mut is_fresh) =
+            self.reader.recent(if is_by_id(&call) { ID_AGE_MS_MAX } else { 0 }).await?;
+        if !is_fresh && !is_enough(&call, &view) {
+            (view, is_fresh) = (self.reader.fresh().await?, true);
+        }
+        let mut decision = decide(view.clone()).await;
+        if !is_fresh && decision.is_err() {
+            view = self.reader.fresh().await?;
+            decision = decide(view.clone()).await;
+        }
+        match decision? {
+            decision if decision.records.is_empty() => Ok(decision.answer),
+            decision => Box::pin(self.writer.write(view, decision, decide)).await,
+        }
+    }
+
+    /// A page in a browser can post JSON as plain text to any port of its machine.
+    fn admit(&self, port: &Port, head: &Parts) -> Result<Admission> {
+        match port.admission(&self.door) {
+            Admission::Closed(why) => refuse!(NotAllowed, "the registry is {why}"),
+            _ if !port.is_own_host(&head.headers) => {
+                refuse!(NotAllowed, "this host name is not in klamm.http.hosts")
+            }
+            _ if !port.is_own_origin(&head.headers) => {
+                refuse!(NotAllowed, "the request comes from another site's page")
+            }
+            admission => Ok(admission),
+        }
+    }
+
+    /// Whom to ask for rights; `None` where all have all.
+    async fn enter(&self, head: &Parts) -> Result<Option<Arc<Visitor>>> {
+        if !self.has_authorizer && !self.door.needs_login() {
+            return Ok(None);
+        }
+        let ip = head.extensions.get::<Peer>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0);
+        match self.door.enter(Credential::of(&head.headers).as_ref(), ip).await {
+            Ok(visitor) => Ok(self.has_authorizer.then_some(visitor)),
+            Err(why @ (Refusal::Missing | Refusal::Wrong)) => Err(Code::NotLoggedIn.because(why)),
+            Err(why) => Err(Code::StoreFailed.because(why)),
+        }
+    }
+
+    async fn body(&self, mut body: Body) -> Result<(Value, Option<SemaphorePermit<'_>>)> {
+        let (mut bytes, mut size_bytes, mut place) = (Vec::new(), 0, None);
+        while size_bytes < DRAINED_BYTES_MAX
+            && let Some(frame) = body.frame().await
+        {
+            let data = frame.map_err(|why| Code::BadRequest.because(why))?.into_data().unwrap_or_default();
+            size_bytes += data.len();
+            if size_bytes > SMALL_BODY_BYTES && place.is_none() {
+                place = self.large_bodies.acquire().await.ok();
+            }
+            if size_bytes <= BODY_BYTES_MAX {
+                bytes.extend_from_slice(&data);
+            }
+        }
+        if size_bytes > BODY_BYTES_MAX {
+            refuse!(TooLarge, "a request has at most {BODY_BYTES_MAX} bytes");
+        }
+        let parsing = self.for_bodies.run(move |_| match serde_json::from_slice(&bytes) {
+            Ok(all) => Ok(Value::Object(all)),
+            Err(why) => refuse!(BadRequest, "the body is no JSON object: {why}"),
+        });
+        Ok((parsing.await?, place))
+    }
+
+    async fn decide(
+        &self,
+        call: &Arc<Call>,
+        visitor: Option<&Arc<Visitor>>,
+        view: Arc<View>,
+    ) -> Result<Decision> {
+        let rights = match visitor {
+            None => Rights::All,
+            Some(visitor) => {
+                let view = view.clone();
+                let topics = self.work(call, move |call, _| Ok(call.topics(&view.state))).await?;
+                self.grants.rights(visitor, topics, call.operation()).await?
+            }
+        };
+        let parsed = self.parsed.clone();
+        let deciding = self.work(call, move |call, is_abandoned| {
+            let desk = Desk { state: &view.state, parsed: &parsed, is_abandoned };
+            // A long list is printed here too.
+            Asked { call, desk, rights: &rights }
+                .decide()
+                .map(|it| Decision { answer: printed(it.answer).into(), ..it })
+        });
+        deciding.await
+    }
+
+    async fn work<T: Send + 'static>(
+        &self,
+        call: &Arc<Call>,
+        work: impl FnOnce(&Call, &dyn Fn() -> bool) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        // The hop to another thread would cost more than the lookup.
+        if is_by_id(call) && call.text("format").is_none() {
+            return work(call, &|| false);
+        }
+        let (aside, call) = (if call.has_body() { &self.for_bodies } else { &self.for_others }, call.clone());
+        aside.run(move |is_abandoned| work(&call, is_abandoned)).await
+    }
+
+    async fn cluster_id(&self) -> Result<Value> {
+        let ask = || async {
+            Admin::connect(&self.topic.cluster).await?.describe_cluster().await.map(|it| it.cluster_id)
+        };
+        let id = self.cluster_id.get_or_try_init(ask).await.map_err(|why| Code::StoreFailed.because(why))?;
+        let clusters = json!({ "kafka-cluster": id, "schema-registry-cluster": self.topic.group });
+        Ok(json!({ "id": "", "scope": { "path": [], "clusters": clusters } }))
+    }
+
+    fn timed_out(&self) -> Error {
+        let cause = self.reader.fault().map(|fault| format!("; {fault}")).unwrap_or_default();
+        Code::TimedOut.because(format!(
+            "no outcome within {} s; a change may still take effect{cause}",
+            REQUEST_TIME_MAX.as_secs()
+        ))
+    }
+
+    fn response(&self, outcome: Result<Value>) -> Response {
+        let (status, answer) = match outcome {
+            Ok(answer) => (200, answer),
+            Err(Error { code, message }) => {
+                (code.status(), json!({ "error_code": code as u32, "message": message }))
+            }
+        };
+        let mut response = Response::new(Body::from(printed(answer)));
+        *response.status_mut() = StatusCode::from_u16(status).expect("three digits");
+        let mut set = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));
+        set(header::CONTENT_TYPE, "application/vnd.schemaregistry.v1+json");
+        if status == 401 {
+            set(
+                header::WWW_AUTHENTICATE,
+                if self.door.needs_token() { "Bearer" } else { "Basic realm=\"klamm\"" },
+            );
+        }
+        response
+    }
+}
+
+fn printed(answer: Value) -> String {
+    match answer {
+        Value::String(text) => text,
+        other => serde_json::to_string(&other).expect("a value has text for keys"),
+    }
+}
+
+fn is_by_id(call: &Call) -> bool {
+    matches!(call.route, Route::Id(_, OfId::Schema | OfId::Text) | Route::Guid(_)) && !call.flag("fetchMaxId")
+}
+
+/// Whether what a view that may be behind answers can be relied on.
+fn is_enough(call: &Call, view: &View) -> bool {
+    match call.route {
+        // Each context counts from 1, so a second choice may be another schema than the one that was just registered.
+        Route::Id(id, _) => {
+            let subject = call.subject_in("subject").unwrap_or_default();
+            let (context, name) = crate::names::split(&subject);
+            let is_by_context = name.is_empty() || context != DEFAULT_CONTEXT;
+            view.state
+                .with_id(id)
+                .any(|it| *it.subject == subject || is_by_context && it.context() == context)
+        }
+        Route::Subject(_, Action::Register) => true,
+        _ => call.operation() == Operation::Describe,
+    }
+}

@@ -1,0 +1,108 @@
+//! Deleting: first softly, which leaves a schema to those who ask by its id; then for good.
+
+use serde_json::{Value, json};
+
+use super::desk::Decision;
+use super::record::{Key, Record};
+use super::subjects::{Shown, State, Version, Wanted};
+use crate::error::{Result, refuse};
+
+impl State {
+    pub fn delete_subject(&self, subject: &str, is_permanent: bool) -> Result<Decision> {
+        let (all, live) =
+            (self.subject(subject, Shown::All)?, Vec::from_iter(self.versions(subject, Shown::Live)));
+        let gone = match (is_permanent, live.is_empty()) {
+            (true, false) => {
+                refuse!(SubjectNotSoftDeleted, "delete subject '{subject}' without permanent=true first")
+            }
+            (false, true) => refuse!(
+                SubjectSoftDeleted,
+                "subject '{subject}' is deleted already; permanent=true removes it"
+            ),
+            (true, true) => &all,
+            (false, false) => &live,
+        };
+        self.check_writable(subject)?;
+        gone.iter().try_for_each(|version| self.check_unused(version, |it| *it.subject != *subject))?;
+        let mut records = self.sweep(gone);
+        if is_permanent {
+            records.extend(self.removal(subject, gone));
+        } else {
+            // Over those that are deleted already, too: it takes the place of the record that says so.
+            let value = json!({ "subject": subject, "version": all.last().map(|it| it.number) });
+            records.push(self.put(&Key::DeleteSubject(subject.to_owned()), &value));
+        }
+        Ok(Decision { records, answer: gone.iter().map(|version| version.number).collect() })
+    }
+
+    pub fn delete_version(&self, subject: &str, wanted: Wanted, is_permanent: bool) -> Result<Decision> {
+        let shown = if wanted == Wanted::Latest && !is_permanent { Shown::Live } else { Shown::All };
+        let version = self.version(subject, wanted, shown)?;
+        let it = format!("version {} of '{subject}'", version.number);
+        match (is_permanent, version.is_deleted) {
+            (true, false) => refuse!(VersionNotSoftDeleted, "delete {it} without permanent=true first"),
+            (false, true) => {
+                refuse!(VersionSoftDeleted, "{it} is deleted already; permanent=true removes it")
+            }
+            _ => self.check_writable(subject)?,
+        }
+        self.check_unused(version, |_| true)?;
+        let mut records = self.sweep(&[version]);
+        if is_permanent {
+            records.extend(self.removal(subject, &[version]));
+        } else {
+            let mut value: Value = serde_json::from_str(&version.written).expect("`apply` has printed it");
+            (value["schema"], value["deleted"]) = ((*version.content().text).into(), true.into());
+            records.push(self.put(&version.key(), &value));
+        }
+        Ok(Decision { records, answer: version.number.into() })
+    }
+
+    /// A void schema is void by the order of records. Where those of these versions are replaced, compaction would
+    /// bring it to life: so it goes first.
+    pub(super) fn sweep(&self, versions: &[&Version]) -> Vec<Record> {
+        let near = self
+            .void
+            .iter()
+            .filter(|((subject, _), id)| versions.iter().any(|it| it.subject == *subject || it.id == **id));
+        let mut records =
+            Vec::from_iter(near.flat_map(|((subject, number), _)| {
+                self.tombstones(&Key::Schema(subject.to_string(), *number))
+            }));
+        if !records.is_empty() {
+            records.push(self.highest_ids_record());
+        }
+        records
+    }
+
+    /// What is deleted softly is still read by its id, so what it refers to may go softly, but not for good.
+    fn check_unused(&self, version: &Version, stays: impl Fn(&Version) -> bool) -> Result<()> {
+        match self.referrers(version).find(|it| stays(it) && (version.is_deleted || !it.is_deleted)) {
+            None => Ok(()),
+            Some(user) => refuse!(
+                Referenced,
+                "the schema with the id {} refers to version {} of '{}'",
+                user.id,
+                version.number,
+                version.subject
+            ),
+        }
+    }
+
+    fn removal(&self, subject: &str, gone: &[&Version]) -> Vec<Record> {
+        let mut keys = Vec::from_iter(gone.iter().map(|version| version.key()));
+        if self.versions(subject, Shown::All).count() == gone.len() {
+            keys.extend([Key::Config(subject.to_owned()), Key::Mode(subject.to_owned())]);
+        }
+        let takes_highest_id = gone.iter().any(|it| it.id == self.highest_id(it.context()));
+        keys.iter()
+            .flat_map(|key| self.tombstones(key))
+            .chain(takes_highest_id.then(|| self.highest_ids_record()))
+            .collect()
+    }
+
+    fn highest_ids_record(&self) -> Record {
+        let all = Value::from_iter(self.highest_ids.iter().map(|(context, id)| (context, *id)));
+        self.put(&Key::HighestIds, &json!({ "highestIds": all }))
+    }
+}

@@ -1,0 +1,19 @@
+//! What the registry knows and decides; pure.
+//!
+//! **Invariants:** a [`State`] changes by `apply` alone, live and on replay. A decision is records and an answer, and
+//! holds for the state that it was made on: the store appends it to exactly that, or not at all. What is decided reads
+//! the same before and after the topic is compacted.
+
+mod compatibility;
+mod content;
+mod deletion;
+mod desk;
+mod record;
+mod registration;
+mod settings;
+mod subjects;
+
+pub use self::content::Submission;
+pub use self::desk::{Decision, Desk, Parsed};
+pub use self::record::Record;
+pub use self::subjects::{Shown, State, Version, Wanted};

@@ -1,0 +1,146 @@
+//! The topic as a whole: whether it is fit for schemas, how it is made, and whether another kind of registry writes it.
+
+use std::sync::Arc;
+
+use klamm_client::admin::{ConfigKind, ConfigResource, Each, TopicDescription};
+use klamm_client::wire::Runtime;
+use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition};
+
+use crate::error::{Code, Error};
+
+const COPIES_MAX: usize = 3;
+/// A broker that has fallen silent is given up in time to ask its successor within the same request.
+const CALL_MS_MAX: u64 = 6_000;
+const REQUEST_MS_MAX: u64 = 5_000;
+const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// Of the group in which Confluent's registries and Karapace elect their writer.
+const PROTOCOL_TYPE: &str = "sr";
+
+#[derive(Clone)]
+pub struct Topic {
+    pub name: String,
+    pub group: String,
+    pub cluster: Bootstrap,
+    pub runtime: Arc<dyn Runtime>,
+}
+
+/// Why the topic was not read or written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    #[error("the topic of the schemas: {0}")]
+    Cluster(#[from] klamm_client::Error),
+    #[error("the topic of the schemas has a new leader")]
+    Moved,
+    /// Nothing is served until somebody mends it.
+    #[error("{0}")]
+    Unfit(String),
+    #[error(transparent)]
+    Refused(#[from] Error),
+}
+
+impl Fault {
+    pub fn can_pass(&self) -> bool {
+        matches!(self, Self::Cluster(error) if error.class() == Class::Retriable) || *self == Self::Moved
+    }
+}
+
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::Refused(error) => error,
+            other => Code::StoreFailed.because(other),
+        }
+    }
+}
+
+impl Topic {
+    pub(super) fn partition(&self) -> TopicPartition {
+        TopicPartition::new(&self.name, 0)
+    }
+
+    /// Connects at the first need.
+    pub(super) async fn admin(&self, known: &mut Option<Admin>) -> Result<Admin, Fault> {
+        if let Some(admin) = known {
+            return Ok(admin.clone());
+        }
+        let to = self
+            .cluster
+            .clone()
+            .set("client.id", "klamm-registry")
+            .set("isolation.level", "read_uncommitted");
+        let to = to.set("default.api.timeout.ms", CALL_MS_MAX).set("request.timeout.ms", REQUEST_MS_MAX);
+        let to = to
+            .set("socket.connection.setup.timeout.ms", REQUEST_MS_MAX / 2)
+            .set("socket.connection.setup.timeout.max.ms", REQUEST_MS_MAX);
+        Ok(known.insert(Admin::connect(to).await?).clone())
+    }
+
+    pub(super) async fn pause(&self, ms: u64) {
+        self.runtime.sleep_until(self.runtime.mono().plus_ms(ms)).await;
+    }
+
+    /// Its id, if it is there.
+    pub(super) async fn id(&self, admin: &Admin) -> Result<Option<String>, Fault> {
+        let name = &self.name;
+        match described(admin, name).await? {
+            Some(topic) if topic.partitions.len() > 1 => Err(Fault::Unfit(format!(
+                "{name} has {} partitions and must have one. If it holds nothing that you need: klamm topic delete {name}; \
+                 else name another topic in klamm.registry.topic",
+                topic.partitions.len()
+            ))),
+            topic => Ok(topic.map(|topic| topic.id)),
+        }
+    }
+
+    pub(super) async fn check_policy(&self, admin: &Admin) -> Result<(), Fault> {
+        let name = &self.name;
+        let configs = admin.describe_configs([ConfigResource::new(ConfigKind::Topic, name)]).await?.one()?;
+        match configs.get("cleanup.policy").and_then(|entry| entry.value.as_deref()).unwrap_or_default() {
+            "compact" => Ok(()),
+            policy => Err(Fault::Unfit(format!(
+                "{name} has cleanup.policy={policy}, by which schemas would be lost. To mend it: \
+                 klamm config set topic {name} cleanup.policy=compact"
+            ))),
+        }
+    }
+
+    pub(super) async fn create(&self, admin: &Admin) -> Result<(), Fault> {
+        let copies = admin.describe_cluster().await?.brokers.len().clamp(1, COPIES_MAX);
+        let topic = NewTopic::new(&self.name).partitions(1).replication_factor(copies as i16);
+        let topic = topic.config("cleanup.policy", "compact").config("unclean.leader.election.enable", false);
+        match admin.create_topics([topic]).await?.one() {
+            Err(error) if error.code() != Some(ErrorCode::TOPIC_ALREADY_EXISTS) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Other kinds of registry append without a condition, so beside one of them nothing is written.
+    pub(super) async fn check_alone(&self, admin: &Admin) -> Result<(), Fault> {
+        // To ask for a group would make that topic.
+        if matches!(described(admin, OFFSETS_TOPIC).await, Ok(None)) {
+            return Ok(());
+        }
+        let members = match admin.describe_groups([&self.group]).await.and_then(Each::one) {
+            Err(error) if error.code() == Some(ErrorCode::GROUP_ID_NOT_FOUND) => return Ok(()),
+            group => group?.members,
+        };
+        let Some(member) = members.first() else { return Ok(()) };
+        let groups = admin.list_groups().await?.successes();
+        if groups.values().flatten().any(|it| it.group_id == self.group && it.protocol_type != PROTOCOL_TYPE)
+        {
+            return Ok(());
+        }
+        Err(Fault::Refused(Code::NotPermitted.because(format!(
+            "this registry only reads while another is alive: the group {} has a member at {}",
+            self.group,
+            member.host.trim_start_matches('/')
+        ))))
+    }
+}
+
+async fn described(admin: &Admin, name: &str) -> Result<Option<TopicDescription>, klamm_client::Error> {
+    match admin.describe_topics([name]).await?.one() {
+        Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => Ok(None),
+        topic => topic.map(Some),
+    }
+}

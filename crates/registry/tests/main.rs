@@ -1,0 +1,6 @@
+//! The registry from outside: over a topic in memory, and over a broker in this process.
+
+mod remote;
+mod routes;
+mod served;
+mod takeover;

@@ -1,0 +1,75 @@
+//! The client, against the registry and against stand-ins.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use klamm_client::Properties;
+use klamm_registry::Remote;
+use klamm_schema::SchemaId;
+use klamm_testing::Cluster;
+
+use crate::served::{converse, registry};
+
+#[tokio::test]
+async fn a_record_is_read_by_its_schema_with_the_references_of_its_context() {
+    let cluster = Cluster::start().await;
+    let router = registry(&cluster).router();
+    let script = r#"
+        POST /subjects/:.c:a%2Fb/versions {"schema":<A>} => {"id":1}
+        POST /subjects/:.c:t-key/versions {"schema":<USER>,"references":[{"name":"R","subject":"a/b","version":1}]} => {"id":2}
+    "#;
+    converse(&router, script).await;
+    let remote = Remote::within(router);
+    assert_eq!(remote.latest(":.c:t-key").await.unwrap().0, SchemaId::Id(2));
+    assert_eq!(remote.latest("none").await.err().unwrap().code(), Some(40401));
+    let guid =
+        remote.call("GET", "/schemas/ids/2", None).await.unwrap()["guid"].as_str().unwrap().replace('-', "");
+    let header = SchemaId::Guid(u128::from_str_radix(&guid, 16).unwrap().to_be_bytes()).prefix();
+    for (header, data) in [(None, &[0, 0, 0, 0, 2, 14][..]), (Some(&header[..]), &[14])] {
+        assert_eq!(remote.decode("t", true, header, data).await.unwrap().unwrap().json, r#"{"r":{"a":7}}"#);
+    }
+    assert!(remote.decode("t", true, None, b"plain text").await.is_none());
+}
+
+#[tokio::test]
+async fn records_that_only_look_framed_cost_few_requests() {
+    for (status, count_max) in [(StatusCode::NOT_FOUND, 64), (StatusCode::BAD_GATEWAY, 2)] {
+        let count = Arc::new(AtomicUsize::new(0));
+        let counting = count.clone();
+        let remote = Remote::within(
+            Router::new()
+                .fallback(async move || (status, counting.fetch_add(1, Ordering::Relaxed).to_string())),
+        );
+        for id in 0..10_000 {
+            assert!(remote.decode("t", false, None, &SchemaId::Id(id).prefix()).await.unwrap().is_err());
+        }
+        assert!(count.load(Ordering::Relaxed) <= count_max, "{count:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_next_url_is_tried_and_each_login_goes_where_it_belongs() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let echo = async |request: Request| {
+        let status =
+            if request.uri().path().starts_with("/down") { StatusCode::BAD_GATEWAY } else { StatusCode::OK };
+        (
+            status,
+            format!("{} {:?}", request.uri(), Vec::from_iter(request.headers().get_all("authorization"))),
+        )
+    };
+    tokio::spawn(axum::serve(listener, Router::new().fallback(echo)).into_future());
+    let token = Properties::new().set("schema.registry.bearer.auth.token", "T");
+    let at = |urls: String| Remote::at(&urls, &token).unwrap();
+    for (remote, expected) in [
+        (at(format!("http://a:b@{address}/down, http://{address}/up/")), r#"/up/x ["Bearer T"]"#),
+        (at(format!("http://a:%40@{address}")), r#"/x ["Basic YTpA"]"#),
+        (at(format!("http://a:b@{address}")).as_caller(None, Default::default()), "/x []"),
+    ] {
+        assert_eq!(remote.call("GET", "/x", None).await.unwrap(), expected);
+    }
+}

@@ -1,0 +1,97 @@
+//! Routes and codes, as the conversations of `routes.txt`.
+
+use klamm_registry::Rehearsal;
+use serde_json::{Value, json};
+
+pub fn schema(name: &str) -> String {
+    let record = |name, fields: &str| format!(r#"{{"type":"record","name":"{name}","fields":[{fields}]}}"#);
+    match name {
+        "A" => record("R", r#"{"name":"a","type":"int"}"#),
+        "A_SORTED" => {
+            r#"{"fields": [{"name": "a", "type": "int"}], "name": "R", "type": "record"}"#.to_owned()
+        }
+        "B" => record("R", r#"{"name":"a","type":"int"},{"name":"b","type":"int","default":0}"#),
+        "C" => record("R", r#"{"name":"a","type":"int"},{"name":"b","type":"int"}"#),
+        "D" => record("R", ""),
+        "WRONG_DEFAULT" => record("R", r#"{"name":"a","type":"int","default":null}"#),
+        "USER" => record("U", r#"{"name":"r","type":"R"}"#),
+        "RESOLVED" => record("U", &format!(r#"{{"name":"r","type":{}}}"#, schema("A"))),
+        "OPEN" => r#"{"type":"object","properties":{"a":{"type":"string"}}}"#.to_owned(),
+        _ => panic!("no schema {name}"),
+    }
+}
+
+/// With the schema in place of each `<NAME>`.
+pub fn filled(text: &str) -> String {
+    let part = |(index, part): (usize, &str)| {
+        if index % 2 == 0 { part.to_owned() } else { json!(schema(part)).to_string() }
+    };
+    text.split(['<', '>']).enumerate().map(part).collect()
+}
+
+pub struct Line<'a> {
+    pub method: &'a str,
+    pub target: &'a str,
+    pub body: Option<Value>,
+    expected: &'a str,
+}
+
+impl Line<'_> {
+    pub fn all(script: &str) -> impl Iterator<Item = Line<'_>> {
+        script.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
+            let (request, expected) = line.split_once(" => ").unwrap();
+            let mut words = request.splitn(3, ' ');
+            let (method, target) = (words.next().unwrap(), words.next().unwrap());
+            Line { method, target, body: words.next().map(|body| filled(body).parse().unwrap()), expected }
+        })
+    }
+
+    pub fn check(&self, answer: &Value) {
+        let Self { method, target, body, expected } = self;
+        let fits = match expected.strip_prefix('!').map(|error| error.split_once(' ').unwrap_or((error, "")))
+        {
+            Some((code, words)) => {
+                answer["error_code"].as_u64() == code.parse().ok()
+                    && answer["message"].as_str().unwrap().contains(words)
+            }
+            None => *answer == filled(expected).parse::<Value>().unwrap(),
+        };
+        assert!(fits, "{method} {target} {}: not {expected}, but {answer}", json!(body));
+    }
+
+    pub fn rehearse(&self, registry: &mut Rehearsal) {
+        let (method, takes_all) = (self.method.trim_start_matches('+'), self.method.starts_with('+'));
+        self.check(&registry.call(method, self.target, json!(self.body), takes_all));
+    }
+}
+
+#[test]
+fn all_answer_as_written_also_with_a_compaction_and_a_start_before_each() {
+    for script in include_str!("routes.txt").split("\n\n") {
+        let (mut steady, mut restarted) = (Rehearsal::default(), Rehearsal::default());
+        for line in Line::all(script) {
+            line.rehearse(&mut steady);
+            line.rehearse(&mut restarted);
+            restarted = restarted.compacted();
+        }
+    }
+}
+
+#[test]
+fn references_end_at_a_hundred_and_in_circles() {
+    let body = |number: i32, to: i32| {
+        let references = json!([{ "name": format!("F{to}"), "subject": format!("s{to}"), "version": 1 }]);
+        json!({ "schema": format!(r#"{{"type":"fixed","name":"F{number}","size":1}}"#), "references": (to > 0).then_some(references) })
+    };
+    let mut registry = Rehearsal::default();
+    for (number, to) in (1..=101).map(|number| (number, number - 1)).chain([(201, 202), (202, 201)]) {
+        let (key, mut value) =
+            (json!({ "keytype": "SCHEMA", "subject": format!("s{number}"), "version": 1 }), body(number, to));
+        value["id"] = number.into();
+        registry.append(key.to_string().as_bytes(), Some(value.to_string().as_bytes()));
+    }
+    for (to, words) in [(101, "100 deep"), (201, "back to itself"), (100, r#"{"id":203}"#)] {
+        let answer = registry.call("POST", "/subjects/new/versions", body(0, to), false).to_string();
+        assert!(answer.contains(words), "{answer}");
+    }
+}
