@@ -2,7 +2,8 @@
 //!
 //! The lag monitor has no password. It is a principal that no login gives here, and reaches the other nodes as this node does;
 //! that login may do anything, so only requests that read get through. A visitor of an HTTP port logs in by themselves
-//! everywhere, and nothing of this node's identity goes with them.
+//! everywhere, and nothing of this node's identity goes with them. The schema registry goes the monitor's way, with the
+//! requests that its topic needs.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use klamm_host::{Host, Interest, OutPart, OutQueue, RealHost, Transport};
 use klamm_protocol::api_key::ApiKey;
+use klamm_security::acl::Asker;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::watch;
 
@@ -31,6 +33,19 @@ const READING: [ApiKey; 10] = [
     ApiKey::ConsumerGroupDescribe,
     ApiKey::OffsetFetch,
 ];
+const KEEPING_SCHEMAS: [ApiKey; 11] = [
+    ApiKey::ApiVersions,
+    ApiKey::Metadata,
+    ApiKey::ListOffsets,
+    ApiKey::Fetch,
+    ApiKey::Produce,
+    ApiKey::CreateTopics,
+    ApiKey::DescribeConfigs,
+    ApiKey::FindCoordinator,
+    ApiKey::ListGroups,
+    ApiKey::DescribeGroups,
+    ApiKey::ConsumerGroupDescribe,
+];
 const PIECE_BYTES: usize = 32 << 10;
 const CONNECT_MS_MAX: u64 = 10_000;
 
@@ -50,6 +65,16 @@ impl MonitorDoor {
     /// # Errors
     /// Another node cannot be reached, or does not let this one in.
     pub async fn open(self, name: String, port: u16) -> io::Result<DuplexStream> {
+        self.open_as(Asker::MONITOR, &READING, name, port).await
+    }
+
+    async fn open_as(
+        self,
+        principal: &'static str,
+        only: &'static [ApiKey],
+        name: String,
+        port: u16,
+    ) -> io::Result<DuplexStream> {
         let (Self { broker, stop }, (near, far)) = (self, tokio::io::duplex(PIECE_BYTES));
         let (config, host) = (&broker.config, &broker.host);
         let listener = &config
@@ -62,9 +87,9 @@ impl MonitorDoor {
             let (outer, inner) = RealHost::pair()?;
             host.spawn(
                 "connection",
-                connection::serve_monitor(broker.clone(), inner, listener.as_str().into(), stop),
+                connection::serve_within(principal, broker.clone(), inner, listener.as_str().into(), stop),
             );
-            host.spawn("monitor", async { drop(relay(far, outer, Some(&READING)).await) });
+            host.spawn("monitor", async { drop(relay(far, outer, Some(only)).await) });
         } else {
             let peer = within(
                 host,
@@ -73,9 +98,23 @@ impl MonitorDoor {
             )
             .await
             .map_err(io::Error::other)?;
-            host.spawn("monitor", async { drop(relay(far, peer.into_transport(), Some(&READING)).await) });
+            host.spawn("monitor", async { drop(relay(far, peer.into_transport(), Some(only)).await) });
         }
         Ok(near)
+    }
+}
+
+/// The same for the schema registry.
+#[derive(Clone)]
+pub struct RegistryDoor(pub(crate) MonitorDoor);
+
+impl RegistryDoor {
+    /// As [`MonitorDoor::open`].
+    ///
+    /// # Errors
+    /// Another node cannot be reached, or does not let this one in.
+    pub async fn open(self, name: String, port: u16) -> io::Result<DuplexStream> {
+        self.0.open_as(Asker::REGISTRY, &KEEPING_SCHEMAS, name, port).await
     }
 }
 

@@ -41,7 +41,7 @@ mod transactions;
 
 pub use boot::{Progress, RunningController, StartError, new_cluster_id};
 pub use broker::Broker;
-pub use doors::{MonitorDoor, VisitorDoor};
+pub use doors::{MonitorDoor, RegistryDoor, VisitorDoor};
 pub use klamm_host as host;
 pub use metadata::{member::observe, observed::Observed};
 pub use node::Running;

@@ -20,7 +20,7 @@ use crate::brokers::Brokers;
 use crate::config::BrokerConfig;
 use crate::directories::moving;
 use crate::directories::watching;
-use crate::doors::{MonitorDoor, VisitorDoor};
+use crate::doors::{MonitorDoor, RegistryDoor, VisitorDoor};
 use crate::fetch_sessions::FetchSessions;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
@@ -191,6 +191,12 @@ impl Running<RealHost> {
     #[must_use]
     pub fn monitor_door(&self) -> MonitorDoor {
         MonitorDoor { broker: self.broker.clone(), stop: self.stop.subscribe() }
+    }
+
+    /// For the schema registry in this process.
+    #[must_use]
+    pub fn registry_door(&self) -> RegistryDoor {
+        RegistryDoor(self.monitor_door())
     }
 
     /// For users of the HTTP ports, who log in as on that listener; `None` if it is not open here.

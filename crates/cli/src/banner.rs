@@ -14,6 +14,8 @@ pub struct Banner<'a> {
     pub http: Option<SocketAddr>,
     /// Where the lag monitor answers, or why it does not.
     pub lag: Option<String>,
+    /// The same of the schema registry.
+    pub registry: &'a str,
     pub log_dirs: &'a [String],
     pub durability: Durability,
     pub start_ms: u128,
@@ -57,6 +59,7 @@ impl Banner<'_> {
             None => line("http", "off"),
         }
         self.lag.iter().for_each(|lag| line("lag", lag));
+        line("registry", self.registry);
         line("data", &self.log_dirs.join(", "));
         line(
             "durability",
@@ -100,6 +103,7 @@ mod tests {
             node_id: 1,
             listeners: &listeners,
             http: Some("127.0.0.1:8080".parse().unwrap()),
+            registry: "off",
             log_dirs: &["/data".to_owned()],
             durability: Durability::Flushed,
             start_ms: 12,

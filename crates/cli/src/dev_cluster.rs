@@ -29,6 +29,7 @@ struct Node {
     number: usize,
     port: u16,
     http_port: u16,
+    registry_port: u16,
     controller_port: u16,
     data: PathBuf,
 }
@@ -64,7 +65,14 @@ fn plan(count: usize, data: &Path) -> anyhow::Result<Vec<Node>> {
     let node = |(index, (port, http_port)): (usize, (u16, u16))| {
         let number = index + 1;
         let data = data.join(format!("node-{number}"));
-        Ok(Node { number, port, http_port, controller_port: free(behind)?, data })
+        Ok(Node {
+            number,
+            port,
+            http_port,
+            registry_port: free(FIRST_HTTP_PORT)?,
+            controller_port: free(behind)?,
+            data,
+        })
     };
     ports.into_iter().zip(http_ports).enumerate().map(node).collect()
 }
@@ -87,7 +95,7 @@ async fn serve(nodes: &[Node], set: &[String], cluster_id: &str) -> anyhow::Resu
         wait_until_it_serves(child).await.with_context(|| format!("node {} does not start", node.number))?;
     }
     let pids = running.iter().map(|child| child.id().unwrap_or(0));
-    let text = banner(nodes, pids, cluster_id, started.elapsed());
+    let text = banner(nodes, set, pids, cluster_id, started.elapsed());
     // Nobody may be reading; the cluster serves all the same.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
@@ -143,7 +151,8 @@ fn start(node: &Node, nodes: &[Node], set: &[String], cluster_id: &str) -> anyho
     command.args(["serve", "--cluster-id", cluster_id]);
     // Topics that clients create by using them outlive a node, too.
     let defaults = ["default.replication.factor=3", "min.insync.replicas=2"].map(str::to_owned);
-    for property in defaults.iter().chain(set).chain(&own) {
+    let registry = format!("klamm.registry.listener=127.0.0.1:{}", node.registry_port);
+    for property in defaults.iter().chain([&registry]).chain(set).chain(&own) {
         command.args(["--set", property]);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
@@ -172,7 +181,13 @@ async fn first_end(running: &mut [Child]) -> (usize, String) {
     }
 }
 
-fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, took: Duration) -> String {
+fn banner(
+    nodes: &[Node],
+    set: &[String],
+    pids: impl Iterator<Item = u32>,
+    cluster_id: &str,
+    took: Duration,
+) -> String {
     let mut text = format!(
         "klamm {}: a cluster of {} nodes for trying out, {cluster_id}, after {} ms\n",
         env!("CARGO_PKG_VERSION"),
@@ -188,6 +203,11 @@ fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, too
             data.display()
         );
     }
+    if !set.iter().any(|property| property.starts_with("klamm.registry.listener")) {
+        let urls: Vec<_> =
+            nodes.iter().map(|node| format!("http://127.0.0.1:{}", node.registry_port)).collect();
+        let _ = writeln!(text, "  registry {}", urls.join(","));
+    }
     let all: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
     let _ = writeln!(text, "  try      {} cluster describe -b {}", crate::banner::program(), all.join(","));
     let _ = writeln!(text, "           kill -9 one of the processes: the others go on, and it comes back");
@@ -202,8 +222,10 @@ mod tests {
     #[test]
     fn no_two_nodes_share_a_port_or_a_directory() {
         let nodes = plan(3, Path::new("data")).unwrap();
-        let ports = nodes.iter().flat_map(|node| [node.port, node.http_port, node.controller_port]);
-        assert_eq!(ports.collect::<std::collections::BTreeSet<_>>().len(), 9);
+        let ports = nodes
+            .iter()
+            .flat_map(|node| [node.port, node.http_port, node.registry_port, node.controller_port]);
+        assert_eq!(ports.collect::<std::collections::BTreeSet<_>>().len(), 12);
         assert_eq!(nodes[2].data, Path::new("data/node-3"));
     }
 }

@@ -46,6 +46,8 @@ pub struct HttpPort {
     wanted: HostPort,
     /// Another port will do.
     is_default: bool,
+    /// Further ones wait; counts from the first `serve`.
+    pub connections_max: usize,
 }
 
 impl HttpPort {
@@ -84,6 +86,7 @@ impl HttpPort {
             routes: watch::Sender::default(),
             wanted,
             is_default,
+            connections_max: CONNECTIONS_MAX,
         })
     }
 
@@ -103,13 +106,18 @@ impl HttpPort {
         };
         let listener = listener.with_context(|| hint(wanted))?;
         self.address = listener.local_addr().context("cannot read the HTTP port's address")?;
-        tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone()));
+        tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone(), self.connections_max));
         Ok(self.address)
     }
 }
 
-async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: Rules) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+async fn accept(
+    listener: TcpListener,
+    routes: watch::Receiver<Router>,
+    rules: Rules,
+    connections_max: usize,
+) {
+    let places = Arc::new(Semaphore::new(connections_max));
     loop {
         let Ok(place) = places.clone().acquire_owned().await else { return };
         match listener.accept().await {

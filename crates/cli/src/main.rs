@@ -9,6 +9,7 @@ mod http_port;
 mod manual;
 mod memory;
 mod notify;
+mod registry;
 mod secure;
 mod serve;
 mod visitors;
@@ -37,6 +38,8 @@ enum Command {
     Config(configuration::ConfigCommand),
     /// Watch the lag of any Kafka, without a broker of ours: Prometheus, Burrow's API, webhooks.
     Console(console::ConsoleArgs),
+    /// Serve the schema registry for any Kafka, without a broker of ours.
+    Registry(registry::RegistryArgs),
     /// Make links in a directory by which this binary is kafka-topics.sh and Kafka's other tools.
     Links { directory: PathBuf },
     /// Print the script that completes these commands: source <(klamm completion bash)
@@ -65,6 +68,7 @@ fn main() -> ExitCode {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),
+        Command::Registry(args) => registry::run(args),
         Command::Links { directory } => klamm_commands::kafka::links(&directory).map(|()| ExitCode::SUCCESS),
         Command::Client(command) => Ok(command.run()),
         Command::Completion { shell } => Ok(manual::completion(Cli::command(), shell)),

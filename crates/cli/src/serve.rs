@@ -19,7 +19,7 @@ use crate::banner::Banner;
 use crate::http_port::HttpPort;
 use crate::secure::Secure;
 use crate::visitors::Visitors;
-use crate::{configuration, console, dev_cluster, notify};
+use crate::{configuration, console, dev_cluster, notify, registry};
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -98,6 +98,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
     if !config.is_broker {
         return serve_controller(&config, http_port, &progress, [terminate, interrupt], started).await;
     }
+    let registry = registry::Planned::of(&config, &visitors.rules).await?;
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let is_open = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
@@ -110,6 +111,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
             anyhow::bail!("stopped before it had joined the cluster")
         }
     };
+    let registry = registry.start(&running, visitors.door(&running)).await;
     let console = console.start(&running, http_port.as_ref().map(HttpPort::address))?;
     let http_address = match http_port {
         None => None,
@@ -137,6 +139,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         listeners: running.addresses(),
         http: http_address,
         lag: http_address.map(|address| console::where_it_is(&console, address)),
+        registry: &registry.line,
         log_dirs: &log_dirs,
         durability: running.durability(),
         start_ms: started.elapsed().as_millis(),
@@ -333,7 +336,7 @@ pub fn init_logging(format: LogFormat) -> anyhow::Result<()> {
 }
 
 /// A broker holds a file a segment and a socket a client: the soft limit is for shells.
-fn raise_open_files_limit() {
+pub fn raise_open_files_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })

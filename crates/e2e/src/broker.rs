@@ -24,6 +24,7 @@ pub struct Options {
     settings: Vec<(String, String)>,
     arguments: Vec<String>,
     has_default_http: bool,
+    has_default_registry: bool,
 }
 
 /// Where it listens and keeps its data.
@@ -41,13 +42,20 @@ impl Options {
             settings: Vec::new(),
             arguments: Vec::new(),
             has_default_http: false,
+            has_default_registry: false,
         }
     }
 
     /// A broker as a `server.properties` has it.
     pub fn of_file(properties: &Path) -> Self {
         let place = Place::File(properties.to_path_buf());
-        Self { place, settings: Vec::new(), arguments: Vec::new(), has_default_http: false }
+        Self {
+            place,
+            settings: Vec::new(),
+            arguments: Vec::new(),
+            has_default_http: false,
+            has_default_registry: false,
+        }
     }
 
     /// Listens on `port`, so that a restarted broker is found again by running clients.
@@ -63,6 +71,12 @@ impl Options {
     /// Says nothing about the HTTP port.
     pub fn default_http(mut self) -> Self {
         self.has_default_http = true;
+        self
+    }
+
+    /// Says nothing about the schema registry's port.
+    pub fn default_registry(mut self) -> Self {
+        self.has_default_registry = true;
         self
     }
 
@@ -94,6 +108,9 @@ impl Options {
         };
         if !self.has_default_http {
             set(HTTP_LISTENER.0, HTTP_LISTENER.1);
+        }
+        if !self.has_default_registry {
+            set("klamm.registry.listener", "127.0.0.1:0");
         }
         if let Place::Own { data, port } = &self.place {
             set("listeners", &format!("PLAINTEXT://127.0.0.1:{port}"));
@@ -222,6 +239,11 @@ impl Broker {
             self.output().lines().find(|line| words.iter().all(|word| line.contains(word))).map(str::to_owned)
         });
         line.unwrap_or_else(|| panic!("no line with all of {words:?} in:\n{}", self.output()))
+    }
+
+    /// The URL of its schema registry.
+    pub fn registry(&self) -> String {
+        self.line_with(&["  registry   http"]).replace("registry", "").trim().to_owned()
     }
 
     /// SIGKILL, and gone when this returns.

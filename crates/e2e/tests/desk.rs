@@ -80,6 +80,7 @@ impl Desk {
 
     pub fn try_sh(&self, script: &str) -> Finished {
         let mut bash = Command::new("bash");
+        bash.env("KAFKA_KLAMM_REGISTRY_LISTENER", "127.0.0.1:0");
         bash.current_dir(self.folder.path()).args([
             "-euo",
             "pipefail",

@@ -48,6 +48,10 @@ fn archive(package: &Path, folder: &Path) {
     let properties = unpacked.join("server.properties");
     change(&properties, &[("listeners=PLAINTEXT://127.0.0.1:9092", "listeners=PLAINTEXT://127.0.0.1:0")]);
     change(&properties, &[("#klamm.http.listener=127.0.0.1:8080", "klamm.http.listener=127.0.0.1:0")]);
+    change(
+        &properties,
+        &[("#klamm.registry.listener=127.0.0.1:8081", "klamm.registry.listener=127.0.0.1:0")],
+    );
     let mut command = Command::new("./klamm");
     command.args(["serve", "--config", "server.properties"]).current_dir(&unpacked);
     let broker = Broker::start(command);
@@ -70,6 +74,10 @@ fn debian_package(package: &Path, folder: &Path) {
     let records = folder.join("records").display().to_string();
     change(&properties, &[("listeners=PLAINTEXT://127.0.0.1:9092", "listeners=PLAINTEXT://127.0.0.1:0")]);
     change(&properties, &[("#klamm.http.listener=127.0.0.1:8080", "klamm.http.listener=127.0.0.1:0")]);
+    change(
+        &properties,
+        &[("#klamm.registry.listener=127.0.0.1:8081", "klamm.registry.listener=127.0.0.1:0")],
+    );
     change(&properties, &[("log.dirs=/var/lib/klamm", &format!("log.dirs={records}"))]);
 
     // As systemd starts it, but for the folder that everything lies in.
@@ -136,7 +144,9 @@ fn container_image(package: &Path, folder: &Path) {
     // What a user gives wins over what the image has.
     command.env("KAFKA_LISTENERS", "PLAINTEXT://127.0.0.1:0");
     command.env("KAFKA_ADVERTISED_LISTENERS", "PLAINTEXT://localhost:0");
-    command.env("KAFKA_KLAMM_HTTP_LISTENER", "127.0.0.1:0");
+    command
+        .env("KAFKA_KLAMM_HTTP_LISTENER", "127.0.0.1:0")
+        .env("KAFKA_KLAMM_REGISTRY_LISTENER", "127.0.0.1:0");
     command.env("KAFKA_LOG_DIRS", folder.join("records"));
     let broker = Broker::start(command);
     broker.takes_and_gives_a_record();

@@ -33,6 +33,8 @@ impl Asker {
     pub const ANONYMOUS: &str = "User:ANONYMOUS";
     /// The lag monitor in the broker's process, which may look at everything and change nothing. No login gives its type.
     pub const MONITOR: &str = "Klamm:monitor";
+    /// The schema registry in the broker's process, which may also create a topic and write to it.
+    pub const REGISTRY: &str = "Klamm:registry";
 
     /// `principal` at `ip`.
     #[must_use]
@@ -138,6 +140,13 @@ impl Authorizer {
             return matches!(operation, Operation::Describe | Operation::DescribeConfigs | Operation::Read)
                 .then_some(())
                 .ok_or(None);
+        }
+        if asker.principal == Asker::REGISTRY {
+            use Operation::{Create, Describe, DescribeConfigs, Read, Write};
+            let is_needed = operation == Describe
+                || kind == ResourceType::Topic && matches!(operation, DescribeConfigs | Read | Write)
+                || operation == Create;
+            return is_needed.then_some(()).ok_or(None);
         }
         if self.is_super_user(&asker.principal) {
             return Ok(());

@@ -102,14 +102,15 @@ pub(crate) async fn serve<H: Host>(
     drop(permits);
 }
 
-/// Serves the lag monitor of this process, which has no login and takes no client's place.
-pub(crate) async fn serve_monitor<H: Host>(
+/// Serves the lag monitor or the registry of this process, which has no login and takes no client's place.
+pub(crate) async fn serve_within<H: Host>(
+    principal: &str,
     broker: Arc<Broker<H>>,
     transport: H::Transport,
     listener_name: Arc<str>,
     stop: watch::Receiver<bool>,
 ) {
-    let context = Arc::new(ConnectionContext::new(broker, listener_name, Session::monitor()));
+    let context = Arc::new(ConnectionContext::new(broker, listener_name, Session::within(principal)));
     connection(Channel::plain(transport), context, stop).run().await;
 }
 

@@ -47,8 +47,8 @@ enum User {
 }
 
 impl Session {
-    pub(crate) fn monitor() -> Self {
-        Self { asker: Arc::new(Asker::new(Asker::MONITOR.to_owned(), [127, 0, 0, 1].into())), user: None }
+    pub(crate) fn within(principal: &str) -> Self {
+        Self { asker: Arc::new(Asker::new(principal.to_owned(), [127, 0, 0, 1].into())), user: None }
     }
 
     pub(crate) fn anonymous(ip: IpAddr) -> Self {

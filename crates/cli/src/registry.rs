@@ -1,0 +1,189 @@
+//! `klamm registry`, and the same within `klamm serve`.
+#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real runtimes")]
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use clap::Args;
+use klamm_broker::Running;
+use klamm_broker::config::{BrokerConfig, HostPort};
+use klamm_broker::host::RealHost;
+use klamm_client::Properties;
+use klamm_gate::{Admission, Door, Rules};
+use klamm_registry::{Registry, Settings};
+use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::http_port::HttpPort;
+use crate::visitors::through;
+
+const LISTENER: &str = "klamm.registry.listener";
+const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
+/// Each producer and consumer may keep one open.
+const CONNECTIONS_MAX: usize = 4096;
+
+/// Options of `klamm registry`.
+#[derive(Args)]
+pub struct RegistryArgs {
+    /// The cluster that keeps the schemas.
+    #[arg(short, long, value_name = "HOST:PORT", required_unless_present_any = ["command_config", "context"])]
+    bootstrap_server: Option<String>,
+    /// Its client.properties, with the registry's own login.
+    #[arg(long, value_name = "FILE")]
+    command_config: Option<PathBuf>,
+    /// The same from one of `klamm context list`.
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// Read klamm.registry.*, klamm.http.* and klamm.console.anonymous from FILE.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Set one of them, such as klamm.registry.listener=127.0.0.1:18081; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+/// The registry of a broker, before that runs.
+pub struct Planned {
+    settings: Settings,
+    /// Or why it is off.
+    listener: Result<Listener, String>,
+}
+
+/// The registry of a broker that runs.
+pub struct Started {
+    /// `None` where it is off.
+    pub registry: Option<Registry>,
+    /// For the banner: where it answers, or why it does not.
+    pub line: String,
+}
+
+struct Listener {
+    port: HttpPort,
+    is_default: bool,
+}
+
+/// Serves until a signal says otherwise.
+pub fn run(args: RegistryArgs) -> Result<ExitCode> {
+    crate::serve::init_logging(crate::serve::LogFormat::Text)?;
+    crate::serve::raise_open_files_limit();
+    let (given, cluster) = (args.given()?, args.cluster()?);
+    let settings = Settings::of(&given).map_err(|why| anyhow!(why))?;
+    let (rules, door) = (Rules::of(&given).map_err(|why| anyhow!(why))?, Door::to(&cluster)?);
+    tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
+        let (mut terminate, mut interrupt) =
+            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let listener = Listener::take(&given, &rules).await?;
+        if let Admission::Closed(why) = listener.port.port().admission(&door) {
+            bail!("the registry would be {why}");
+        }
+        let registry = Registry::new(settings, cluster.into(), door.clone());
+        registry.load().await?;
+        let line = listener.serve(&registry, &door).await?;
+        // Nobody may be reading; it goes on all the same.
+        let _ =
+            writeln!(io::stdout(), "klamm {} serves schemas\n  registry   {line}", env!("CARGO_PKG_VERSION"));
+        crate::serve::ended(&mut terminate, &mut interrupt).await;
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+impl RegistryArgs {
+    fn given(&self) -> Result<BTreeMap<String, String>> {
+        let file = self.config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
+        let set = self.set.iter().map(|text| text.split_once('=').context("--set wants KEY=VALUE"));
+        let known = [&[LISTENER][..], &Settings::KEYS, &Rules::KEYS].concat();
+        let checked = |pair: Result<(&str, &str)>| match pair? {
+            (key, value) if known.contains(&key.trim()) => Ok((key.trim().to_owned(), value.to_owned())),
+            (key, _) => bail!("{key} is no key of the registry; there are {}", known.join(", ")),
+        };
+        file.iter().map(Ok).chain(set).map(checked).collect()
+    }
+
+    fn cluster(&self) -> Result<Properties> {
+        let context = self.context.as_deref().map(klamm_commands::context_properties).transpose()?;
+        let file = self.command_config.as_ref().map(Properties::from_file).transpose()?;
+        let all = context.unwrap_or_default().and(&file.unwrap_or_default());
+        Ok(self.bootstrap_server.iter().fold(all, |all, address| all.set("bootstrap.servers", address)))
+    }
+}
+
+impl Planned {
+    /// Takes its port. Fails for a wrong key or a port that was asked for, so before anything is started.
+    pub async fn of(config: &BrokerConfig, rules: &Rules) -> Result<Self> {
+        let given = &config.layers.given;
+        let mut settings = Settings::of(given).map_err(|why| anyhow!(why))?;
+        settings.has_authorizer = config.has_authorizer;
+        let listener = match given.get(LISTENER) {
+            Some(address) if address.trim().is_empty() => Err("off".to_owned()),
+            Some(_) => Ok(Listener::take(given, rules).await?),
+            // A configuration from before there was a registry may have its own use for the port.
+            None if config.http_listener.as_ref().is_some_and(|it| it.port == 8081) => Err(taken()),
+            None => Listener::take(given, rules).await.map_err(|_| taken()),
+        };
+        Ok(Self { settings, listener })
+    }
+
+    /// On the broker's runtime. Nothing that is wrong with the registry stops the broker.
+    pub async fn start(self, running: &Running<RealHost>, visitors: Door) -> Started {
+        let listener = match self.listener {
+            Ok(listener) => listener,
+            Err(line) => return Started { registry: None, line },
+        };
+        let (door, is_default) = (running.registry_door(), listener.is_default);
+        let cluster = through(Handle::current(), move |name, port| door.clone().open(name, port));
+        let registry = Registry::new(self.settings, cluster, visitors.clone());
+        let line = match listener.serve(&registry, &visitors).await {
+            Ok(line) => line,
+            Err(_) if is_default => return Started { registry: None, line: taken() },
+            Err(error) => return Started { registry: None, line: format!("off: {error}") },
+        };
+        let loading = registry.clone();
+        tokio::spawn(async move {
+            if let Some(why) = loading.load().await.err().filter(|why| !why.can_pass) {
+                tracing::warn!("the schema registry does not serve: {why}");
+            }
+        });
+        Started { registry: Some(registry), line }
+    }
+}
+
+impl Listener {
+    async fn take(given: &BTreeMap<String, String>, rules: &Rules) -> Result<Self> {
+        let address = given.get(LISTENER).map(|address| address.trim());
+        let wanted = HostPort::parse(address.unwrap_or(DEFAULT_LISTENER))
+            .with_context(|| format!("{LISTENER}: write HOST:PORT"))?;
+        let mut port =
+            HttpPort::at(wanted.clone(), false, rules).await.map_err(|why| not_listening(wanted, &why))?;
+        port.connections_max = CONNECTIONS_MAX;
+        Ok(Self { port, is_default: address.is_none() })
+    }
+
+    /// Gives the banner's line.
+    async fn serve(mut self, registry: &Registry, door: &Door) -> Result<String> {
+        let port = self.port.port();
+        self.port
+            .serve(registry.router_at(port.clone()))
+            .await
+            .map_err(|why| not_listening(port.address, &why))?;
+        let url = format!("{}://{}", if port.rules.has_tls() { "https" } else { "http" }, port.address);
+        Ok(match port.admission(door) {
+            Admission::Closed(why) => why.to_owned(),
+            Admission::ReadOnly => format!("{url}, read-only by klamm.console.anonymous=read"),
+            Admission::Full => url,
+        })
+    }
+}
+
+fn not_listening(address: impl std::fmt::Display, why: &anyhow::Error) -> anyhow::Error {
+    anyhow!(
+        "the schema registry cannot listen on {address}: {}; use another port by --set {LISTENER}=HOST:PORT",
+        why.root_cause()
+    )
+}
+
+fn taken() -> String {
+    format!("off, as {DEFAULT_LISTENER} is taken; --set {LISTENER}=HOST:PORT names another port")
+}
