@@ -1,6 +1,7 @@
 //! `klamm consume`.
 //!
-//! **Invariant:** in a group, what is committed has been written to stdout, or was passed over by `--grep`.
+//! **Invariant:** in a group, what is committed has been written to stdout, passed over by `--grep`, or named as
+//! unreadable.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -14,8 +15,9 @@ use klamm_client::{
 };
 use tokio::time::Instant;
 
-use crate::exit::{interruption, wrong_use};
+use crate::exit::{interruption, told, wrong_use};
 use crate::format::{Fields, Format};
+use crate::schemas::{Formats, Schemas};
 use crate::session::{Options, Selection, Session, partitions_of, with_flags};
 use crate::spec::{self, Range, Spec};
 
@@ -25,6 +27,7 @@ Examples:
   klamm consume greetings --from-beginning -e      all that is there, then end
   klamm consume orders -o -10                      the last ten of each partition, then follow
   klamm consume orders -o @2h..@1h --grep o-17 -f '%p %o %k: %s\\n'
+  klamm consume orders --value-format avro         as JSON, by the schema that each record names
   klamm consume orders -g billing                  as a member of a group, which remembers";
 
 /// A first assignment may be empty while other members still give partitions up, which takes them a heartbeat or two.
@@ -80,6 +83,8 @@ pub struct Consume {
     #[arg(long, value_name = "LEVEL")]
     isolation_level: Option<String>,
     #[command(flatten)]
+    formats: Formats,
+    #[command(flatten)]
     pub(crate) options: Options,
 }
 
@@ -87,6 +92,7 @@ struct Reader {
     args: Consume,
     consumer: Consumer,
     format: Format,
+    schemas: Option<Schemas>,
     /// Without std's buffer, which looks for line ends.
     stdout: std::fs::File,
     text: Vec<u8>,
@@ -120,6 +126,7 @@ pub(crate) async fn run(mut args: Consume, session: &mut Session) -> Result<()> 
         .clone()
         .unwrap_or_else(|| Format::lines(args.key_separator.as_deref(), args.json || session.report.is_json));
     format.null = args.null.clone().map(String::into_bytes);
+    let schemas = args.formats.schemas(&properties)?;
     let (consumer, stdout) = (
         Consumer::builder(&properties).connect().await?,
         std::io::stdout().as_fd().try_clone_to_owned()?.into(),
@@ -129,6 +136,7 @@ pub(crate) async fn run(mut args: Consume, session: &mut Session) -> Result<()> 
         args,
         consumer,
         format,
+        schemas,
         stdout,
         text: Vec::new(),
         records_left,
@@ -181,7 +189,7 @@ impl Reader {
             let mut patience = None;
             match event {
                 Ok(None) => break,
-                Ok(Some(Event::Records(records))) => self.print(&records)?,
+                Ok(Some(Event::Records(records))) => self.print(&records, session).await?,
                 Ok(Some(Event::Assigned(new))) => {
                     self.place(new).await?;
                     let is_waiting = self.args.group.is_some() && self.consumer.assignment().is_empty();
@@ -250,24 +258,42 @@ impl Reader {
         Ok(())
     }
 
-    fn print(&mut self, records: &Records) -> Result<()> {
-        let mut rest = records.iter();
+    async fn print(&mut self, records: &Records, session: &mut Session) -> Result<()> {
+        let (mut rest, mut failure) = (records.iter(), None);
         self.text.clear();
         while self.records_left > 0
             && let Some(record) = rest.next()
         {
-            let mut parts = [record.key(), record.value()]
-                .into_iter()
-                .chain(record.headers().map(|header| header.1))
-                .flatten();
+            let mut fields = fields(&record);
+            if let Some(schemas) = &self.schemas {
+                match schemas.decode(&mut fields).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(why)) => {
+                        let (partition, offset) = (record.topic_partition().clone(), record.offset());
+                        let error = Error::Record { partition, offset, reason: told(&why) };
+                        session.report.fail_in_stream(record.topic_partition(), &error);
+                        continue;
+                    }
+                    Err(error) => {
+                        failure = Some((record, error));
+                        break;
+                    }
+                }
+            }
+            let headers = fields.headers.iter().map(|header| &header.1);
+            let mut parts = [&fields.key, &fields.value].into_iter().chain(headers).flatten();
             if self.args.grep.as_ref().is_none_or(|grep| parts.any(|part| grep.is_match(part))) {
-                self.format.write(&fields(&record), &mut self.text);
+                self.format.write(&fields, &mut self.text);
                 self.records_left -= 1;
             }
         }
-        let written = self.stdout.write_all(&self.text);
-        unread(&mut self.consumer, if written.is_ok() { rest } else { records.iter() });
-        Ok(written?)
+        if let Err(error) = self.stdout.write_all(&self.text) {
+            unread(&mut self.consumer, records.iter());
+            return Err(error.into());
+        }
+        let (failed, error) = failure.unzip();
+        unread(&mut self.consumer, failed.into_iter().chain(rest));
+        error.map_or(Ok(()), Err)
     }
 }
 

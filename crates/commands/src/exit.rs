@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use klamm_client::Error;
+use klamm_registry::RemoteError;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) const FAILED: u8 = 1;
@@ -48,6 +49,13 @@ pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
                 | Error::Malformed { .. }
                 | Error::TimedOut { .. },
             ) => NOT_REACHED,
+            _ if matches!(
+                error.downcast_ref(),
+                Some(RemoteError::Unreachable(_) | RemoteError::Refused { code: 401 | 40101, .. })
+            ) =>
+            {
+                NOT_REACHED
+            }
             _ if error.is::<WrongUse>() => WRONG_USE,
             _ if error.is::<Interrupted>() => INTERRUPTED,
             _ => FAILED,

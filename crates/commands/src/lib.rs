@@ -20,6 +20,7 @@ mod moves;
 mod produce;
 mod quota;
 mod report;
+mod schemas;
 mod session;
 pub mod spec;
 mod topic;

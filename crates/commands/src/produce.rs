@@ -11,6 +11,7 @@ use klamm_client::{Delivery, Error, Producer, Properties, Record, Transaction};
 use crate::exit::{Interrupted, interruption, wrong_use};
 use crate::format::{Fields, Format};
 use crate::load::{Pace, rate};
+use crate::schemas::{Encoder, Formats, Sources};
 use crate::session::{Options, Session, key_value, with_flags};
 use crate::spec;
 
@@ -19,6 +20,7 @@ Examples:
   echo hello | klamm produce greetings
   klamm produce orders -K : orders.txt             each line KEY:VALUE
   klamm produce photos -f '%s' a.jpg b.jpg         each file one record
+  klamm produce orders --value-format avro         each line JSON, written by the schema of orders-value
   klamm consume a -o ..end --json | klamm produce b --json -p -1";
 
 const SIGNAL_DELAY_MAX: std::time::Duration = std::time::Duration::from_millis(200);
@@ -70,6 +72,10 @@ pub struct Produce {
     #[arg(long)]
     print: bool,
     #[command(flatten)]
+    formats: Formats,
+    #[command(flatten)]
+    sources: Sources,
+    #[command(flatten)]
     pub(crate) options: Options,
 }
 
@@ -81,6 +87,7 @@ enum Sink<'a> {
 struct Feeder<'a> {
     args: &'a Produce,
     format: Format,
+    encoders: Vec<Encoder>,
     /// With the index of the file and the number of the line.
     unsettled: VecDeque<((usize, u64), Delivery)>,
     pace: Pace,
@@ -118,9 +125,14 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         .unwrap_or(0_usize)
         .saturating_mul(6)
         .max(64 << 20);
+    let encoders = match args.formats.schemas(&properties)? {
+        Some(schemas) => schemas.encoders(&args.topic, &args.sources).await?,
+        None => Vec::new(),
+    };
     let mut feeder = Feeder {
         args: &args,
         format,
+        encoders,
         unsettled: VecDeque::new(),
         pace: Pace::new(args.rate),
         line_bytes_max,
@@ -211,8 +223,7 @@ impl Feeder<'_> {
             {
                 if !(self.args.json && rest[..count].trim_ascii().is_empty()) {
                     self.pace.next().await;
-                    let delivery =
-                        self.send(sink, &record).await.with_context(|| self.place((file, line)))?;
+                    let delivery = self.send(sink, record).await.with_context(|| self.place((file, line)))?;
                     self.unsettled.push_back(((file, line), delivery));
                 }
                 (rest, line) = (&rest[count..], line + 1);
@@ -238,21 +249,23 @@ impl Feeder<'_> {
         line.map(|line| Some((Fields::default(), line.len()))).ok_or_else(|| anyhow!(problem))
     }
 
-    async fn send(&self, sink: &Sink<'_>, fields: &Fields<'_>) -> Result<Delivery, Error> {
+    async fn send<'a>(&'a self, sink: &Sink<'_>, mut fields: Fields<'a>) -> Result<Delivery> {
         let Produce { topic, key, headers, partition, timestamp, .. } = self.args;
+        fields.key = fields.key.or(key.as_deref().map(|key| key.as_bytes().into()));
+        self.encoders.iter().try_for_each(|encoder| encoder.encode(&mut fields))?;
         let own = fields.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
         let headers: Vec<_> = own
             .chain(headers.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))))
             .collect();
         let record = Record::to(topic)
-            .key(fields.key.as_deref().or(key.as_deref().map(str::as_bytes)))
+            .key(fields.key.as_deref())
             .value(fields.value.as_deref())
             .partition(partition.or(fields.partition).filter(|it| *it != -1))
             .timestamp(timestamp.or(fields.timestamp).filter(|it| *it != -1))
             .headers(&headers);
         match sink {
-            Sink::Plain(producer) => producer.enqueue(record).await,
-            Sink::Transaction(transaction) => transaction.enqueue(record).await,
+            Sink::Plain(producer) => Ok(producer.enqueue(record).await?),
+            Sink::Transaction(transaction) => Ok(transaction.enqueue(record).await?),
         }
     }
 

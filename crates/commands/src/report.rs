@@ -59,6 +59,12 @@ impl Report {
             .push(json!({"name": name, "code": error.code().map(|code| code.to_string()), "error": text}));
     }
 
+    /// The same where failures may come without end: only the first is kept.
+    pub(crate) fn fail_in_stream(&mut self, name: impl Display, error: &klamm_client::Error) {
+        self.fail(name, error);
+        self.failed.truncate(1);
+    }
+
     /// A line for each item that was done, such as `created orders`; only these count as done, not the plan before them.
     pub(crate) fn done<K: Display + Ord, T>(&mut self, verb: &str, each: Each<K, T>) {
         let names: Vec<_> = self.sift(each).keys().map(ToString::to_string).collect();

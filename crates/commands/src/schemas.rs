@@ -1,0 +1,223 @@
+//! Keys and values by their schemas in a registry: JSON on our side of `klamm produce` and `klamm consume`, and in the
+//! topic what Confluent's serializers write.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use clap::{Args, ValueEnum};
+use klamm_client::Properties;
+use klamm_registry::Remote;
+use klamm_schema::{KEY_SCHEMA_ID_HEADER, Schema, SchemaId, SchemaType, VALUE_SCHEMA_ID_HEADER};
+use serde_json::{Value, json};
+
+use crate::exit::wrong_use;
+use crate::format::{Field, Fields};
+use crate::session::read_text;
+
+const HEADING: &str = "Schemas";
+const UNKNOWN_SUBJECT: u32 = 40401;
+
+#[derive(Args)]
+#[command(next_help_heading = HEADING)]
+pub struct Formats {
+    /// Values are of this kind in the topic, and JSON here.
+    #[arg(long, value_name = "KIND")]
+    value_format: Option<Kind>,
+    /// The same for keys.
+    #[arg(long, value_name = "KIND")]
+    key_format: Option<Kind>,
+    /// The schema registry [default: the property schema.registry.url; for 127.0.0.1:9092 http://127.0.0.1:8081]
+    #[arg(long, value_name = "URL")]
+    registry: Option<String>,
+}
+
+#[derive(Args)]
+#[command(next_help_heading = HEADING)]
+pub struct Sources {
+    /// Register this schema as TOPIC-value, and write by it [default: that subject's latest version]
+    #[arg(long, value_name = "FILE", requires = "value_format")]
+    value_schema: Option<PathBuf>,
+    /// Write by the schema with this id.
+    #[arg(long, value_name = "ID", requires = "value_format", conflicts_with = "value_schema")]
+    value_schema_id: Option<i32>,
+    /// Which message of a Protobuf schema [default: the first]
+    #[arg(long, value_name = "NAME", requires = "value_format")]
+    value_message: Option<String>,
+    /// As --value-schema, for keys and TOPIC-key.
+    #[arg(long, value_name = "FILE", requires = "key_format")]
+    key_schema: Option<PathBuf>,
+    /// As --value-schema-id.
+    #[arg(long, value_name = "ID", requires = "key_format", conflicts_with = "key_schema")]
+    key_schema_id: Option<i32>,
+    /// As --value-message.
+    #[arg(long, value_name = "NAME", requires = "key_format")]
+    key_message: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Kind {
+    Avro,
+    JsonSchema,
+    Protobuf,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Key,
+    Value,
+}
+
+/// The parts of records that have schemas, and their registry.
+pub(crate) struct Schemas {
+    registry: Remote,
+    parts: Vec<(Part, SchemaType)>,
+}
+
+/// Writes one part by one schema.
+pub(crate) struct Encoder {
+    part: Part,
+    id: SchemaId,
+    schema: Arc<Schema>,
+    message: Option<String>,
+}
+
+impl Formats {
+    /// `None` where all is plain bytes.
+    pub(crate) fn schemas(&self, properties: &Properties) -> Result<Option<Schemas>> {
+        let given = [(Part::Key, self.key_format), (Part::Value, self.value_format)];
+        let parts = Vec::from_iter(given.into_iter().filter_map(|(part, kind)| Some((part, kind?.into()))));
+        match (parts.is_empty(), &self.registry) {
+            (true, None) => return Ok(None),
+            (true, Some(_)) => return Err(wrong_use("--registry is for --value-format or --key-format")),
+            (false, _) => {}
+        }
+        // The ids of a registry on this machine mean nothing in another cluster.
+        let address = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));
+        let local =
+            matches!(address, Some("127.0.0.1:9092" | "localhost:9092")).then_some("http://127.0.0.1:8081");
+        let url = self.registry.as_deref().or(properties.get("schema.registry.url")).or(local);
+        let url = url.ok_or_else(|| {
+            wrong_use("say where the schemas are: --registry URL, or the property schema.registry.url")
+        })?;
+        Ok(Some(Schemas { registry: Remote::at(url, properties).map_err(wrong_use)?, parts }))
+    }
+}
+
+impl Schemas {
+    /// Puts JSON in the place of each part; a null stays one. An outer error is the registry's and may pass, an inner
+    /// one is the record's.
+    pub(crate) async fn decode(&self, record: &mut Fields<'_>) -> Result<Result<()>> {
+        for (part, wanted) in &self.parts {
+            let (name, subject, header) = (part.name(), part.subject(record.topic), part.take_header(record));
+            let Some(data) = part.of(record) else { continue };
+            let Some((id, payload)) = klamm_schema::split_record(header.as_deref(), data) else {
+                return Ok(Err(anyhow!("the {name} names no schema")));
+            };
+            let schema = match self.registry.schema(&subject, id).await {
+                Ok(schema) => schema,
+                Err(error) if error.code() == Some(40403) => return Ok(Err(error.into())),
+                Err(error) => return Err(error.into()),
+            };
+            match check_type(&schema, *wanted).and_then(|()| Ok(schema.decode(&payload)?)) {
+                Ok(json) => *data = json.into_bytes().into(),
+                Err(error) => return Ok(Err(error.context(format!("the {name}")))),
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    pub(crate) async fn encoders(&self, topic: &str, sources: &Sources) -> Result<Vec<Encoder>> {
+        let mut all = Vec::new();
+        for (part, wanted) in self.parts.iter().copied() {
+            let (name, subject) = (part.name(), part.subject(topic));
+            let (file, mut id, message) = match part {
+                Part::Key => (&sources.key_schema, sources.key_schema_id, sources.key_message.clone()),
+                Part::Value => {
+                    (&sources.value_schema, sources.value_schema_id, sources.value_message.clone())
+                }
+            };
+            if message.is_some() && wanted != SchemaType::Protobuf {
+                return Err(wrong_use(format!("--{name}-message is for --{name}-format protobuf")));
+            }
+            if let Some(file) = file {
+                let body = json!({ "schemaType": wanted.name(), "schema": read_text(file)? });
+                id = Some(self.register(&subject, body).await.with_context(|| file.display().to_string())?);
+            }
+            let (id, schema) = match id.map(SchemaId::Id) {
+                Some(id) => (id, self.registry.schema(&subject, id).await?),
+                None => match self.registry.latest(&subject).await {
+                    Err(error) if error.code() == Some(UNKNOWN_SUBJECT) => {
+                        bail!("{error}; --{name}-schema FILE registers a schema")
+                    }
+                    latest => latest?,
+                },
+            };
+            check_type(&schema, wanted).context(subject)?;
+            all.push(Encoder { part, id, schema, message });
+        }
+        Ok(all)
+    }
+
+    async fn register(&self, subject: &str, body: Value) -> Result<i32> {
+        let target = format!("/subjects/{}/versions", Remote::escaped(subject));
+        let answer = self.registry.call("POST", &target, Some(body)).await?;
+        answer["id"]
+            .as_i64()
+            .and_then(|id| id.try_into().ok())
+            .context("the schema registry's answer has no id")
+    }
+}
+
+impl Encoder {
+    /// A null stays one.
+    pub(crate) fn encode(&self, record: &mut Fields<'_>) -> Result<()> {
+        // Readers would believe it before the prefix.
+        self.part.take_header(record);
+        let Some(data) = self.part.of(record) else { return Ok(()) };
+        let payload = || anyhow::Ok(self.schema.encode(std::str::from_utf8(data)?, self.message.as_deref())?);
+        let payload =
+            payload().with_context(|| format!("the {} does not fit its schema", self.part.name()))?;
+        *data = [self.id.prefix(), payload].concat().into();
+        Ok(())
+    }
+}
+
+impl Part {
+    fn name(self) -> &'static str {
+        if self == Self::Key { "key" } else { "value" }
+    }
+
+    fn subject(self, topic: &str) -> String {
+        format!("{topic}-{}", self.name())
+    }
+
+    fn of<'a, 'b>(self, record: &'a mut Fields<'b>) -> &'a mut Field<'b> {
+        if self == Self::Key { &mut record.key } else { &mut record.value }
+    }
+
+    fn take_header<'a>(self, record: &mut Fields<'a>) -> Field<'a> {
+        let name = if self == Self::Key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER };
+        record.headers.extract_if(.., |header| header.0 == name.as_bytes()).last()?.1
+    }
+}
+
+impl From<Kind> for SchemaType {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Avro => Self::Avro,
+            Kind::JsonSchema => Self::Json,
+            Kind::Protobuf => Self::Protobuf,
+        }
+    }
+}
+
+fn check_type(schema: &Schema, wanted: SchemaType) -> Result<()> {
+    anyhow::ensure!(
+        schema.schema_type() == wanted,
+        "its schema is {}, not {}",
+        schema.schema_type().name(),
+        wanted.name()
+    );
+    Ok(())
+}
