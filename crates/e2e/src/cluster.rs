@@ -97,6 +97,15 @@ impl<'a> Cluster<'a> {
         self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect::<Vec<_>>().join(",")
     }
 
+    /// The URL of a node's schema registry, until its next start.
+    ///
+    /// # Panics
+    /// Unless Klamm runs there.
+    pub fn registry(&self, index: usize) -> String {
+        let Some(Running::Klamm(broker)) = &self.nodes[index].running else { panic!("no Klamm runs there") };
+        broker.registry()
+    }
+
     /// Starts what does not run, all at once, since each may wait for a majority; returns when all are in sync.
     ///
     /// # Panics

@@ -11,6 +11,7 @@ use std::time::Duration;
 pub const KAFKA_VERSION: &str = "4.4.0";
 /// The one before, whose directories open here as well.
 pub const KAFKA_VERSION_BEFORE: &str = "4.3.1";
+const AVRO_VERSION: &str = "1.12.1";
 
 /// A tool starts a virtual machine on a machine that is busy with other tests.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -47,6 +48,21 @@ impl Tools {
             fetch(&skip::need(name, "mvn")?, &home, version);
         }
         Some(Self { java, home })
+    }
+
+    /// Kafka's jars and Apache Avro's, or `None` as [`Tools::need`].
+    ///
+    /// # Panics
+    /// As [`Tools::need`].
+    pub fn class_path_with_avro(&self, name: &str) -> Option<String> {
+        let jar = self.home.join(format!("avro-{AVRO_VERSION}.jar"));
+        if !jar.exists() {
+            let mut mvn = Command::new(skip::need(name, "mvn")?);
+            mvn.args(["-q", "-B", "dependency:copy", "-DoutputDirectory=."]).current_dir(&self.home);
+            run(mvn.arg(format!("-Dartifact=org.apache.avro:avro:{AVRO_VERSION}")), b"", FETCH_TIMEOUT)
+                .success();
+        }
+        Some(format!("{}/libs/*:{}", self.home.display(), jar.display()))
     }
 
     /// A shell script that does what the distribution's script of the same name does: runs `class`.

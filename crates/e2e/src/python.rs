@@ -1,4 +1,4 @@
-//! kafka-python, a client written in Python alone, fetched once into an environment of its own.
+//! Clients in Python, each fetched once into an environment of its own.
 
 use crate::process::run;
 use crate::skip;
@@ -16,10 +16,18 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// # Panics
 /// When the package cannot be fetched, and with `CI=true` when Python is missing.
 pub fn need(name: &str) -> Option<PathBuf> {
+    need_with(name, &[KAFKA_PYTHON])
+}
+
+/// The same with other packages.
+///
+/// # Panics
+/// As [`need`].
+pub fn need_with(name: &str, packages: &[&str]) -> Option<PathBuf> {
     let python = skip::need(name, "python3")?;
     let cache =
         std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from).join(".cache/klamm-test");
-    let home = cache.join(KAFKA_PYTHON.replace("==", "-"));
+    let home = cache.join(packages.join("-").replace("==", "-").replace(['[', ']', ','], "-"));
     static FETCH: Mutex<()> = Mutex::new(());
     let _one_at_a_time = FETCH.lock().unwrap_or_else(PoisonError::into_inner);
     let marker = home.join("complete");
@@ -27,7 +35,7 @@ pub fn need(name: &str) -> Option<PathBuf> {
         std::fs::create_dir_all(&cache).expect("make the cache folder");
         run(Command::new(python).args(["-m", "venv", "--clear"]).arg(&home), b"", FETCH_TIMEOUT).success();
         let mut pip = Command::new(home.join("bin/pip"));
-        run(pip.args(["install", "--quiet", KAFKA_PYTHON]), b"", FETCH_TIMEOUT).success();
+        run(pip.args(["install", "--quiet"]).args(packages), b"", FETCH_TIMEOUT).success();
         std::fs::write(&marker, "").expect("note that the environment is complete");
     }
     Some(home.join("bin/python"))

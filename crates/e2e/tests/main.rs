@@ -22,5 +22,6 @@ mod observer;
 mod package;
 mod produce_and_consume;
 mod proof;
+mod registry;
 mod rights;
 mod security;
