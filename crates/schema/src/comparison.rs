@@ -42,16 +42,20 @@ const STEPS_MAX: usize = 50 * COMPARISONS_MAX;
 /// The walk went on to its end; what it found is in the [`Comparison`].
 pub(crate) type Walked = Result<(), TooComplex>;
 
+/// A type of the reader, one of the writer, and whether these have changed roles.
+type Pair = (usize, usize, bool);
+
 pub(crate) struct Comparison<'a, Language> {
     pub(crate) reader: &'a Language,
     pub(crate) writer: &'a Language,
     pub(crate) policy: Policy,
-    verdicts: BTreeMap<(usize, usize), Verdict>,
-    compatible_in_order: Vec<(usize, usize)>,
+    verdicts: BTreeMap<Pair, Verdict>,
+    compatible_in_order: Vec<Pair>,
     path: Vec<Cow<'a, str>>,
     found: Vec<Incompatibility>,
     failure_count: usize,
     is_trying: bool,
+    is_swapped: bool,
     depth: usize,
     comparison_count: usize,
     step_count: usize,
@@ -83,6 +87,7 @@ impl<'a, Language> Comparison<'a, Language> {
             found: Vec::new(),
             failure_count: 0,
             is_trying: false,
+            is_swapped: false,
             depth: 0,
             comparison_count: 0,
             step_count: 0,
@@ -94,24 +99,53 @@ impl<'a, Language> Comparison<'a, Language> {
     /// Has `compare` look at a type of the reader and one of the writer, unless the answer is known.
     pub(crate) fn pair(
         &mut self,
-        reader: usize,
-        writer: usize,
-        compare: fn(&mut Self, usize, usize) -> Walked,
+        (reader, writer): (usize, usize),
+        compare: impl FnOnce(&mut Self) -> Walked,
     ) -> Walked {
         self.spend(1)?;
-        if self.recall((reader, writer)) {
+        let pair = (reader, writer, self.is_swapped);
+        if self.recall(pair) {
             return Ok(());
         }
         self.comparison_count += 1;
-        if self.comparison_count > COMPARISONS_MAX || self.depth >= WALK_DEPTH_MAX {
+        if self.comparison_count > COMPARISONS_MAX {
             return Err(TooComplex);
         }
         let (failure_count, compatible_count) = (self.failure_count, self.compatible_in_order.len());
-        self.verdicts.insert((reader, writer), Verdict::Open);
+        self.verdicts.insert(pair, Verdict::Open);
+        self.deeper(compare)?;
+        self.remember(pair, self.failure_count == failure_count, compatible_count);
+        Ok(())
+    }
+
+    pub(crate) fn deeper(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Walked {
+        if self.depth >= WALK_DEPTH_MAX {
+            return Err(TooComplex);
+        }
         self.depth += 1;
-        compare(self, reader, writer)?;
+        walk(self)?;
         self.depth -= 1;
-        self.remember((reader, writer), self.failure_count == failure_count, compatible_count);
+        Ok(())
+    }
+
+    /// With the writer as the reader and the reader as the writer.
+    pub(crate) fn swapped<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
+        (self.reader, self.writer, self.is_swapped) = (self.writer, self.reader, !self.is_swapped);
+        let outcome = walk(self);
+        (self.reader, self.writer, self.is_swapped) = (self.writer, self.reader, !self.is_swapped);
+        outcome
+    }
+
+    /// Goes again a way that is known to fail, if the reasons are wanted.
+    pub(crate) fn explain(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Walked {
+        self.failure_count += 1;
+        if !self.is_trying {
+            walk(self)?;
+            // In a circle the second walk may take for granted what the first has refuted.
+            if self.found.is_empty() {
+                self.report("TYPE_CHANGED", "the reader does not take all that the writer may write");
+            }
+        }
         Ok(())
     }
 
@@ -148,6 +182,12 @@ impl<'a, Language> Comparison<'a, Language> {
         }
     }
 
+    pub(crate) fn report_below(&mut self, step: &'a str, rule: &'static str, description: impl fmt::Display) {
+        self.path.push(step.into());
+        self.report(rule, description);
+        self.path.pop();
+    }
+
     pub(crate) fn spend(&mut self, step_count: usize) -> Walked {
         self.step_count = self.step_count.saturating_add(step_count);
         if self.step_count > STEPS_MAX { Err(TooComplex) } else { Ok(()) }
@@ -157,7 +197,7 @@ impl<'a, Language> Comparison<'a, Language> {
         self.spend(1 + text.len() / BYTES_PER_STEP)
     }
 
-    fn recall(&mut self, pair: (usize, usize)) -> bool {
+    fn recall(&mut self, pair: Pair) -> bool {
         match self.verdicts.get_mut(&pair) {
             None => return false,
             Some(Verdict::Failed) if !self.is_trying => return false,
@@ -168,7 +208,7 @@ impl<'a, Language> Comparison<'a, Language> {
         true
     }
 
-    fn remember(&mut self, pair: (usize, usize), is_compatible: bool, compatible_count_before: usize) {
+    fn remember(&mut self, pair: Pair, is_compatible: bool, compatible_count_before: usize) {
         if is_compatible {
             self.verdicts.insert(pair, Verdict::Compatible);
             self.compatible_in_order.push(pair);

@@ -19,6 +19,8 @@ mod schema;
 
 mod avro;
 mod framing;
+mod json_schema;
+mod protobuf;
 
 mod comparison;
 mod json;

@@ -4,7 +4,9 @@ use crate::avro::{Avro, Form};
 use crate::comparison::{Incompatibility, Policy};
 use crate::error::{DecodeError, EncodeError, Fault, InvalidSchema, TooComplex};
 use crate::json;
+use crate::json_schema::JsonSchema;
 use crate::limits::TEXT_BYTES_MAX;
+use crate::protobuf::Protobuf;
 use crate::source::{Dependency, SchemaType, Validation};
 use std::fmt;
 use std::sync::OnceLock;
@@ -18,6 +20,8 @@ pub struct Schema {
 
 enum Language {
     Avro(Avro),
+    Json(JsonSchema),
+    Protobuf(Protobuf),
 }
 
 impl Schema {
@@ -42,7 +46,8 @@ impl Schema {
         }
         let language = match schema_type {
             SchemaType::Avro => Language::Avro(Avro::parse(text, dependencies, validation)?),
-            other => return Err(Fault::new(format_args!("{other} is not supported")).into()),
+            SchemaType::Json => Language::Json(JsonSchema::parse(text, dependencies, validation)?),
+            SchemaType::Protobuf => Language::Protobuf(Protobuf::parse(text, dependencies, validation)?),
         };
         let canonical = match &language {
             Language::Avro(avro) => {
@@ -51,7 +56,14 @@ impl Schema {
                 json::parse(&canonical)?;
                 canonical
             }
+            Language::Json(json) => json.canonical(),
+            Language::Protobuf(protobuf) => protobuf.canonical(),
         };
+        if canonical.len() > TEXT_BYTES_MAX {
+            return Err(
+                Fault::new(format_args!("more than {TEXT_BYTES_MAX} bytes when it is printed")).into()
+            );
+        }
         Ok(Self { language, canonical, structure_hash: OnceLock::new() })
     }
 
@@ -59,6 +71,8 @@ impl Schema {
     pub fn schema_type(&self) -> SchemaType {
         match self.language {
             Language::Avro(_) => SchemaType::Avro,
+            Language::Json(_) => SchemaType::Json,
+            Language::Protobuf(_) => SchemaType::Protobuf,
         }
     }
 
@@ -71,6 +85,8 @@ impl Schema {
     pub fn normalized(&self) -> String {
         match &self.language {
             Language::Avro(avro) => avro.print(Form::Normal),
+            Language::Json(json) => json.normalized(),
+            Language::Protobuf(protobuf) => protobuf.normalized(),
         }
     }
 
@@ -79,6 +95,7 @@ impl Schema {
     pub fn formatted(&self, format: &str) -> Option<String> {
         match (&self.language, format.to_ascii_lowercase().as_str()) {
             (Language::Avro(avro), "resolved") => Some(avro.print(Form::Resolved)),
+            (Language::Protobuf(protobuf), "serialized") => Some(protobuf.serialized()),
             _ => None,
         }
     }
@@ -104,6 +121,8 @@ impl Schema {
         match (&self.language, &writer.language) {
             _ if self.is_same_as(writer) => Ok(Vec::new()),
             (Language::Avro(reader), Language::Avro(writer)) => reader.reads(writer),
+            (Language::Json(reader), Language::Json(writer)) => reader.reads(writer, policy),
+            (Language::Protobuf(reader), Language::Protobuf(writer)) => reader.reads(writer),
             _ => Ok(vec![Incompatibility {
                 path: "/".to_owned(),
                 rule: "SCHEMA_TYPE_CHANGED",
@@ -121,6 +140,8 @@ impl Schema {
     pub fn field_names(&self) -> Vec<String> {
         match &self.language {
             Language::Avro(avro) => avro.field_names(),
+            Language::Json(json) => json.field_names(),
+            Language::Protobuf(protobuf) => protobuf.field_names(),
         }
     }
 
@@ -132,6 +153,8 @@ impl Schema {
     pub fn decode(&self, payload: &[u8]) -> Result<String, DecodeError> {
         Ok(match &self.language {
             Language::Avro(avro) => avro.decode(payload),
+            Language::Json(_) => JsonSchema::decode(payload),
+            Language::Protobuf(protobuf) => protobuf.decode(payload),
         }?)
     }
 
@@ -143,12 +166,16 @@ impl Schema {
     pub fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, EncodeError> {
         Ok(match &self.language {
             Language::Avro(avro) => avro.encode(json),
+            Language::Json(schema) => schema.encode(json),
+            Language::Protobuf(protobuf) => protobuf.encode(json, message),
         }?)
     }
 
     fn structure(&self) -> String {
         match &self.language {
             Language::Avro(avro) => avro.print(Form::Structure),
+            Language::Json(json) => json.structure(),
+            Language::Protobuf(protobuf) => protobuf.structure(),
         }
     }
 }

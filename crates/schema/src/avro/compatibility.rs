@@ -13,7 +13,7 @@ impl Avro {
 
 impl<'a> Comparison<'a, Avro> {
     fn types(&mut self, reader: TypeIndex, writer: TypeIndex) -> Walked {
-        self.pair(reader, writer, Self::compare)
+        self.pair((reader, writer), |this| this.compare(reader, writer))
     }
 
     fn compare(&mut self, reader_index: TypeIndex, writer_index: TypeIndex) -> Walked {

@@ -1,5 +1,6 @@
 //! The tree of a JSON text. Its depth is bounded by the reader, so that it may be walked by recursion.
 
+use super::decimal::Decimal;
 use super::write::Quoted;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -62,6 +63,18 @@ impl Json {
             if let Self::Object(object) = value {
                 object.members.sort_by(|left, right| left.0.cmp(&right.0));
                 object.indexes_by_name.sort_unstable();
+            }
+        });
+        self
+    }
+
+    /// With one spelling for equal numbers.
+    pub(crate) fn with_plain_numbers(mut self) -> Self {
+        self.change_each(&|value| {
+            if let Self::Number(text) = value
+                && let Some(number) = Decimal::parse(text)
+            {
+                *text = number.to_string();
             }
         });
         self

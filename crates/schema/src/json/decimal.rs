@@ -1,0 +1,111 @@
+//! The exact value of a JSON number: as doubles 0.3 is no multiple of 0.1, and large integers equal their neighbours.
+
+use std::cmp::Ordering;
+use std::fmt;
+
+/// Displays in one spelling for each value.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Decimal {
+    sign: i8,
+    /// Without zeros at either end.
+    digits: String,
+    /// The power of ten of the last digit.
+    exponent: i64,
+}
+
+impl Decimal {
+    /// `None` also for an exponent beyond 32 bits.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (sign, magnitude) = text.strip_prefix('-').map_or((1, text), |magnitude| (-1, magnitude));
+        let (mantissa, exponent) = magnitude.split_once(['e', 'E']).unwrap_or((magnitude, "0"));
+        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let all = [whole, fraction].concat();
+        if whole.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
+        let leading = all.trim_end_matches('0');
+        let exponent = i64::from(exponent.parse::<i32>().ok()?) + whole.len() as i64 - leading.len() as i64;
+        let digits = leading.trim_start_matches('0').to_owned();
+        Some(if digits.is_empty() { Self::default() } else { Self { sign, digits, exponent } })
+    }
+
+    pub(crate) fn one() -> Self {
+        Self { sign: 1, digits: "1".to_owned(), exponent: 0 }
+    }
+
+    pub(crate) fn is_integer(&self) -> bool {
+        self.exponent >= 0
+    }
+
+    pub(crate) fn as_integer(&self) -> Option<i128> {
+        let digits: i128 = if self.sign == 0 { 0 } else { self.digits.parse().ok()? };
+        (digits * i128::from(self.sign)).checked_mul(10_i128.checked_pow(self.exponent.try_into().ok()?)?)
+    }
+
+    /// Positive, and short enough that ten times its digits fit 128 bits.
+    pub(crate) fn can_divide(&self) -> bool {
+        self.sign > 0 && self.digits.len() <= 37
+    }
+
+    pub(crate) fn is_multiple_of(&self, divisor: &Self) -> bool {
+        let modulus = divisor.digits.parse::<u128>().ok().filter(|_| divisor.can_divide());
+        let (Some(modulus), Ok(zero_count)) = (modulus, usize::try_from(self.exponent - divisor.exponent))
+        else {
+            return self.sign == 0;
+        };
+        // Zeros bring the factors two and five, of which the modulus has fewer than 128.
+        let digits = self.digits.bytes().chain(std::iter::repeat_n(b'0', zero_count.min(128)));
+        digits.fold(0, |rest, digit| (rest * 10 + u128::from(digit - b'0')) % modulus) == 0
+    }
+
+    fn digits_before_point(&self) -> i64 {
+        self.digits.len() as i64 + self.exponent
+    }
+}
+
+impl Ord for Decimal {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let by_magnitude =
+            (self.digits_before_point(), &self.digits).cmp(&(other.digits_before_point(), &other.digits));
+        self.sign.cmp(&other.sign).then(if self.sign < 0 { by_magnitude.reverse() } else { by_magnitude })
+    }
+}
+
+impl PartialOrd for Decimal {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl fmt::Display for Decimal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sign = if self.sign < 0 { "-" } else { "" };
+        let places = self.exponent.unsigned_abs() as usize;
+        match self.exponent {
+            0..20 => write!(formatter, "{sign}{:0>1}{}", self.digits, "0".repeat(places)),
+            -20..0 => {
+                let (whole, fraction) = self.digits.split_at(self.digits.len().saturating_sub(places));
+                write!(formatter, "{sign}{whole:0>1}.{fraction:0>places$}")
+            }
+            exponent => write!(formatter, "{sign}{}e{exponent}", self.digits),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn thousandths_behave_as_integers_do(left in -300..300_i128, scale in 0..5_u32, right in -30..30_i128) {
+            let left = left * 10_i128.pow(scale);
+            let [one, other] = [left, right].map(|number| Decimal::parse(&format!("{number}.0e-3")).unwrap());
+            prop_assert_eq!(one.cmp(&other), left.cmp(&right));
+            prop_assert_eq!(one.as_integer(), (left % 1_000 == 0).then_some(left / 1_000));
+            prop_assert_eq!(one.to_string(), (left as f64 / 1e3).to_string());
+            prop_assert!(right <= 0 || one.is_multiple_of(&other) == (left % right == 0));
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Compatibility where schemas are combined: `allOf`, `anyOf`, `oneOf`, `not` and `if`.
+
+use super::demand::{Demand, Written};
+use super::graph::{Graph, Node, NodeIndex, Types};
+use crate::comparison::{Comparison, Policy, Walked};
+use crate::error::TooComplex;
+use std::collections::{BTreeMap, VecDeque};
+
+/// A place where the writer may meet a demand.
+#[derive(Clone, Copy)]
+enum Way {
+    AnyOf,
+    OneOf,
+    Directly,
+    Part(NodeIndex),
+}
+
+impl<'a> Comparison<'a, Graph> {
+    pub(super) fn meet_in_combination(
+        &mut self,
+        demand: Demand<'a>,
+        reader: &'a Node,
+        written: Written,
+        trail: &mut Vec<NodeIndex>,
+    ) -> Walked {
+        let ways = self.ways(demand, &self.writer.nodes[written.index])?;
+        for way in &ways {
+            if self.holds(|this| this.go(*way, demand, reader, written, trail))? {
+                return Ok(());
+            }
+        }
+        self.explain(|this| this.go(ways[0], demand, reader, written, trail))
+    }
+
+    /// The likeliest first, whose failure is the one to tell of.
+    fn ways(&mut self, demand: Demand<'_>, writer: &Node) -> Result<Vec<Way>, TooComplex> {
+        let unions = [writer.one_of.first().map(|_| Way::OneOf), writer.any_of.first().map(|_| Way::AnyOf)];
+        let parts = writer.all_of.iter().copied().map(Way::Part);
+        let mut ways: Vec<Way> = unions.into_iter().flatten().chain(parts).chain([Way::Directly]).collect();
+        self.spend(ways.len())?;
+        let speaks_of_it = |node: &Node| match demand {
+            Demand::Property(name, _) => node.properties.contains_key(name),
+            Demand::OtherProperties(_) => {
+                node.additional_properties.or(node.unevaluated_properties).is_some()
+            }
+            Demand::Items => node.item(0).is_some(),
+            _ => false,
+        };
+        ways.sort_by_key(|way| match way {
+            Way::Directly => !speaks_of_it(writer),
+            Way::Part(part) => !speaks_of_it(&self.writer.nodes[*part]),
+            Way::AnyOf | Way::OneOf => true,
+        });
+        Ok(ways)
+    }
+
+    fn go(
+        &mut self,
+        way: Way,
+        demand: Demand<'a>,
+        reader: &'a Node,
+        written: Written,
+        trail: &mut Vec<NodeIndex>,
+    ) -> Walked {
+        let writer = &self.writer.nodes[written.index];
+        let branches = match way {
+            Way::Directly => return self.meet_directly(demand, reader, written),
+            Way::Part(part) => return self.meet(demand, reader, written.at(part), trail),
+            Way::AnyOf => &writer.any_of,
+            Way::OneOf => &writer.one_of,
+        };
+        let left = match (demand, way) {
+            (Demand::OneOf, Way::AnyOf) if self.may_overlap(&reader.one_of)? => {
+                return self.narrower("COMBINATION_CHANGED", "what fits one branch", "what fits several");
+            }
+            (Demand::OneOf, _) => self.pair_branches(&reader.one_of, branches, written, false)?,
+            // Leniently an object fits any branch that requires nothing, which would hide what changed in its own.
+            (Demand::AnyOf, _) => {
+                self.pair_branches(&reader.any_of, branches, written, self.policy == Policy::Strict)?
+            }
+            _ => branches.clone(),
+        };
+        for branch in left {
+            self.meet(demand, reader, written.at(branch), trail)?;
+        }
+        Ok(())
+    }
+
+    /// A maximum matching. Gives the writer's branches that no single branch reads: several together still may.
+    fn pair_branches(
+        &mut self,
+        read: &[NodeIndex],
+        branches: &[NodeIndex],
+        written: Written,
+        may_share: bool,
+    ) -> Result<Vec<NodeIndex>, TooComplex> {
+        self.spend(read.len())?;
+        let mut matching = Matching { partners: vec![None; read.len()], next: 0 };
+        let mut left = Vec::new();
+        for (position, branch) in branches.iter().enumerate() {
+            if !written.types.meets(self.writer.nodes[*branch].types) {
+                self.spend(1)?;
+                continue;
+            }
+            match matching.add(*branch, |reader, writer| self.is_covered(read[reader], written.at(writer)))? {
+                Outcome::Unread => left.push(*branch),
+                Outcome::AllTaken if !may_share => {
+                    self.report(
+                        "BRANCH_MISSING",
+                        format_args!(
+                            "the reader has no branch of its own for the writer's branch {position}"
+                        ),
+                    );
+                }
+                Outcome::Paired | Outcome::AllTaken => {}
+            }
+        }
+        Ok(left)
+    }
+
+    fn may_overlap(&mut self, branches: &[NodeIndex]) -> Result<bool, TooComplex> {
+        let mut seen = Types::NONE;
+        for branch in branches {
+            let types = self.types_read_by(*branch)?;
+            if seen.meets(types) {
+                return Ok(true);
+            }
+            seen = seen.or(types);
+        }
+        Ok(false)
+    }
+
+    fn types_read_by(&mut self, index: NodeIndex) -> Result<Types, TooComplex> {
+        Ok(self.reader.nodes[self.behind_aliases(self.reader, index)?].types)
+    }
+
+    /// Each type may find another branch.
+    pub(super) fn any_branch(&mut self, branches: &[NodeIndex], written: Written) -> Walked {
+        let (mut unread, mut nearest) = (Types::NONE, Vec::new());
+        'types: for types in written.types.each() {
+            let mut tried = Vec::new();
+            for branch in branches {
+                if self.types_read_by(*branch)?.meets(types) {
+                    if self.is_covered(*branch, written.only(types))? {
+                        continue 'types;
+                    }
+                    tried.push(*branch);
+                }
+            }
+            unread = unread.or(types);
+            nearest = tried;
+        }
+        if unread == Types::NONE {
+            return Ok(());
+        }
+        self.report(
+            "BRANCH_MISSING",
+            format_args!("no branch of the reader takes every {unread} of the writer"),
+        );
+        if let [meant] = nearest[..] {
+            self.explain(|this| this.covers(meant, written.only(unread)))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn not(&mut self, excluded: NodeIndex, written: Written) -> Walked {
+        match self.writer.nodes[written.index].not {
+            _ if !self.types_read_by(excluded)?.meets(written.types) => {}
+            Some(also_excluded) if self.is_no_wider(excluded, also_excluded)? => {}
+            _ => self.report("NOT_EXTENDED", "the reader's `not` excludes what the writer may write"),
+        }
+        Ok(())
+    }
+
+    pub(super) fn condition(
+        &mut self,
+        &[condition, then, otherwise]: &[NodeIndex; 3],
+        written: Written,
+    ) -> Walked {
+        if let Some(same) = self.writer.nodes[written.index].condition
+            && self.accepts(condition, same[0])?
+            && self.is_no_wider(condition, same[0])?
+        {
+            self.below("then", |this| this.covers(then, written.at(same[1])))?;
+            return self.below("else", |this| this.covers(otherwise, written.at(same[2])));
+        }
+        if !self.is_covered(then, written)? || !self.is_covered(otherwise, written)? {
+            self.report("CONDITION_CHANGED", "the reader has an `if` that the writer has not");
+        }
+        Ok(())
+    }
+}
+
+/// Asks about a pair only when it has to, and first about the branch after the last one paired: lists that kept their
+/// order take linear time.
+struct Matching {
+    /// For each position among the reader's branches the writer's.
+    partners: Vec<Option<NodeIndex>>,
+    next: usize,
+}
+
+enum Outcome {
+    Paired,
+    AllTaken,
+    Unread,
+}
+
+impl Matching {
+    /// Searches, breadth first, for a row of branches that can each move on to make room.
+    fn add(
+        &mut self,
+        added: NodeIndex,
+        mut reads: impl FnMut(usize, NodeIndex) -> Result<bool, TooComplex>,
+    ) -> Result<Outcome, TooComplex> {
+        // Who would move to each position, and from where.
+        let mut moves = BTreeMap::new();
+        let mut movers = VecDeque::from([(added, None)]);
+        while let Some(mover) = movers.pop_front() {
+            for position in (self.next..self.partners.len()).chain(0..self.next) {
+                if !reads(position, mover.0)? || moves.contains_key(&position) {
+                    continue;
+                }
+                moves.insert(position, mover);
+                let Some(partner) = self.partners[position] else {
+                    self.next = position + 1;
+                    for vacant in std::iter::successors(Some(position), |vacant| moves[vacant].1) {
+                        self.partners[vacant] = Some(moves[&vacant].0);
+                    }
+                    return Ok(Outcome::Paired);
+                };
+                movers.push_back((partner, Some(position)));
+            }
+        }
+        Ok(if moves.is_empty() { Outcome::Unread } else { Outcome::AllTaken })
+    }
+}

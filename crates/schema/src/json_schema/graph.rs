@@ -1,0 +1,243 @@
+//! The subschemas of a JSON Schema and its dependencies, with the differences between drafts gone and every `$ref`
+//! followed. They refer to each other by index, also in circles.
+
+use super::patterns::Patterns;
+use crate::json::{Decimal, Json};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+pub(super) type NodeIndex = usize;
+
+/// The schema `true`, or `{}`.
+pub(super) const ANYTHING: NodeIndex = 0;
+/// The schema `false`.
+pub(super) const NOTHING: NodeIndex = 1;
+
+#[derive(Default)]
+pub(super) struct Graph {
+    pub(super) nodes: Vec<Node>,
+    pub(super) root: NodeIndex,
+    pub(super) patterns: Patterns,
+    /// By name and resource. That of `$recursiveAnchor` is empty.
+    pub(super) dynamic_anchors: BTreeMap<String, BTreeMap<usize, NodeIndex>>,
+}
+
+#[derive(Default)]
+pub(super) struct Node {
+    /// The nearest schema around it that has an id, or its document.
+    pub(super) resource: usize,
+    pub(super) has_default: bool,
+    pub(super) types: Types,
+    /// Of `enum` and `const`, as [`value_key`] spells them.
+    pub(super) values: Option<BTreeSet<String>>,
+
+    pub(super) bounds: Vec<Bound>,
+    pub(super) multiple_of: Option<Decimal>,
+
+    pub(super) length: Counts,
+    pub(super) pattern: Option<String>,
+
+    pub(super) item_count: Counts,
+    pub(super) has_unique_items: bool,
+    pub(super) first_items: Vec<NodeIndex>,
+    pub(super) further_items: Option<NodeIndex>,
+    pub(super) unevaluated_items: Option<NodeIndex>,
+    pub(super) contains: Option<(NodeIndex, Counts)>,
+
+    pub(super) property_count: Counts,
+    pub(super) properties: BTreeMap<String, NodeIndex>,
+    pub(super) pattern_properties: BTreeMap<String, NodeIndex>,
+    pub(super) additional_properties: Option<NodeIndex>,
+    pub(super) unevaluated_properties: Option<NodeIndex>,
+    pub(super) property_names: Option<NodeIndex>,
+    pub(super) required: BTreeSet<String>,
+    pub(super) dependent_required: BTreeMap<String, BTreeSet<String>>,
+    pub(super) dependent_schemas: BTreeMap<String, NodeIndex>,
+
+    /// With the targets of references, and the branch of an `anyOf` or `oneOf` that has only one.
+    pub(super) all_of: Vec<NodeIndex>,
+    /// The position in `all_of` for which the outermost dynamic anchor of this name stands in.
+    pub(super) dynamic_reference: Option<(usize, String)>,
+    pub(super) any_of: Vec<NodeIndex>,
+    pub(super) one_of: Vec<NodeIndex>,
+    pub(super) not: Option<NodeIndex>,
+    /// `if`, `then` and `else`.
+    pub(super) condition: Option<[NodeIndex; 3]>,
+}
+
+/// A set of JSON's types, in which a number is an integer or a fraction.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Types(pub(super) u8);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Counts {
+    pub(super) min: usize,
+    pub(super) max: usize,
+}
+
+pub(super) struct Bound {
+    pub(super) limit: Decimal,
+    /// Where valid numbers lie: `Greater` for a minimum.
+    pub(super) side: Ordering,
+    pub(super) is_exclusive: bool,
+}
+
+impl Graph {
+    /// `start`, and after it all nodes that may apply to the same value.
+    pub(super) fn in_place<'a>(&'a self, start: &'a Node) -> Vec<&'a Node> {
+        let (mut found, mut seen) = (vec![start], BTreeSet::new());
+        let mut next = 0;
+        while let Some(node) = found.get(next).copied() {
+            found.extend(node.applied().filter(|index| seen.insert(*index)).map(|index| &self.nodes[index]));
+            next += 1;
+        }
+        found
+    }
+}
+
+impl Node {
+    /// The subschemas for the same value, whose properties and items count as evaluated.
+    pub(super) fn applied(&self) -> impl Iterator<Item = NodeIndex> {
+        let combined = self.all_of.iter().chain(&self.any_of).chain(&self.one_of);
+        combined.chain(self.condition.iter().flatten()).chain(self.dependent_schemas.values()).copied()
+    }
+
+    pub(super) fn item(&self, position: usize) -> Option<NodeIndex> {
+        self.first_items.get(position).copied().or(self.further_items)
+    }
+}
+
+impl Types {
+    pub(super) const NONE: Self = Self(0);
+    pub(super) const NULL: Self = Self(1);
+    pub(super) const BOOLEAN: Self = Self(2);
+    pub(super) const INTEGER: Self = Self(4);
+    pub(super) const FRACTION: Self = Self(8);
+    pub(super) const NUMBER: Self = Self(4 | 8);
+    pub(super) const STRING: Self = Self(16);
+    pub(super) const ARRAY: Self = Self(32);
+    pub(super) const OBJECT: Self = Self(64);
+    pub(super) const ALL: Self = Self(127);
+
+    const NAMES: [(Self, &str); 7] = [
+        (Self::NULL, "null"),
+        (Self::BOOLEAN, "boolean"),
+        (Self::INTEGER, "integer"),
+        (Self::NUMBER, "number"),
+        (Self::STRING, "string"),
+        (Self::ARRAY, "array"),
+        (Self::OBJECT, "object"),
+    ];
+
+    pub(super) fn by_name(name: &str) -> Option<Self> {
+        Self::NAMES.iter().find(|known| known.1 == name).map(|known| known.0)
+    }
+
+    pub(super) fn of(value: &Json) -> Self {
+        match value {
+            Json::Null => Self::NULL,
+            Json::Bool(_) => Self::BOOLEAN,
+            Json::Number(text) if Decimal::parse(text).is_some_and(|number| number.is_integer()) => {
+                Self::INTEGER
+            }
+            Json::Number(_) => Self::FRACTION,
+            Json::String(_) => Self::STRING,
+            Json::Array(_) => Self::ARRAY,
+            Json::Object(_) => Self::OBJECT,
+        }
+    }
+
+    pub(super) fn and(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    pub(super) fn or(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    pub(super) fn others(self) -> Self {
+        Self(Self::ALL.0 & !self.0)
+    }
+
+    pub(super) fn meets(self, other: Self) -> bool {
+        self.and(other) != Self::NONE
+    }
+
+    pub(super) fn each(self) -> impl Iterator<Item = Self> {
+        (0..u8::BITS).map(|bit| Self(1 << bit)).filter(move |single| self.meets(*single))
+    }
+}
+
+impl Default for Types {
+    fn default() -> Self {
+        Self::ALL
+    }
+}
+
+impl fmt::Display for Types {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let left_out = if self.meets(Self::FRACTION) { Self::INTEGER } else { Self::NUMBER };
+        let names: Vec<&str> = Self::NAMES
+            .iter()
+            .filter(|known| self.meets(known.0) && known.0 != left_out)
+            .map(|known| known.1)
+            .collect();
+        if names.is_empty() {
+            formatter.write_str("nothing")
+        } else {
+            formatter.write_str(&names.join(" or "))
+        }
+    }
+}
+
+impl Counts {
+    pub(super) const ANY: Self = Self { min: 0, max: usize::MAX };
+
+    pub(super) fn covers(self, other: Self) -> bool {
+        self.min <= other.min && other.max <= self.max
+    }
+}
+
+impl Default for Counts {
+    fn default() -> Self {
+        Self::ANY
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.max {
+            usize::MAX => write!(formatter, "{} or more", self.min),
+            max => write!(formatter, "{} to {max}", self.min),
+        }
+    }
+}
+
+impl Bound {
+    pub(super) fn allows(&self, number: &Decimal) -> bool {
+        number.cmp(&self.limit) == self.side || (*number == self.limit && !self.is_exclusive)
+    }
+
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self.side == other.side
+            && (self.allows(&other.limit) || (self.limit == other.limit && other.is_exclusive))
+    }
+}
+
+impl fmt::Display for Bound {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let words = match (self.side, self.is_exclusive) {
+            (Ordering::Greater, true) => "more than",
+            (Ordering::Greater, false) => "at least",
+            (_, true) => "less than",
+            (_, false) => "at most",
+        };
+        write!(formatter, "{words} {}", self.limit)
+    }
+}
+
+/// The same text for values that JSON Schema holds equal.
+pub(super) fn value_key(value: &Json) -> String {
+    value.clone().sorted().with_plain_numbers().to_string()
+}

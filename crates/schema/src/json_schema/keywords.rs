@@ -1,0 +1,248 @@
+//! The keywords of one subschema, as its draft has them, read into a node. References are `compile`'s.
+//!
+//! A keyword with a value of the wrong kind is noted and left out; the caller decides whether that is the end.
+
+use super::graph::{ANYTHING, Bound, Counts, Node, NodeIndex, Types, value_key};
+use crate::error::Fault;
+use crate::json::{Decimal, Json, Object};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Enough to write out the largest double; bounds are compared many times.
+const NUMBER_BYTES_MAX: usize = 400;
+
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+pub(super) enum Draft {
+    Four,
+    Six,
+    Seven,
+    Of2019,
+    Of2020,
+}
+
+impl Draft {
+    /// By the URI of its meta-schema.
+    pub(super) fn named(uri: &str) -> Option<Self> {
+        match uri.split_once("://json-schema.org/")?.1.trim_end_matches('#') {
+            "draft-04/schema" => Some(Self::Four),
+            "draft-06/schema" => Some(Self::Six),
+            "draft-07/schema" => Some(Self::Seven),
+            "draft/2019-09/schema" => Some(Self::Of2019),
+            "draft/2020-12/schema" => Some(Self::Of2020),
+            _ => None,
+        }
+    }
+
+    pub(super) fn has(self, keyword: &str) -> bool {
+        match keyword {
+            "const" | "contains" | "propertyNames" => self >= Self::Six,
+            "if" | "then" | "else" => self >= Self::Seven,
+            "dependentRequired" | "dependentSchemas" | "minContains" | "maxContains" => self >= Self::Of2019,
+            "unevaluatedItems" | "unevaluatedProperties" => self >= Self::Of2019,
+            "$recursiveRef" | "$recursiveAnchor" => self == Self::Of2019,
+            "prefixItems" | "$dynamicRef" | "$dynamicAnchor" => self == Self::Of2020,
+            _ => true,
+        }
+    }
+}
+
+pub(super) struct Keywords<'a, 'b> {
+    pub(super) object: &'a Object,
+    pub(super) draft: Draft,
+    /// Gives the node of a subschema at a path, or `None` if the value is no schema.
+    pub(super) subschema: &'b mut dyn FnMut(&'a Json, String) -> Option<NodeIndex>,
+    /// The first one.
+    pub(super) mistake: Option<Fault>,
+}
+
+impl<'a> Keywords<'a, '_> {
+    pub(super) fn node(&mut self) -> Node {
+        // For the ids and anchors in them.
+        self.named("definitions");
+        self.named("$defs");
+        let mut node = Node { has_default: self.object.get("default").is_some(), ..Node::default() };
+        let has_reference = self.read("$ref", "a string", Json::as_str).is_some();
+        if !has_reference || self.draft >= Draft::Of2019 {
+            self.types_and_values(&mut node);
+            self.numbers(&mut node);
+            node.length = self.counts("minLength", "maxLength", 0);
+            node.pattern = self.read("pattern", "a string", Json::as_str).map(str::to_owned);
+            self.arrays(&mut node);
+            self.objects(&mut node);
+            self.combinations(&mut node);
+        }
+        node
+    }
+
+    fn types_and_values(&mut self, node: &mut Node) {
+        let types = self.read("type", "names of JSON's types", |value| {
+            let names = value.as_array().unwrap_or(std::slice::from_ref(value));
+            names.iter().try_fold(Types::NONE, |types, name| Some(types.or(Types::by_name(name.as_str()?)?)))
+        });
+        node.types = types.unwrap_or_default();
+        let lists =
+            [self.read("enum", "an array", Json::as_array), self.get("const").map(std::slice::from_ref)];
+        for values in lists.into_iter().flatten() {
+            let fitting = values.iter().filter(|value| node.types.meets(Types::of(value)));
+            let keys = fitting
+                .map(value_key)
+                .filter(|key| node.values.as_ref().is_none_or(|earlier| earlier.contains(key)));
+            node.values = Some(keys.collect());
+            node.types = node.types.and(values.iter().map(Types::of).fold(Types::NONE, Types::or));
+        }
+    }
+
+    fn numbers(&mut self, node: &mut Node) {
+        node.multiple_of =
+            self.read("multipleOf", "a number above 0", |value| number(value).filter(Decimal::can_divide));
+        for (side, inclusive, exclusive) in [
+            (Ordering::Greater, "minimum", "exclusiveMinimum"),
+            (Ordering::Less, "maximum", "exclusiveMaximum"),
+        ] {
+            // The form of draft 4, which schemas have that name no draft.
+            let keywords = match self.get(exclusive).and_then(flag) {
+                Some(is_exclusive) => vec![(inclusive, is_exclusive)],
+                None => vec![(inclusive, false), (exclusive, true)],
+            };
+            for (keyword, is_exclusive) in keywords {
+                node.bounds.extend(self.read(keyword, "a number", number).map(|limit| Bound {
+                    limit,
+                    side,
+                    is_exclusive,
+                }));
+            }
+        }
+    }
+
+    fn arrays(&mut self, node: &mut Node) {
+        node.item_count = self.counts("minItems", "maxItems", 0);
+        node.has_unique_items = self.read("uniqueItems", "true or false", flag).unwrap_or(false);
+        let (first, further) = match self.get("items") {
+            Some(Json::Array(_)) => ("items", "additionalItems"),
+            _ => ("prefixItems", "items"),
+        };
+        node.first_items = self.list(first);
+        node.further_items = self.single(further);
+        node.unevaluated_items = self.single("unevaluatedItems").filter(|_| node.further_items.is_none());
+        node.contains =
+            self.single("contains").map(|schema| (schema, self.counts("minContains", "maxContains", 1)));
+    }
+
+    fn objects(&mut self, node: &mut Node) {
+        node.property_count = self.counts("minProperties", "maxProperties", 0);
+        node.properties = self.named("properties");
+        node.pattern_properties = self.named("patternProperties");
+        node.additional_properties = self.single("additionalProperties");
+        node.unevaluated_properties =
+            self.single("unevaluatedProperties").filter(|_| node.additional_properties.is_none());
+        node.property_names = self.single("propertyNames");
+        node.required = self.read("required", "an array of strings", names).unwrap_or_default();
+        for keyword in ["dependencies", "dependentRequired", "dependentSchemas"] {
+            for (name, value) in self.members(keyword) {
+                match names(value) {
+                    Some(names) => node.dependent_required.entry(name.to_owned()).or_default().extend(names),
+                    None => {
+                        _ = node
+                            .dependent_schemas
+                            .insert(name.to_owned(), self.child(value, format!("{keyword}/{name}")))
+                    }
+                }
+            }
+        }
+    }
+
+    fn combinations(&mut self, node: &mut Node) {
+        node.all_of = self.list("allOf");
+        for (keyword, branches) in [("anyOf", &mut node.any_of), ("oneOf", &mut node.one_of)] {
+            *branches = self.list(keyword);
+            if branches.len() == 1 {
+                node.all_of.append(branches);
+            } else if self.get(keyword).and_then(Json::as_array) == Some(&[]) {
+                node.types = Types::NONE;
+            }
+        }
+        node.not = self.single("not");
+        let [then, otherwise] = ["then", "else"].map(|keyword| self.single(keyword).unwrap_or(ANYTHING));
+        node.condition = self.single("if").map(|condition| [condition, then, otherwise]);
+    }
+
+    fn counts(&mut self, min_keyword: &str, max_keyword: &str, min_default: usize) -> Counts {
+        let [min, max] = [min_keyword, max_keyword].map(|keyword| {
+            self.read(keyword, "an integer from 0", |value| {
+                let count =
+                    number(value).filter(|count| count.is_integer() && *count >= Decimal::default())?;
+                Some(count.as_integer().and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX))
+            })
+        });
+        Counts { min: min.unwrap_or(min_default), max: max.unwrap_or(usize::MAX) }
+    }
+
+    fn single(&mut self, keyword: &str) -> Option<NodeIndex> {
+        self.get(keyword).map(|value| self.child(value, keyword.to_owned()))
+    }
+
+    fn list(&mut self, keyword: &str) -> Vec<NodeIndex> {
+        let values = self.read(keyword, "an array", Json::as_array).unwrap_or_default();
+        values
+            .iter()
+            .enumerate()
+            .map(|(position, value)| self.child(value, format!("{keyword}/{position}")))
+            .collect()
+    }
+
+    fn named(&mut self, keyword: &str) -> BTreeMap<String, NodeIndex> {
+        self.members(keyword)
+            .map(|(name, value)| (name.to_owned(), self.child(value, format!("{keyword}/{name}"))))
+            .collect()
+    }
+
+    fn members(&mut self, keyword: &str) -> impl Iterator<Item = (&'a str, &'a Json)> + use<'a> {
+        self.read(keyword, "an object", Json::as_object).into_iter().flat_map(Object::iter)
+    }
+
+    fn child(&mut self, value: &'a Json, path: String) -> NodeIndex {
+        (self.subschema)(value, path.clone()).unwrap_or_else(|| {
+            self.note(&path, "a schema", value);
+            ANYTHING
+        })
+    }
+
+    fn read<T>(
+        &mut self,
+        keyword: &str,
+        expected: &str,
+        read: impl FnOnce(&'a Json) -> Option<T>,
+    ) -> Option<T> {
+        let value = self.get(keyword)?;
+        let outcome = read(value);
+        if outcome.is_none() {
+            self.note(keyword, expected, value);
+        }
+        outcome
+    }
+
+    fn get(&self, keyword: &str) -> Option<&'a Json> {
+        self.object.get(keyword).filter(|_| self.draft.has(keyword))
+    }
+
+    fn note(&mut self, path: &str, expected: &str, found: &Json) {
+        self.mistake.get_or_insert_with(|| {
+            Fault::new(format_args!("expected {expected}, found {}", found.in_short())).below(path)
+        });
+    }
+}
+
+fn flag(value: &Json) -> Option<bool> {
+    if let Json::Bool(flag) = value { Some(*flag) } else { None }
+}
+
+fn number(value: &Json) -> Option<Decimal> {
+    match value {
+        Json::Number(text) if text.len() <= NUMBER_BYTES_MAX => Decimal::parse(text),
+        _ => None,
+    }
+}
+
+fn names(value: &Json) -> Option<BTreeSet<String>> {
+    value.as_array()?.iter().map(|name| name.as_str().map(str::to_owned)).collect()
+}

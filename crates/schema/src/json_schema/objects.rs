@@ -1,0 +1,236 @@
+//! Compatibility of the properties of objects. Content is open if it takes any property that it does not declare,
+//! closed if it takes none, and else partly open.
+
+use super::demand::{Demand, Written};
+use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, Types};
+use crate::comparison::{Comparison, Policy, Walked};
+use crate::error::TooComplex;
+use std::collections::BTreeSet;
+
+const OPEN_CONTENT: &str = "the writer's content is open, so it may have written any value under this name; either close \
+                            the content in every version with \"additionalProperties\": false, or set the subject's \
+                            compatibilityPolicy to LENIENT";
+
+impl<'a> Comparison<'a, Graph> {
+    /// Whether the writer need not meet the demand.
+    pub(super) fn is_excused(
+        &mut self,
+        demand: Demand<'_>,
+        reader: &Node,
+        writer: &'a Node,
+    ) -> Result<bool, TooComplex> {
+        match (demand, self.policy) {
+            (Demand::Required(name), _) => {
+                self.spend_on(name)?;
+                let Some(&property) = reader.properties.get(name) else { return Ok(false) };
+                let target = self.behind_aliases(self.reader, property)?;
+                Ok(self.reader.nodes[property].has_default || self.reader.nodes[target].has_default)
+            }
+            (Demand::Property(name, _), Policy::Lenient) => {
+                let nodes = self.in_place(self.writer, writer)?;
+                let is_partly_open = nodes.iter().any(|node| !matches!(others(node), ANYTHING | NOTHING));
+                Ok(!is_partly_open && self.declares(self.writer, &nodes, name)? == Some(false))
+            }
+            (Demand::OtherProperties(NOTHING), Policy::Lenient) => Ok(true),
+            (Demand::OtherProperties(_), Policy::Lenient) => {
+                Ok(self.in_place(self.writer, writer)?.iter().all(|node| others(node) == ANYTHING))
+            }
+            _ => Ok(false),
+        }
+    }
+
+    pub(super) fn property(&mut self, name: &str, schema: NodeIndex, writer: &'a Node) -> Walked {
+        match writer.properties.get(name) {
+            Some(written) => self.schemas(schema, *written),
+            None => self.added_property(name, schema, writer),
+        }
+    }
+
+    fn added_property(&mut self, name: &str, schema: NodeIndex, writer: &'a Node) -> Walked {
+        for (pattern, written) in &writer.pattern_properties {
+            if self.matches(self.writer, pattern, name)? == Some(true) && self.accepts(schema, *written)? {
+                return Ok(());
+            }
+        }
+        let content = self.content(self.writer, writer)?;
+        let is_other =
+            self.declares(self.writer, &content, name)? == Some(false) && !evaluates_all(&content[1..]);
+        match if is_other { others(writer) } else { ANYTHING } {
+            written if self.accepts(schema, written)? => {}
+            ANYTHING if is_other => self.report("PROPERTY_ADDED_TO_OPEN_CONTENT_MODEL", OPEN_CONTENT),
+            _ => self.report(
+                "PROPERTY_ADDED_TO_PARTLY_OPEN_CONTENT_MODEL",
+                "the reader does not take all that the writer allowed under this name",
+            ),
+        }
+        Ok(())
+    }
+
+    pub(super) fn pattern_property(&mut self, pattern: &str, schema: NodeIndex, writer: &'a Node) -> Walked {
+        if let Some(written) = writer.pattern_properties.get(pattern) {
+            return self.schemas(schema, *written);
+        }
+        for node in self.content(self.writer, writer)? {
+            for (name, written) in &node.properties {
+                if self.matches(self.reader, pattern, name)? != Some(false) {
+                    self.schemas(schema, *written)?;
+                }
+            }
+            let unnamed = node
+                .pattern_properties
+                .values()
+                .chain(&node.additional_properties)
+                .chain(&node.unevaluated_properties);
+            for written in unnamed.filter(|written| **written != others(writer)) {
+                self.schemas(schema, *written)?;
+            }
+        }
+        match others(writer) {
+            ANYTHING if self.policy == Policy::Lenient || self.accepts(schema, ANYTHING)? => {}
+            ANYTHING => self.report("PROPERTY_ADDED_TO_OPEN_CONTENT_MODEL", OPEN_CONTENT),
+            written => self.schemas(schema, written)?,
+        }
+        Ok(())
+    }
+
+    pub(super) fn other_properties(
+        &mut self,
+        schema: NodeIndex,
+        reader: &'a Node,
+        writer: &'a Node,
+    ) -> Walked {
+        let content = self.content(self.reader, reader)?;
+        if evaluates_all(&content[1..]) {
+            return Ok(());
+        }
+        for (position, node) in self.content(self.writer, writer)?.into_iter().enumerate() {
+            if self.policy == Policy::Strict {
+                self.removed_properties(schema, &content, node)?;
+            }
+            match (schema, others(node)) {
+                _ if position > 0 && !evaluates_all(&[node]) => {}
+                (NOTHING, written) | (_, written @ ANYTHING) if !self.accepts(schema, written)? => {
+                    self.report(
+                        "ADDITIONAL_PROPERTIES_NARROWED",
+                        "the writer may write undeclared properties that the reader refuses",
+                    );
+                }
+                (_, written) => self.below("additionalProperties", |this| this.schemas(schema, written))?,
+            }
+        }
+        Ok(())
+    }
+
+    fn removed_properties(&mut self, schema: NodeIndex, content: &[&Node], writer: &'a Node) -> Walked {
+        let rule = match schema {
+            NOTHING => "PROPERTY_REMOVED_FROM_CLOSED_CONTENT_MODEL",
+            _ => "PROPERTY_REMOVED_FROM_PARTLY_OPEN_CONTENT_MODEL",
+        };
+        let description = "the reader does not declare it, and does not take it as an additional property";
+        for (name, written) in &writer.properties {
+            if self.declares(self.reader, content, name)? != Some(true) && !self.accepts(schema, *written)? {
+                self.report_below(name, rule, description);
+            }
+        }
+        for (pattern, written) in &writer.pattern_properties {
+            self.spend(content.len())?;
+            if !content.iter().any(|node| node.pattern_properties.contains_key(pattern))
+                && !self.accepts(schema, *written)?
+            {
+                self.report_below(pattern, rule, description);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn property_names(&mut self, schema: NodeIndex, writer: &Node) -> Walked {
+        let names = Written { index: writer.property_names.unwrap_or(ANYTHING), types: Types::STRING };
+        self.below("propertyNames", |this| this.covers(schema, names))
+    }
+
+    pub(super) fn required(&mut self, name: &'a str, writer: &Node) -> Walked {
+        if !writer.required.contains(name) {
+            self.report_below(
+                name,
+                "REQUIRED_PROPERTY_ADDED",
+                "the writer may leave it out, and the reader has no default for it",
+            );
+        }
+        self.spend_on(name)
+    }
+
+    pub(super) fn dependent_required(
+        &mut self,
+        name: &'a str,
+        others: &BTreeSet<String>,
+        writer: &Node,
+    ) -> Walked {
+        let promised = writer.dependent_required.get(name);
+        for other in others {
+            self.spend_on(other)?;
+            if !writer.required.contains(other) && !promised.is_some_and(|promised| promised.contains(other))
+            {
+                self.report_below(
+                    name,
+                    "DEPENDENCY_ADDED",
+                    format_args!("only the reader requires `{other}` beside it"),
+                );
+            }
+        }
+        self.spend_on(name)
+    }
+
+    pub(super) fn dependent_schema(&mut self, name: &'a str, schema: NodeIndex, writer: &Node) -> Walked {
+        match writer.dependent_schemas.get(name) {
+            Some(written) => {
+                self.below("dependencies", |this| this.below(name, |this| this.schemas(schema, *written)))?
+            }
+            None if self.is_covered(schema, Written { index: ANYTHING, types: Types::OBJECT })? => {}
+            None => self.report_below(
+                name,
+                "DEPENDENCY_ADDED",
+                "only the reader asks more of an object that has it",
+            ),
+        }
+        Ok(())
+    }
+
+    /// `node`, and after it all others whose properties it takes for declared.
+    fn content(&mut self, graph: &'a Graph, node: &'a Node) -> Result<Vec<&'a Node>, TooComplex> {
+        if node.unevaluated_properties.is_some() { self.in_place(graph, node) } else { Ok(vec![node]) }
+    }
+
+    /// By name or by a pattern; `None` if that cannot be told.
+    fn declares(&mut self, graph: &Graph, nodes: &[&Node], name: &str) -> Result<Option<bool>, TooComplex> {
+        let mut answer = Some(false);
+        for node in nodes {
+            self.spend_on(name)?;
+            if node.properties.contains_key(name) {
+                return Ok(Some(true));
+            }
+            for pattern in node.pattern_properties.keys() {
+                match self.matches(graph, pattern, name)? {
+                    Some(true) => return Ok(Some(true)),
+                    Some(false) => {}
+                    None => answer = None,
+                }
+            }
+        }
+        Ok(answer)
+    }
+
+    fn matches(&mut self, graph: &Graph, pattern: &str, name: &str) -> Result<Option<bool>, TooComplex> {
+        graph.patterns.matches(pattern, name, |step_count| self.spend(step_count))
+    }
+}
+
+/// The schema of the properties that `node` does not declare.
+fn others(node: &Node) -> NodeIndex {
+    node.additional_properties.or(node.unevaluated_properties).unwrap_or(ANYTHING)
+}
+
+fn evaluates_all(nodes: &[&Node]) -> bool {
+    nodes.iter().any(|node| {
+        node.additional_properties.or(node.unevaluated_properties).is_some_and(|schema| schema != NOTHING)
+    })
+}

@@ -1,0 +1,104 @@
+//! The regular expressions of one schema, compiled when they are first needed and matched in linear time.
+//!
+//! One that looks around or refers back cannot be matched so. It is still a part of a valid schema, and equal to itself.
+
+use crate::limits::BYTES_PER_STEP;
+use regex::{Regex, RegexBuilder};
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Tried in turn, since the size of a program is not told: most fit the first, `\p{L}{1,100}` needs the last.
+const PROGRAM_SIZES_BYTES: [usize; 3] = [32 << 10, 512 << 10, 8 << 20];
+/// All tries of one schema together, which bounds their time as well.
+const PROGRAMS_BYTES_MAX: usize = 64 << 20;
+/// Classes are looked up before any size is checked, at kilobytes for each `\pL`.
+const SOURCE_BYTES_MAX: usize = 10_000;
+
+#[derive(Default)]
+pub(super) struct Patterns {
+    /// By their source, each with the size it fits.
+    programs: BTreeMap<String, OnceLock<Option<(Regex, usize)>>>,
+    spent_bytes: AtomicUsize,
+}
+
+impl Patterns {
+    pub(super) fn add(&mut self, source: &str) {
+        self.programs.entry(source.to_owned()).or_default();
+    }
+
+    /// `None` if it cannot be told. `spend` is asked for the steps beforehand.
+    pub(super) fn matches<Spent>(
+        &self,
+        source: &str,
+        text: &str,
+        spend: impl FnOnce(usize) -> Result<(), Spent>,
+    ) -> Result<Option<bool>, Spent> {
+        let program = self
+            .programs
+            .get(source)
+            .and_then(|program| program.get_or_init(|| self.compile(source)).as_ref());
+        let weight = program.map_or(0, |(_, size_bytes)| size_bytes / PROGRAM_SIZES_BYTES[0]);
+        spend(1 + source.len() / BYTES_PER_STEP + text.len().saturating_mul(weight) / 2)?;
+        Ok(program.map(|(regex, _)| regex.is_match(text)))
+    }
+
+    fn compile(&self, source: &str) -> Option<(Regex, usize)> {
+        let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
+        for size_bytes in PROGRAM_SIZES_BYTES {
+            let add = |spent: usize| Some(spent + size_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX);
+            self.spent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+            // The compiler recurses, and may be called from deep in a walk.
+            match RegexBuilder::new(&translated)
+                .nest_limit(40)
+                .size_limit(size_bytes)
+                .dfa_size_limit(size_bytes)
+                .build()
+            {
+                Err(regex::Error::CompiledTooBig(_)) => {}
+                outcome => return Some((outcome.ok()?, size_bytes)),
+            }
+        }
+        None
+    }
+}
+
+/// From the syntax of ECMAScript, where digits and words are ASCII and fewer characters are special.
+fn translate(source: &str) -> String {
+    let mut out = String::new();
+    let mut is_in_class = false;
+    let mut rest = source.chars();
+    while let Some(character) = rest.next() {
+        let is_literal = match character {
+            '[' | '&' | '~' => is_in_class,
+            '{' => !rest.as_str().starts_with(|next: char| next.is_ascii_digit()),
+            _ => false,
+        };
+        match character {
+            '\\' => out.push_str(&translate_escape(&mut rest, is_in_class)),
+            _ if is_literal => out.extend(['\\', character]),
+            _ => {
+                is_in_class = character == '[' || (is_in_class && character != ']');
+                out.push(character);
+            }
+        }
+    }
+    out
+}
+
+fn translate_escape(rest: &mut std::str::Chars<'_>, is_in_class: bool) -> String {
+    match rest.next() {
+        Some('d') => "[0-9]".to_owned(),
+        Some('D') => "[^0-9]".to_owned(),
+        Some('w') => "[0-9A-Za-z_]".to_owned(),
+        Some('W') => "[^0-9A-Za-z_]".to_owned(),
+        Some('s') => r"[\s\uFEFF]".to_owned(),
+        Some('S') => r"[^\s\uFEFF]".to_owned(),
+        Some('b') => if is_in_class { r"\x08" } else { r"(?-u:\b)" }.to_owned(),
+        Some('0') => r"\x00".to_owned(),
+        Some('c') => format!(r"\x{:02x}", rest.next().map_or(0, u32::from) % 32),
+        Some(plain @ ('<' | '>')) => plain.to_string(),
+        Some(letter @ ('p' | 'P' | 'u')) => ['\\', letter].into_iter().chain(rest.next()).collect(),
+        other => ['\\'].into_iter().chain(other).collect(),
+    }
+}

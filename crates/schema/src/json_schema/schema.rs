@@ -1,0 +1,78 @@
+//! A JSON Schema: its document, which is its identity, and its graph, which is its meaning.
+
+use super::graph::Graph;
+use crate::comparison::{Incompatibility, Policy};
+use crate::error::{Fault, TooComplex, fail};
+use crate::json::{self, Json, Quoted, push};
+use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size};
+use crate::source::{Dependency, Validation};
+use std::collections::BTreeMap;
+
+pub(crate) struct JsonSchema {
+    document: Json,
+    references: BTreeMap<String, Json>,
+    graph: Graph,
+}
+
+impl JsonSchema {
+    pub(crate) fn parse(
+        text: &str,
+        dependencies: &[Dependency],
+        validation: Validation,
+    ) -> Result<Self, Fault> {
+        let document = read(text)?;
+        let mut references = BTreeMap::new();
+        for Dependency { name, text } in dependencies {
+            references.insert(name.clone(), read(text).map_err(|fault| fault.in_reference(name))?);
+        }
+        Ok(Self { graph: Graph::compile(&document, &references, validation)?, document, references })
+    }
+
+    pub(crate) fn canonical(&self) -> String {
+        self.document.to_string()
+    }
+
+    pub(crate) fn normalized(&self) -> String {
+        self.document.clone().sorted().to_string()
+    }
+
+    /// The order of members counts, as it does in other registries; the spelling of numbers does not.
+    pub(crate) fn structure(&self) -> String {
+        let mut structure = self.document.clone().with_plain_numbers().to_string();
+        for (name, document) in &self.references {
+            push(&mut structure, format_args!("{}{}", Quoted(name), document.clone().with_plain_numbers()));
+        }
+        structure
+    }
+
+    pub(crate) fn field_names(&self) -> Vec<String> {
+        let nodes = self.graph.in_place(&self.graph.nodes[self.graph.root]);
+        let mut names: Vec<String> = nodes.iter().flat_map(|node| node.properties.keys().cloned()).collect();
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
+    pub(crate) fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
+        self.graph.reads(&writer.graph, policy)
+    }
+
+    pub(crate) fn decode(payload: &[u8]) -> Result<String, Fault> {
+        check_record_size(payload.len(), RECORD_BYTES_MAX)?;
+        Ok(json::parse(str::from_utf8(payload).map_err(Fault::new)?)?.to_string())
+    }
+
+    pub(crate) fn encode(&self, text: &str) -> Result<Vec<u8>, Fault> {
+        check_record_size(text.len(), RECORD_BYTES_MAX)?;
+        let value = json::parse(text)?;
+        self.graph.validate(&value, Budget::for_input(text.len()))?;
+        Ok(value.to_string().into_bytes())
+    }
+}
+
+fn read(text: &str) -> Result<Json, Fault> {
+    match json::parse(text)? {
+        document @ (Json::Object(_) | Json::Bool(_)) => Ok(document),
+        other => fail!("expected an object, true or false, found {}", other.in_short()),
+    }
+}

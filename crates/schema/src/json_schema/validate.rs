@@ -1,0 +1,270 @@
+//! Whether a value is valid under a schema, and if not the first reason, within a budget of steps.
+
+use super::graph::{Counts, Graph, Node, NodeIndex, Types, value_key};
+use crate::error::{Below, Fault, fail};
+use crate::json::{Decimal, Json, Object};
+use crate::limits::{BYTES_PER_STEP, Budget, WALK_DEPTH_MAX, deeper};
+use std::collections::BTreeSet;
+
+impl Graph {
+    pub(super) fn validate(&self, value: &Json, budget: Budget) -> Result<(), Fault> {
+        Validator { graph: self, budget, resources: Vec::new() }.value(self.root, value)
+    }
+}
+
+struct Validator<'a> {
+    graph: &'a Graph,
+    budget: Budget,
+    /// Of all nodes on the way here: the dynamic scope.
+    resources: Vec<usize>,
+}
+
+/// The positions of the items or members that some keyword has looked at.
+type Evaluated = Vec<usize>;
+
+impl Validator<'_> {
+    fn value(&mut self, index: NodeIndex, value: &Json) -> Result<(), Fault> {
+        self.apply(index, value, &mut Evaluated::new())
+    }
+
+    /// Adds to `evaluated` only if the value is valid.
+    fn apply(&mut self, index: NodeIndex, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
+        deeper(self.resources.len(), WALK_DEPTH_MAX)?;
+        let node = &self.graph.nodes[index];
+        let start = evaluated.len();
+        self.resources.push(node.resource);
+        let outcome = self.keywords(node, value, evaluated);
+        self.resources.pop();
+        outcome.inspect_err(|_| evaluated.truncate(start))
+    }
+
+    /// Why the value is not valid, if it is not.
+    fn attempt(
+        &mut self,
+        index: NodeIndex,
+        value: &Json,
+        evaluated: &mut Evaluated,
+    ) -> Result<Option<Fault>, Fault> {
+        match self.apply(index, value, evaluated) {
+            Err(fault) if fault.is_final() => Err(fault),
+            outcome => Ok(outcome.err()),
+        }
+    }
+
+    fn keywords(&mut self, node: &Node, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
+        let start = evaluated.len();
+        self.assertions(node, value)?;
+        self.combinations(node, value, evaluated)?;
+        match value {
+            Json::Array(items) => {
+                self.items(node, items, evaluated)?;
+                self.unevaluated(node.unevaluated_items, items.iter().enumerate(), evaluated, start)
+            }
+            Json::Object(object) => {
+                self.members(node, value, object, evaluated)?;
+                self.unevaluated(node.unevaluated_properties, object.iter(), evaluated, start)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The keywords without a subschema.
+    fn assertions(&mut self, node: &Node, value: &Json) -> Result<(), Fault> {
+        self.budget.spend(1 + value.text_bytes() / BYTES_PER_STEP)?;
+        if !node.types.meets(Types::of(value)) {
+            return fail!("expected {}, found {}", node.types, value.in_short());
+        }
+        if let Some(values) = &node.values
+            && !values.contains(&self.key(value)?)
+        {
+            let allowed =
+                std::fmt::from_fn(|out| values.iter().try_for_each(|value| write!(out, " {value}")));
+            return fail!("{} is none of{allowed}", value.in_short());
+        }
+        match value {
+            Json::Null | Json::Bool(_) => Ok(()),
+            Json::Number(text) => number(node, text),
+            Json::String(text) => match &node.pattern {
+                Some(pattern) if !self.matches(pattern, text)? => {
+                    fail!("{} does not match `{pattern}`", value.in_short())
+                }
+                _ => count(node.length, text.chars().count(), "characters"),
+            },
+            Json::Array(items) => {
+                self.budget.spend(items.len())?;
+                let mut seen = BTreeSet::new();
+                for (position, item) in items.iter().enumerate().take_while(|_| node.has_unique_items) {
+                    if !seen.insert(self.key(item)?) {
+                        return fail!("the item is there twice").below(position);
+                    }
+                }
+                count(node.item_count, items.len(), "items")
+            }
+            Json::Object(object) => {
+                self.budget.spend(object.iter().map(|(name, _)| 1 + name.len() / BYTES_PER_STEP).sum())?;
+                let dependent =
+                    object.iter().filter_map(|(name, _)| node.dependent_required.get(name)).flatten();
+                for name in node.required.iter().chain(dependent) {
+                    self.budget.spend(1)?;
+                    if object.get(name).is_none() {
+                        return fail!("the required property is missing").below(name);
+                    }
+                }
+                count(node.property_count, object.len(), "properties")
+            }
+        }
+    }
+
+    fn combinations(&mut self, node: &Node, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
+        for (position, part) in node.all_of.iter().enumerate() {
+            self.apply(self.dynamic_target(node, position).unwrap_or(*part), value, evaluated)?;
+        }
+        self.fitting_count(&node.any_of, value, evaluated)?;
+        if self.fitting_count(&node.one_of, value, evaluated)? > 1 {
+            return fail!("more than one branch of `oneOf` fits");
+        }
+        if let Some(excluded) = node.not
+            && self.attempt(excluded, value, evaluated)?.is_none()
+        {
+            return fail!("the value is what `not` excludes");
+        }
+        let Some([condition, then, otherwise]) = node.condition else { return Ok(()) };
+        let holds = self.attempt(condition, value, evaluated)?.is_none();
+        self.apply(if holds { then } else { otherwise }, value, evaluated)
+    }
+
+    fn dynamic_target(&self, node: &Node, position: usize) -> Option<NodeIndex> {
+        let (_, name) = node.dynamic_reference.as_ref().filter(|reference| reference.0 == position)?;
+        let anchors = self.graph.dynamic_anchors.get(name)?;
+        self.resources.iter().find_map(|resource| anchors.get(resource)).copied()
+    }
+
+    /// Fails if there are branches and none fits.
+    fn fitting_count(
+        &mut self,
+        branches: &[NodeIndex],
+        value: &Json,
+        evaluated: &mut Evaluated,
+    ) -> Result<usize, Fault> {
+        let (mut fitting_count, mut nearest) = (0, None);
+        for branch in branches {
+            match self.attempt(*branch, value, evaluated)? {
+                None => fitting_count += 1,
+                Some(fault) if fault.depth() > nearest.as_ref().map_or(0, Fault::depth) => {
+                    nearest = Some(fault)
+                }
+                Some(_) => {}
+            }
+        }
+        if fitting_count > 0 || branches.is_empty() {
+            return Ok(fitting_count);
+        }
+        nearest.map_or_else(|| fail!("{} fits none of {} branches", value.in_short(), branches.len()), Err)
+    }
+
+    fn items(&mut self, node: &Node, items: &[Json], evaluated: &mut Evaluated) -> Result<(), Fault> {
+        let mut contained_count = 0;
+        for (position, item) in items.iter().enumerate() {
+            if let Some(schema) = node.item(position) {
+                self.value(schema, item).below(position)?;
+                evaluated.push(position);
+            }
+            if let Some((schema, _)) = node.contains
+                && self.attempt(schema, item, &mut Evaluated::new())?.is_none()
+            {
+                contained_count += 1;
+                evaluated.push(position);
+            }
+        }
+        node.contains
+            .map_or(Ok(()), |(_, counts)| count(counts, contained_count, "items that fit `contains`"))
+    }
+
+    fn members(
+        &mut self,
+        node: &Node,
+        whole: &Json,
+        object: &Object,
+        evaluated: &mut Evaluated,
+    ) -> Result<(), Fault> {
+        for (position, (name, value)) in object.iter().enumerate() {
+            for schema in self.schemas_of_member(node, name)? {
+                self.value(schema, value).below(name)?;
+                evaluated.push(position);
+            }
+            if let Some(schema) = node.property_names {
+                self.value(schema, &Json::String(name.to_owned())).below(name)?;
+            }
+            if let Some(schema) = node.dependent_schemas.get(name) {
+                self.apply(*schema, whole, evaluated)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn schemas_of_member(&mut self, node: &Node, name: &str) -> Result<Vec<NodeIndex>, Fault> {
+        let mut schemas = Vec::from_iter(node.properties.get(name).copied());
+        for (pattern, schema) in &node.pattern_properties {
+            if self.matches(pattern, name)? {
+                schemas.push(*schema);
+            }
+        }
+        if schemas.is_empty() {
+            schemas.extend(node.additional_properties);
+        }
+        Ok(schemas)
+    }
+
+    /// What was evaluated before `start` was so by neighbours of the node, which do not count.
+    fn unevaluated<'b>(
+        &mut self,
+        schema: Option<NodeIndex>,
+        parts: impl Iterator<Item = (impl std::fmt::Display, &'b Json)>,
+        evaluated: &mut Evaluated,
+        start: usize,
+    ) -> Result<(), Fault> {
+        let Some(schema) = schema else { return Ok(()) };
+        let seen: BTreeSet<usize> = evaluated.drain(start..).collect();
+        for (position, (step, value)) in parts.enumerate() {
+            if !seen.contains(&position) {
+                self.value(schema, value).below(step)?;
+            }
+            evaluated.push(position);
+        }
+        Ok(())
+    }
+
+    fn matches(&mut self, pattern: &str, text: &str) -> Result<bool, Fault> {
+        self.graph.patterns.matches(pattern, text, |step_count| self.budget.spend(step_count))?.ok_or_else(|| {
+            Fault::giving_up(format_args!(
+                "the pattern `{pattern:.200}` cannot be checked: it looks around, refers back, is too large or is invalid"
+            ))
+        })
+    }
+
+    fn key(&mut self, value: &Json) -> Result<String, Fault> {
+        let key = value_key(value);
+        self.budget.spend(key.len() / 4).map(|()| key)
+    }
+}
+
+fn number(node: &Node, text: &str) -> Result<(), Fault> {
+    let Some(number) = Decimal::parse(text) else {
+        return Err(Fault::giving_up("the exponent is too large"));
+    };
+    match (node.bounds.iter().find(|bound| !bound.allows(&number)), &node.multiple_of) {
+        (Some(bound), _) => fail!("expected {bound}, found {text}"),
+        (_, Some(divisor)) if !number.is_multiple_of(divisor) => {
+            fail!("expected a multiple of {divisor}, found {text}")
+        }
+        _ => Ok(()),
+    }
+}
+
+fn count(allowed: Counts, count: usize, what: &str) -> Result<(), Fault> {
+    if (allowed.min..=allowed.max).contains(&count) {
+        Ok(())
+    } else {
+        fail!("expected {allowed} {what}, found {count}")
+    }
+}

@@ -1,0 +1,103 @@
+//! What protoc refuses and other registries have let in, as far as it shows without resolving a name: asked of new
+//! schemas only.
+
+use super::syntax::{Enum, Field, Label, Message, Range, Reserved, Syntax, option, word};
+use crate::error::{Below, Fault, fail};
+use std::collections::BTreeSet;
+
+/// The maps of `message` are written out.
+pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), Fault> {
+    if syntax == Syntax::Proto3 && !message.extension_ranges.is_empty() {
+        return fail!("proto3 has no ranges for extensions");
+    }
+    if word(&message.options, "map_entry") == Some("true") && message.as_map_entry().is_none() {
+        return fail!("the entry of a map has a key with number 1, a value with number 2, and nothing else");
+    }
+    if let Some(oneof) = message.oneofs.iter().find(|oneof| oneof.fields.is_empty()) {
+        return fail!("a oneof needs a field").below(&oneof.name);
+    }
+    let for_extensions = message.extension_ranges.iter().flat_map(|(ranges, _)| ranges.iter().copied());
+    let members = message.all_fields().map(|(field, _)| (field.name.as_str(), field.number));
+    check_numbers(members, &message.reserved, for_extensions.collect(), false)?;
+    let extensions = || message.extends.iter().flat_map(|extend| &extend.fields).map(|field| (field, None));
+    for (field, oneof) in message.all_fields().chain(extensions()) {
+        check_field(field, oneof.is_some(), syntax).below(&field.name)?;
+    }
+    // The values of an enum are its siblings, not its children.
+    let of_enums = message
+        .enums
+        .iter()
+        .flat_map(|inner| inner.values.iter().map(|value| &value.name).chain([&inner.name]));
+    let mut names = (message.all_fields().chain(extensions()).map(|(field, _)| &field.name))
+        .chain(message.oneofs.iter().map(|oneof| &oneof.name))
+        .chain(message.messages.iter().map(|inner| &inner.name))
+        .chain(of_enums);
+    let mut seen = BTreeSet::new();
+    if let Some(name) = names.find(|name| !seen.insert(*name)) {
+        return fail!("`{name}` is defined twice");
+    }
+    message.enums.iter().try_for_each(|inner| check_enum(inner, syntax).below(&inner.name))?;
+    message.messages.iter().try_for_each(|inner| check(inner, syntax).below(&inner.name))
+}
+
+fn check_field(field: &Field, is_in_oneof: bool, syntax: Syntax) -> Result<(), Fault> {
+    let has_default = option(&field.options, "default").is_some();
+    match (syntax, field.label) {
+        _ if (19_000..20_000).contains(&field.number) => {
+            fail!("the numbers 19000 to 19999 are Protobuf's own")
+        }
+        (Syntax::Unstated | Syntax::Proto2, None) if !is_in_oneof => {
+            fail!("a field of proto2 is optional, required or repeated")
+        }
+        (Syntax::Proto3, Some(Label::Required)) => fail!("proto3 has no required fields"),
+        (Syntax::Proto3, _) if has_default => fail!("proto3 has no defaults"),
+        (_, Some(Label::Repeated)) if has_default => fail!("a repeated field has no default"),
+        (Syntax::Edition(_), Some(Label::Optional | Label::Required)) => {
+            fail!("editions have no label but repeated")
+        }
+        (Syntax::Proto3 | Syntax::Edition(_), _) if field.is_group => fail!("only proto2 has groups"),
+        _ => Ok(()),
+    }
+}
+
+fn check_enum(enumeration: &Enum, syntax: Syntax) -> Result<(), Fault> {
+    let Some(first) = enumeration.values.first() else { return fail!("an enum needs a value") };
+    if syntax == Syntax::Proto3 && first.number != 0 {
+        return fail!("the first value of an enum is 0 in proto3");
+    }
+    let members = enumeration.values.iter().map(|value| (value.name.as_str(), value.number));
+    check_numbers(
+        members,
+        &enumeration.reserved,
+        Vec::new(),
+        word(&enumeration.options, "allow_alias") == Some("true"),
+    )
+}
+
+fn check_numbers<'a>(
+    members: impl Iterator<Item = (&'a str, i32)>,
+    reserved: &[Reserved],
+    mut ranges: Vec<Range>,
+    allows_aliases: bool,
+) -> Result<(), Fault> {
+    let names: BTreeSet<&str> = reserved.iter().flat_map(Reserved::names).map(String::as_str).collect();
+    ranges.extend(reserved.iter().flat_map(Reserved::ranges));
+    ranges.sort_unstable();
+    if let Some(pair) = ranges.windows(2).find(|pair| pair[0].1 >= pair[1].0) {
+        return fail!("the number {} is reserved twice", pair[1].0);
+    }
+    let mut seen = BTreeSet::new();
+    for (name, number) in members {
+        if names.contains(name) {
+            return fail!("the name is reserved").below(name);
+        }
+        if ranges.get(ranges.partition_point(|range| range.1 < number)).is_some_and(|range| range.0 <= number)
+        {
+            return fail!("the number {number} is reserved").below(name);
+        }
+        if !seen.insert(number) && !allows_aliases {
+            return fail!("the number {number} is used twice").below(name);
+        }
+    }
+    Ok(())
+}

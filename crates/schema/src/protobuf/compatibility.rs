@@ -1,0 +1,186 @@
+//! Whether one Protobuf schema reads what another wrote. Messages are paired by name, fields by number.
+//!
+//! There is no choice among alternatives here, so pairs wait in a queue and no chain of messages is too long.
+
+use super::pool::{FieldType, Kind, MessageIndex, MessageType, Origin, Pool};
+use super::scalar::Scalar;
+use super::syntax::Label;
+use crate::comparison::{Comparison, Incompatibility, Policy, Walked};
+use crate::error::TooComplex;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Messages of the reader and of the writer that are still to be compared.
+type Pending = VecDeque<(MessageIndex, MessageIndex)>;
+
+impl Pool {
+    pub(super) fn reads(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
+        Comparison::run(self, writer, Policy::Strict, Comparison::files)
+    }
+
+    fn package_name(&self) -> &str {
+        &self.scopes[self.package].full_name
+    }
+
+    /// Without the package if it is of the schema's own file, so that another package is one finding.
+    fn local_name(&self, index: MessageIndex) -> &str {
+        let message = &self.messages[index];
+        let start = if message.origin == Origin::Own { self.package_name().len() } else { 0 };
+        message.full_name[start..].trim_start_matches('.')
+    }
+
+    /// Those that a record may be.
+    fn own_messages(&self) -> impl Iterator<Item = MessageIndex> {
+        let mut pending: Vec<MessageIndex> = self.outermost.iter().rev().copied().collect();
+        let all = std::iter::from_fn(move || {
+            pending.pop().inspect(|index| pending.extend(self.messages[*index].inner.iter().rev()))
+        });
+        all.filter(|index| !self.messages[*index].is_map_entry)
+    }
+}
+
+impl<'a> Comparison<'a, Pool> {
+    fn files(&mut self) -> Walked {
+        let (reader, writer) = (self.reader, self.writer);
+        if reader.package_name() != writer.package_name() {
+            self.differ("PACKAGE_CHANGED", reader.package_name(), writer.package_name());
+        }
+        let kept: BTreeMap<&str, MessageIndex> =
+            reader.own_messages().map(|index| (reader.local_name(index), index)).collect();
+        let mut pending = Pending::new();
+        for written in writer.own_messages() {
+            match kept.get(writer.local_name(written)) {
+                Some(read) => pending.push_back((*read, written)),
+                None => self.report_below(
+                    writer.local_name(written),
+                    "MESSAGE_REMOVED",
+                    "the reader has no such message",
+                ),
+            }
+        }
+        let mut seen = BTreeSet::new();
+        while let Some((read, written)) = pending.pop_front() {
+            if seen.insert((read, written)) {
+                self.below(writer.local_name(written), |this| {
+                    this.messages(&reader.messages[read], &writer.messages[written], &mut pending)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn messages(
+        &mut self,
+        reader: &'a MessageType,
+        writer: &'a MessageType,
+        pending: &mut Pending,
+    ) -> Walked {
+        self.spend(reader.fields.len() + writer.fields.len() + reader.oneofs.len())?;
+        for (number, read) in &reader.fields {
+            let written = writer.fields.get(number);
+            if read.label == Label::Required && written.is_none_or(|written| written.label != Label::Required)
+            {
+                self.report_below(
+                    &read.name,
+                    "REQUIRED_FIELD_ADDED",
+                    format_args!("only the reader requires field {number}"),
+                );
+            } else if let Some(written) = written {
+                self.below(&read.name, |this| this.fields(read, written, pending))?;
+            }
+        }
+        for (number, written) in &writer.fields {
+            if written.label == Label::Required && !reader.fields.contains_key(number) {
+                self.report_below(
+                    &written.name,
+                    "REQUIRED_FIELD_REMOVED",
+                    format_args!("the reader lacks the required field {number}"),
+                );
+            }
+        }
+        self.oneofs(reader, writer);
+        Ok(())
+    }
+
+    fn oneofs(&mut self, reader: &'a MessageType, writer: &'a MessageType) {
+        let kept: BTreeSet<&String> = reader.oneofs.iter().collect();
+        let mut first_fields = BTreeMap::new();
+        for (number, written) in &writer.fields {
+            let read_in =
+                reader.fields.get(number).and_then(|read| read.oneof).map(|index| &reader.oneofs[index]);
+            let written_in = written.oneof.map(|index| &writer.oneofs[index]);
+            if let Some(oneof) = written_in.filter(|oneof| kept.contains(oneof) && read_in != written_in) {
+                self.report_below(
+                    &written.name,
+                    "ONEOF_FIELD_REMOVED",
+                    format_args!("the reader's oneof `{oneof}` lacks field {number}"),
+                );
+            }
+            let Some(oneof) = read_in else { continue };
+            let first = *first_fields.entry(oneof).or_insert(written);
+            if first.number != *number && (written.oneof.is_none() || first.oneof != written.oneof) {
+                let description = format_args!(
+                    "the writer may set it beside `{}`; the reader's oneof `{oneof}` keeps one",
+                    first.name
+                );
+                self.report_below(&written.name, "MULTIPLE_FIELDS_MOVED_TO_ONEOF", description);
+            }
+        }
+    }
+
+    fn fields(&mut self, reader: &FieldType, writer: &FieldType, pending: &mut Pending) -> Walked {
+        let (read_name, written_name) = (self.reader.name_of(reader.kind), self.writer.name_of(writer.kind));
+        self.spend_on(read_name)?;
+        if let (Some(read), Some(written)) = (self.reader.as_map(reader), self.writer.as_map(writer)) {
+            self.below("key", |this| this.fields(read.0, written.0, pending))?;
+            return self.below("value", |this| this.fields(read.1, written.1, pending));
+        }
+        let (read_shape, written_shape) = (shape(self.reader, reader), shape(self.writer, writer));
+        match (reader.kind, writer.kind) {
+            _ if read_shape != written_shape => self.differ("FIELD_KIND_CHANGED", read_shape, written_shape),
+            (Kind::Message(read), Kind::Message(written)) => {
+                let are_own = self.reader.messages[read].origin == Origin::Own
+                    && self.writer.messages[written].origin == Origin::Own;
+                if read_name == written_name
+                    || (are_own && self.reader.local_name(read) == self.writer.local_name(written))
+                {
+                    pending.push_back((read, written));
+                } else {
+                    self.differ("FIELD_NAMED_TYPE_CHANGED", read_name, written_name);
+                }
+            }
+            (read, written) if family(read) != family(written) => {
+                self.differ("FIELD_SCALAR_KIND_CHANGED", read_name, written_name)
+            }
+            (read, _) if read.is_number() && reader.label != writer.label => {
+                self.differ("FIELD_NUMERIC_LABEL_CHANGED", reader.label.keyword(), writer.label.keyword());
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn differ(&mut self, rule: &'static str, read: &str, written: &str) {
+        self.report(rule, format_args!("the reader has `{read}`, the writer `{written}`"));
+    }
+}
+
+fn shape(pool: &Pool, field: &FieldType) -> &'static str {
+    match field.kind {
+        Kind::Scalar(_) | Kind::Enum(_) => "scalar",
+        Kind::Message(_) if pool.as_map(field).is_some() => "map",
+        Kind::Message(_) if field.is_group => "group",
+        Kind::Message(_) => "message",
+    }
+}
+
+/// One of the scalars that read each other.
+fn family(kind: Kind) -> Scalar {
+    match kind.on_wire() {
+        Scalar::Int32 | Scalar::Int64 | Scalar::Uint32 | Scalar::Uint64 | Scalar::Bool => Scalar::Int64,
+        Scalar::Sint32 | Scalar::Sint64 => Scalar::Sint64,
+        Scalar::String | Scalar::Bytes => Scalar::Bytes,
+        Scalar::Fixed32 | Scalar::Sfixed32 => Scalar::Fixed32,
+        Scalar::Fixed64 | Scalar::Sfixed64 => Scalar::Fixed64,
+        alone @ (Scalar::Float | Scalar::Double) => alone,
+    }
+}

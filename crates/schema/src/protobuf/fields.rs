@@ -1,0 +1,161 @@
+//! Protobuf's wire format without a schema: one level of a message, read into slices or written.
+
+use crate::error::{Fault, fail};
+use crate::wire::{Reader, put_varint};
+
+pub(super) const VARINT: u8 = 0;
+pub(super) const FIXED_64: u8 = 1;
+pub(super) const WITH_LENGTH: u8 = 2;
+pub(super) const GROUP_START: u8 = 3;
+const GROUP_END: u8 = 4;
+pub(super) const FIXED_32: u8 = 5;
+
+/// One occurrence of a field.
+#[derive(Clone, Copy)]
+pub(super) struct Raw<'a> {
+    pub(super) number: i32,
+    pub(super) wire_type: u8,
+    /// Among all of the message: of a `oneof` the last counts.
+    pub(super) position: usize,
+    /// Without tags and length.
+    pub(super) bytes: &'a [u8],
+}
+
+/// By number, and then by position.
+pub(super) struct Fields<'a>(Vec<Raw<'a>>);
+
+impl<'a> Fields<'a> {
+    /// A message that occurs several times is the sum of its `parts`.
+    pub(super) fn read(parts: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, Fault> {
+        let mut fields = Vec::new();
+        for mut input in parts.into_iter().map(Reader) {
+            while !input.0.is_empty() {
+                let (number, wire_type) = tag(&mut input)?;
+                let bytes = if wire_type == GROUP_START {
+                    group(&mut input, number)
+                } else {
+                    value(&mut input, wire_type)
+                }?;
+                fields.push(Raw { number, wire_type, position: fields.len(), bytes });
+            }
+        }
+        fields.sort_by_key(|field| field.number);
+        Ok(Self(fields))
+    }
+
+    /// The message in the occurrences of a field.
+    pub(super) fn inside(occurrences: &[Raw<'a>]) -> Result<Self, Fault> {
+        if occurrences.iter().any(|raw| !matches!(raw.wire_type, WITH_LENGTH | GROUP_START)) {
+            return fail!("expected a message, found a number");
+        }
+        Self::read(occurrences.iter().map(|raw| raw.bytes))
+    }
+
+    /// The occurrences of each number; never none.
+    pub(super) fn by_number(&self) -> impl Iterator<Item = &[Raw<'a>]> {
+        self.0.chunk_by(|left, right| left.number == right.number)
+    }
+
+    pub(super) fn get(&self, number: i32) -> &[Raw<'a>] {
+        let rest = &self.0[self.0.partition_point(|field| field.number < number)..];
+        &rest[..rest.partition_point(|field| field.number == number)]
+    }
+
+    pub(super) fn integer(&self, number: i32) -> Option<i64> {
+        let raw = self.get(number).iter().rfind(|raw| raw.wire_type == VARINT)?;
+        Reader(raw.bytes).varint().ok().map(u64::cast_signed)
+    }
+
+    pub(super) fn bytes(&self, number: i32) -> Option<&'a [u8]> {
+        self.get(number).iter().rfind(|raw| raw.wire_type == WITH_LENGTH).map(|raw| raw.bytes)
+    }
+
+    /// Empty if it is absent.
+    pub(super) fn text(&self, number: i32) -> String {
+        String::from_utf8_lossy(self.bytes(number).unwrap_or_default()).into_owned()
+    }
+
+    /// What `read` makes of each message of a repeated field.
+    pub(super) fn each<T>(
+        &self,
+        number: i32,
+        mut read: impl FnMut(&Self) -> Result<T, Fault>,
+    ) -> Result<Vec<T>, Fault> {
+        self.get(number).chunks(1).map(|raw| read(&Self::inside(raw)?)).collect()
+    }
+}
+
+/// The bytes of anything but a group.
+pub(super) fn value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8], Fault> {
+    let start = input.0;
+    match wire_type {
+        VARINT => input.varint().map(|_| &start[..start.len() - input.0.len()]),
+        FIXED_64 => input.take(8),
+        FIXED_32 => input.take(4),
+        WITH_LENGTH => input.varint().and_then(|length| input.take(length)),
+        other => fail!("no value has wire type {other}"),
+    }
+}
+
+fn tag(input: &mut Reader<'_>) -> Result<(i32, u8), Fault> {
+    match u32::try_from(input.varint()?) {
+        Ok(tag @ 8..) => Ok(((tag >> 3).cast_signed(), tag as u8 & 7)),
+        _ => fail!("a field number is out of range"),
+    }
+}
+
+fn group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], Fault> {
+    let start = input.0;
+    let mut inner_count = 0_usize;
+    loop {
+        let content = &start[..start.len() - input.0.len()];
+        match tag(input)? {
+            (_, GROUP_START) => inner_count += 1,
+            (_, GROUP_END) if inner_count > 0 => inner_count -= 1,
+            (ended, GROUP_END) if ended == number => return Ok(content),
+            (_, wire_type) => _ = value(input, wire_type)?,
+        }
+    }
+}
+
+/// A message being written.
+#[derive(Default)]
+pub(super) struct Writer(pub(super) Vec<u8>);
+
+impl Writer {
+    pub(super) fn field(&mut self, number: i32, wire_type: u8, bytes: &[u8]) {
+        self.tag(number, wire_type);
+        if wire_type == WITH_LENGTH {
+            put_varint(&mut self.0, bytes.len() as u64);
+        }
+        self.0.extend(bytes);
+        if wire_type == GROUP_START {
+            self.tag(number, GROUP_END);
+        }
+    }
+
+    pub(super) fn integer(&mut self, number: i32, value: impl Into<i64>) {
+        self.tag(number, VARINT);
+        put_varint(&mut self.0, value.into().cast_unsigned());
+    }
+
+    pub(super) fn bytes(&mut self, number: i32, bytes: impl AsRef<[u8]>) {
+        self.field(number, WITH_LENGTH, bytes.as_ref());
+    }
+
+    pub(super) fn unless_empty(&mut self, number: i32, bytes: impl AsRef<[u8]>) {
+        if !bytes.as_ref().is_empty() {
+            self.bytes(number, bytes);
+        }
+    }
+
+    pub(super) fn message(&mut self, number: i32, write: impl FnOnce(&mut Self)) {
+        let mut inner = Self::default();
+        write(&mut inner);
+        self.bytes(number, inner.0);
+    }
+
+    fn tag(&mut self, number: i32, wire_type: u8) {
+        put_varint(&mut self.0, u64::from(number.cast_unsigned()) << 3 | u64::from(wire_type));
+    }
+}

@@ -1,0 +1,235 @@
+//! A `FileDescriptorProto` as a file. The field numbers are those of `builtin/descriptor.txt`.
+//!
+//! What is read is printed and parsed again: so a descriptor meets every check that a text meets, and the stored text
+//! means what the descriptor was taken to mean.
+
+use super::fields::Fields;
+use super::lexer::{float, unescape};
+use super::maps;
+use super::parse::parse;
+use super::pool::{OUTERMOST_SCOPE, Pool};
+use super::print::print;
+use super::scalar::{Scalar, TYPE_GROUP, Value};
+use super::syntax::{
+    Constant, EDITIONS, Enum, EnumValue, Extend, Field, File, Import, Label, Message, Method, Oneof, Options,
+    Parameter, Range, Reserved, SYNTAX_DEPTH_MAX, Service, Syntax, VISIBILITIES, camel_case, is_identifier,
+};
+use crate::error::{Below, Fault, fail};
+use crate::limits::{TEXT_BYTES_MAX, check_name_size, deeper};
+use std::collections::BTreeSet;
+
+/// `pool` gives options their names.
+pub(super) fn from_descriptor(bytes: &[u8], pool: &Pool) -> Result<File, Fault> {
+    let fields = Fields::read([bytes])?;
+    let edition = EDITIONS.iter().find(|edition| Some(edition.1.into()) == fields.integer(14));
+    let syntax = match (fields.text(12).as_str(), edition) {
+        ("" | "proto2", _) => Syntax::Proto2,
+        ("proto3", _) => Syntax::Proto3,
+        ("editions", Some(edition)) => Syntax::Edition(edition),
+        _ => return fail!("unknown syntax or edition"),
+    };
+    let mut converter = Converter { pool, syntax, room_bytes: TEXT_BYTES_MAX };
+    let package = if fields.text(2).is_empty() { String::new() } else { dotted_name(&fields, 2)? };
+    let mut body = Message { options: converter.options(&fields, 8, "File")?, ..Message::default() };
+    converter.definitions(&fields, [4, 5, 7], &mut body, 0)?;
+    maps::shorten(&mut body, format!(".{package}").trim_end_matches('.'), false);
+    let services = fields.each(6, |service| converter.service(service))?;
+    parse(&print(&File { syntax, package, imports: imports(&fields)?, body, services }))
+}
+
+struct Converter<'a> {
+    pool: &'a Pool,
+    syntax: Syntax,
+    room_bytes: usize,
+}
+
+impl Converter<'_> {
+    fn definitions(
+        &mut self,
+        fields: &Fields<'_>,
+        [messages, enums, extensions]: [i32; 3],
+        body: &mut Message,
+        depth: usize,
+    ) -> Result<(), Fault> {
+        body.messages =
+            fields.each(messages, |message| self.message(message, depth).below(message.text(1)))?;
+        body.enums = fields.each(enums, |inner| self.enumeration(inner).below(inner.text(1)))?;
+        for (extendee, field) in
+            fields.each(extensions, |field| Ok((dotted_name(field, 2)?, self.field(field)?)))?
+        {
+            match body.extends.last_mut().filter(|extend| extend.extendee == extendee) {
+                Some(extend) => extend.fields.push(field),
+                None => body.extends.push(Extend { extendee, fields: vec![field] }),
+            }
+        }
+        let all = body
+            .all_fields()
+            .map(|(field, _)| field)
+            .chain(body.extends.iter().flat_map(|extend| &extend.fields));
+        let groups: BTreeSet<String> =
+            all.filter(|field| field.is_group).map(|field| field.type_name.clone()).collect();
+        body.messages.iter_mut().for_each(|inner| inner.is_group = groups.contains(&inner.name));
+        Ok(())
+    }
+
+    fn message(&mut self, fields: &Fields<'_>, depth: usize) -> Result<Message, Fault> {
+        let mut message = Message {
+            name: name(fields)?,
+            visibility: visibility(fields, 11),
+            reserved: reserved(fields, [9, 10], 1)?,
+            options: self.options(fields, 7, "Message")?,
+            oneofs: fields.each(8, |oneof| {
+                Ok(Oneof {
+                    name: name(oneof)?,
+                    options: self.options(oneof, 2, "Oneof")?,
+                    fields: Vec::new(),
+                })
+            })?,
+            extension_ranges: fields.each(5, |numbers| {
+                Ok((vec![range(numbers, 1)], self.options(numbers, 3, "ExtensionRange")?))
+            })?,
+            ..Message::default()
+        };
+        fields.each(2, |descriptor| {
+            let field = self.field(descriptor).below(descriptor.text(1))?;
+            match descriptor.integer(9).filter(|_| !is_proto3_optional(descriptor)) {
+                None => message.fields.push(field),
+                Some(index) => {
+                    match usize::try_from(index).ok().and_then(|index| message.oneofs.get_mut(index)) {
+                        Some(oneof) => oneof.fields.push(Field { label: None, ..field }),
+                        None => return fail!("there is no oneof {index}").below(field.name),
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        message.oneofs.retain(|oneof| !oneof.fields.is_empty());
+        self.definitions(fields, [3, 4, 6], &mut message, deeper(depth, SYNTAX_DEPTH_MAX)?)?;
+        Ok(message)
+    }
+
+    fn field(&mut self, fields: &Fields<'_>) -> Result<Field, Fault> {
+        let name = name(fields)?;
+        let scalar = fields.integer(5).and_then(Scalar::by_number);
+        let is_group = fields.integer(5) == Some(TYPE_GROUP) && self.syntax == Syntax::Proto2;
+        let type_name = match scalar {
+            Some(scalar) => scalar.keyword().to_owned(),
+            None if is_group => dotted_name(fields, 6)?.rsplit('.').next().unwrap_or_default().to_owned(),
+            None => dotted_name(fields, 6)?,
+        };
+        let label = match Label::ALL.into_iter().find(|label| Some(*label as i64) == fields.integer(4)) {
+            None | Some(Label::Optional) => {
+                (self.syntax == Syntax::Proto2 || is_proto3_optional(fields)).then_some(Label::Optional)
+            }
+            label => label,
+        };
+        let mut options = self.options(fields, 8, "Field")?;
+        if let Some(bytes) = fields.bytes(7) {
+            let default = match (scalar, fields.text(7)) {
+                (Some(Scalar::String), _) => Constant::Text(bytes.to_vec()),
+                (Some(Scalar::Bytes), text) => Constant::Text(unescape(&text)?),
+                (_, word) if is_identifier(&word) || float(&word).is_some() => Constant::Word(word),
+                (_, word) => return fail!("the default `{word}` is no value"),
+            };
+            options.push(("default".to_owned(), default));
+        }
+        if let Some(json_name) =
+            fields.bytes(10).filter(|json_name| *json_name != camel_case(&name).as_bytes())
+        {
+            options.push(("json_name".to_owned(), Constant::Text(json_name.to_vec())));
+        }
+        Ok(Field { label, map_key: None, type_name, is_group, name, number: number(fields, 3), options })
+    }
+
+    fn enumeration(&mut self, fields: &Fields<'_>) -> Result<Enum, Fault> {
+        Ok(Enum {
+            name: name(fields)?,
+            visibility: visibility(fields, 6),
+            reserved: reserved(fields, [4, 5], 0)?,
+            options: self.options(fields, 3, "Enum")?,
+            values: fields.each(2, |value| {
+                Ok(EnumValue {
+                    name: name(value)?,
+                    number: number(value, 2),
+                    options: self.options(value, 3, "EnumValue")?,
+                })
+            })?,
+        })
+    }
+
+    fn service(&mut self, fields: &Fields<'_>) -> Result<Service, Fault> {
+        let methods = fields.each(2, |method| {
+            let parameter = |type_name, streaming| {
+                dotted_name(method, type_name)
+                    .map(|type_name| Parameter { is_stream: number(method, streaming) != 0, type_name })
+            };
+            let options = self.options(method, 4, "Method")?;
+            Ok(Method { name: name(method)?, input: parameter(2, 5)?, output: parameter(3, 6)?, options })
+        })?;
+        Ok(Service { name: name(fields)?, options: self.options(fields, 3, "Service")?, methods })
+    }
+
+    fn options(&mut self, fields: &Fields<'_>, number: i32, element: &str) -> Result<Options, Fault> {
+        match fields.get(number) {
+            [] => Ok(Options::new()),
+            parts => self
+                .pool
+                .options_of(element, OUTERMOST_SCOPE)
+                .decode(&Fields::inside(parts)?, &mut self.room_bytes),
+        }
+    }
+}
+
+fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, Fault> {
+    let mut imports: Vec<_> = texts(fields, 3).map(|path| (Import::Plain, path)).collect();
+    for (number, kind) in [(10, Import::Public), (11, Import::Weak)] {
+        Scalar::Uint32.each(fields.get(number), |index| match index {
+            Value::Integer(index) if index < imports.len() as i128 => {
+                imports[index as usize].0 = kind;
+                Ok(())
+            }
+            _ => fail!("a public or weak import is none of the imports"),
+        })?;
+    }
+    imports.extend(texts(fields, 15).map(|path| (Import::ForOptions, path)));
+    Ok(imports)
+}
+
+fn reserved(fields: &Fields<'_>, [ranges, names]: [i32; 2], past_last: i32) -> Result<Vec<Reserved>, Fault> {
+    let mut reserved =
+        fields.each(ranges, |numbers| Ok(Reserved::Numbers(vec![range(numbers, past_last)])))?;
+    reserved.extend(texts(fields, names).map(|name| Reserved::Names(vec![name])));
+    Ok(reserved)
+}
+
+fn range(fields: &Fields<'_>, past_last: i32) -> Range {
+    (number(fields, 1), number(fields, 2).saturating_sub(past_last))
+}
+
+fn is_proto3_optional(field: &Fields<'_>) -> bool {
+    number(field, 17) != 0
+}
+
+fn visibility(fields: &Fields<'_>, field_number: i32) -> Option<&'static str> {
+    (1..).zip(VISIBILITIES).find(|known| known.0 == number(fields, field_number)).map(|known| *known.1)
+}
+
+fn number(fields: &Fields<'_>, field_number: i32) -> i32 {
+    fields.integer(field_number).unwrap_or(0) as i32
+}
+
+fn texts(fields: &Fields<'_>, number: i32) -> impl Iterator<Item = String> {
+    fields.get(number).iter().map(|raw| String::from_utf8_lossy(raw.bytes).into_owned())
+}
+
+fn name(fields: &Fields<'_>) -> Result<String, Fault> {
+    let name = dotted_name(fields, 1)?;
+    if name.contains('.') { fail!("`{name}` is no name") } else { Ok(name) }
+}
+
+fn dotted_name(fields: &Fields<'_>, number: i32) -> Result<String, Fault> {
+    let name = fields.text(number);
+    let parts = name.strip_prefix('.').unwrap_or(&name);
+    check_name_size(parts)?;
+    if parts.split('.').all(is_identifier) { Ok(name) } else { fail!("`{name}` is no name") }
+}

@@ -1,0 +1,171 @@
+//! The tokens of a `.proto` file, cut off as the parser asks for them, and the spelling of its numbers and strings.
+
+use crate::error::{Fault, fail};
+use crate::json::push;
+use crate::limits::check_name_size;
+
+/// Always stands at the start of a token. A copy looks ahead.
+#[derive(Clone, Copy)]
+pub(super) struct Lexer<'a> {
+    pub(super) rest: &'a str,
+    /// A name, a number or a single character; empty at the end.
+    pub(super) token: &'a str,
+}
+
+impl<'a> Lexer<'a> {
+    pub(super) fn new(text: &'a str) -> Self {
+        let mut rest = text;
+        loop {
+            rest = rest.trim_start_matches([' ', '\t', '\n', '\r', '\u{b}', '\u{c}', '\u{feff}']);
+            if rest.starts_with("//") {
+                rest = rest.split_once('\n').map_or("", |parts| parts.1);
+            } else if let Some((_, after)) =
+                rest.strip_prefix("/*").and_then(|comment| comment.split_once("*/"))
+            {
+                rest = after;
+            } else {
+                return Self { rest, token: &rest[..token_length(rest)] };
+            }
+        }
+    }
+
+    pub(super) fn ahead(self) -> Self {
+        Self::new(&self.rest[self.token.len()..])
+    }
+
+    pub(super) fn advance(&mut self) -> &'a str {
+        std::mem::replace(self, self.ahead()).token
+    }
+
+    pub(super) fn eat(&mut self, token: &str) -> bool {
+        let is_there = self.token == token;
+        if is_there {
+            self.advance();
+        }
+        is_there
+    }
+
+    pub(super) fn expect(&mut self, token: &str) -> Result<(), Fault> {
+        if self.eat(token) { Ok(()) } else { self.expected(&format!("`{token}`")) }
+    }
+
+    pub(super) fn expected<T>(&self, what: &str) -> Result<T, Fault> {
+        match self.token {
+            "" => fail!("expected {what}, found the end"),
+            found => fail!("expected {what}, found `{found:.60}`"),
+        }
+    }
+
+    pub(super) fn is_at_name(&self) -> bool {
+        self.token.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+    }
+
+    pub(super) fn is_at_string(&self) -> bool {
+        matches!(self.token, "\"" | "'")
+    }
+
+    pub(super) fn name(&mut self) -> Result<String, Fault> {
+        check_name_size(self.token)?;
+        if self.is_at_name() { Ok(self.advance().to_owned()) } else { self.expected("a name") }
+    }
+
+    /// Strings that follow each other are one.
+    pub(super) fn string(&mut self) -> Result<Vec<u8>, Fault> {
+        if !self.is_at_string() {
+            return self.expected("a string");
+        }
+        let mut bytes = Vec::new();
+        while self.is_at_string() {
+            let mut end = 1;
+            loop {
+                end += match self.rest.as_bytes().get(end) {
+                    None => return fail!("the string does not end"),
+                    Some(byte) if self.token.as_bytes() == [*byte] => break,
+                    Some(b'\\') => 2,
+                    Some(_) => 1,
+                };
+            }
+            bytes.extend(unescape(&self.rest[1..end])?);
+            *self = Self::new(&self.rest[end + 1..]);
+        }
+        Ok(bytes)
+    }
+}
+
+fn token_length(text: &str) -> usize {
+    let bytes = text.as_bytes();
+    let is_number = matches!(bytes, [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..]);
+    let belongs = |index: &usize| match bytes[*index] {
+        b'.' => is_number,
+        b'+' | b'-' => is_number && matches!(bytes[index - 1], b'e' | b'E'),
+        byte => byte.is_ascii_alphanumeric() || byte == b'_',
+    };
+    text.ceil_char_boundary((0..bytes.len()).take_while(belongs).count().max(1))
+}
+
+/// Decimal, octal or hexadecimal.
+pub(super) fn integer(word: &str) -> Option<i128> {
+    let (sign, digits) = word.strip_prefix('-').map_or((1, word), |digits| (-1, digits));
+    let magnitude = match digits.as_bytes() {
+        [b'0', b'x' | b'X', ..] => u64::from_str_radix(&digits[2..], 16),
+        [b'0', ..] => u64::from_str_radix(digits, 8),
+        _ => digits.parse(),
+    };
+    Some(sign * i128::from(magnitude.ok()?))
+}
+
+/// Also `inf`, `nan` and `1.5f`.
+pub(super) fn float(word: &str) -> Option<f64> {
+    let whole = integer(word).filter(|whole| *whole != 0).map(|whole| whole as f64);
+    whole.or_else(|| word.parse().ok()).or_else(|| word.strip_suffix(['f', 'F'])?.parse().ok())
+}
+
+/// An unknown escape stands for its character, as it does in other registries.
+pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
+    let mut bytes = Vec::new();
+    while let Some((plain, rest)) = text.split_once('\\') {
+        bytes.extend(plain.bytes());
+        let Some(letter) = rest.chars().next() else { return fail!("a string ends in a backslash") };
+        text = if letter.is_digit(8) { rest } else { &rest[letter.len_utf8()..] };
+        let mut digits = |radix, count_max| {
+            let digits;
+            (digits, text) =
+                text.split_at(text.chars().take(count_max).take_while(|digit| digit.is_digit(radix)).count());
+            u32::from_str_radix(digits, radix).or_else(|_| fail!("`\\{letter}` without digits"))
+        };
+        match letter {
+            '0'..='7' => bytes.push(digits(8, 3)? as u8),
+            'x' | 'X' => bytes.push(digits(16, 2)? as u8),
+            'u' | 'U' => match char::from_u32(digits(16, if letter == 'u' { 4 } else { 8 })?) {
+                Some(character) => bytes.extend(character.to_string().bytes()),
+                None => return fail!("`\\{letter}` with no character of Unicode"),
+            },
+            // These letters stand for the control characters from 7 on.
+            _ => match "abtnvfr".find(letter) {
+                Some(index) => bytes.push(7 + index as u8),
+                None => bytes.extend(letter.to_string().bytes()),
+            },
+        }
+    }
+    bytes.extend(text.bytes());
+    Ok(bytes)
+}
+
+/// What goes between the quotes. `is_plain` says which characters beyond ASCII stay as they are.
+pub(super) fn escape(bytes: &[u8], is_plain: fn(char) -> bool) -> String {
+    let mut out = String::new();
+    let octal = |out: &mut String, bytes: &[u8]| {
+        bytes.iter().for_each(|byte| push(out, format_args!("\\{byte:03o}")))
+    };
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '\n' | '\r' | '\t' | ' '..='~' => out.extend(character.escape_default()),
+                _ if is_plain(character) => out.push(character),
+                _ => octal(&mut out, character.to_string().as_bytes()),
+            }
+        }
+        octal(&mut out, chunk.invalid());
+    }
+    out
+}

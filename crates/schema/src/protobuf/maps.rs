@@ -1,0 +1,65 @@
+//! `map<key, value>` is short for a repeated message of two fields. Descriptors know the long form only, and Java's
+//! serializer prints that.
+//!
+//! A record names its message by position, and entries that are written out count. So those of the short form come
+//! last, and the long form is only shortened where that moves no message.
+
+use super::syntax::{Constant, Field, Label, Message, Syntax, camel_case};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) fn write_out(message: &mut Message, syntax: Syntax) {
+    message.messages.iter_mut().for_each(|inner| write_out(inner, syntax));
+    let label = matches!(syntax, Syntax::Unstated | Syntax::Proto2).then_some(Label::Optional);
+    let part = |name: &str, number, type_name| Field {
+        label,
+        type_name,
+        name: name.to_owned(),
+        number,
+        ..Field::default()
+    };
+    for field in &mut message.fields {
+        let Some(key) = field.map_key.take() else { continue };
+        let name = entry_name(&field.name);
+        let value = std::mem::replace(&mut field.type_name, name.clone());
+        field.label = Some(Label::Repeated);
+        message.messages.push(Message {
+            name,
+            options: vec![("map_entry".to_owned(), Constant::Word("true".to_owned()))],
+            fields: vec![part("key", 1, key), part("value", 2, value)],
+            ..Message::default()
+        });
+    }
+}
+
+/// Shortens the maps of `message` and below. Its `scope` and the names of its types are full ones, with the leading dot.
+pub(super) fn shorten(message: &mut Message, scope: &str, may_move_messages: bool) {
+    for inner in &mut message.messages {
+        shorten(inner, &format!("{scope}.{}", inner.name), may_move_messages);
+    }
+    let entries: BTreeMap<&str, _> = message
+        .messages
+        .iter()
+        .filter_map(|inner| Some((inner.name.as_str(), inner.as_map_entry()?)))
+        .collect();
+    let counted = message.messages.iter().filter(|inner| !inner.is_group);
+    if !may_move_messages && !counted.is_sorted_by_key(|inner| entries.contains_key(inner.name.as_str())) {
+        return;
+    }
+    let mut shortened = BTreeSet::new();
+    for field in message.fields.iter_mut().filter(|field| field.label == Some(Label::Repeated)) {
+        let name = entry_name(&field.name);
+        if let Some((key, value)) = entries.get(name.as_str())
+            && field.type_name == format!("{scope}.{name}")
+            && shortened.insert(name)
+        {
+            field.label = None;
+            field.map_key = Some(key.type_name.clone());
+            field.type_name = value.type_name.clone();
+        }
+    }
+    message.messages.retain(|inner| !shortened.contains(&inner.name));
+}
+
+fn entry_name(field_name: &str) -> String {
+    camel_case(&format!("_{field_name}_entry"))
+}

@@ -1,0 +1,152 @@
+//! One spelling for what a file can say in several: full names of types, options as a descriptor gives them and by
+//! name, one statement for each range. Messages never change places, since records name them by position.
+
+use super::fields::Fields;
+use super::maps;
+use super::pool::{Pool, ScopeIndex};
+use super::print::print;
+use super::syntax::{Constant, Enum, Extend, Field, File, Message, Options, Reserved, Syntax, camel_case};
+use crate::limits::TEXT_BYTES_MAX;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Order {
+    /// Fields and the values of enums stay where they are.
+    Kept,
+    /// They are sorted, and every map has the short form: a serializer that normalises counts messages so.
+    ByNumber,
+}
+
+/// `file` is in `pool`, with its package at `scope`.
+pub(super) fn normalize(file: &File, pool: &Pool, scope: ScopeIndex, order: Order) -> String {
+    let mut file = file.clone();
+    let mut normalizer = Normalizer { pool, order, room_bytes: TEXT_BYTES_MAX };
+    if file.syntax == Syntax::Proto2 {
+        file.syntax = Syntax::Unstated;
+    }
+    file.imports.sort();
+    file.imports.dedup();
+    maps::write_out(&mut file.body, file.syntax);
+    normalizer.options(scope, "File", &mut file.body.options);
+    normalizer.body(scope, &mut file.body);
+    maps::shorten(
+        &mut file.body,
+        format!(".{}", file.package).trim_end_matches('.'),
+        order == Order::ByNumber,
+    );
+    for service in &mut file.services {
+        normalizer.options(scope, "Service", &mut service.options);
+        for method in &mut service.methods {
+            normalizer.options(scope, "Method", &mut method.options);
+            for parameter in [&mut method.input, &mut method.output] {
+                parameter.type_name = pool.absolute(scope, &parameter.type_name);
+            }
+        }
+    }
+    print(&file)
+}
+
+struct Normalizer<'a> {
+    pool: &'a Pool,
+    order: Order,
+    room_bytes: usize,
+}
+
+impl Normalizer<'_> {
+    fn body(&mut self, scope: ScopeIndex, body: &mut Message) {
+        split_reserved(&mut body.reserved);
+        self.fields(scope, &mut body.fields);
+        for oneof in &mut body.oneofs {
+            self.options(scope, "Oneof", &mut oneof.options);
+            self.fields(scope, &mut oneof.fields);
+        }
+        if self.order == Order::ByNumber {
+            body.oneofs.sort_by_key(|oneof| oneof.fields.first().map(|field| field.number));
+        }
+        for inner in &mut body.messages {
+            self.options(scope, "Message", &mut inner.options);
+            for (ranges, mut options) in std::mem::take(&mut inner.extension_ranges) {
+                self.options(scope, "ExtensionRange", &mut options);
+                inner.extension_ranges.extend(ranges.into_iter().map(|range| (vec![range], options.clone())));
+            }
+            inner.extension_ranges.sort();
+            self.body(self.pool.inside(scope, &inner.name), inner);
+        }
+        body.enums.iter_mut().for_each(|inner| self.enumeration(scope, inner));
+        let mut extensions: BTreeMap<String, Vec<Field>> = BTreeMap::new();
+        for extend in body.extends.drain(..).filter(|extend| !extend.fields.is_empty()) {
+            extensions.entry(self.pool.absolute(scope, &extend.extendee)).or_default().extend(extend.fields);
+        }
+        for (extendee, mut fields) in extensions {
+            self.fields(scope, &mut fields);
+            body.extends.push(Extend { extendee, fields });
+        }
+    }
+
+    fn fields(&mut self, scope: ScopeIndex, fields: &mut [Field]) {
+        for field in fields.iter_mut() {
+            let kind = self.pool.kind(scope, &field.type_name);
+            if !field.is_group {
+                field.type_name = self.pool.absolute(scope, &field.type_name);
+            }
+            if field.json_name() == camel_case(&field.name) {
+                field.options.retain(|option| option.0 != "json_name");
+            }
+            for (_, default) in field.options.iter_mut().filter(|option| option.0 == "default") {
+                if let Some(respelled) = kind.and_then(|kind| self.pool.respelled(kind, default)) {
+                    *default = respelled;
+                }
+            }
+            self.options(scope, "Field", &mut field.options);
+        }
+        if self.order == Order::ByNumber {
+            fields.sort_by_key(|field| field.number);
+        }
+    }
+
+    fn enumeration(&mut self, scope: ScopeIndex, enumeration: &mut Enum) {
+        split_reserved(&mut enumeration.reserved);
+        self.options(scope, "Enum", &mut enumeration.options);
+        enumeration.values.iter_mut().for_each(|value| self.options(scope, "EnumValue", &mut value.options));
+        if self.order == Order::ByNumber {
+            // proto3 wants zero first, also before negative numbers.
+            enumeration
+                .values
+                .sort_by_cached_key(|value| (value.number != 0, value.number, value.name.clone()));
+        }
+    }
+
+    fn options(&mut self, scope: ScopeIndex, element: &str, options: &mut Options) {
+        if options.is_empty() {
+            return;
+        }
+        let definition = self.pool.options_of(element, scope);
+        let (bytes, unknown) = definition.encode(options);
+        if let Ok(known) =
+            Fields::read([&bytes[..]]).and_then(|fields| definition.decode(&fields, &mut self.room_bytes))
+        {
+            *options = [known, unknown].concat();
+        }
+        sort_members(options);
+    }
+}
+
+fn sort_members(members: &mut Options) {
+    members.sort_by(|left, right| left.0.trim_matches(['(', ')']).cmp(right.0.trim_matches(['(', ')'])));
+    members.iter_mut().for_each(|member| sort_constant(&mut member.1));
+}
+
+fn sort_constant(constant: &mut Constant) {
+    match constant {
+        Constant::Message(members) => sort_members(members),
+        Constant::List(items) => items.iter_mut().for_each(sort_constant),
+        Constant::Word(_) | Constant::Text(_) => {}
+    }
+}
+
+fn split_reserved(reserved: &mut Vec<Reserved>) {
+    let ranges = reserved.iter().flat_map(Reserved::ranges).map(|range| Reserved::Numbers(vec![*range]));
+    let names = reserved.iter().flat_map(Reserved::names).map(|name| Reserved::Names(vec![name.clone()]));
+    *reserved = ranges.chain(names).collect();
+    reserved.sort();
+}

@@ -1,0 +1,198 @@
+//! Options between their text and the messages that descriptors hold, such as `google.protobuf.FieldOptions`.
+//!
+//! An option that no import defines, or whose value does not fit, stays in the text and is in no descriptor: other
+//! registries store such schemas, and no record depends on it.
+
+use super::builtin::STANDARD_OPTIONS;
+use super::fields::{Fields, Raw, Writer};
+use super::lexer::{float, integer};
+use super::pool::{FieldType, Kind, MessageType, OUTERMOST_SCOPE, Pool, ScopeIndex, Symbol};
+use super::scalar::{Scalar, Value};
+use super::syntax::{Constant, Label, Options, SYNTAX_DEPTH_MAX};
+use crate::error::Fault;
+use crate::limits::deeper;
+
+/// The options of one kind of element.
+pub(super) struct OptionsOf<'a> {
+    pool: &'a Pool,
+    scope: ScopeIndex,
+    message: &'a MessageType,
+}
+
+impl Pool {
+    /// `element` is `File`, `Field`, `EnumValue` and so on.
+    pub(super) fn options_of(&self, element: &str, scope: ScopeIndex) -> OptionsOf<'_> {
+        let name = format!(".google.protobuf.{element}Options");
+        [(self, scope), (&*STANDARD_OPTIONS, OUTERMOST_SCOPE)]
+            .into_iter()
+            .find_map(|(pool, scope)| {
+                Some(OptionsOf { pool, scope, message: &pool.messages[pool.message(scope, &name)?] })
+            })
+            .expect("every element has standard options")
+    }
+
+    /// The one spelling of a value of `kind`, if `constant` is one.
+    pub(super) fn respelled(&self, kind: Kind, constant: &Constant) -> Option<Constant> {
+        let bytes = self.constant_bytes(kind, constant)?;
+        match (kind, constant) {
+            // An alias stays what it is.
+            (Kind::Enum(_), Constant::Word(word)) => integer(word).is_none().then(|| constant.clone()),
+            _ => Some(self.constant(kind, kind.on_wire().read(&bytes).ok()?)),
+        }
+    }
+
+    fn constant_bytes(&self, kind: Kind, constant: &Constant) -> Option<Vec<u8>> {
+        match (kind, constant) {
+            (Kind::Scalar(Scalar::String | Scalar::Bytes), Constant::Text(bytes)) => Some(bytes.clone()),
+            (Kind::Scalar(Scalar::Double), Constant::Word(word)) => Some(float(word)?.to_le_bytes().into()),
+            (Kind::Scalar(Scalar::Float), Constant::Word(word)) => {
+                Some((float(word)? as f32).to_le_bytes().into())
+            }
+            (Kind::Scalar(Scalar::Bool), Constant::Word(word)) => match word.as_str() {
+                "true" | "True" | "t" | "1" => Some(vec![1]),
+                "false" | "False" | "f" | "0" => Some(vec![0]),
+                _ => None,
+            },
+            (Kind::Scalar(scalar), Constant::Word(word)) => scalar.write_integer(integer(word)?),
+            (Kind::Enum(index), Constant::Word(word)) => {
+                let named = self.enums[index].numbers.get(word).map(|number| (*number).into());
+                Scalar::Int32.write_integer(named.or_else(|| integer(word))?)
+            }
+            _ => None,
+        }
+    }
+
+    fn constant(&self, kind: Kind, value: Value<'_>) -> Constant {
+        let short = |float: String| float.trim_end_matches(".0").to_ascii_lowercase();
+        Constant::Word(match (kind, value) {
+            (_, Value::Bytes(bytes)) => return Constant::Text(bytes.to_vec()),
+            (Kind::Enum(index), Value::Integer(number)) => {
+                self.enums[index].names.get(&number).cloned().unwrap_or_else(|| number.to_string())
+            }
+            (_, Value::Integer(number)) => number.to_string(),
+            (_, Value::Bool(value)) => value.to_string(),
+            (_, Value::Float(number)) => short(format!("{number:?}")),
+            (_, Value::Double(number)) => short(format!("{number:?}")),
+        })
+    }
+}
+
+impl OptionsOf<'_> {
+    /// The message, and the options that are not in it.
+    pub(super) fn encode(&self, options: &Options) -> (Vec<u8>, Options) {
+        let (mut bytes, mut unknown) = (Vec::new(), Options::new());
+        for option in options {
+            match self.member(self.message, &option.0, &option.1) {
+                Some(field) => bytes.extend(field),
+                None => unknown.push(option.clone()),
+            }
+        }
+        (bytes, unknown)
+    }
+
+    /// Fields that no import defines have no name, and are left out. `room_bytes` is what names may still take: a byte
+    /// of a descriptor can stand for a long one.
+    pub(super) fn decode(&self, fields: &Fields<'_>, room_bytes: &mut usize) -> Result<Options, Fault> {
+        let mut options = Options::new();
+        for (name, value) in self.members(self.message, fields, 0, room_bytes)? {
+            let name = name.replace('[', "(").replace(']', ")");
+            match value {
+                Constant::List(items) => options.extend(items.into_iter().map(|item| (name.clone(), item))),
+                value => options.push((name, value)),
+            }
+        }
+        Ok(options)
+    }
+
+    fn member(&self, message: &MessageType, path: &str, value: &Constant) -> Option<Vec<u8>> {
+        let (field, rest) = match path.strip_prefix(['(', '[']).and_then(|path| path.split_once([')', ']'])) {
+            Some((name, rest)) => {
+                let extension = self.pool.resolve(self.scope, name, |symbol| symbol == Symbol::Extension)?;
+                (message.field(&format!("[{}]", extension.full_name))?, rest.trim_start_matches('.'))
+            }
+            None => {
+                let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+                let group = || message.field(&name.to_ascii_lowercase()).filter(|field| field.is_group);
+                (message.field(name).filter(|field| field.name == name).or_else(group)?, rest)
+            }
+        };
+        let items = match value {
+            Constant::List(items) if rest.is_empty() && field.label == Label::Repeated => items,
+            value => std::slice::from_ref(value),
+        };
+        let mut writer = Writer::default();
+        for item in items {
+            writer.field(field.number, field.wire_type(), &self.item(field.kind, rest, item)?);
+        }
+        Some(writer.0)
+    }
+
+    fn item(&self, kind: Kind, path: &str, value: &Constant) -> Option<Vec<u8>> {
+        match (kind, path, value) {
+            (Kind::Message(index), "", Constant::Message(members)) => {
+                let fields =
+                    members.iter().map(|(name, value)| self.member(&self.pool.messages[index], name, value));
+                Some(fields.collect::<Option<Vec<_>>>()?.concat())
+            }
+            (_, "", _) => self.pool.constant_bytes(kind, value),
+            (Kind::Message(index), _, _) => self.member(&self.pool.messages[index], path, value),
+            _ => None,
+        }
+    }
+
+    fn members(
+        &self,
+        message: &MessageType,
+        fields: &Fields<'_>,
+        depth: usize,
+        room_bytes: &mut usize,
+    ) -> Result<Options, Fault> {
+        let depth = deeper(depth, SYNTAX_DEPTH_MAX)?;
+        let mut members = Options::new();
+        for occurrences in fields.by_number() {
+            let Some(field) = message.fields.get(&occurrences[0].number) else { continue };
+            let mut items = self.items(field, occurrences, depth, room_bytes)?;
+            if self.pool.as_map(field).is_some() {
+                items.sort();
+            }
+            match items.len() {
+                0 => {}
+                1 => members.push((field.name.clone(), items.remove(0))),
+                _ => members.push((field.name.clone(), Constant::List(items))),
+            }
+        }
+        Ok(members)
+    }
+
+    fn items(
+        &self,
+        field: &FieldType,
+        occurrences: &[Raw<'_>],
+        depth: usize,
+        room_bytes: &mut usize,
+    ) -> Result<Vec<Constant>, Fault> {
+        let mut items = Vec::new();
+        let mut keep = |item: Constant, room_bytes: &mut usize| {
+            let bytes = field.name.len() + if let Constant::Word(word) = &item { word.len() } else { 0 };
+            *room_bytes =
+                room_bytes.checked_sub(bytes).ok_or_else(|| Fault::new("the options are too large"))?;
+            items.push(item);
+            Ok(())
+        };
+        let (kind, is_repeated) = (field.kind, field.label == Label::Repeated);
+        match kind {
+            Kind::Message(index) => {
+                for parts in occurrences.chunks(if is_repeated { 1 } else { occurrences.len() }) {
+                    let members =
+                        self.members(&self.pool.messages[index], &Fields::inside(parts)?, depth, room_bytes)?;
+                    keep(Constant::Message(members), room_bytes)?;
+                }
+            }
+            _ if is_repeated => {
+                kind.on_wire().each(occurrences, |value| keep(self.pool.constant(kind, value), room_bytes))?
+            }
+            _ => keep(self.pool.constant(kind, kind.on_wire().last(occurrences)?), room_bytes)?,
+        }
+        Ok(items)
+    }
+}

@@ -1,0 +1,367 @@
+//! The grammar of `.proto` files. It judges form only; `check` and `link` judge the sense.
+
+use super::lexer::{Lexer, float, integer};
+use super::syntax::{
+    Constant, EDITIONS, Enum, EnumValue, Extend, FIELD_NUMBER_MAX, Field, File, Import, Label, Message,
+    Method, Oneof, Options, Parameter, Range, Reserved, SYNTAX_DEPTH_MAX, Service, Syntax, VISIBILITIES,
+    is_map_key,
+};
+use crate::error::{Fault, fail};
+use crate::limits::{check_name_size, deeper};
+
+pub(super) fn parse(text: &str) -> Result<File, Fault> {
+    let mut lexer = Lexer::new(text);
+    lexer.file().map_err(|fault| fault.at_offset(text, text.len() - lexer.rest.len()))
+}
+
+impl Lexer<'_> {
+    fn file(&mut self) -> Result<File, Fault> {
+        let mut file = File { syntax: self.syntax()?, ..File::default() };
+        while !self.token.is_empty() {
+            if file.package.is_empty() && self.eat("package") {
+                file.package = self.separated(".", Self::name)?.join(".");
+                self.expect(";")?;
+            } else if self.eat("import") {
+                let kinds =
+                    [("public", Import::Public), ("weak", Import::Weak), ("option", Import::ForOptions)];
+                let kind =
+                    kinds.into_iter().find(|kind| self.eat(kind.0)).map_or(Import::Plain, |kind| kind.1);
+                file.imports.push((kind, self.text()?));
+                self.expect(";")?;
+            } else if self.eat("service") {
+                file.services.push(self.service()?);
+            } else if !self.eat(";") && !self.definition(&mut file.body, 0)? {
+                return self.expected("message, enum, service, extend, import, option or one package");
+            }
+        }
+        file.imports.sort_by_key(|import| import.0);
+        put_groups_last(&mut file.body);
+        Ok(file)
+    }
+
+    fn syntax(&mut self) -> Result<Syntax, Fault> {
+        if !matches!(self.token, "syntax" | "edition") {
+            return Ok(Syntax::Unstated);
+        }
+        let keyword = self.advance();
+        self.expect("=")?;
+        let name = self.text()?;
+        let syntax = match (keyword, name.as_str(), EDITIONS.iter().find(|edition| edition.0 == name)) {
+            ("syntax", "proto2", _) => Syntax::Proto2,
+            ("syntax", "proto3", _) => Syntax::Proto3,
+            ("edition", _, Some(edition)) => Syntax::Edition(edition),
+            _ => return fail!("unknown {keyword} `{name}`"),
+        };
+        self.expect(";")?;
+        Ok(syntax)
+    }
+
+    /// What may stand in a file as well as in a message, if that comes next.
+    fn definition(&mut self, parent: &mut Message, depth: usize) -> Result<bool, Fault> {
+        let visibility = VISIBILITIES.iter().copied().find(|keyword| {
+            self.token == *keyword
+                && matches!(self.ahead().token, "message" | "enum")
+                && self.ahead().ahead().is_at_name()
+        });
+        if visibility.is_some() {
+            self.advance();
+        }
+        if self.eat("message") {
+            let name = self.name()?;
+            parent.messages.push(Message { name, visibility, ..self.message_body(depth)? });
+        } else if self.eat("enum") {
+            parent.enums.push(Enum { visibility, ..self.enumeration()? });
+        } else if self.eat("extend") {
+            let mut extend = Extend { extendee: self.type_name()?, fields: Vec::new() };
+            self.block(|this| this.field_but_no_map(parent, depth).map(|field| extend.fields.push(field)))?;
+            parent.extends.push(extend);
+        } else {
+            return self.option_statement(&mut parent.options);
+        }
+        Ok(true)
+    }
+
+    fn message_body(&mut self, depth: usize) -> Result<Message, Fault> {
+        let depth = deeper(depth, SYNTAX_DEPTH_MAX)?;
+        let mut message = Message::default();
+        self.block(|this| {
+            if this.eat("reserved") {
+                message.reserved.push(this.reserved(1, FIELD_NUMBER_MAX)?);
+            } else if this.eat("extensions") {
+                let ranges = this.separated(",", |this| this.range(1, FIELD_NUMBER_MAX))?;
+                let options = this.options_in_brackets()?;
+                // A descriptor repeats the options for each range.
+                if !options.is_empty() && ranges.len() > SYNTAX_DEPTH_MAX {
+                    return fail!("more than {SYNTAX_DEPTH_MAX} ranges share their options");
+                }
+                message.extension_ranges.push((ranges, options));
+                this.expect(";")?;
+            } else if this.eat("oneof") {
+                let oneof = this.oneof(&mut message, depth)?;
+                message.oneofs.push(oneof);
+            } else if !this.definition(&mut message, depth)? {
+                let field = this.field(&mut message, depth)?;
+                message.fields.push(field);
+            }
+            Ok(())
+        })?;
+        put_groups_last(&mut message);
+        Ok(message)
+    }
+
+    fn oneof(&mut self, parent: &mut Message, depth: usize) -> Result<Oneof, Fault> {
+        let mut oneof = Oneof { name: self.name()?, ..Oneof::default() };
+        self.block(|this| {
+            if Label::ALL.iter().any(|label| label.keyword() == this.token) {
+                return fail!("a field of a oneof has no label");
+            }
+            if !this.option_statement(&mut oneof.options)? {
+                oneof.fields.push(this.field_but_no_map(parent, depth)?);
+            }
+            Ok(())
+        })?;
+        Ok(oneof)
+    }
+
+    fn field_but_no_map(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
+        if self.is_at_map() { fail!("a map cannot stand here") } else { self.field(parent, depth) }
+    }
+
+    fn is_at_map(&self) -> bool {
+        self.token == "map" && self.ahead().token == "<"
+    }
+
+    fn field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
+        let mut field = Field::default();
+        if self.is_at_map() {
+            // Its entry is a message one level down.
+            deeper(depth, SYNTAX_DEPTH_MAX)?;
+            *self = self.ahead().ahead();
+            if !is_map_key(self.token) {
+                return self.expected("an integer type, bool or string as the key");
+            }
+            field.map_key = Some(self.name()?);
+            self.expect(",")?;
+            field.type_name = self.type_name()?;
+            self.expect(">")?;
+        } else {
+            field.label = Label::ALL.into_iter().find(|label| self.eat(label.keyword()));
+            field.type_name = self.type_name()?;
+            field.is_group = field.type_name == "group";
+        }
+        if field.is_group && !self.token.starts_with(|first: char| first.is_ascii_uppercase()) {
+            return self.expected("a name that begins with a capital");
+        }
+        field.name = self.name()?;
+        self.expect("=")?;
+        field.number = self.number(1, FIELD_NUMBER_MAX)?;
+        field.options = self.options_in_brackets()?;
+        if field.is_group {
+            parent.messages.push(Message {
+                name: field.name.clone(),
+                is_group: true,
+                ..self.message_body(depth)?
+            });
+            field.type_name = field.name.clone();
+            field.name.make_ascii_lowercase();
+        } else {
+            self.expect(";")?;
+        }
+        Ok(field)
+    }
+
+    fn enumeration(&mut self) -> Result<Enum, Fault> {
+        let mut enumeration = Enum { name: self.name()?, ..Enum::default() };
+        self.block(|this| {
+            if this.eat("reserved") {
+                enumeration.reserved.push(this.reserved(i32::MIN, i32::MAX)?);
+            } else if !this.option_statement(&mut enumeration.options)? {
+                let name = this.name()?;
+                this.expect("=")?;
+                let number = this.number(i32::MIN, i32::MAX)?;
+                enumeration.values.push(EnumValue { name, number, options: this.options_in_brackets()? });
+                this.expect(";")?;
+            }
+            Ok(())
+        })?;
+        Ok(enumeration)
+    }
+
+    fn service(&mut self) -> Result<Service, Fault> {
+        let mut service = Service { name: self.name()?, ..Service::default() };
+        self.block(|this| {
+            if !this.option_statement(&mut service.options)? {
+                service.methods.push(this.method()?);
+            }
+            Ok(())
+        })?;
+        Ok(service)
+    }
+
+    fn method(&mut self) -> Result<Method, Fault> {
+        self.expect("rpc")?;
+        let (name, input) = (self.name()?, self.parameter()?);
+        self.expect("returns")?;
+        let (output, mut options) = (self.parameter()?, Options::new());
+        if !self.eat(";") {
+            self.block(|this| {
+                if this.option_statement(&mut options)? { Ok(()) } else { this.expected("an option") }
+            })?;
+        }
+        Ok(Method { name, input, output, options })
+    }
+
+    fn parameter(&mut self) -> Result<Parameter, Fault> {
+        self.expect("(")?;
+        // A package may be called `stream`.
+        let is_stream = !self.rest.starts_with("stream.") && self.eat("stream");
+        let type_name = self.type_name()?;
+        self.expect(")")?;
+        Ok(Parameter { is_stream, type_name })
+    }
+
+    fn reserved(&mut self, min: i32, max: i32) -> Result<Reserved, Fault> {
+        let reserved = if self.is_at_string() || self.is_at_name() {
+            Reserved::Names(
+                self.separated(",", |this| if this.is_at_name() { this.name() } else { this.text() })?,
+            )
+        } else {
+            Reserved::Numbers(self.separated(",", |this| this.range(min, max))?)
+        };
+        self.expect(";")?;
+        Ok(reserved)
+    }
+
+    fn range(&mut self, min: i32, max: i32) -> Result<Range, Fault> {
+        let first = self.number(min, max)?;
+        if !self.eat("to") {
+            return Ok((first, first));
+        }
+        // Printed from descriptors, ranges may end beyond the last number.
+        Ok((first, if self.eat("max") { max } else { self.number(first, i32::MAX)?.min(max) }))
+    }
+
+    fn number(&mut self, min: i32, max: i32) -> Result<i32, Fault> {
+        let sign = if self.eat("-") { -1 } else { 1 };
+        let number = integer(self.token).and_then(|magnitude| i32::try_from(sign * magnitude).ok());
+        let Some(number) = number.filter(|number| (min..=max).contains(number)) else {
+            return self.expected(&format!("a number from {min} to {max}"));
+        };
+        self.advance();
+        Ok(number)
+    }
+
+    fn option_statement(&mut self, options: &mut Options) -> Result<bool, Fault> {
+        let is_there = self.eat("option");
+        if is_there {
+            options.push(self.option()?);
+            self.expect(";")?;
+        }
+        Ok(is_there)
+    }
+
+    fn options_in_brackets(&mut self) -> Result<Options, Fault> {
+        if !self.eat("[") {
+            return Ok(Options::new());
+        }
+        let options = self.separated(",", Self::option)?;
+        self.expect("]")?;
+        Ok(options)
+    }
+
+    fn option(&mut self) -> Result<(String, Constant), Fault> {
+        let parts = self.separated(".", |this| {
+            if !this.eat("(") {
+                return this.name();
+            }
+            let name = this.type_name()?;
+            this.expect(")").map(|()| format!("({name})"))
+        })?;
+        let depth = deeper(parts.len() - 1, SYNTAX_DEPTH_MAX)?;
+        self.expect("=")?;
+        Ok((parts.join("."), self.constant_or_list(depth)?))
+    }
+
+    fn constant_or_list(&mut self, depth: usize) -> Result<Constant, Fault> {
+        if !self.eat("[") {
+            return self.constant(depth);
+        }
+        let items =
+            if self.token == "]" { Vec::new() } else { self.separated(",", |this| this.constant(depth))? };
+        self.expect("]")?;
+        Ok(Constant::List(items))
+    }
+
+    fn constant(&mut self, depth: usize) -> Result<Constant, Fault> {
+        if self.is_at_string() {
+            return self.string().map(Constant::Text);
+        }
+        if let Some((_, end)) = [("{", "}"), ("<", ">")].into_iter().find(|brackets| self.eat(brackets.0)) {
+            return self.message_constant(end, deeper(depth, SYNTAX_DEPTH_MAX)?);
+        }
+        let sign = if !self.eat("+") && self.eat("-") { "-" } else { "" };
+        if !self.is_at_name() && integer(self.token).is_none() && float(self.token).is_none() {
+            return self.expected("a value");
+        }
+        Ok(Constant::Word(format!("{sign}{}", self.advance())))
+    }
+
+    fn message_constant(&mut self, end: &str, depth: usize) -> Result<Constant, Fault> {
+        let mut members = Options::new();
+        while !self.eat(end) {
+            let name = if self.eat("[") {
+                let name = self.separated("/", Self::type_name)?.join("/");
+                self.expect("]").map(|()| format!("[{name}]"))?
+            } else {
+                self.name()?
+            };
+            if !matches!(self.token, "{" | "<" | "[") {
+                self.expect(":")?;
+            }
+            members.push((name, self.constant_or_list(depth)?));
+            let _is_separated = self.eat(",") || self.eat(";");
+        }
+        Ok(Constant::Message(members))
+    }
+
+    fn type_name(&mut self) -> Result<String, Fault> {
+        let dot = if self.eat(".") { "." } else { "" };
+        let name = self.separated(".", Self::name)?.join(".");
+        check_name_size(&name)?;
+        Ok(format!("{dot}{name}"))
+    }
+
+    fn text(&mut self) -> Result<String, Fault> {
+        String::from_utf8(self.string()?).or_else(|_| fail!("the string is not UTF-8"))
+    }
+
+    fn block(&mut self, mut statement: impl FnMut(&mut Self) -> Result<(), Fault>) -> Result<(), Fault> {
+        self.expect("{")?;
+        while !self.eat("}") {
+            if self.token.is_empty() {
+                return self.expected("`}`");
+            }
+            if !self.eat(";") {
+                statement(self)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn separated<T>(
+        &mut self,
+        separator: &str,
+        item: impl Fn(&mut Self) -> Result<T, Fault>,
+    ) -> Result<Vec<T>, Fault> {
+        let mut items = vec![item(self)?];
+        while self.eat(separator) {
+            items.push(item(self)?);
+        }
+        Ok(items)
+    }
+}
+
+/// Printing moves a group with its field, which must not change the position of any message.
+fn put_groups_last(message: &mut Message) {
+    message.messages.sort_by_cached_key(|inner| inner.is_group.then(|| inner.name.clone()));
+}

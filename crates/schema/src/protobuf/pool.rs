@@ -1,0 +1,211 @@
+//! The types of a file and of all it imports, with names resolved. They refer to each other by index.
+
+use super::fields::{GROUP_START, WITH_LENGTH};
+use super::scalar::Scalar;
+use super::syntax::Label;
+use std::collections::BTreeMap;
+
+/// Messages in messages of a record, as Protobuf's own libraries allow; each may be two levels of JSON.
+pub(super) const MESSAGE_DEPTH_MAX: usize = crate::limits::NESTING_MAX / 2;
+
+pub(super) type ScopeIndex = usize;
+pub(super) type MessageIndex = usize;
+
+/// Where packages begin.
+pub(super) const OUTERMOST_SCOPE: ScopeIndex = 0;
+
+#[derive(Default)]
+pub(super) struct Pool {
+    pub(super) scopes: Vec<Scope>,
+    pub(super) messages: Vec<MessageType>,
+    pub(super) enums: Vec<EnumType>,
+    /// Of the schema's own file.
+    pub(super) package: ScopeIndex,
+    /// The outermost messages of the schema's own file.
+    pub(super) outermost: Vec<MessageIndex>,
+}
+
+/// A name, and the names inside it.
+#[derive(Default)]
+pub(super) struct Scope {
+    pub(super) full_name: String,
+    pub(super) parent: Option<ScopeIndex>,
+    pub(super) children: BTreeMap<String, ScopeIndex>,
+    pub(super) symbol: Symbol,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Symbol {
+    #[default]
+    Package,
+    Type(Kind),
+    Extension,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Kind {
+    Scalar(Scalar),
+    Enum(usize),
+    Message(MessageIndex),
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Origin {
+    Own,
+    #[default]
+    Reference,
+    Builtin,
+}
+
+#[derive(Default)]
+pub(super) struct MessageType {
+    pub(super) full_name: String,
+    pub(super) origin: Origin,
+    /// Then it has the fields 1 and 2.
+    pub(super) is_map_entry: bool,
+    /// With extensions.
+    pub(super) fields: BTreeMap<i32, Box<FieldType>>,
+    /// By the names of the text and of JSON.
+    pub(super) numbers: BTreeMap<String, i32>,
+    /// The fields whose absence says something: required ones, and those that are then zero or empty.
+    pub(super) expected: Vec<i32>,
+    pub(super) oneofs: Vec<String>,
+    pub(super) inner: Vec<MessageIndex>,
+}
+
+pub(super) struct FieldType {
+    /// Of an extension its full name in square brackets.
+    pub(super) name: String,
+    pub(super) json_name: String,
+    pub(super) number: i32,
+    pub(super) kind: Kind,
+    pub(super) label: Label,
+    pub(super) oneof: Option<usize>,
+    /// Whether zero differs from absent.
+    pub(super) has_presence: bool,
+    pub(super) is_packed: bool,
+    pub(super) is_group: bool,
+}
+
+pub(super) struct EnumType {
+    pub(super) full_name: String,
+    pub(super) numbers: BTreeMap<String, i32>,
+    /// Of aliases the first.
+    pub(super) names: BTreeMap<i128, String>,
+}
+
+/// The messages of `google.protobuf` that have a form of their own in JSON.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum WellKnown {
+    Any,
+    Timestamp,
+    Duration,
+    FieldMask,
+    Value,
+    /// Written as their only field: `Struct`, `ListValue`, and `Int32Value` with its like.
+    Wrapper,
+}
+
+impl Pool {
+    /// What `name` means where it is written in `scope`: the innermost symbol that `fits`.
+    pub(super) fn resolve(&self, scope: ScopeIndex, name: &str, fits: fn(Symbol) -> bool) -> Option<&Scope> {
+        let (scope, name) = name.strip_prefix('.').map_or((scope, name), |name| (OUTERMOST_SCOPE, name));
+        std::iter::successors(Some(scope), |scope| self.scopes[*scope].parent)
+            .filter_map(|start| {
+                name.split('.').try_fold(start, |scope, part| self.scopes[scope].children.get(part).copied())
+            })
+            .map(|found| &self.scopes[found])
+            .find(|found| fits(found.symbol))
+    }
+
+    pub(super) fn kind(&self, scope: ScopeIndex, type_name: &str) -> Option<Kind> {
+        Scalar::by_keyword(type_name).map(Kind::Scalar).or_else(|| {
+            let found = self.resolve(scope, type_name, |symbol| matches!(symbol, Symbol::Type(_)))?;
+            if let Symbol::Type(kind) = found.symbol { Some(kind) } else { None }
+        })
+    }
+
+    pub(super) fn message(&self, scope: ScopeIndex, name: &str) -> Option<MessageIndex> {
+        if let Kind::Message(index) = self.kind(scope, name)? { Some(index) } else { None }
+    }
+
+    /// The message that the URL in an `Any` ends in.
+    pub(super) fn message_at_url(&self, url: &str) -> Option<&MessageType> {
+        Some(&self.messages[self.message(OUTERMOST_SCOPE, url.rsplit('/').next()?)?])
+    }
+
+    /// The scope of a message that was declared in `scope`.
+    pub(super) fn inside(&self, scope: ScopeIndex, name: &str) -> ScopeIndex {
+        self.scopes[scope].children[name]
+    }
+
+    pub(super) fn name_of(&self, kind: Kind) -> &str {
+        match kind {
+            Kind::Scalar(scalar) => scalar.keyword(),
+            Kind::Enum(index) => &self.enums[index].full_name,
+            Kind::Message(index) => &self.messages[index].full_name,
+        }
+    }
+
+    /// `type_name` in full, with the leading dot; that of a scalar or of nothing known as it is.
+    pub(super) fn absolute(&self, scope: ScopeIndex, type_name: &str) -> String {
+        match self.kind(scope, type_name) {
+            None | Some(Kind::Scalar(_)) => type_name.to_owned(),
+            Some(kind) => format!(".{}", self.name_of(kind)),
+        }
+    }
+
+    /// The key and the value, if `field` is a map.
+    pub(super) fn as_map(&self, field: &FieldType) -> Option<(&FieldType, &FieldType)> {
+        let Kind::Message(index) = field.kind else { return None };
+        let entry = &self.messages[index];
+        (entry.is_map_entry && field.label == Label::Repeated)
+            .then(|| (&*entry.fields[&1], &*entry.fields[&2]))
+    }
+
+    /// Whether this is the enum that JSON writes as `null`.
+    pub(super) fn is_null(&self, kind: Kind) -> bool {
+        matches!(kind, Kind::Enum(_)) && self.name_of(kind) == "google.protobuf.NullValue"
+    }
+}
+
+impl Kind {
+    /// As what it is written.
+    pub(super) fn on_wire(self) -> Scalar {
+        match self {
+            Self::Scalar(scalar) => scalar,
+            Self::Enum(_) => Scalar::Int32,
+            Self::Message(_) => Scalar::Bytes,
+        }
+    }
+
+    /// Numbers can be packed.
+    pub(super) fn is_number(self) -> bool {
+        self.on_wire().wire_type() != WITH_LENGTH
+    }
+}
+
+impl MessageType {
+    pub(super) fn field(&self, name: &str) -> Option<&FieldType> {
+        self.numbers.get(name).map(|number| &*self.fields[number])
+    }
+
+    /// Only of built-in files, whose fields are known to be there.
+    pub(super) fn well_known(&self) -> Option<WellKnown> {
+        match self.full_name.strip_prefix("google.protobuf.").filter(|_| self.origin == Origin::Builtin)? {
+            "Any" => Some(WellKnown::Any),
+            "Timestamp" => Some(WellKnown::Timestamp),
+            "Duration" => Some(WellKnown::Duration),
+            "FieldMask" => Some(WellKnown::FieldMask),
+            "Value" => Some(WellKnown::Value),
+            "EnumValue" => None,
+            name => (name == "Struct" || name.ends_with("Value")).then_some(WellKnown::Wrapper),
+        }
+    }
+}
+
+impl FieldType {
+    pub(super) fn wire_type(&self) -> u8 {
+        if self.is_group { GROUP_START } else { self.kind.on_wire().wire_type() }
+    }
+}

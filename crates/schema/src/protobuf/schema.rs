@@ -1,0 +1,175 @@
+//! A Protobuf schema: its file, read from text or a descriptor, and the files it imports, found among the dependencies
+//! and the built-in ones.
+
+use super::builtin::{STANDARD_OPTIONS, builtin, is_builtin, is_well_known};
+use super::from_descriptor::from_descriptor;
+use super::normalize::{Order, normalize};
+use super::parse::parse;
+use super::pool::{Origin, Pool, ScopeIndex};
+use super::print::print;
+use super::syntax::{File, Import};
+use super::to_descriptor::to_descriptor;
+use crate::comparison::Incompatibility;
+use crate::error::{Fault, TooComplex, fail};
+use crate::json::{Quoted, push};
+use crate::limits::{NESTING_MAX, deeper};
+use crate::source::{Dependency, Validation};
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
+use std::collections::BTreeMap;
+
+pub(crate) struct Protobuf {
+    file: File,
+    pool: Pool,
+    references: References,
+}
+
+/// By path, each with the scope of its package. Without built-in files, which only some clients register.
+type References = BTreeMap<String, (File, ScopeIndex)>;
+
+impl Protobuf {
+    pub(crate) fn parse(
+        text: &str,
+        dependencies: &[Dependency],
+        validation: Validation,
+    ) -> Result<Self, Fault> {
+        let schema = Self::link(read(text)?, dependencies, validation)?;
+        match as_descriptor(text) {
+            // Only now are the options known that the file and its imports define.
+            Some(bytes) => Self::link(from_descriptor(&bytes, &schema.pool)?, dependencies, validation),
+            None => Ok(schema),
+        }
+    }
+
+    pub(crate) fn canonical(&self) -> String {
+        print(&self.file)
+    }
+
+    pub(crate) fn normalized(&self) -> String {
+        normalize(&self.file, &self.pool, self.pool.package, Order::ByNumber)
+    }
+
+    pub(crate) fn serialized(&self) -> String {
+        BASE64_STANDARD.encode(to_descriptor(&self.file, &self.pool))
+    }
+
+    pub(crate) fn structure(&self) -> String {
+        let mut structure = normalize(&self.file, &self.pool, self.pool.package, Order::Kept);
+        for (path, (file, scope)) in &self.references {
+            push(
+                &mut structure,
+                format_args!("// {}\n{}", Quoted(path), normalize(file, &self.pool, *scope, Order::Kept)),
+            );
+        }
+        structure
+    }
+
+    pub(crate) fn field_names(&self) -> Vec<String> {
+        self.file
+            .body
+            .messages
+            .iter()
+            .flat_map(|message| message.all_fields())
+            .map(|(field, _)| field.name.clone())
+            .collect()
+    }
+
+    pub(crate) fn reads(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
+        self.pool.reads(&writer.pool)
+    }
+
+    pub(crate) fn decode(&self, payload: &[u8]) -> Result<String, Fault> {
+        self.pool.decode(payload)
+    }
+
+    pub(crate) fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Fault> {
+        self.pool.encode(json, message)
+    }
+
+    fn link(file: File, dependencies: &[Dependency], validation: Validation) -> Result<Self, Fault> {
+        let mut loader = Loader {
+            texts: dependencies
+                .iter()
+                .map(|dependency| (dependency.name.as_str(), &*dependency.text))
+                .collect(),
+            is_finished: BTreeMap::new(),
+            pool: Pool::new(),
+            references: References::new(),
+        };
+        loader.add(&file, Origin::Own, validation, 0)?;
+        let Loader { mut pool, references, .. } = loader;
+        // A file of nothing but a public import stands for that file: so one message gets several subjects.
+        if let ([], [(Import::Public, path)]) = (&pool.outermost[..], &file.imports[..])
+            && let Some((imported, scope)) = references.get(path)
+        {
+            pool.outermost = imported
+                .body
+                .messages
+                .iter()
+                .filter_map(|message| pool.message(*scope, &message.name))
+                .collect();
+        }
+        Ok(Self { file, pool, references })
+    }
+}
+
+struct Loader<'a> {
+    texts: BTreeMap<&'a str, &'a str>,
+    is_finished: BTreeMap<String, bool>,
+    pool: Pool,
+    references: References,
+}
+
+impl Loader<'_> {
+    fn add(
+        &mut self,
+        file: &File,
+        origin: Origin,
+        validation: Validation,
+        depth: usize,
+    ) -> Result<(), Fault> {
+        let depth = deeper(depth, NESTING_MAX)?;
+        for (kind, path) in &file.imports {
+            match self.is_finished.get(path) {
+                Some(true) => {}
+                Some(false) => return fail!("`{path}` imports itself"),
+                None if self.texts.contains_key(path.as_str()) || is_builtin(path) => {
+                    self.import(path, depth).map_err(|fault| fault.in_reference(path))?;
+                }
+                None if validation == Validation::Lenient
+                    || matches!(kind, Import::Weak | Import::ForOptions) => {}
+                None => return fail!("the import `{path}` is neither a reference nor built in"),
+            }
+        }
+        self.pool.add(file, origin, validation)
+    }
+
+    fn import(&mut self, path: &str, depth: usize) -> Result<(), Fault> {
+        let (file, origin) = self.find(path)?;
+        self.is_finished.insert(path.to_owned(), false);
+        self.add(&file, origin, Validation::Lenient, depth)?;
+        self.is_finished.insert(path.to_owned(), true);
+        if !is_builtin(path) {
+            self.references.insert(path.to_owned(), (*file, self.pool.package));
+        }
+        Ok(())
+    }
+
+    /// Boxed, since it stays on the stack while its imports are read.
+    fn find(&self, path: &str) -> Result<(Box<File>, Origin), Fault> {
+        Ok(match self.texts.get(path).filter(|_| !is_well_known(path)) {
+            Some(text) => (Box::new(read(text)?), Origin::Reference),
+            None => (Box::new(builtin(path).unwrap_or_default()), Origin::Builtin),
+        })
+    }
+}
+
+fn read(text: &str) -> Result<File, Fault> {
+    as_descriptor(text).map_or_else(|| parse(text), |bytes| from_descriptor(&bytes, &STANDARD_OPTIONS))
+}
+
+/// Every statement has a character that base64 lacks; a lone word is more likely a mistaken text.
+fn as_descriptor(text: &str) -> Option<Vec<u8>> {
+    let bytes = BASE64_STANDARD_NO_PAD.decode(text.trim().trim_end_matches('=')).ok()?;
+    // The tags of the name, the package, an import, a message and an enum.
+    matches!(bytes.first(), Some(0x0a | 0x12 | 0x1a | 0x22 | 0x2a)).then_some(bytes)
+}

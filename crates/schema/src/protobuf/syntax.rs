@@ -1,0 +1,237 @@
+//! A `.proto` file as it is written, without comments and with no name resolved.
+
+/// Levels of messages, of the values of options, and parts of a name; protoc allows messages as many.
+pub(super) const SYNTAX_DEPTH_MAX: usize = 32;
+/// A tag has 29 bits for it.
+pub(super) const FIELD_NUMBER_MAX: i32 = (1 << 29) - 1;
+/// With the numbers by which descriptors name them.
+pub(super) const EDITIONS: &[(&str, i32)] = &[("2023", 1000), ("2024", 1001)];
+/// Descriptors count them from one.
+pub(super) const VISIBILITIES: &[&str] = &["local", "export"];
+
+#[derive(Clone, Default)]
+pub(super) struct File {
+    pub(super) syntax: Syntax,
+    pub(super) package: String,
+    pub(super) imports: Vec<(Import, String)>,
+    /// Options, messages, enums and extensions of the file, as a message without name or fields.
+    pub(super) body: Message,
+    pub(super) services: Vec<Service>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Syntax {
+    /// Means proto2.
+    #[default]
+    Unstated,
+    Proto2,
+    Proto3,
+    Edition(&'static (&'static str, i32)),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Import {
+    Plain,
+    Public,
+    Weak,
+    ForOptions,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Message {
+    pub(super) name: String,
+    pub(super) visibility: Option<&'static str>,
+    /// Written inside its field.
+    pub(super) is_group: bool,
+    pub(super) reserved: Vec<Reserved>,
+    pub(super) options: Options,
+    pub(super) fields: Vec<Field>,
+    pub(super) oneofs: Vec<Oneof>,
+    pub(super) extension_ranges: Vec<(Vec<Range>, Options)>,
+    /// Records name their message by its position here.
+    pub(super) messages: Vec<Message>,
+    pub(super) enums: Vec<Enum>,
+    pub(super) extends: Vec<Extend>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Field {
+    pub(super) label: Option<Label>,
+    /// Of `map<key, type_name>`.
+    pub(super) map_key: Option<String>,
+    pub(super) type_name: String,
+    pub(super) is_group: bool,
+    pub(super) name: String,
+    pub(super) number: i32,
+    /// With `default` and `json_name`.
+    pub(super) options: Options,
+}
+
+/// Numbered as in descriptors.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Label {
+    Optional = 1,
+    Required = 2,
+    Repeated = 3,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Oneof {
+    pub(super) name: String,
+    pub(super) options: Options,
+    pub(super) fields: Vec<Field>,
+}
+
+#[derive(Clone)]
+pub(super) struct Extend {
+    pub(super) extendee: String,
+    pub(super) fields: Vec<Field>,
+}
+
+/// The first number and the last.
+pub(super) type Range = (i32, i32);
+
+/// One statement.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reserved {
+    Numbers(Vec<Range>),
+    Names(Vec<String>),
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Enum {
+    pub(super) name: String,
+    pub(super) visibility: Option<&'static str>,
+    pub(super) reserved: Vec<Reserved>,
+    pub(super) options: Options,
+    pub(super) values: Vec<EnumValue>,
+}
+
+#[derive(Clone)]
+pub(super) struct EnumValue {
+    pub(super) name: String,
+    pub(super) number: i32,
+    pub(super) options: Options,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Service {
+    pub(super) name: String,
+    pub(super) options: Options,
+    pub(super) methods: Vec<Method>,
+}
+
+#[derive(Clone)]
+pub(super) struct Method {
+    pub(super) name: String,
+    pub(super) input: Parameter,
+    pub(super) output: Parameter,
+    pub(super) options: Options,
+}
+
+#[derive(Clone)]
+pub(super) struct Parameter {
+    pub(super) is_stream: bool,
+    pub(super) type_name: String,
+}
+
+/// Names as in `(an.extension).field`, and values.
+pub(super) type Options = Vec<(String, Constant)>;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Constant {
+    /// A number or a name, with its sign.
+    Word(String),
+    Text(Vec<u8>),
+    List(Vec<Constant>),
+    /// Extensions are named as in `[an.extension]`.
+    Message(Options),
+}
+
+impl Message {
+    /// Each with the index of its `oneof`.
+    pub(super) fn all_fields(&self) -> impl Iterator<Item = (&Field, Option<usize>)> {
+        let oneofs = self.oneofs.iter().enumerate();
+        let in_oneofs =
+            oneofs.flat_map(|(index, oneof)| oneof.fields.iter().map(move |field| (field, Some(index))));
+        self.fields.iter().map(|field| (field, None)).chain(in_oneofs)
+    }
+
+    /// The key and the value, if this is the entry of a map written out.
+    pub(super) fn as_map_entry(&self) -> Option<(&Field, &Field)> {
+        let [first, second] = &self.fields[..] else { return None };
+        let (key, value) = if first.number == 1 { (first, second) } else { (second, first) };
+        let is_plain = |field: &Field| matches!(field.label, None | Some(Label::Optional)) && !field.is_group;
+        let is_bare = self.oneofs.is_empty()
+            && self.messages.is_empty()
+            && self.enums.is_empty()
+            && self.extends.is_empty();
+        let fits = (key.number, value.number) == (1, 2)
+            && is_plain(key)
+            && is_plain(value)
+            && is_map_key(&key.type_name);
+        (fits && is_bare && !self.is_group && word(&self.options, "map_entry") == Some("true"))
+            .then_some((key, value))
+    }
+}
+
+impl Field {
+    pub(super) fn json_name(&self) -> String {
+        match option(&self.options, "json_name") {
+            Some(Constant::Text(name)) => String::from_utf8_lossy(name).into_owned(),
+            _ => camel_case(&self.name),
+        }
+    }
+}
+
+impl Label {
+    pub(super) const ALL: [Self; 3] = [Self::Optional, Self::Required, Self::Repeated];
+
+    pub(super) fn keyword(self) -> &'static str {
+        match self {
+            Self::Optional => "optional",
+            Self::Required => "required",
+            Self::Repeated => "repeated",
+        }
+    }
+}
+
+impl Reserved {
+    pub(super) fn ranges(&self) -> &[Range] {
+        if let Self::Numbers(ranges) = self { ranges } else { &[] }
+    }
+
+    pub(super) fn names(&self) -> &[String] {
+        if let Self::Names(names) = self { names } else { &[] }
+    }
+}
+
+pub(super) fn option<'a>(options: &'a Options, name: &str) -> Option<&'a Constant> {
+    options.iter().find(|option| option.0 == name).map(|option| &option.1)
+}
+
+pub(super) fn word<'a>(options: &'a Options, name: &str) -> Option<&'a str> {
+    if let Constant::Word(word) = option(options, name)? { Some(word) } else { None }
+}
+
+pub(super) fn is_map_key(type_name: &str) -> bool {
+    let integer = type_name.strip_suffix("32").or(type_name.strip_suffix("64"));
+    matches!(type_name, "string" | "bool")
+        || matches!(integer, Some("int" | "uint" | "sint" | "fixed" | "sfixed"))
+}
+
+pub(super) fn is_identifier(name: &str) -> bool {
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+/// Without underscores, and with a capital after each.
+pub(super) fn camel_case(name: &str) -> String {
+    let mut words = name.split('_');
+    let mut joined = words.next().unwrap_or_default().to_owned();
+    for mut letters in words.map(str::chars) {
+        joined.extend(letters.next().map(|first| first.to_ascii_uppercase()));
+        joined.extend(letters);
+    }
+    joined
+}

@@ -1,0 +1,205 @@
+//! A file as a `FileDescriptorProto`. The field numbers are those of `builtin/descriptor.txt`.
+
+use super::fields::Writer;
+use super::lexer::escape;
+use super::maps;
+use super::pool::{Kind, Pool, ScopeIndex};
+use super::scalar::{Scalar, TYPE_ENUM, TYPE_GROUP, TYPE_MESSAGE};
+use super::syntax::{
+    Constant, Enum, Field, File, Import, Label, Message, Options, Reserved, Service, Syntax, VISIBILITIES,
+    option,
+};
+use std::collections::BTreeSet;
+
+/// A schema has no file name; clients expect this one, and replace it for references.
+const FILE_NAME: &str = "default";
+
+pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
+    let place = Place { pool, scope: pool.package, syntax: file.syntax };
+    let mut body = file.body.clone();
+    maps::write_out(&mut body, file.syntax);
+    let mut out = Writer::default();
+    out.bytes(1, FILE_NAME);
+    out.unless_empty(2, &file.package);
+    // Imports for options come last, so they shift no index.
+    for (index, (kind, path)) in (0..).zip(&file.imports) {
+        out.bytes(if *kind == Import::ForOptions { 15 } else { 3 }, path);
+        match kind {
+            Import::Public => out.integer(10, index),
+            Import::Weak => out.integer(11, index),
+            Import::Plain | Import::ForOptions => {}
+        }
+    }
+    place.definitions(&mut out, [4, 5, 7], &body);
+    file.services.iter().for_each(|service| out.message(6, |out| place.service(out, service)));
+    place.options(&mut out, 8, "File", &body.options);
+    match file.syntax {
+        Syntax::Unstated | Syntax::Proto2 => {}
+        Syntax::Proto3 => out.bytes(12, "proto3"),
+        Syntax::Edition((_, number)) => {
+            out.bytes(12, "editions");
+            out.integer(14, *number);
+        }
+    }
+    out.0
+}
+
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    pool: &'a Pool,
+    scope: ScopeIndex,
+    syntax: Syntax,
+}
+
+impl Place<'_> {
+    fn definitions(self, out: &mut Writer, [messages, enums, extensions]: [i32; 3], body: &Message) {
+        body.messages.iter().for_each(|message| out.message(messages, |out| self.message(out, message)));
+        body.enums
+            .iter()
+            .for_each(|enumeration| out.message(enums, |out| self.enumeration(out, enumeration)));
+        for extend in &body.extends {
+            for field in &extend.fields {
+                out.message(extensions, |out| {
+                    out.bytes(2, self.pool.absolute(self.scope, &extend.extendee));
+                    self.field(out, field, None);
+                });
+            }
+        }
+    }
+
+    fn message(self, out: &mut Writer, message: &Message) {
+        let inside = Self { scope: self.pool.inside(self.scope, &message.name), ..self };
+        out.bytes(1, &message.name);
+        for oneof in &message.oneofs {
+            out.message(8, |out| {
+                out.bytes(1, &oneof.name);
+                inside.options(out, 2, "Oneof", &oneof.options);
+            });
+        }
+        let names = message
+            .all_fields()
+            .map(|(field, _)| &field.name)
+            .chain(message.oneofs.iter().map(|oneof| &oneof.name));
+        let mut names: BTreeSet<String> = names.cloned().collect();
+        let mut further_oneofs = message.oneofs.len()..;
+        for (field, mut oneof) in message.all_fields() {
+            if self.is_proto3_optional(field) {
+                out.message(8, |out| out.bytes(1, own_oneof_name(field, &mut names)));
+                oneof = further_oneofs.next();
+            }
+            out.message(2, |out| inside.field(out, field, oneof));
+        }
+        inside.definitions(out, [3, 4, 6], message);
+        for (ranges, options) in &message.extension_ranges {
+            for (first, last) in ranges {
+                out.message(5, |out| {
+                    out.integer(1, *first);
+                    out.integer(2, last + 1);
+                    self.options(out, 3, "ExtensionRange", options);
+                });
+            }
+        }
+        self.options(out, 7, "Message", &message.options);
+        reserved(out, [9, 10], &message.reserved, 1);
+        visibility(out, 11, message.visibility);
+    }
+
+    fn field(self, out: &mut Writer, field: &Field, oneof: Option<usize>) {
+        out.bytes(1, &field.name);
+        out.integer(3, field.number);
+        out.integer(4, field.label.unwrap_or(Label::Optional) as i32);
+        let kind = self.pool.kind(self.scope, &field.type_name);
+        let type_number = match kind {
+            Some(Kind::Scalar(scalar)) => scalar as i64,
+            Some(Kind::Enum(_)) => TYPE_ENUM,
+            _ if field.is_group => TYPE_GROUP,
+            _ => TYPE_MESSAGE,
+        };
+        out.integer(5, type_number);
+        if !matches!(kind, Some(Kind::Scalar(_))) {
+            out.bytes(6, self.pool.absolute(self.scope, &field.type_name));
+        }
+        match option(&field.options, "default").and_then(|default| self.pool.respelled(kind?, default)) {
+            Some(Constant::Text(bytes)) if kind == Some(Kind::Scalar(Scalar::Bytes)) => {
+                out.bytes(7, escape(&bytes, |_| false))
+            }
+            Some(Constant::Text(bytes)) => out.bytes(7, bytes),
+            Some(Constant::Word(word)) => out.bytes(7, word),
+            _ => {}
+        }
+        self.options(out, 8, "Field", &field.options);
+        if let Some(index) = oneof {
+            out.integer(9, index as i64);
+        }
+        // As compilers give it to plugins, so that no client has to derive it.
+        out.bytes(10, field.json_name());
+        if self.is_proto3_optional(field) {
+            out.integer(17, true);
+        }
+    }
+
+    fn is_proto3_optional(self, field: &Field) -> bool {
+        self.syntax == Syntax::Proto3 && field.label == Some(Label::Optional)
+    }
+
+    fn enumeration(self, out: &mut Writer, enumeration: &Enum) {
+        out.bytes(1, &enumeration.name);
+        for value in &enumeration.values {
+            out.message(2, |out| {
+                out.bytes(1, &value.name);
+                out.integer(2, value.number);
+                self.options(out, 3, "EnumValue", &value.options);
+            });
+        }
+        self.options(out, 3, "Enum", &enumeration.options);
+        reserved(out, [4, 5], &enumeration.reserved, 0);
+        visibility(out, 6, enumeration.visibility);
+    }
+
+    fn service(self, out: &mut Writer, service: &Service) {
+        out.bytes(1, &service.name);
+        for method in &service.methods {
+            out.message(2, |out| {
+                out.bytes(1, &method.name);
+                for (parameter, type_name, streaming) in [(&method.input, 2, 5), (&method.output, 3, 6)] {
+                    out.bytes(type_name, self.pool.absolute(self.scope, &parameter.type_name));
+                    if parameter.is_stream {
+                        out.integer(streaming, true);
+                    }
+                }
+                self.options(out, 4, "Method", &method.options);
+            });
+        }
+        self.options(out, 3, "Service", &service.options);
+    }
+
+    fn options(self, out: &mut Writer, number: i32, element: &str, options: &Options) {
+        if !options.is_empty() {
+            out.unless_empty(number, self.pool.options_of(element, self.scope).encode(options).0);
+        }
+    }
+}
+
+/// An optional field of proto3 is alone in a `oneof`, which is named as by protoc where that name is free.
+fn own_oneof_name(field: &Field, taken: &mut BTreeSet<String>) -> String {
+    let name = format!("_{}", field.name.strip_prefix('_').unwrap_or(&field.name));
+    let free = [name.clone(), format!("X{name}")].into_iter().find(|name| taken.insert(name.clone()));
+    free.unwrap_or_else(|| format!("X{}{name}", field.number))
+}
+
+/// The ranges of messages end one past their last number, those of enums with it.
+fn reserved(out: &mut Writer, [ranges, names]: [i32; 2], reserved: &[Reserved], past_last: i32) {
+    for (first, last) in reserved.iter().flat_map(Reserved::ranges) {
+        out.message(ranges, |out| {
+            out.integer(1, *first);
+            out.integer(2, last + past_last);
+        });
+    }
+    reserved.iter().flat_map(Reserved::names).for_each(|name| out.bytes(names, name));
+}
+
+fn visibility(out: &mut Writer, number: i32, visibility: Option<&str>) {
+    if let Some(index) = VISIBILITIES.iter().position(|known| Some(*known) == visibility) {
+        out.integer(number, index as i64 + 1);
+    }
+}
