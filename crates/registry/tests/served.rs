@@ -80,7 +80,7 @@ async fn the_first_change_makes_the_topic_and_all_registries_know_at_once() {
     converse(&routers[0], FIRST).await;
     converse(&routers[1], "GET /subjects/s/versions => [1]").await;
     cluster.kill(1);
-    converse(&routers[1], &format!("{FIRST}\nGET /schemas/ids/1 => {{\"schema\":<A>}}")).await;
+    converse(&routers[1], &format!("{FIRST}\nGET /schemas/ids/1?subject=other => {{\"schema\":<A>}}")).await;
 }
 
 #[tokio::test]

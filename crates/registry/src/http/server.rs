@@ -24,7 +24,7 @@ use super::answers::Asked;
 use super::call::{Action, Call, OfId, Route};
 use super::rights::{Grants, Rights};
 use crate::error::{Code, Error, Result, refuse};
-use crate::names::DEFAULT_CONTEXT;
+use crate::names::{DEFAULT_CONTEXT, split};
 use crate::state::{Decision, Desk, Parsed};
 use crate::store::{Aside, Reader, Topic, View, Writer};
 
@@ -106,7 +106,11 @@ impl Server {
         let (mut view, mut is_fresh) =
             self.reader.recent(if is_by_id(&call) { ID_AGE_MS_MAX } else { 0 }).await?;
         if !is_fresh && !is_enough(&call, &view) {
-            (view, is_fresh) = (self.reader.fresh().await?, true);
+            // Where no context was ever used, that doubt is no reason to keep consumers waiting for the cluster.
+            (view, is_fresh) = match is_by_id(&call) && view.state.contexts().count() == 1 {
+                true => self.reader.recent(0).await?,
+                false => (self.reader.fresh().await?, true),
+            };
         }
         let mut decision = decide(view.clone()).await;
         if !is_fresh && decision.is_err() {
@@ -263,7 +267,7 @@ fn is_enough(call: &Call, view: &View) -> bool {
         // Each context counts from 1, so a second choice may be another schema than the one that was just registered.
         Route::Id(id, _) => {
             let subject = call.subject_in("subject").unwrap_or_default();
-            let (context, name) = crate::names::split(&subject);
+            let (context, name) = split(&subject);
             let is_by_context = name.is_empty() || context != DEFAULT_CONTEXT;
             view.state
                 .with_id(id)
