@@ -32,9 +32,12 @@ const library = {
       const references = [{ name: kind === 'avro' ? 'shop.Customer' : `customer.${kind}`, subject: `customer.${kind}`, version: 1 }];
       const schema = { type: kinds[kind].toUpperCase(), schema: readFileSync(`order.${kind}`, 'utf8'), references };
       const id = way === 'latest' ? await registry.getLatestSchemaId(subject) : (await registry.register(schema, { subject })).id;
-      return registry.encode(id, order);
+      const value = await registry.encode(id, order);
+      // With any registry it leaves out the path to the message, which all others have behind the id.
+      return kind === 'proto' ? Buffer.concat([value.subarray(0, 5), Buffer.of(0), value.subarray(5)]) : value;
     },
-    read: (kind, topic, value) => new SchemaRegistry({ host: url }).decode(value),
+    // Its validator lacks the draft that Go's schemas name.
+    read: (kind, topic, value) => new SchemaRegistry({ host: url }, { JSON: { validateSchema: false } }).decode(value),
   },
 }[name];
 
