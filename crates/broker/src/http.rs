@@ -102,22 +102,26 @@ fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
     text
 }
 
-fn page<H: Host>(broker: &Broker<H>) -> String {
+/// What `/` says of the node, as names and values.
+pub fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
     let image = broker.image.load();
     let endpoints = image.broker(broker.config.node_id).into_iter().flat_map(|node| &node.endpoints);
     let endpoints: Vec<String> =
         endpoints.map(|at| format!("{}://{}:{}", at.name, at.host, at.port)).collect();
     let state = broker.not_ready_because().unwrap_or("serving");
-    let rows = [
+    vec![
         ("version", format!("{}, speaks the protocol of Kafka 4.4", env!("CARGO_PKG_VERSION"))),
         ("cluster", broker.cluster_id.clone()),
         ("node", broker.config.node_id.to_string()),
         ("clients connect to", endpoints.join(", ")),
         ("topics", image.topics().len().to_string()),
         ("state", state.to_owned()),
-    ];
+    ]
+}
+
+fn page<H: Host>(broker: &Broker<H>) -> String {
     let rows: String =
-        rows.iter().map(|(name, value)| format!("<tr><th>{name}<td>{}\n", escaped(value))).collect();
+        facts(broker).iter().map(|(name, value)| format!("<tr><th>{name}<td>{}\n", escaped(value))).collect();
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><title>Klamm</title>\n\
          <style>body{{font:16px sans-serif;margin:2em}}th{{text-align:left;padding-right:1em}}</style>\n\

@@ -11,9 +11,9 @@ pub struct Banner<'a> {
     pub node_id: i32,
     /// Name of the listener and the address that it is bound to.
     pub listeners: &'a [(String, SocketAddr)],
-    pub http: Option<SocketAddr>,
-    /// Where the lag monitor answers, or why it does not.
-    pub lag: Option<String>,
+    pub http: Option<String>,
+    /// Where the console and the lag monitor answer, or why they do not.
+    pub console: Vec<(&'static str, String)>,
     /// The same of the schema registry.
     pub registry: &'a str,
     pub log_dirs: &'a [String],
@@ -54,11 +54,11 @@ impl Banner<'_> {
         for (name, address) in self.listeners {
             line("kafka", &format!("{name}://{address}"));
         }
-        match self.http {
-            Some(address) => line("http", &format!("http://{address}/metrics, /livez, /readyz")),
+        match &self.http {
+            Some(url) => line("http", &format!("{url}/metrics, /livez, /readyz")),
             None => line("http", "off"),
         }
-        self.lag.iter().for_each(|lag| line("lag", lag));
+        self.console.iter().for_each(|(name, text)| line(name, text));
         line("registry", self.registry);
         line("data", &self.log_dirs.join(", "));
         line(
@@ -102,12 +102,12 @@ mod tests {
             cluster_id: "kLaMmPeErKaFkA0000000A",
             node_id: 1,
             listeners: &listeners,
-            http: Some("127.0.0.1:8080".parse().unwrap()),
+            http: Some("http://127.0.0.1:8080".to_owned()),
             registry: "off",
             log_dirs: &["/data".to_owned()],
             durability: Durability::Flushed,
             start_ms: 12,
-            lag: None,
+            console: Vec::new(),
 
             hints: None,
         };

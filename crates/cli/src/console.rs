@@ -3,18 +3,19 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow};
+use axum::Router;
 use axum::routing::get;
 use clap::Args;
 use klamm_broker::Running;
-use klamm_broker::config::{BrokerConfig, HostPort, SecurityProtocol};
+use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_broker::host::RealHost;
 use klamm_client::Properties;
 use klamm_console::{Console, Own, Settings};
+use klamm_gate::{Door, Port, Rules};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_port::HttpPort;
@@ -33,6 +34,9 @@ pub struct ConsoleArgs {
     /// Its client.properties.
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
+    /// Its schema registry, by which messages are decoded (schema.registry.url).
+    #[arg(long, value_name = "URL", conflicts_with = "contexts")]
+    schema_registry: Option<String>,
     /// A cluster to watch, under the name of its context; may be repeated.
     #[arg(long = "context", value_name = "NAME")]
     contexts: Vec<String>,
@@ -50,7 +54,7 @@ pub struct ConsoleArgs {
 /// Watches until a signal says otherwise.
 pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
     crate::serve::init_logging(crate::serve::LogFormat::Text)?;
-    let (settings, listener) = args.settings()?;
+    let (settings, rules, listener) = args.settings()?;
     let names = settings.clusters().collect::<Vec<_>>().join(", ");
     anyhow::ensure!(!names.is_empty(), "say what to watch: --bootstrap-server, --context, or klamm.clusters");
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -58,16 +62,14 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let wanted = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
             .with_context(|| format!("{LISTENER}: write HOST:PORT"))?;
-        let mut port = HttpPort::at(wanted, listener.is_none(), &klamm_gate::Rules::default()).await?;
-        let console = Console::start(settings, None, Some(port.address()), args.state)?;
-        let address = port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
+        let mut port = HttpPort::at(wanted, listener.is_none(), &rules).await?;
+        let console = Console::start(settings, None, Some(port.port()), args.state)?;
+        port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
         // Nobody may be reading; it goes on all the same.
-        let _ = writeln!(
-            io::stdout(),
-            "klamm {} watches {names}\n  lag        {}",
-            env!("CARGO_PKG_VERSION"),
-            where_it_is(&console, address)
-        );
+        let _ = writeln!(io::stdout(), "klamm {} watches {names}", env!("CARGO_PKG_VERSION"));
+        for (name, text) in where_it_is(&console, &port.port()) {
+            let _ = writeln!(io::stdout(), "  {name:<11}{text}");
+        }
         crate::serve::ended(&mut terminate, &mut interrupt).await;
         console.stop().await;
         Ok(ExitCode::SUCCESS)
@@ -75,12 +77,15 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
 }
 
 /// For the banner.
-pub fn where_it_is(console: &Console, address: SocketAddr) -> String {
-    console.closed().map_or(format!("http://{address}/metrics/lag, /v3/kafka"), str::to_owned)
+pub fn where_it_is(console: &Console, port: &Port) -> [(&'static str, String); 2] {
+    [
+        ("console", console.closed().map_or(format!("{}/", port.url()), str::to_owned)),
+        ("lag", console.lag_closed().map_or(format!("{}/metrics/lag, /v3/kafka", port.url()), str::to_owned)),
+    ]
 }
 
 impl ConsoleArgs {
-    fn settings(&self) -> Result<(Settings, Option<String>)> {
+    fn settings(&self) -> Result<(Settings, Rules, Option<String>)> {
         let file = |path: &Option<PathBuf>| {
             path.as_ref().map(Properties::from_file).transpose().map(Option::unwrap_or_default)
         };
@@ -103,6 +108,8 @@ impl ConsoleArgs {
                 .bootstrap_server
                 .iter()
                 .fold(file(&self.command_config)?, |all, address| all.set("bootstrap.servers", address));
+            let properties =
+                self.schema_registry.iter().fold(properties, |all, url| all.set("schema.registry.url", url));
             settings.watch(None, properties).map_err(|why| anyhow!(why))?;
         }
         for name in &self.contexts {
@@ -110,36 +117,49 @@ impl ConsoleArgs {
                 .watch(Some(name), klamm_commands::context_properties(name)?)
                 .map_err(|why| anyhow!(why))?;
         }
-        Ok((settings, listener))
+        Ok((settings, Rules::of(&given).map_err(|why| anyhow!(why))?, listener))
     }
 }
 
 /// The console of a broker, before that runs.
 pub struct Planned {
     settings: Settings,
-    is_guarded: bool,
+    has_authorizer: bool,
     state_file: Option<PathBuf>,
 }
 
 impl Planned {
     /// Fails for a wrong key, so before anything is started.
     pub fn of(config: &BrokerConfig) -> Result<Self> {
-        let is_open =
-            config.listeners.iter().any(|it| config.protocols[&it.name] == SecurityProtocol::Plaintext);
         let settings = Settings::of(&config.layers.given).map_err(|why| anyhow!(why))?;
         Ok(Self {
             settings,
-            is_guarded: config.has_authorizer || !is_open,
+            has_authorizer: config.has_authorizer,
             state_file: config.log_dirs.first().map(|dir| dir.join(STATE_FILE)),
         })
     }
 
     /// On the broker's runtime.
-    pub fn start(self, running: &Running<RealHost>, http: Option<SocketAddr>) -> Result<Console> {
-        let (door, of_broker) = (running.monitor_door(), tokio::runtime::Handle::current());
-        let bootstrap = Box::new(|| through(of_broker, move |name, port| door.clone().open(name, port)));
-        let own = Own { bootstrap, node_id: running.node_id().0, is_guarded: self.is_guarded };
-        Console::start(self.settings, Some(own), http, self.state_file)
-            .context("cannot start the lag monitor")
+    pub fn start(
+        self,
+        running: &Running<RealHost>,
+        port: Option<Port>,
+        door: Door,
+        registry: Option<Router>,
+    ) -> Result<Console> {
+        let (of_monitor, of_broker) = (running.monitor_door(), tokio::runtime::Handle::current());
+        let bootstrap =
+            Box::new(|| through(of_broker, move |name, port| of_monitor.clone().open(name, port)));
+        let broker = running.broker().clone();
+        let facts = Box::new(move || klamm_broker::http::facts(&broker));
+        let own = Own {
+            bootstrap,
+            node_id: running.node_id().0,
+            door,
+            has_authorizer: self.has_authorizer,
+            registry,
+            facts,
+        };
+        Console::start(self.settings, Some(own), port, self.state_file).context("cannot start the console")
     }
 }

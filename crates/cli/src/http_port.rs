@@ -31,7 +31,7 @@ const CONNECTION_SECONDS_MAX: u64 = 600;
 const FAREWELL_SECONDS_MAX: u64 = 10;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// A search that goes on has an offset for each partition in its address.
-const HEAD_BYTES_MAX: usize = 160 << 10;
+const HEAD_BYTES_MAX: usize = 96 << 10;
 const BACKLOG: u32 = 128;
 /// The pause after a failed accept, for want of file descriptors for example: they come back when others end.
 const ACCEPT_RETRY_MS: u64 = 100;
@@ -58,11 +58,6 @@ impl HttpPort {
     pub async fn take(config: &BrokerConfig, rules: &Rules) -> anyhow::Result<Option<Self>> {
         let Some(wanted) = config.http_listener.clone() else { return Ok(None) };
         Self::at(wanted, config.is_http_listener_default, rules).await.map(Some)
-    }
-
-    /// Where it is.
-    pub fn address(&self) -> SocketAddr {
-        self.address
     }
 
     /// Its address with its rules.

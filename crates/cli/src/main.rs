@@ -36,7 +36,7 @@ enum Command {
     /// Read and change the settings of topics, brokers and groups; check a server.properties.
     #[command(subcommand)]
     Config(configuration::ConfigCommand),
-    /// Watch the lag of any Kafka, without a broker of ours: Prometheus, Burrow's API, webhooks.
+    /// The web console and the lag monitor for any Kafka, without a broker of ours.
     Console(console::ConsoleArgs),
     /// Serve the schema registry for any Kafka, without a broker of ours.
     Registry(registry::RegistryArgs),

@@ -112,12 +112,17 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         }
     };
     let registry = registry.start(&running, visitors.door(&running)).await;
-    let console = console.start(&running, http_port.as_ref().map(HttpPort::address))?;
-    let http_address = match http_port {
+    let schemas = registry.registry.as_ref().map(klamm_registry::Registry::router);
+    let console =
+        console.start(&running, http_port.as_ref().map(HttpPort::port), visitors.door(&running), schemas)?;
+    let http_port = match http_port {
         None => None,
         Some(mut port) => {
-            match port.serve(http::router(Arc::clone(running.broker())).merge(console.router())).await {
-                Ok(address) => Some(address),
+            match port
+                .serve(console.router().fallback_service(http::router(Arc::clone(running.broker()))))
+                .await
+            {
+                Ok(_) => Some(port.port()),
                 Err(error) => {
                     running.stop().await;
                     return Err(error);
@@ -137,8 +142,8 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         cluster_id: running.cluster_id(),
         node_id: running.node_id().0,
         listeners: running.addresses(),
-        http: http_address,
-        lag: http_address.map(|address| console::where_it_is(&console, address)),
+        http: http_port.as_ref().map(klamm_gate::Port::url),
+        console: http_port.iter().flat_map(|port| console::where_it_is(&console, port)).collect(),
         registry: &registry.line,
         log_dirs: &log_dirs,
         durability: running.durability(),
@@ -192,7 +197,8 @@ async fn serve_controller(
         None => "off".to_owned(),
         Some(mut port) => {
             let router = http::controller_router(running.observed(), running.node_id());
-            format!("http://{}/metrics, /livez, /readyz", port.serve(router).await?)
+            port.serve(router).await?;
+            format!("{}/metrics, /livez, /readyz", port.port().url())
         }
     };
     let (name, address) = running.address();

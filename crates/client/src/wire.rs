@@ -22,3 +22,9 @@ impl Connection {
         Ok(Box::pin(dialer.dial(&address, None)).await?.connection)
     }
 }
+
+/// Where Kafka's default partitioner puts a key, among `count` partitions.
+#[must_use]
+pub fn partition_of(key: &[u8], count: i32) -> i32 {
+    (crate::core::producer::partitioner::murmur2(key) % count.max(1) as u32) as i32
+}

@@ -5,13 +5,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use klamm_client::wire::Runtime;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use crate::api::burrow;
 use crate::lag::cluster::ClusterLag;
 use crate::lag::incident::Notice;
+use crate::page::link::Link;
 use crate::settings::{Format, Webhook};
 
 const QUEUE_MAX: usize = 1_000;
@@ -50,12 +50,10 @@ impl Notifier {
     fn body(&self, cluster: &str, lag: &ClusterLag, Notice { id, group, since, is_open }: &Notice) -> Value {
         let of = burrow::status(cluster, group, lag.group(group), false);
         let [status, reason] = ["status", "reason"].map(|key| of[key].as_str().unwrap_or_default());
-        let url = self.base_url.as_ref().map(|base| {
-            format!(
-                "{base}/v3/kafka/{cluster}/consumer/{}/status",
-                utf8_percent_encode(group, NON_ALPHANUMERIC)
-            )
-        });
+        let url = self
+            .base_url
+            .as_ref()
+            .map(|base| format!("{base}{}", Link::to(["c", cluster, "groups", group]).as_str()));
         let (summary, state) =
             (format!("{status}: group {group} in {cluster}"), if *is_open { "open" } else { "closed" });
         let time = |ms| jiff::Timestamp::from_millisecond(ms).unwrap_or_default().to_string();

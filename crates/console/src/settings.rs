@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use axum::http::{HeaderName, HeaderValue};
 use klamm_client::wire::Http;
 use klamm_client::{Bootstrap, Properties};
+use klamm_gate::{Door, Rules};
+use klamm_registry::Remote;
 use regex::Regex;
 
 use crate::lag::incident::Policy;
 use crate::lag::pair::{Grain, Status};
+use crate::site::{Registry, RegistryLogin};
 
 /// With their defaults; the broker's definitions have the same, and say what each means.
-const KEYS: [(&str, &str); 13] = [
+const KEYS: [(&str, &str); 11] = [
     ("klamm.cluster.name", "local"),
     ("klamm.clusters", ""),
-    ("klamm.console.anonymous", "none"),
-    ("klamm.http.hosts", ""),
     ("klamm.lag.commits", "auto"),
     ("klamm.lag.interval.ms", "10000"),
     ("klamm.lag.patience.ms", "90000"),
@@ -30,9 +31,9 @@ const KEYS: [(&str, &str); 13] = [
 /// What is watched, how, and who is told.
 pub struct Settings {
     pub(crate) own_name: String,
-    pub(crate) others: BTreeMap<String, Bootstrap>,
-    pub(crate) is_open_to_all: bool,
-    pub(crate) hosts: Vec<String>,
+    pub(crate) others: BTreeMap<String, (Bootstrap, Door)>,
+    /// By cluster, the own one too.
+    pub(crate) registries: BTreeMap<String, Registry>,
     /// An interval of 0 is off.
     pub(crate) grain: Grain,
     pub(crate) follows_log: bool,
@@ -122,8 +123,7 @@ impl Settings {
         let mut this = Self {
             own_name: checked(read.text("klamm.cluster.name"))?,
             others: BTreeMap::new(),
-            is_open_to_all: read.one_of("klamm.console.anonymous", &[("none", false), ("read", true)])?,
-            hosts: read.list("klamm.http.hosts").map(str::to_lowercase).collect(),
+            registries: BTreeMap::new(),
             grain: Grain { interval_ms, patience_ms: read.ms("klamm.lag.patience.ms")?.max(3 * interval_ms) },
             follows_log: read.one_of("klamm.lag.commits", &[("auto", true), ("api", false)])?,
             policy: Policy {
@@ -137,6 +137,12 @@ impl Settings {
         };
         let mut clusters: BTreeMap<_, _> =
             read.list("klamm.clusters").map(|name| (name, Properties::new())).collect();
+        let own_name = read.text("klamm.cluster.name");
+        if clusters.insert(own_name, Properties::new()).is_some() {
+            return Err(format!(
+                "klamm.clusters: {own_name} is the own cluster's name; see klamm.cluster.name"
+            ));
+        }
         for (key, value) in given
             .iter()
             .filter_map(|(key, value)| Some((key.strip_prefix("klamm.cluster.")?, value)))
@@ -151,13 +157,16 @@ impl Settings {
                 own.ok_or_else(|| format!("klamm.cluster.{key}: klamm.clusters does not name its cluster"))?;
             *all = all.clone().set(property, value);
         }
-        clusters.into_iter().try_for_each(|(name, properties)| this.watch(Some(name), properties))?;
-        if this.others.contains_key(&this.own_name) {
+        let own = clusters.remove(own_name).unwrap_or_default();
+        if let Some((key, _)) = own.iter().find(|it| {
+            !["schema.registry.", "basic.auth.", "bearer.auth."].iter().any(|prefix| it.0.starts_with(prefix))
+        }) {
             return Err(format!(
-                "klamm.clusters: {} is the own cluster's name; see klamm.cluster.name",
-                this.own_name
+                "klamm.cluster.{own_name}.{key}: for this cluster only a registry is set here, by schema.registry.url"
             ));
         }
+        this.add_registry(own_name, &own)?;
+        clusters.into_iter().try_for_each(|(name, properties)| this.watch(Some(name), properties))?;
         Ok(this)
     }
 
@@ -166,7 +175,7 @@ impl Settings {
     /// # Errors
     /// It is none of the console's; with the nearest that is.
     pub fn check_key(key: &str) -> Result<(), String> {
-        match klamm_protocol::nearest::nearest_key(key, KEYS.iter().map(|it| it.0)) {
+        match klamm_protocol::nearest::nearest_key(key, KEYS.iter().map(|it| it.0).chain(Rules::KEYS)) {
             nearest if nearest == Some(key) || key.starts_with("klamm.cluster.") => Ok(()),
             Some(nearest) => Err(format!("{key} is no key of the console; did you mean {nearest}?")),
             None => {
@@ -184,10 +193,35 @@ impl Settings {
         properties
             .get("bootstrap.servers")
             .ok_or_else(|| format!("cluster {name}: bootstrap.servers is not set"))?;
-        Bootstrap::from(&properties).check().map_err(|error| format!("cluster {name}: {error}"))?;
+        self.add_registry(&name, &properties)?;
+        let door = Bootstrap::from(&properties)
+            .check()
+            .and_then(|_| Door::to(&properties))
+            .map_err(|error| format!("cluster {name}: {error}"))?;
         self.others
-            .insert(name.clone(), properties.into())
+            .insert(name.clone(), (properties.into(), door))
             .map_or(Ok(()), |_| Err(format!("cluster {name} is named twice")))
+    }
+
+    fn add_registry(&mut self, cluster: &str, properties: &Properties) -> Result<(), String> {
+        let Some(url) = properties.get("schema.registry.url").filter(|it| !it.trim().is_empty()) else {
+            return Ok(());
+        };
+        let has = |part| properties.iter().any(|(key, value)| key.contains(part) && !value.trim().is_empty());
+        let login =
+            match properties.iter().filter(|it| it.0.ends_with("basic.auth.credentials.source")).last() {
+                Some((_, source)) if source.trim().eq_ignore_ascii_case("SASL_INHERIT") => {
+                    RegistryLogin::Visitor
+                }
+                _ if url.contains('@') || ["basic.auth.", "bearer.auth.", "ssl.key"].into_iter().any(has) => {
+                    RegistryLogin::Configured
+                }
+                _ => RegistryLogin::Nobody,
+            };
+        let remote = Remote::at(url, properties)
+            .map_err(|why| format!("cluster {cluster}: schema.registry.url: {why}"))?;
+        self.registries.insert(cluster.to_owned(), Registry { remote, login });
+        Ok(())
     }
 
     /// The names of the clusters beside the own.

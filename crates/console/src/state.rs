@@ -1,6 +1,7 @@
 //! The file that carries windows, habits and incidents over a restart. It can be lost without harm, so it never fails a start.
 //!
-//! Eight bytes that name the format, a CRC-32C, then the clusters by name in postcard's encoding.
+//! Eight bytes that name the format, a CRC-32C, then in postcard's encoding the clusters by name and, if there is more, the
+//! history of each of their groups.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -11,18 +12,26 @@ use klamm_protocol::records::crc32c;
 
 use crate::lag::cluster::ClusterLag;
 
-/// The last byte goes up with any change of what is saved.
+/// The last byte goes up with any change of what is saved, but for what is added behind it.
 const FORMAT: &[u8] = b"klammlg1";
 const AGE_MS_MAX: i64 = 86_400_000;
 
 pub(crate) fn encode(clusters: &BTreeMap<String, Arc<ClusterLag>>) -> Vec<u8> {
-    let body = postcard::to_allocvec(clusters).expect("maps of plain values");
+    let histories = Vec::from_iter(clusters.values().flat_map(|it| it.groups.values()).map(|it| &it.history));
+    let body = postcard::to_allocvec(&(clusters, histories)).expect("maps of plain values");
     [FORMAT, &crc32c(&body).to_be_bytes(), &body].concat()
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<BTreeMap<String, ClusterLag>> {
     let (crc, body) = bytes.strip_prefix(FORMAT)?.split_first_chunk()?;
-    (*crc == crc32c(body).to_be_bytes()).then(|| postcard::from_bytes(body).ok())?
+    let (mut all, rest): (BTreeMap<_, ClusterLag>, _) =
+        (*crc == crc32c(body).to_be_bytes()).then(|| postcard::take_from_bytes(body).ok())??;
+    let histories: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+    all.values_mut()
+        .flat_map(|it| it.groups.values_mut())
+        .zip(histories)
+        .for_each(|(group, history)| group.history = history);
+    Some(all)
 }
 
 pub(crate) fn load(path: &Path, now: i64) -> BTreeMap<String, ClusterLag> {
@@ -59,6 +68,14 @@ mod tests {
 
     /// Written by `klamm console` with a group that hangs.
     const KEPT: &[u8] = include_bytes!("../testdata/klamm-lag-state-1");
+
+    #[test]
+    fn a_history_lasts() {
+        let mut lag = decode(KEPT).unwrap().remove("local").unwrap();
+        Arc::make_mut(&mut lag.groups.get_mut("hung").unwrap().history).note(60_000, 7, None);
+        let again = decode(&encode(&[("a".to_owned(), lag.into())].into())).unwrap();
+        assert!(again["a"].groups["hung"].history.points(0).eq([(60_000, 7, None)]));
+    }
 
     #[test]
     fn a_file_of_format_1_opens_and_no_damaged_one_does() {

@@ -115,11 +115,20 @@ impl Admin {
         &self,
         resources: impl IntoIterator<Item = ConfigResource>,
     ) -> Result<Each<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
+        self.describe_config_keys(resources.into_iter().collect(), &[]).await
+    }
+
+    /// The same for some keys, without their synonyms; with no key, for all.
+    pub async fn describe_config_keys(
+        &self,
+        resources: Vec<ConfigResource>,
+        keys: &[&str],
+    ) -> Result<Each<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
         use describe_configs::*;
         let resource = |it: &ConfigResource| DescribeConfigsResource {
             resource_type: it.kind as i8,
             resource_name: text(&it.name),
-            configuration_keys: None,
+            configuration_keys: (!keys.is_empty()).then(|| keys.iter().map(text).collect()),
         };
         let entry = |it: &DescribeConfigsResourceResult| ConfigEntry {
             value: it.value.as_ref().map(String::from),
@@ -136,10 +145,10 @@ impl Admin {
         };
         let build = |all: &[_]| DescribeConfigsRequest {
             resources: all.iter().map(resource).collect(),
-            include_synonyms: true,
+            include_synonyms: keys.is_empty(),
             ..Default::default()
         };
-        self.each(resources.into_iter().collect(), ConfigResource::route, build, |_, answer| {
+        self.each(resources, ConfigResource::route, build, |_, answer| {
             let all = answer.results.iter().map(|it| {
                 let entries = it.configs.iter().map(|it| (it.name.to_string(), entry(it))).collect();
                 item(

@@ -67,6 +67,9 @@ pub struct GroupMember {
     pub is_classic: bool,
 }
 
+/// Of a larger one a broker sends the beginning or nothing, unless it is the answer's first.
+const USUAL_BATCH_BYTES: i32 = 20 << 10;
+
 impl Admin {
     /// All groups that the caller may see, by the broker that coordinates them.
     pub async fn list_groups(&self) -> Result<Each<i32, Vec<GroupListing>>, Error> {
@@ -269,13 +272,19 @@ impl Admin {
             // A request names a partition once.
             let round: BTreeMap<_, _> =
                 open.iter().map(|(place, from)| (place.0.clone(), (place.1, *from))).collect();
-            for (at, peeked) in self.peek(round.iter().map(|(at, it)| (at.clone(), it.1)).collect()).await? {
+            let wanted =
+                round.iter().map(|(at, it)| (at.clone(), (it.1..i64::MAX, USUAL_BATCH_BYTES))).collect();
+            for (at, fetched) in self.fetch(wanted, self.reads_committed()).await? {
                 let place = (at.clone(), round[&at].0);
                 open.remove(&place);
-                match peeked {
-                    Ok(super::peek::Peeked::GoOnAt(offset)) => _ = open.insert(place, offset),
-                    Ok(super::peek::Peeked::Time(time)) => _ = times.insert(place, Ok(time)),
-                    Err(error) => _ = times.insert(place, Err(error)),
+                match fetched.and_then(|mut it| Ok((it.next().transpose()?, it.next_offset()))) {
+                    Ok((None, next)) if next < i64::MAX => _ = open.insert(place, next),
+                    found => {
+                        _ = times.insert(
+                            place,
+                            found.map(|(records, _)| Some(records?.iter().next()?.timestamp())),
+                        )
+                    }
                 }
             }
         }

@@ -6,9 +6,9 @@ mod batches;
 mod cluster;
 mod configs;
 mod each;
+mod fetch;
 mod groups;
 mod operations;
-mod peek;
 mod quotas;
 mod replicas;
 mod scatter;
@@ -24,6 +24,7 @@ pub use self::cluster::{
 };
 pub use self::configs::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
 pub use self::each::Each;
+pub use self::fetch::Fetched;
 pub use self::groups::{GroupDescription, GroupListing, GroupMember};
 pub use self::quotas::QuotaEntity;
 pub use self::replicas::{LogDir, Reassignment, ReplicaSize};

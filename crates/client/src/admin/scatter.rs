@@ -44,6 +44,10 @@ impl Admin {
         self.cluster.values.number("request.timeout.ms")
     }
 
+    pub(super) fn reads_committed(&self) -> bool {
+        self.cluster.values.text("isolation.level") == "read_committed"
+    }
+
     /// `build` and `read` get the items of one broker, sorted.
     pub(super) async fn each<K: Ord + Clone + Send + Sync, T: Send, R: Ask>(
         &self,

@@ -324,14 +324,7 @@ impl Admin {
         let without =
             found.iter().filter(|(_, it)| **it == Ok(None)).map(|(at, _)| (at.clone(), -1)).collect();
         found.extend(self.offsets_for_times(without).await?);
-        Ok(Each(
-            found
-                .into_iter()
-                .map(|(at, it)| {
-                    (at.clone(), it.and_then(|it| Ok(it.ok_or_else(|| Error::left_out(at))?.offset)))
-                })
-                .collect(),
-        ))
+        Ok(bare(Each(found)))
     }
 
     /// In each partition the first record of its time or later, if there is one. Times are milliseconds since 1970, or
@@ -339,6 +332,22 @@ impl Admin {
     pub async fn offsets_for_times(
         &self,
         times: BTreeMap<TopicPartition, i64>,
+    ) -> Result<Each<TopicPartition, Option<FoundOffset>>, Error> {
+        self.list_offsets(times, self.reads_committed()).await
+    }
+
+    /// The last stable offsets: where each partition's first open transaction begins, or else its end.
+    pub async fn stable_offsets(
+        &self,
+        partitions: Vec<TopicPartition>,
+    ) -> Result<Each<TopicPartition, i64>, Error> {
+        Ok(bare(self.list_offsets(partitions.into_iter().map(|at| (at, -1)).collect(), true).await?))
+    }
+
+    async fn list_offsets(
+        &self,
+        times: BTreeMap<TopicPartition, i64>,
+        reads_committed: bool,
     ) -> Result<Each<TopicPartition, Option<FoundOffset>>, Error> {
         use list_offsets::*;
         let build = |all: &[TopicPartition]| {
@@ -352,10 +361,9 @@ impl Admin {
                     },
                 )
             });
-            let isolation_level = (self.cluster.values.text("isolation.level") == "read_committed").into();
             ListOffsetsRequest {
                 replica_id: -1,
-                isolation_level,
+                isolation_level: reads_committed.into(),
                 topics: by_topic(partitions, |name, partitions| ListOffsetsTopic { name, partitions }),
                 timeout_ms: self.timeout_ms(),
             }
@@ -452,4 +460,13 @@ fn described(answer: MetadataResponse) -> impl Iterator<Item = (String, Result<T
             },
         )
     })
+}
+
+fn bare(found: Each<TopicPartition, Option<FoundOffset>>) -> Each<TopicPartition, i64> {
+    Each(
+        found
+            .into_iter()
+            .map(|(at, it)| (at.clone(), it.and_then(|it| Ok(it.ok_or_else(|| Error::left_out(at))?.offset))))
+            .collect(),
+    )
 }

@@ -7,21 +7,20 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::{Api, unescaped};
+use super::{Lags, unescaped};
 use crate::lag::cluster::{ClusterLag, Group};
 use crate::lag::pair::{Pair, Reason, SLOTS, Slot, Status};
 
 /// The message and the fields of an answer, or the message of a 404.
 type Found = Result<(&'static str, Value), &'static str>;
 
-pub(super) fn answer(api: &Api, path: &str, host: &str) -> Response {
+pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
     let parts: Vec<_> = path.trim_end_matches('/').split('/').skip(2).map(unescaped).collect();
     let parts: Vec<_> = parts.iter().map(String::as_str).collect();
-    let lag = parts.get(1).and_then(|name| api.clusters.get(*name)).map(|lag| lag.get());
+    let lag = parts.get(1).and_then(|name| lags.get(*name)).cloned();
     let found = match &parts[..] {
         ["kafka"] => {
-            let ids: BTreeMap<_, _> =
-                api.clusters.iter().map(|(name, lag)| (name, lag.get().cluster_id.clone())).collect();
+            let ids: BTreeMap<_, _> = lags.iter().map(|(name, lag)| (name, &lag.cluster_id)).collect();
             Some(Ok((
                 "cluster list returned",
                 json!({"clusters": Vec::from_iter(ids.keys()), "cluster_ids": ids}),

@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use axum::body::Body;
 use axum::http::header;
@@ -13,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
 use self::Of::{Cluster, Groups, Pairs, Partitions, TopicSums};
-use super::{Api, unescaped};
+use super::{Lags, unescaped};
 use crate::lag::cluster::{ClusterLag, Group, Placement};
 use crate::lag::ends::Ends;
 use crate::lag::pair::{Pair, Status};
@@ -97,16 +95,16 @@ const FAMILIES: &[(&str, Of)] = &[
     ("klamm_lag_series_omitted", Cluster(|lag, out| out.sample(&[], Some(omitted(lag) as i64)))),
 ];
 
-pub(super) fn answer(api: &Api, query: &str) -> Response {
+pub(super) fn answer(clusters: Lags, failed_notices: u64, query: &str) -> Response {
     let names = query
         .split('&')
         .filter_map(|it| it.strip_prefix("names="))
         .map(unescaped)
         .collect::<Vec<_>>()
         .join(",");
-    let clusters: Vec<_> = api.clusters.iter().map(|(name, lag)| (name.clone(), lag.get())).collect();
+
     let (failed, (pieces, mut written)) = ("klamm_lag_notices_failed_total", mpsc::channel(1));
-    let text = format!("# TYPE {failed} counter\n{failed} {}\n", api.failed_notices.load(Relaxed));
+    let text = format!("# TYPE {failed} counter\n{failed} {failed_notices}\n");
     tokio::spawn(Writer { text, name: "", head: String::new(), pieces }.write_all(clusters, names));
     let body = Body::from_stream(futures_util::stream::poll_fn(move |context| {
         written.poll_recv(context).map(|it| it.map(std::io::Result::Ok))
@@ -137,7 +135,7 @@ struct Writer {
 
 impl Writer {
     /// `None` when nobody reads any more.
-    async fn write_all(mut self, clusters: Vec<(String, Arc<ClusterLag>)>, names: String) -> Option<()> {
+    async fn write_all(mut self, clusters: Lags, names: String) -> Option<()> {
         for (name, of) in
             FAMILIES.iter().filter(|(name, _)| names.split(',').any(|prefix| name.starts_with(prefix)))
         {

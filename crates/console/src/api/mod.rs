@@ -1,4 +1,4 @@
-//! The routes, and who may ask them.
+//! The monitor's routes. Unless they are open to all, each caller is told of what their own rights show them.
 
 pub(crate) mod burrow;
 mod metrics;
@@ -6,65 +6,104 @@ mod metrics;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-use axum::Router;
-use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use klamm_gate::{Credential, Refusal};
 
-use crate::monitor::Published;
+use crate::lag::cluster::ClusterLag;
+use crate::page::input::Input;
+use crate::site::{Cluster, Site};
+use crate::survey::sight::Sight;
 
-pub(crate) struct Api {
-    pub(crate) clusters: BTreeMap<String, Published>,
-    /// Why nobody gets an answer.
-    pub(crate) closed: Option<&'static str>,
-    /// On loopback: the names that it answers to, beside loopback's own.
-    pub(crate) hosts: Option<Vec<String>>,
-    pub(crate) failed_notices: AtomicU64,
+pub(crate) const PATHS: [&str; 4] = ["/v3/{*rest}", "/burrow/admin", "/burrow/admin/ready", "/metrics/lag"];
+
+type Lags = BTreeMap<String, Arc<ClusterLag>>;
+type Refused = (StatusCode, String);
+
+pub(crate) async fn answer(site: &Site, request: &Parts, ip: IpAddr) -> Response {
+    route(site, request, ip).await.unwrap_or_else(|(status, why)| {
+        let challenge = (status == StatusCode::UNAUTHORIZED)
+            .then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"Kafka\"")]);
+        let body = match request.uri.path().starts_with("/v3") {
+            true => (
+                [(header::CONTENT_TYPE, "application/json")],
+                serde_json::json!({"error": true, "message": why}).to_string(),
+            )
+                .into_response(),
+            false => format!("{why}\n").into_response(),
+        };
+        (status, challenge, body).into_response()
+    })
 }
 
-impl Api {
-    pub(crate) fn router(self: Arc<Self>) -> Router {
-        let answer = get(move |request: Request| std::future::ready(self.answer(&request)));
-        ["/v3/{*rest}", "/burrow/admin", "/burrow/admin/ready", "/metrics/lag"]
-            .into_iter()
-            .fold(Router::new(), |router, path| router.route(path, answer.clone()))
-    }
-
-    fn answer(&self, request: &Request) -> Response {
-        let host =
-            request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let is_ready = || self.clusters.values().all(|lag| lag.get().round_ms.is_some());
-        let answer = match (self.closed, request.uri().path()) {
-            (Some(why), _) => (StatusCode::FORBIDDEN, format!("{why}\n")).into_response(),
-            _ if !self.is_own(host) => {
-                (StatusCode::MISDIRECTED_REQUEST, "this name is not in klamm.http.hosts\n").into_response()
+async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Refused> {
+    site.lag_closed().map_or(Ok(()), |why| Err((StatusCode::FORBIDDEN, why.to_owned())))?;
+    let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let (query, credential) = (request.uri.query().unwrap_or_default(), Credential::of(&request.headers));
+    let of = async |name: Option<&str>| {
+        let wanted: Vec<_> = site.clusters.iter().filter(|it| name.is_none_or(|name| name == it.0)).collect();
+        // A password is never tried on a cluster that it may not be meant for.
+        if !site.is_lag_public() && wanted.iter().filter(|it| it.1.door.needs_login()).count() > 1 {
+            return Err((StatusCode::BAD_REQUEST, "several clusters have logins: ask for each by ?cluster=NAME, or set klamm.console.anonymous=lag".to_owned()));
+        }
+        let mut lags = Lags::new();
+        for (name, cluster) in wanted {
+            lags.insert(name.clone(), seen(site, cluster, credential.as_ref(), ip).await?);
+        }
+        Ok(lags)
+    };
+    Ok(match request.uri.path() {
+        "/burrow/admin" => "GOOD".into_response(),
+        "/burrow/admin/ready" if site.clusters.values().all(|it| it.lag.get().round_ms.is_some()) => {
+            "READY".into_response()
+        }
+        "/burrow/admin/ready" => (StatusCode::SERVICE_UNAVAILABLE, "STARTING").into_response(),
+        "/metrics/lag" => match of(Input::of(query, &[]).text("cluster")).await? {
+            none if none.is_empty() => {
+                return Err((StatusCode::NOT_FOUND, "no cluster has that name".to_owned()));
             }
-            (_, "/burrow/admin") => "GOOD".into_response(),
-            (_, "/burrow/admin/ready") if is_ready() => "READY".into_response(),
-            (_, "/burrow/admin/ready") => (StatusCode::SERVICE_UNAVAILABLE, "STARTING").into_response(),
-            (_, "/metrics/lag") => metrics::answer(self, request.uri().query().unwrap_or_default()),
-            (_, path) => burrow::answer(self, path, host),
-        };
-        ([(header::X_CONTENT_TYPE_OPTIONS, "nosniff"), (header::CACHE_CONTROL, "no-store")], answer)
-            .into_response()
-    }
+            lags => metrics::answer(lags, site.failed_notices.load(Relaxed), query),
+        },
+        path => match path.trim_end_matches('/').split('/').nth(3) {
+            Some(name) => burrow::answer(&of(Some(&unescaped(name))).await?, path, host),
+            // Names and ids alone.
+            None => burrow::answer(
+                &site.clusters.iter().map(|(name, it)| (name.clone(), it.lag.get())).collect(),
+                path,
+                host,
+            ),
+        },
+    })
+}
 
-    /// Any web page can have a browser ask loopback, under a name that its owner points there.
-    fn is_own(&self, host: &str) -> bool {
-        let name = host
-            .rsplit_once(':')
-            .filter(|_| !host.ends_with(']'))
-            .map_or(host, |(name, _)| name)
-            .to_lowercase();
-        let is_loopback = name == "localhost"
-            || name.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        self.hosts.as_ref().is_none_or(|hosts| {
-            is_loopback || hosts.iter().any(|it| *it == name || it.eq_ignore_ascii_case(host))
-        })
+async fn seen(
+    site: &Site,
+    cluster: &Cluster,
+    credential: Option<&Credential>,
+    ip: IpAddr,
+) -> Result<Arc<ClusterLag>, Refused> {
+    let (lag, or_else) = (cluster.lag.get(), "klamm.console.anonymous=lag opens the lag alone to all");
+    match site.closed_for(cluster) {
+        _ if site.is_lag_public() => return Ok(lag),
+        Some(why) => return Err((StatusCode::FORBIDDEN, format!("{why}; {or_else}"))),
+        None if !cluster.is_cut && !cluster.door.needs_login() => return Ok(lag),
+        None => {}
     }
+    let cutting = async {
+        let admin = cluster.door.enter(credential, ip).await?.admin.clone();
+        let cut =
+            Box::pin(
+                async move { Ok(Sight::of(&admin).await?.cut(&admin, Arc::unwrap_or_clone(lag)).await) },
+            );
+        cluster.cut_lags.get(&site.key_of(cluster, credential, ip), cut).await.map_err(Refusal::Unreachable)
+    };
+    cutting.await.map_err(|refusal| match refusal {
+        Refusal::Unreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, refusal.to_string()),
+        Refusal::Missing | Refusal::Wrong => (StatusCode::UNAUTHORIZED, format!("{refusal}; {or_else}")),
+    })
 }
 
 fn unescaped(text: &str) -> String {

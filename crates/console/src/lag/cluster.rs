@@ -9,6 +9,7 @@ use klamm_client::TopicPartition;
 use serde::{Deserialize, Serialize};
 
 use super::ends::Ends;
+use super::history::History;
 use super::pair::{Grain, Owner, Pair, Probe, SLOTS, Status};
 
 const PROBES_MAX: usize = 100;
@@ -63,6 +64,9 @@ pub(crate) struct Group {
     /// It only keeps offsets.
     #[serde(skip)]
     pub(crate) is_simple: bool,
+    /// Saved apart.
+    #[serde(skip)]
+    pub(crate) history: Arc<History>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -162,6 +166,10 @@ impl ClusterLag {
             .for_each(|group| group.pairs.retain(|at, _| !gone.contains_key(&at.0)));
     }
 
+    pub(crate) fn ends_of(&self, at: &TopicPartition) -> Option<&Ends> {
+        ends_of(&self.topics, &(at.topic.clone(), at.partition))
+    }
+
     pub(crate) fn ends(&mut self, at: &TopicPartition) -> Option<&mut Ends> {
         Some(&mut self.topics.get_mut(&at.topic)?.partitions.get_mut(at.partition as usize)?.1)
     }
@@ -228,6 +236,10 @@ impl ClusterLag {
                 pair.handle_probe(*probe, ends);
             }
             pair.judge(now, ends, grain, sees_all_commits);
+        }
+        for group in self.groups.values_mut().filter(|it| it.seen_at == now && !it.pairs.is_empty()) {
+            let (lag, age_ms) = (group.lag(), group.age_ms());
+            Arc::make_mut(&mut group.history).note(now, lag, age_ms);
         }
         self.time = now;
     }

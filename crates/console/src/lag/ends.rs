@@ -68,6 +68,17 @@ impl Ends {
         }
     }
 
+    /// Offsets a second, over as much of the last `over_ms.end` as was watched, if that is `over_ms.start` at least.
+    pub(crate) fn rate(&self, over_ms: std::ops::Range<i64>) -> Option<f64> {
+        let from = self.steps.first()?.by.max(self.seen_at - over_ms.end);
+        let count = self.steps.array_windows().fold(0.0, |count, [before, step]| {
+            count
+                + (step.end - before.end) as f64
+                    * ((step.by - from) as f64 / (step.by - step.after).max(1) as f64).clamp(0.0, 1.0)
+        });
+        (self.seen_at - from >= over_ms.start).then(|| 1e3 * count / (self.seen_at - from) as f64)
+    }
+
     /// `None` at the end and beyond.
     pub(crate) fn bracket(&self, offset: i64) -> Option<Bracket> {
         let index = self.steps.partition_point(|step| step.end <= offset);

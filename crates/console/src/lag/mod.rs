@@ -3,6 +3,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod ends;
+pub(crate) mod history;
 pub(crate) mod incident;
 pub(crate) mod pair;
 #[cfg(test)]

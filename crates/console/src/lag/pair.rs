@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ends::Ends;
+use crate::words::{grouped, span};
 
 pub(crate) const SLOTS: usize = 10;
 /// A pause is remembered for so many times its length: long enough to see the next one out.
@@ -324,21 +325,4 @@ impl Pair {
 /// Whether a guess between two looks is right to within a round, or a twentieth.
 fn is_sharp(after: Option<i64>, by: i64, now: i64, grain: Grain) -> bool {
     after.is_some_and(|after| by - after <= (grain.interval_ms * 5 / 4).max((now - by) / 20))
-}
-
-fn span(ms: i64) -> String {
-    match ms / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
-}
-
-fn grouped(number: i64) -> String {
-    if number < 1_000 {
-        number.to_string()
-    } else {
-        format!("{},{:03}", grouped(number / 1_000), number % 1_000)
-    }
 }

@@ -1,0 +1,114 @@
+// Comforts only: local times, copying, keys, pages that keep themselves fresh. Text is never put in as HTML.
+"use strict";
+
+const REFRESH_MS = 10000;
+const all = (selector, within = document) => [...within.querySelectorAll(selector)];
+const isOn = (name) => localStorage.getItem(name) !== "off";
+
+function make(tag, properties, ...children) {
+  const element = Object.assign(document.createElement(tag), properties);
+  element.append(...children);
+  return element;
+}
+
+function applyScheme() {
+  document.documentElement.dataset.scheme = localStorage.getItem("scheme") ?? "system";
+}
+
+// With its offset, so that it can be pasted into a search.
+function localTime(date) {
+  const ahead = -date.getTimezoneOffset() * 60000;
+  const zone = ahead ? (ahead < 0 ? "-" : "+") + new Date(Math.abs(ahead)).toISOString().slice(11, 16) : "UTC";
+  return `${new Date(+date + ahead).toISOString().slice(0, 19).replace("T", " ")} ${zone}`;
+}
+
+function improve(main) {
+  for (const time of all("time", main)) {
+    time.title = time.dateTime;
+    time.textContent = localTime(new Date(time.dateTime));
+  }
+  for (const listing of navigator.clipboard ? all("[data-copy]", main) : []) {
+    const copy = make("button", { className: "quiet" }, `Copy ${listing.dataset.copy.toLowerCase()}`);
+    copy.onclick = () => navigator.clipboard.writeText(listing.textContent).then(() => (copy.textContent = "Copied"));
+    listing.after(copy);
+  }
+}
+
+// Never under somebody's hands.
+function isBusy(main) {
+  const hasFocus = main !== document.activeElement && main.contains(document.activeElement);
+  return hasFocus || main.dataset.typed || main.querySelector("details[open]") || !getSelection().isCollapsed;
+}
+
+async function refresh(main) {
+  if (isOn("refresh") && !document.hidden && !isBusy(main)) {
+    try {
+      const answer = await fetch(location.href, { headers: { "Klamm-Refresh": "1" } });
+      const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+      if (!isBusy(main)) {
+        main.replaceChildren(...page.querySelector("main").childNodes);
+        document.title = page.title;
+        improve(main);
+      }
+    } catch {
+      const text = `The console has not answered since ${localTime(new Date())}: this page is out of date.`;
+      if (!main.querySelector("#old")) main.prepend(make("p", { id: "old", className: "note bad", role: "alert" }, text));
+    }
+  }
+  setTimeout(refresh, REFRESH_MS, main);
+}
+
+function settings() {
+  const scheme = make("select", { id: "scheme" }, ...["system", "light", "dark"].map((name) => new Option(name)));
+  scheme.value = document.documentElement.dataset.scheme;
+  scheme.onchange = () => {
+    localStorage.setItem("scheme", scheme.value);
+    applyScheme();
+  };
+  const toggle = (name, text) => {
+    const onchange = (event) => localStorage.setItem(name, event.target.checked ? "on" : "off");
+    return make("label", { className: "check" }, make("input", { type: "checkbox", checked: isOn(name), onchange }), text);
+  };
+  const places = all("[data-key]").map((link) => [`g ${link.dataset.key}`, link.textContent]);
+  const keys = [["/", "First field"], ["j k", "Next and previous row"], ...places, ["?", "This help"]];
+  return make(
+    "dialog",
+    { ariaLabel: "View and keys" },
+    make("h2", {}, "View and keys"),
+    make("p", { className: "field" }, make("label", { htmlFor: "scheme" }, "Colours"), scheme),
+    toggle("refresh", "Refresh every 10 seconds"),
+    toggle("keys", "Use these keys"),
+    ...keys.map(([key, text]) => make("div", {}, make("kbd", {}, key), text)),
+    make("form", { method: "dialog" }, make("p", {}, make("button", {}, "Close"))),
+  );
+}
+
+function listenToKeys(help) {
+  let goes = false;
+  const step = (by) => {
+    const rows = all("tbody tr:has(a)");
+    rows[Math.max(0, rows.indexOf(document.activeElement.closest("tr")) + by)]?.querySelector("a").focus();
+  };
+  const keys = { "/": () => all("main .field input")[0]?.focus(), j: () => step(1), k: () => step(-1), "?": () => help.showModal() };
+  addEventListener("keydown", (event) => {
+    if (!isOn("keys") || event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
+    const place = goes && all("[data-key]").find((link) => link.dataset.key === event.key);
+    goes = !goes && event.key === "g";
+    if (place) place.click();
+    else if (event.key in keys) {
+      event.preventDefault();
+      keys[event.key]();
+    }
+  });
+}
+
+applyScheme();
+addEventListener("DOMContentLoaded", () => {
+  const [main, help] = [document.querySelector("main"), settings()];
+  document.querySelector("header").append(make("button", { className: "quiet", onclick: () => help.showModal() }, "View and keys"));
+  document.body.append(help);
+  listenToKeys(help);
+  improve(main);
+  main.oninput = () => (main.dataset.typed = true);
+  if ("live" in main.dataset) setTimeout(refresh, REFRESH_MS, main);
+});

@@ -1,0 +1,23 @@
+//! The files of a browser's. Each has a hash of itself in its address, so it can be kept for ever.
+
+use std::sync::LazyLock;
+
+pub(crate) struct Asset {
+    pub(crate) path: String,
+    pub(crate) media_type: &'static str,
+    pub(crate) text: &'static str,
+}
+
+/// Style, script, icon.
+pub(crate) static ASSETS: LazyLock<[Asset; 3]> = LazyLock::new(|| {
+    [
+        ("css", "text/css; charset=utf-8", include_str!("../../assets/console.css")),
+        ("js", "text/javascript; charset=utf-8", include_str!("../../assets/console.js")),
+        ("svg", "image/svg+xml", include_str!("../../assets/icon.svg")),
+    ]
+    .map(|(ending, media_type, text)| Asset {
+        path: format!("/assets/{:x}.{ending}", xxhash_rust::xxh3::xxh3_64(text.as_bytes())),
+        media_type,
+        text,
+    })
+});

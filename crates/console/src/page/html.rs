@@ -1,0 +1,284 @@
+//! A page for people. All text goes through `maud`, which escapes it; nothing here needs a script.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use maud::{DOCTYPE, Markup, Render, html};
+use similar::{ChangeTag, TextDiff};
+
+use super::assets::ASSETS;
+use super::chart;
+use super::form::{Field, Form, Kind, Purpose};
+use super::input::Input;
+use super::link::Link;
+use super::model::{Block, Cell, Page, Table, Tone};
+use crate::words::{grouped, size, span};
+
+/// Path, name, and the key that leads there after `g`.
+const SECTIONS: [(&str, &str, &str); 7] = [
+    ("", "Overview", "o"),
+    ("topics", "Topics", "t"),
+    ("groups", "Groups", "g"),
+    ("brokers", "Brokers", "b"),
+    ("schemas", "Schemas", "s"),
+    ("acls", "ACLs", "a"),
+    ("users", "Users", "u"),
+];
+
+/// What is around a page.
+pub(crate) struct Frame<'a> {
+    pub(crate) path: &'a [&'a str],
+    pub(crate) cluster: Option<&'a str>,
+    /// Who can log out.
+    pub(crate) user: Option<&'a str>,
+    pub(crate) token: &'a str,
+    pub(crate) input: &'a Input,
+}
+
+pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
+    let ([style, script, icon], here) = (&*ASSETS, Link::to(frame.path.iter().copied()));
+    let document = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (page.title) @if let Some(cluster) = frame.cluster { " · " (cluster) " · Klamm" } }
+                link rel="stylesheet" href=(style.path);
+                link rel="icon" href=(icon.path);
+                script src=(script.path) {}
+            }
+            body {
+                a.skip href="#main" { "Skip to the content" }
+                (header(frame))
+                main #main tabindex="-1" data-live[page.is_live] {
+                    @if !page.trail.is_empty() {
+                        nav.trail aria-label="Above this page" { @for step in &page.trail { (step) " / " } }
+                    }
+                    h1 { (visible(&page.title)) }
+                    @if !page.tabs.is_empty() {
+                        nav.tabs aria-label="Beside this page" {
+                            @for (name, link) in &page.tabs { a href=(link) aria-current=[(*link == here).then_some("page")] { (name) } }
+                        }
+                    }
+                    (problem(page))
+                    @for (index, it) in page.blocks.iter().enumerate() { (block(it, index, page, frame)) }
+                }
+            }
+        }
+    };
+    document.into_string()
+}
+
+fn header(frame: &Frame<'_>) -> Markup {
+    let section = match frame.path.get(2..).unwrap_or_default() {
+        ["configs", "topic", ..] | ["new-topic"] => "topics",
+        ["configs", "group", ..] => "groups",
+        ["configs", ..] => "brokers",
+        ["new-schema"] => "schemas",
+        rest => rest.first().unwrap_or(&""),
+    };
+    html! {
+        header {
+            a.home href="/" { img src=(ASSETS[2].path) alt=""; "Klamm" }
+            @if let Some(cluster) = frame.cluster {
+                span.cluster { (cluster) }
+                nav aria-label="Cluster" {
+                    @for (path, name, key) in SECTIONS {
+                        a href=(Link::to(["c", cluster, path].into_iter().filter(|it| !it.is_empty())))
+                            data-key=(key) aria-current=[(path == section).then_some("true")] { (name) }
+                    }
+                }
+                @if let Some(user) = frame.user {
+                    form method="post" action=(Link::to(["c", cluster, "logout"])) {
+                        input type="hidden" name="token" value=(frame.token);
+                        button.quiet { "Log out " (visible(user)) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn problem(page: &Page) -> Markup {
+    let Some((parameter, text)) = &page.problem else { return html! {} };
+    let mut fields =
+        page.blocks.iter().flat_map(|it| if let Block::Form(form) = it { &form.fields[..] } else { &[] });
+    let name = fields.find(|it| Some(it.name) == *parameter).map(|it| it.label).or(*parameter);
+    html! { p.note.bad role="alert" { @if let Some(name) = name { b { (name) } ": " } (visible(text)) } }
+}
+
+fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
+    match block {
+        Block::Heading(text) => html! { h2 { (text) } },
+        Block::Text(text) => html! { p { (text) } },
+        Block::Note(tone, text) => html! { p.note.(tone) { (text) } },
+        Block::Actions(all) => html! { p.actions { @for (name, link) in all { a href=(link) { (name) } } } },
+        Block::Facts(all) => {
+            html! { dl { @for (name, value) in all { div { dt { (name) } dd { (value) } } } } }
+        }
+        Block::Table(it) if it.rows.is_empty() => html! {},
+        Block::Table(it) => table(it),
+        Block::Form(it) => form(it, index, page, frame),
+        // A line break that opens `pre` or `textarea` is dropped by the browser.
+        Block::Listing(name, text) => html! { pre data-copy=(name) { "\n" (visible(text)) } },
+        Block::Difference(old, new) => difference(&format!("{old}\n"), &format!("{new}\n")),
+        Block::Chart(it) => chart::render(it),
+    }
+}
+
+fn difference(old: &str, new: &str) -> Markup {
+    let lines = TextDiff::configure().timeout(Duration::from_millis(100)).diff_lines(old, new);
+    html! {
+        pre {
+            @for line in lines.iter_all_changes() {
+                @match line.tag() {
+                    ChangeTag::Delete => del { "- " (visible(line.value())) },
+                    ChangeTag::Insert => ins { "+ " (visible(line.value())) },
+                    ChangeTag::Equal => { "  " (visible(line.value())) },
+                }
+            }
+        }
+    }
+}
+
+fn table(Table { name, columns, rows, orders, part }: &Table) -> Markup {
+    let classes: Vec<_> = (0..columns.len())
+        .map(|index| rows.iter().any(|row| is_number(&row[index])).then_some("n"))
+        .collect();
+    html! {
+        table.rows aria-label=(name) {
+            thead { tr {
+                @for (column, class) in columns.iter().zip(&classes) {
+                    @if let Some((_, link, order)) = orders.iter().find(|it| it.0 == *column) {
+                        th.sorts.n[class.is_some()] aria-sort=[order] { a href=(link) { (column) } }
+                    } @else {
+                        th class=[class] { (column) }
+                    }
+                }
+            } }
+            tbody { @for row in rows { tr {
+                @for ((cell, column), class) in row.iter().zip(columns).zip(&classes) { td class=[class] data-of=(column) { (cell) } }
+            } } }
+        }
+        @if let Some((before, count, ways)) = part {
+            p.actions {
+                span { (Cell::from(before + 1)) " to " (Cell::from(before + rows.len())) " of " (Cell::from(*count)) }
+                @for (way, name) in ways.iter().zip(["Previous", "Next"]) { @if let Some(way) = way { a href=(way) { (name) } } }
+            }
+        }
+    }
+}
+
+fn is_number(cell: &Cell) -> bool {
+    match cell {
+        Cell::Link(text, _) => is_number(text),
+        _ => {
+            matches!(cell, Cell::Number(_) | Cell::Count(_) | Cell::Bytes(_) | Cell::Span(_) | Cell::Rate(_))
+        }
+    }
+}
+
+fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
+    let asks = form.purpose == Purpose::Ask;
+    html! {
+        form method=(if asks { "get" } else { "post" }) action=(form.action) {
+            @if !asks { input type="hidden" name="token" value=(frame.token); }
+            @for it in &form.fields {
+                @let mistake = page.problem.as_ref().filter(|problem| problem.0 == Some(it.name));
+                (field(it, &format!("{}-{index}", it.name), mistake.map(|it| &*it.1), frame.input))
+            }
+            button.danger[form.purpose == Purpose::Destroy] { (visible(&form.button)) }
+        }
+    }
+}
+
+fn field(field: &Field, id: &str, mistake: Option<&str>, input: &Input) -> Markup {
+    let (Field { name, label, kind, hint, value }, invalid) = (field, mistake.map(|_| "true"));
+    let (typed, about) = (
+        input.given(name).unwrap_or(value),
+        (mistake.is_some() || !hint.is_empty()).then(|| format!("{id}-about")),
+    );
+    let control = match kind {
+        Kind::Hidden => return html! { input type="hidden" name=(name) value=(value); },
+        Kind::Check => {
+            return html! { label.check { input type="checkbox" name=(name) checked[input.is_set(name)]; (label) } };
+        }
+        Kind::Line => html! {
+            input id=(id) name=(name) value=(typed) aria-invalid=[invalid] aria-describedby=[&about] autofocus[invalid.is_some()]
+                autocomplete=(if *name == "username" { "username" } else { "off" }) autocapitalize="off" spellcheck="false";
+        },
+        Kind::Password(autocomplete) => html! {
+            input type="password" id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about]
+                autofocus[invalid.is_some()] autocomplete=(autocomplete);
+        },
+        Kind::Lines => html! {
+            textarea id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about] autofocus[invalid.is_some()]
+                rows=(typed.lines().count().clamp(3, 24)) spellcheck="false" { "\n" (typed) }
+        },
+        Kind::Choice(all) => html! {
+            select id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about] {
+                @for it in all { option value=(it) selected[it == typed] { @if it.is_empty() { "any" } @else { (it) } } }
+            }
+        },
+    };
+    html! {
+        div.field {
+            label for=(id) { (label) }
+            (control)
+            @if let Some(about) = about { small id=(about) { (mistake.unwrap_or(hint)) } }
+        }
+    }
+}
+
+/// With a picture for each character that would not be seen, or would turn its neighbours around.
+fn visible(text: &str) -> Cow<'_, str> {
+    let picture = |letter| match letter {
+        '\n' | '\t' => None,
+        '\0'..' ' => char::from_u32(0x2400 + letter as u32),
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => Some(char::REPLACEMENT_CHARACTER),
+        _ => None,
+    };
+    match text.chars().any(|it| picture(it).is_some()) {
+        true => text.chars().map(|it| picture(it).unwrap_or(it)).collect(),
+        false => text.into(),
+    }
+}
+
+impl Render for Cell {
+    fn render_to(&self, out: &mut String) {
+        match self {
+            Self::Unknown => "–".render_to(out),
+            Self::Text(text) => visible(text).render_to(out),
+            Self::Code(text) => html! { code { (visible(text)) } }.render_to(out),
+            Self::Number(number) => number.render_to(out),
+            Self::Count(count) => grouped(*count).render_to(out),
+            Self::Bytes(bytes) => size(*bytes).render_to(out),
+            Self::Span(ms) => span(*ms).render_to(out),
+            Self::Rate(rate) if (0.05..10.0).contains(rate) => format!("{rate:.1}/s").render_to(out),
+            Self::Rate(rate) => (grouped(rate.round() as i64) + "/s").render_to(out),
+            Self::Time(ms) => match jiff::Timestamp::from_millisecond(*ms).ok().filter(|_| *ms >= 0) {
+                Some(time) => html! { time datetime=(time) { (format!("{time:.0}").replace('T', " ").replace('Z', " UTC")) } }.render_to(out),
+                None => ms.render_to(out),
+            },
+            Self::Badge(tone, text) => html! { span.badge.(tone) { (visible(text)) } }.render_to(out),
+            Self::Link(text, link) => match &**text {
+                Self::Text(name) if name.trim().is_empty() => html! { a href=(link) { "“" (name) "”" } }.render_to(out),
+                text => html! { a href=(link) { (text) } }.render_to(out),
+            },
+            Self::Row(cells) => html! { @for cell in cells { (cell) " " } }.render_to(out),
+        }
+    }
+}
+
+impl Render for Link {
+    fn render_to(&self, out: &mut String) {
+        self.as_str().render_to(out);
+    }
+}
+
+impl Render for Tone {
+    fn render_to(&self, out: &mut String) {
+        ["good", "plain", "warn", "bad"][*self as usize].render_to(out);
+    }
+}

@@ -1,0 +1,69 @@
+//! Every address in a page is made here, since names can hold anything.
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// A path of this site, perhaps with a query.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Link(String);
+
+impl Link {
+    pub(crate) fn to<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut path = String::new();
+        for name in names {
+            // Browsers drop or resolve these, however they are escaped.
+            path += if matches!(name, "" | "." | "..") || name.starts_with('~') { "/~" } else { "/" };
+            path.extend(utf8_percent_encode(name, ESCAPED));
+        }
+        Self(if path.is_empty() { "/".to_owned() } else { path })
+    }
+
+    pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
+        self.0.push(if self.0.contains('?') { '&' } else { '?' });
+        self.0.extend(
+            utf8_percent_encode(name, ESCAPED)
+                .chain(["="])
+                .chain(utf8_percent_encode(&value.to_string(), ESCAPED)),
+        );
+        self
+    }
+
+    /// Whatever the text, the link stays on this site.
+    pub(crate) fn parse(text: &str) -> Self {
+        let (path, query) = text.split_once('?').unwrap_or((text, ""));
+        form_urlencoded::parse(query.as_bytes())
+            .fold(Self::to(names(path).iter().map(String::as_str)), |link, (name, value)| {
+                link.with(&name, value)
+            })
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The reverse of [`Link::to`].
+pub(crate) fn names(path: &str) -> Vec<String> {
+    let parts = path
+        .split('/')
+        .filter(|part| !part.is_empty())
+        .map(|part| percent_decode_str(part).decode_utf8_lossy());
+    parts.map(|name| name.strip_prefix('~').unwrap_or(&name).to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn any_name_comes_back_and_no_text_leads_elsewhere(name in r"[~./\\%?#:a ä\n]{0,4}") {
+            let link = Link::to([&*name, "x"]);
+            assert_eq!(names(link.as_str()), [&*name, "x"]);
+            assert!(link.0[1..].split('/').all(|part| !["", ".", ".."].contains(&part)));
+            let Link(parsed) = Link::parse(&name);
+            assert!(parsed.starts_with('/') && !parsed.contains("//") && !parsed.contains(['\\', '\n']));
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Which records are looked for. A filter is data, never a script.
+
+use klamm_client::ConsumedRecord;
+use klamm_registry::Remote;
+use regex::bytes::{Regex, RegexBuilder};
+use serde_json::Value;
+
+use super::decode::{PARSED_BYTES_MAX, Part};
+use crate::page::input::{Input, Mistake};
+
+/// All that is given must fit.
+#[derive(Default)]
+pub(crate) struct Filter {
+    pub(crate) key: Option<String>,
+    text: Option<Regex>,
+    /// As a JSON pointer, and what must be there if not just anything.
+    field: Option<(String, Option<String>)>,
+}
+
+impl Filter {
+    pub(crate) fn of(input: &Input) -> Result<Self, Mistake> {
+        let text = |text: &str| {
+            RegexBuilder::new(&regex::escape(text))
+                .case_insensitive(true)
+                .size_limit(1 << 20)
+                .build()
+                .map_err(|_| "this is too long")
+        };
+        let equals = input.text("equals").map(str::to_owned);
+        equals.as_ref().map(|_| input.needed("path")).transpose()?;
+        Ok(Self {
+            key: input.given("key").filter(|key| !key.is_empty()).map(str::to_owned),
+            text: input.parsed("text", text)?,
+            field: input
+                .parsed("path", |path| pointer(path).ok_or("write it as $.order.items[0].name or $['a.b']"))?
+                .map(|it| (it, equals)),
+        })
+    }
+
+    pub(super) async fn fits(&self, record: &ConsumedRecord<'_>, registry: Option<&Remote>) -> bool {
+        let key = Part::Key.decode(record, registry).await;
+        // As a page shows it, or as it is.
+        let is_key = |wanted: &String| {
+            key.as_ref().is_some_and(|key| {
+                key.bytes == wanted.as_bytes()
+                    || match &key.text {
+                        Some(text) => {
+                            key.by.is_some() && (text == wanted || text.trim_matches('"') == wanted)
+                        }
+                        None => key.line(wanted.len() + 2).eq_ignore_ascii_case(wanted),
+                    }
+            })
+        };
+        if !self.key.as_ref().is_none_or(is_key) {
+            return false;
+        }
+        let value = Part::Value.decode(record, registry).await;
+        let has_text = |text: &Regex| {
+            let parts = key.iter().chain(&value).map(|it| it.text.as_deref().map_or(it.bytes, str::as_bytes));
+            parts
+                .chain(record.headers().flat_map(|(name, value)| [name, value.unwrap_or_default()]))
+                .any(|it| text.is_match(it))
+        };
+        let has_field = |(pointer, wanted): &(String, Option<String>)| {
+            let tree = value.as_ref().and_then(|it| {
+                it.text.as_ref().filter(|it| it.len() <= PARSED_BYTES_MAX)?.parse::<Value>().ok()
+            });
+            tree.as_ref()
+                .and_then(|tree| tree.pointer(pointer))
+                .is_some_and(|found| wanted.as_ref().is_none_or(|wanted| equals(found, wanted)))
+        };
+        self.text.as_ref().is_none_or(has_text) && self.field.as_ref().is_none_or(has_field)
+    }
+}
+
+fn equals(found: &Value, wanted: &str) -> bool {
+    found == wanted
+        || wanted.parse().is_ok_and(|wanted: Value| {
+            *found == wanted || found.is_f64() && found.as_f64() == wanted.as_f64()
+        })
+}
+
+pub(super) fn pointer(path: &str) -> Option<String> {
+    let (mut rest, mut pointer) = (path.strip_prefix('$').unwrap_or(path), String::new());
+    while !rest.is_empty() {
+        let name;
+        (name, rest) = match rest.as_bytes() {
+            [b'[', b'\'', ..] => rest[2..].split_once("']")?,
+            [b'[', b'"', ..] => rest[2..].split_once("\"]")?,
+            [b'[', ..] => rest[1..].split_once(']').filter(|(index, _)| index.parse::<u32>().is_ok())?,
+            _ => {
+                let rest = rest.strip_prefix('.').unwrap_or(rest);
+                Some(rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len())))
+                    .filter(|(name, _)| !["", "*"].contains(name))?
+            }
+        };
+        pointer += &format!("/{}", name.replace('~', "~0").replace('/', "~1"));
+    }
+    Some(pointer)
+}

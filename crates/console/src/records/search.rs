@@ -1,0 +1,243 @@
+//! One page of a search through a topic, forwards or backwards, with its partitions merged by time.
+//!
+//! Logs are read forwards only, so the way back goes by windows that grow with what they turn out to hold.
+//!
+//! **Invariants:** what is neither shown nor found to be no hit stays in `rest`, so pages in a row give each hit once;
+//! each page gets further, however small its budget.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use klamm_client::admin::Fetched;
+use klamm_client::{Admin, ConsumedRecord, Error, TopicPartition};
+use klamm_registry::Remote;
+use tokio::time::Instant;
+
+use super::decode::Part;
+use super::filter::Filter;
+
+const FETCH_BYTES: Range<i32> = 32 << 10..2 << 20;
+/// Of all partitions in one step.
+const STEP_BYTES_MAX: i32 = 8 << 20;
+const WINDOW_BYTES: i64 = 4 << 20;
+/// What a record costs beside its key and value.
+const RECORD_BYTES: i64 = 16;
+const KEY_SHOWN_BYTES: usize = 60;
+const VALUE_SHOWN_BYTES: usize = 200;
+
+pub(crate) struct Search<'a> {
+    pub(crate) admin: &'a Admin,
+    pub(crate) registry: Option<&'a Remote>,
+    pub(crate) topic: &'a str,
+    pub(crate) filter: Filter,
+    pub(crate) goes_back: bool,
+    pub(crate) reads_committed: bool,
+    /// It is read to its end before any other.
+    pub(crate) first: Option<i32>,
+    pub(crate) hits_max: usize,
+    pub(crate) bytes_max: i64,
+    pub(crate) deadline: Instant,
+}
+
+pub(crate) struct Hit {
+    pub(crate) partition: i32,
+    pub(crate) offset: i64,
+    pub(crate) time: i64,
+    pub(crate) key: Option<String>,
+    pub(crate) value: Option<String>,
+    /// Why the value is not decoded.
+    pub(crate) problem: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct Found {
+    pub(crate) hits: Vec<Hit>,
+    /// The offsets that are left for the next page.
+    pub(crate) rest: BTreeMap<i32, Range<i64>>,
+    /// The time up to which all partitions are read.
+    pub(crate) reached: Option<i64>,
+    /// The last of each partition.
+    pub(crate) errors: BTreeMap<i32, Error>,
+    bytes: i64,
+    has_moved: bool,
+}
+
+/// One partition.
+#[derive(Default)]
+struct Lane {
+    partition: i32,
+    rest: Range<i64>,
+    /// In the direction of the search.
+    hits: VecDeque<Hit>,
+    /// Of the last record in that direction.
+    time: Option<i64>,
+    window: Option<Window>,
+    window_length: i64,
+    fetch_bytes: i32,
+    has_failed: bool,
+}
+
+/// What is read of the offsets from `start` to the end of a lane's rest.
+#[derive(Default)]
+struct Window {
+    start: i64,
+    next: i64,
+    hits: VecDeque<Hit>,
+    time: Option<i64>,
+    bytes: i64,
+}
+
+impl Lane {
+    fn is_open(&self) -> bool {
+        !self.rest.is_empty() && !self.has_failed
+    }
+}
+
+impl Search<'_> {
+    pub(crate) async fn run(&self, offsets: BTreeMap<i32, Range<i64>>) -> Result<Found, Error> {
+        let lane = |(partition, rest)| Lane {
+            partition,
+            rest,
+            window_length: 4,
+            fetch_bytes: FETCH_BYTES.start,
+            ..Lane::default()
+        };
+        let (mut lanes, mut found): (Vec<_>, _) = (offsets.into_iter().map(lane).collect(), Found::default());
+        let order = |time: i64| if self.goes_back { !time } else { time };
+        while found.hits.len() < self.hits_max {
+            let first = lanes
+                .iter()
+                .position(|it| Some(it.partition) == self.first && (it.is_open() || !it.hits.is_empty()));
+            let lanes = if let Some(index) = first { &mut lanes[index..=index] } else { &mut lanes[..] };
+            let best = lanes
+                .iter()
+                .zip(0..)
+                .filter_map(|(lane, index)| Some((order(lane.hits.front()?.time), index)))
+                .min();
+            let may_have_better = |it: &&mut Lane| {
+                it.is_open()
+                    && it.hits.is_empty()
+                    && best.is_none_or(|best| it.time.map(order) < Some(best.0))
+            };
+            let mut behind: Vec<_> = lanes.iter_mut().filter(may_have_better).collect();
+            if !behind.is_empty() && !self.is_spent(&found) {
+                behind.sort_by_key(|it| it.time.map(order));
+                self.step(behind, &mut found).await?;
+            } else if let Some((_, index)) = best {
+                found.hits.extend(lanes[index].hits.pop_front());
+            } else {
+                break;
+            }
+        }
+        let unfinished = || lanes.iter().filter(|it| !it.rest.is_empty() || !it.hits.is_empty());
+        found.reached = unfinished()
+            .map(|it| it.hits.front().map(|hit| hit.time).or(it.time).map(order))
+            .min()
+            .flatten()
+            .map(order);
+        found.rest.extend(unfinished().map(|it| {
+            (
+                it.partition,
+                match it.hits.front() {
+                    Some(hit) if self.goes_back => it.rest.start..hit.offset + 1,
+                    Some(hit) => hit.offset..it.rest.end,
+                    None => it.rest.clone(),
+                },
+            )
+        }));
+        Ok(found)
+    }
+
+    fn is_spent(&self, found: &Found) -> bool {
+        found.has_moved && (found.bytes >= self.bytes_max || Instant::now() >= self.deadline)
+    }
+
+    async fn step(&self, mut lanes: Vec<&mut Lane>, found: &mut Found) -> Result<(), Error> {
+        let (mut wanted, mut room) = (BTreeMap::new(), STEP_BYTES_MAX);
+        for lane in &mut lanes {
+            room -= lane.fetch_bytes;
+            if room < 0 {
+                break;
+            }
+            let start = if self.goes_back {
+                lane.rest.start.max(lane.rest.end - lane.window_length)
+            } else {
+                lane.rest.start
+            };
+            let window = lane.window.get_or_insert(Window { start, next: start, ..Window::default() });
+            wanted.insert(
+                TopicPartition::new(self.topic, lane.partition),
+                (window.next..lane.rest.end, lane.fetch_bytes),
+            );
+            lane.fetch_bytes = FETCH_BYTES.end.min(lane.fetch_bytes * 4);
+        }
+        let mut answers = self.admin.fetch(wanted, self.reads_committed).await?.0;
+        for lane in lanes {
+            match answers.remove(&TopicPartition::new(self.topic, lane.partition)) {
+                Some(Ok(fetched)) => self.read(lane, fetched, found).await,
+                Some(Err(error)) => {
+                    lane.has_failed = true;
+                    found.errors.insert(lane.partition, error);
+                }
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn read(&self, lane: &mut Lane, mut fetched: Fetched, found: &mut Found) {
+        let mut window = lane.window.take().expect("it was asked for");
+        let is_full = |window: &Window| !self.goes_back && window.hits.len() >= self.hits_max;
+        while !self.is_spent(found)
+            && !is_full(&window)
+            && let Some(records) = fetched.next()
+        {
+            for record in
+                &records.map_err(|error| found.errors.insert(lane.partition, error)).unwrap_or_default()
+            {
+                let bytes = RECORD_BYTES
+                    + record.key().into_iter().chain(record.value()).map(|it| it.len() as i64).sum::<i64>();
+                (window.bytes, found.bytes) = (window.bytes + bytes, found.bytes + bytes);
+                window.time = window.time.filter(|_| self.goes_back).or(Some(record.timestamp()));
+                // One more than a page marks where the next begins.
+                if (self.goes_back || window.hits.len() <= self.hits_max)
+                    && self.filter.fits(&record, self.registry).await
+                {
+                    window.hits.push_back(self.hit(&record).await);
+                    window.hits.drain(..window.hits.len().saturating_sub(self.hits_max + 1));
+                }
+            }
+            found.has_moved |= !self.goes_back && fetched.next_offset() > window.start;
+            // The thread is that of all pages and monitors.
+            tokio::task::yield_now().await;
+        }
+        window.next = fetched.next_offset();
+        if self.goes_back && window.next < lane.rest.end {
+            lane.window = Some(window);
+            return;
+        }
+        (lane.time, lane.hits) = (window.time.or(lane.time), window.hits);
+        found.has_moved |= window.next > window.start;
+        if self.goes_back {
+            lane.hits.make_contiguous().reverse();
+            lane.rest.end = window.start;
+            lane.window_length = (lane.window_length as f64
+                * (WINDOW_BYTES as f64 / window.bytes as f64).min(4.0))
+            .ceil() as i64;
+        } else {
+            lane.rest.start = window.next;
+        }
+    }
+
+    async fn hit(&self, record: &ConsumedRecord<'_>) -> Hit {
+        let value = Part::Value.decode(record, self.registry).await;
+        Hit {
+            partition: record.partition(),
+            offset: record.offset(),
+            time: record.timestamp(),
+            key: Part::Key.decode(record, self.registry).await.map(|it| it.line(KEY_SHOWN_BYTES)),
+            value: value.as_ref().map(|it| it.line(VALUE_SHOWN_BYTES)),
+            problem: value.and_then(|it| it.problem),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Searches on a real broker in virtual time, against the list of what was written.
+
+use std::collections::BTreeMap;
+
+use klamm_client::{Bootstrap, NewTopic, Position, Record, TopicPartition, TransactionalProducer};
+use klamm_testing::Cluster;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::decode::indented;
+use super::filter::{Filter, pointer};
+use super::search::Search;
+use crate::page::input::Input;
+
+/// Whether it commits; and of each record the partition, whether it is a hit, and its size.
+type Transaction = (bool, Vec<(i32, bool, usize)>);
+
+/// Gives time, partition and offset of each hit, and whether it is committed.
+async fn write(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, i32, i64), bool)> {
+    cluster.admin().create_topics([NewTopic::new("t").partitions(3)]).await.unwrap().all().unwrap();
+    let mut producer = TransactionalProducer::connect(Bootstrap::from(cluster), "x").await.unwrap();
+    let (mut hits, mut time) = (Vec::new(), cluster.runtime().wall().0);
+    for (commits, records) in transactions {
+        let (transaction, mut sent) = (producer.begin().await.unwrap(), Vec::new());
+        for &(partition, is_hit, bytes) in records {
+            time += 1;
+            let record = Record::to("t")
+                .partition(partition)
+                .timestamp(time)
+                .key(is_hit.to_string())
+                .value(vec![b'x'; bytes]);
+            sent.push((transaction.enqueue(record).await.unwrap(), time, is_hit));
+        }
+        for (delivery, time, is_hit) in sent {
+            let at = delivery.await.unwrap();
+            hits.extend(is_hit.then_some(((time, at.partition, at.offset), *commits)));
+        }
+        assert!(if *commits {
+            transaction.commit().await.is_ok()
+        } else {
+            transaction.abort().await.is_ok()
+        });
+    }
+    // Virtual time, for the last markers.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    hits
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 16))]
+
+    #[test]
+    fn pages_in_a_row_have_each_hit_once_whatever_their_budget(
+        transactions in vec((any::<bool>(), vec((0..3, any::<bool>(), prop_oneof![20 => Just(5), 1 => Just(70_000)]), 1..40)), 0..6),
+        searches in vec((any::<[bool; 2]>(), proptest::option::of(0..3), 1..12_usize, prop_oneof![0..300_i64, Just(i64::MAX)]), 8),
+    ) {
+        Cluster::builder().simulate(1, async |cluster| {
+            let (written, admin) = (write(&cluster, &transactions).await, cluster.admin());
+            let ends = admin.offsets((0..3).map(|it| TopicPartition::new("t", it)), Position::End).await.unwrap().all().unwrap();
+            for &([goes_back, reads_committed], first, hits_max, bytes_max) in &searches {
+                let filter = Filter::of(&Input::of("key=true", &[])).unwrap();
+                let deadline = tokio::time::Instant::now() + std::time::Duration::from_hours(1);
+                let search = Search { admin, registry: None, topic: "t", filter, goes_back, reads_committed, first, hits_max, bytes_max, deadline };
+                let (mut rest, mut seen) = (BTreeMap::from_iter(ends.iter().map(|(at, end)| (at.partition, 0..*end))), Vec::new());
+                while !rest.is_empty() {
+                    let found = search.run(rest.clone()).await.unwrap();
+                    assert!(found.rest != rest && found.errors.is_empty() && found.hits.len() <= hits_max);
+                    seen.extend(found.hits.iter().map(|it| (it.time, it.partition, it.offset)));
+                    rest = found.rest;
+                }
+                let mut expected = Vec::from_iter(written.iter().filter(|it| it.1 || !reads_committed).map(|it| it.0));
+                expected.sort_by_key(|it| (Some(it.1) != first, if goes_back { -it.0 } else { it.0 }));
+                // Between partitions only a search that may read on keeps the order of time.
+                if bytes_max < i64::MAX {
+                    [&mut seen, &mut expected].into_iter().for_each(|all| all.sort_by_key(|it| it.1));
+                }
+                assert_eq!(seen, expected);
+            }
+        });
+    }
+}
+
+#[test]
+fn json_keeps_its_order_its_numbers_and_its_strings() {
+    let shown = indented(r#" {"b": 1.50e400,"a":[ ], "\",{ ":[{},"\\"]}"#).unwrap();
+    assert_eq!(
+        shown.replace('\n', "|"),
+        r#"{|  "b": 1.50e400,|  "a": [],|  "\",{ ": [|    {},|    "\\"|  ]|}"#
+    );
+    assert!(indented("{]").is_none() && indented(&("[".repeat(100_000) + &"]".repeat(100_000))).is_some());
+}
+
+#[test]
+fn a_path_names_one_place() {
+    assert_eq!(
+        ["$.a[0].b", "ä.b", "$['a./'][\"b\"]", "$"].map(|it| pointer(it).unwrap()),
+        ["/a/0/b", "/ä/b", "/a.~1/b", ""]
+    );
+    assert!(["$..a", "$.*", "$[?(@.a)]", "a['"].iter().all(|it| pointer(it).is_none()));
+}

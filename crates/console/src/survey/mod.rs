@@ -1,0 +1,7 @@
+//! A whole cluster as one visitor may see it, for lists and the overview. It is asked for with their own rights, and kept a
+//! while so that no page costs more with ten thousand topics than with ten.
+
+pub(crate) mod kept;
+pub(crate) mod risk;
+pub(crate) mod rows;
+pub(crate) mod sight;

@@ -1,0 +1,270 @@
+//! A row for each topic, group and broker, from what the visitor is told and what the monitor knows of the same.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_client::admin::{
+    Broker, ConfigEntry, ConfigKind, ConfigResource, GroupListing, LogDir, TopicDescription,
+};
+use klamm_client::{Admin, Error, TopicPartition};
+
+use super::risk::{DAY_MS, Retention, Risk};
+use super::sight::{Missing, Sight};
+use crate::lag::cluster::ClusterLag;
+use crate::lag::pair::Status;
+
+const KEYS: [&str; 6] = [
+    "cleanup.policy",
+    "retention.ms",
+    "retention.bytes",
+    "segment.bytes",
+    "min.insync.replicas",
+    "unclean.leader.election.enable",
+];
+/// Less says nothing about a day.
+const WATCHED_MS_MIN: i64 = 600_000;
+/// So that a broker's thread is never held for long.
+const TOPICS_A_REQUEST: usize = 500;
+
+pub(crate) type Risks = BTreeMap<Risk, usize>;
+
+pub(crate) struct Survey {
+    pub(crate) time: i64,
+    pub(crate) cluster_id: String,
+    /// By name, the internal ones last.
+    pub(crate) topics: Vec<TopicRow>,
+    /// The worst first.
+    pub(crate) groups: Vec<GroupRow>,
+    pub(crate) brokers: BTreeMap<i32, BrokerRow>,
+    pub(crate) risks: Risks,
+    pub(crate) missing: Missing,
+}
+
+#[derive(Default)]
+pub(crate) struct TopicRow {
+    pub(crate) name: String,
+    pub(crate) is_internal: bool,
+    /// Of the largest copy of each partition.
+    pub(crate) sizes_bytes: Vec<Option<i64>>,
+    pub(crate) size_bytes: Option<i64>,
+    pub(crate) copy_count: usize,
+    pub(crate) rate: Option<f64>,
+    pub(crate) retention: Option<Retention>,
+    pub(crate) in_sync_min: i64,
+    /// By group.
+    pub(crate) lags: BTreeMap<String, (Status, i64)>,
+    pub(crate) risks: Risks,
+}
+
+pub(crate) struct GroupRow {
+    pub(crate) listing: GroupListing,
+    /// These where the monitor has seen it.
+    pub(crate) status: Option<Status>,
+    pub(crate) words: Option<String>,
+    pub(crate) member_count: Option<usize>,
+    pub(crate) lag: Option<i64>,
+    pub(crate) age_ms: Option<i64>,
+    pub(crate) risks: Risks,
+}
+
+#[derive(Default)]
+pub(crate) struct BrokerRow {
+    /// `None` for one that has replicas and is away.
+    pub(crate) broker: Option<Broker>,
+    pub(crate) leader_count: usize,
+    pub(crate) replica_count: usize,
+    /// Each without its replicas, and with their size.
+    pub(crate) directories: Vec<(LogDir, i64)>,
+    pub(crate) risks: Risks,
+}
+
+/// What the rows are made of.
+struct Facts {
+    lag: Arc<ClusterLag>,
+    sizes_bytes: BTreeMap<TopicPartition, i64>,
+    stable_offsets: BTreeMap<TopicPartition, i64>,
+    topics: BTreeMap<String, TopicRow>,
+    brokers: BTreeMap<i32, BrokerRow>,
+}
+
+impl Survey {
+    /// `is_cut`: the visitor may have fewer rights than the monitor.
+    pub(crate) async fn of(admin: Admin, mut lag: Arc<ClusterLag>, is_cut: bool) -> Result<Self, Error> {
+        let (cluster, time) = (admin.describe_cluster().await?, jiff::Timestamp::now().as_millisecond());
+        let (sight, directories) = tokio::join!(Sight::of(&admin), admin.describe_log_dirs());
+        let mut sight = sight?;
+        if is_cut {
+            lag = Arc::new(sight.cut(&admin, Arc::unwrap_or_clone(lag)).await);
+        }
+        let Sight { topics, groups, mut missing } = sight;
+        let led = topics.values().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
+        let led: Vec<_> = led.filter(|it| it.1.leader.is_some()).map(|it| it.0).collect();
+        let directories = missing.note_each("log directories", directories);
+        let mut facts = Facts {
+            lag,
+            sizes_bytes: BTreeMap::new(),
+            stable_offsets: missing.note_each("open transactions", admin.stable_offsets(led).await),
+            topics: BTreeMap::new(),
+            brokers: cluster
+                .brokers
+                .into_iter()
+                .map(|it| (it.id, BrokerRow { broker: Some(it), ..BrokerRow::default() }))
+                .collect(),
+        };
+        for (at, replica) in directories.values().flatten().flat_map(|it| &it.replicas) {
+            let size = facts.sizes_bytes.entry(at.clone()).or_default();
+            *size = replica.size_bytes.max(*size);
+        }
+        for some in Vec::from_iter(topics.values()).chunks(TOPICS_A_REQUEST) {
+            let resources: Vec<_> =
+                some.iter().map(|it| ConfigResource::new(ConfigKind::Topic, &it.name)).collect();
+            let configs = missing
+                .note_each("settings of topics", admin.describe_config_keys(resources.clone(), &KEYS).await);
+            some.iter()
+                .zip(&resources)
+                .for_each(|(topic, resource)| facts.add_topic(topic, configs.get(resource)));
+        }
+        directories
+            .into_iter()
+            .for_each(|(id, all)| all.into_iter().for_each(|it| facts.add_directory(id, it)));
+        let mut groups: Vec<_> = groups.into_values().map(|it| facts.group(it)).collect();
+        groups.sort_by_key(|it| std::cmp::Reverse(it.status));
+        let (internal, mut topics): (Vec<_>, Vec<_>) =
+            facts.topics.into_values().partition(|it| it.is_internal);
+        topics.extend(internal);
+        let mut risks = Risks::new();
+        let all = topics
+            .iter()
+            .map(|it| &it.risks)
+            .chain(groups.iter().map(|it| &it.risks))
+            .chain(facts.brokers.values().map(|it| &it.risks));
+        all.flatten().for_each(|(risk, count)| *risks.entry(*risk).or_default() += count);
+        Ok(Self {
+            time,
+            cluster_id: cluster.cluster_id,
+            topics,
+            groups,
+            brokers: facts.brokers,
+            risks,
+            missing,
+        })
+    }
+
+    pub(crate) fn topic(&self, name: &str) -> Option<&TopicRow> {
+        let find = |is_internal| {
+            self.topics.binary_search_by_key(&(is_internal, name), |it| (it.is_internal, &it.name))
+        };
+        self.topics.get(find(false).or_else(|_| find(true)).ok()?)
+    }
+}
+
+impl Facts {
+    /// The bytes of a record, and of a day at today's rate.
+    fn bytes(&self, at: &TopicPartition) -> Option<(f64, f64)> {
+        let ends = self.lag.ends_of(at)?;
+        // The size is newer than the monitor's last look.
+        let count = ends.end().max(self.stable_offsets.get(at).copied())? - ends.start?;
+        let of_record = *self.sizes_bytes.get(at)? as f64 / count.max(1) as f64;
+        Some((of_record, of_record * ends.rate(WATCHED_MS_MIN..DAY_MS).unwrap_or(0.0) * 86_400.0))
+    }
+
+    fn add_topic(&mut self, topic: &TopicDescription, configs: Option<&BTreeMap<String, ConfigEntry>>) {
+        let [policy, ms, bytes, segment_bytes, in_sync_min, unclean] =
+            KEYS.map(|key| configs.and_then(|all| all.get(key)?.value.as_deref()).unwrap_or_default());
+        let limit = |text: &str| text.parse().ok().filter(|it| *it >= 0 && policy.contains("delete"));
+        let mut row = TopicRow {
+            name: topic.name.clone(),
+            is_internal: topic.is_internal,
+            copy_count: topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0),
+            rate: topic
+                .topic_partitions()
+                .filter_map(|at| self.lag.ends_of(&at)?.rate(1..60_000))
+                .reduce(|a, b| a + b),
+            retention: configs.map(|_| Retention {
+                is_compacted: policy.contains("compact"),
+                ms: limit(ms),
+                bytes: limit(bytes),
+                segment_bytes: segment_bytes.parse().unwrap_or(0),
+            }),
+            in_sync_min: in_sync_min.parse().unwrap_or(1),
+            ..TopicRow::default()
+        };
+        for (at, partition) in topic.topic_partitions().zip(&topic.partitions) {
+            row.sizes_bytes.push(self.sizes_bytes.get(&at).copied());
+            let open = self.lag.ends_of(&at).and_then(|ends| ends.bracket(*self.stable_offsets.get(&at)?));
+            let hung = open.filter(|it| self.lag.time - it.by > DAY_MS / 24).map(|_| Risk::HungTransaction);
+            Risk::of_partition(partition, row.in_sync_min)
+                .into_iter()
+                .chain(hung)
+                .for_each(|risk| *row.risks.entry(risk).or_default() += 1);
+            for id in &partition.replicas {
+                let broker = self.brokers.entry(*id).or_default();
+                broker.replica_count += 1;
+                broker.leader_count += usize::from(partition.leader == Some(*id));
+            }
+        }
+        row.size_bytes = row.sizes_bytes.iter().flatten().copied().reduce(i64::saturating_add);
+        row.risks.extend((row.copy_count == 1 && self.brokers.len() > 1).then_some((Risk::SingleCopy, 1)));
+        row.risks.extend((row.copy_count > 1 && unclean == "true").then_some((Risk::UncleanElection, 1)));
+        self.topics.insert(topic.name.clone(), row);
+    }
+
+    fn add_directory(&mut self, id: i32, mut directory: LogDir) {
+        let replicas = std::mem::take(&mut directory.replicas);
+        let growth_bytes: f64 = replicas
+            .iter()
+            .filter_map(|(at, it)| {
+                Some(self.topics.get(&*at.topic)?.retention?.growth_bytes(it.size_bytes, self.bytes(at)?.1))
+            })
+            .sum();
+        // A disk that is full has no rate.
+        let fills = directory
+            .usable_bytes
+            .zip(directory.total_bytes)
+            .is_some_and(|(free, all)| (free - all / 100) as f64 <= growth_bytes);
+        let row = self.brokers.entry(id).or_default();
+        row.risks.extend(
+            directory
+                .error
+                .as_ref()
+                .map(|_| Risk::OfflineDirectory)
+                .or(fills.then_some(Risk::DiskFull))
+                .map(|it| (it, 1)),
+        );
+        row.directories.push((directory, replicas.values().map(|it| it.size_bytes).sum()));
+    }
+
+    fn group(&mut self, listing: GroupListing) -> GroupRow {
+        let (lag, mut risks) = (self.lag.clone(), Risks::new());
+        let group = lag.group(&listing.group_id);
+        for ((topic, partition), pair) in group.iter().flat_map(|it| &it.pairs) {
+            let (of_record, a_day) = self
+                .bytes(&TopicPartition { topic: topic.clone(), partition: *partition })
+                .unwrap_or_default();
+            let (Some(row), verdict) = (self.topics.get_mut(&**topic), pair.verdict) else { continue };
+            let sum = row.lags.entry(listing.group_id.clone()).or_default();
+            *sum = (sum.0.max(pair.status()), sum.1.saturating_add(verdict.lag));
+            let threatens = |it: Retention| {
+                it.threatens(
+                    verdict.age_ms.unwrap_or(0),
+                    of_record * verdict.lag as f64,
+                    a_day,
+                    pair.status() == Status::Ok,
+                )
+            };
+            risks.extend(
+                (verdict.lag > 0 && row.retention.is_some_and(threatens)).then_some((Risk::Expiring, 1)),
+            );
+            risks.extend((verdict.expired > 0).then_some((Risk::DeletedUnread, 1)));
+        }
+        GroupRow {
+            listing,
+            status: group.map(|it| it.status()),
+            words: group.map(|it| it.words()),
+            member_count: group.map(|it| it.member_count),
+            lag: group.map(|it| it.lag()),
+            age_ms: group.and_then(|it| it.age_ms()),
+            risks,
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! From a request under `/c/` to a visit, and from its outcome to an answer.
+//!
+//! **Invariants:** no page runs before the cluster has let its visitor in; no POST counts that is not of this origin and has
+//! no token of this browser's; each change, and each that is refused, is in the audit log.
+
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Extensions, Method, StatusCode, header};
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use klamm_gate::{Admission, Credential, Peer, Refusal, Seal};
+
+use super::pages::paths;
+use super::session::{Cookie, Sessions};
+use super::visit::{Stop, Visit};
+use crate::page::form::Form;
+use crate::page::html::{self, Frame};
+use crate::page::input::{Input, Mistake};
+use crate::page::json;
+use crate::page::link::{self, Link};
+use crate::page::model::{Cell, Page, Tone, cells};
+use crate::site::{Cluster, RegistryLogin, Site};
+use crate::words::beginning;
+
+const FORM_BYTES_MAX: usize = 2 << 20;
+const LOGIN_BYTES_MAX: usize = 16 << 10;
+
+struct Entrance<'a> {
+    site: &'a Site,
+    sessions: &'a Sessions,
+    request: &'a Parts,
+    ip: IpAddr,
+    /// Of the cluster.
+    name: &'a str,
+    input: Input,
+    /// The value of the cookie for forms.
+    browser: String,
+    /// The id and the login of a session that lives.
+    session: Option<(String, Credential)>,
+    user: Option<String>,
+    page: Page,
+}
+
+fn forbidden(words: &str) -> Stop {
+    Stop::Failure(StatusCode::FORBIDDEN, words.to_owned())
+}
+
+pub(crate) async fn answer(
+    site: &Site,
+    sessions: &Sessions,
+    request: &Parts,
+    body: Body,
+    ip: IpAddr,
+) -> Response {
+    let (names, headers) = (link::names(request.uri.path()), &request.headers);
+    let path: Vec<_> = names.iter().map(String::as_str).collect();
+    let (name, cookie) = (path.get(1).copied().unwrap_or_default(), Cookie::of(&site.port, None, headers));
+    let mut this = Entrance {
+        site,
+        sessions,
+        request,
+        ip,
+        name,
+        input: Input::of(request.uri.query().unwrap_or_default(), &[]),
+        browser: cookie.value.clone().unwrap_or_else(Seal::random),
+        session: Cookie::of(&site.port, Some(name), headers)
+            .value
+            .and_then(|id| Some((id.clone(), sessions.credential(name, &id, headers)?))),
+        user: None,
+        page: Page::default(),
+    };
+    let status;
+    (status, this.page.problem) = match this.enter(&path, body).await {
+        Ok(Some(answer)) => return answer,
+        Ok(None) => (StatusCode::OK, None),
+        Err(Stop::Mistake(Mistake(parameter, why))) => {
+            (StatusCode::BAD_REQUEST, Some((Some(parameter), why)))
+        }
+        Err(Stop::Failure(status, why)) => (status, Some((None, why))),
+        Err(Stop::Done(to, what)) => {
+            let what = beginning(&what, 400);
+            return Redirect::to(
+                to.with("done", &what).with("proof", site.seal.of(&[&this.browser, &what])).as_str(),
+            )
+            .into_response();
+        }
+        Err(Stop::Download(file, bytes)) => {
+            return ([(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))], bytes)
+                .into_response();
+        }
+    };
+    (status, cookie.value.is_none().then(|| cookie.set(&this.browser)), this.render(status, &path))
+        .into_response()
+}
+
+impl Entrance<'_> {
+    /// What tokens are bound to.
+    fn holder(&self) -> &str {
+        self.session.as_ref().map_or(&self.browser, |session| &session.0)
+    }
+
+    /// `None` for the page.
+    async fn enter(&mut self, path: &[&str], body: Body) -> Result<Option<Response>, Stop> {
+        let cluster =
+            self.site.clusters.get(self.name).ok_or_else(|| Stop::not_found("No cluster has this name."))?;
+        let (admission, is_sent, path) =
+            (self.site.port.admission(&cluster.door), self.request.method == Method::POST, &path[2..]);
+        if let Admission::Closed(why) = admission {
+            return Err(forbidden(&format!("The console is {why}.")));
+        }
+        if is_sent {
+            self.take_form(cluster, path, body).await?;
+        }
+        let credential = match (path, &self.session) {
+            (["login" | "logout"], _) if !is_sent || !cluster.door.needs_login() => {
+                return Ok(Some(self.go_to(None)));
+            }
+            (["login"], _) => return self.log_in(cluster).await.map(Some),
+            (["logout"], _) => {
+                self.end_session();
+                return Ok(Some(self.go_to(None)));
+            }
+            (_, Some((_, credential))) => Some(credential.clone()),
+            (_, None) => Credential::of(&self.request.headers).filter(|_| !is_sent),
+        };
+        let visitor = cluster
+            .door
+            .enter(credential.as_ref(), self.ip)
+            .await
+            .map_err(|refusal| self.refuse(cluster, refusal))?;
+        let _place = cluster.requests.try_acquire().map_err(|_| {
+            Stop::Failure(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "Too many requests wait for this cluster.".to_owned(),
+            )
+        })?;
+        self.user = self.session.as_ref().map(|_| visitor.name.clone());
+        if let Some(done) = self
+            .input
+            .given("done")
+            .filter(|it| self.site.seal.of(&[&self.browser, it]) == self.input.exact("proof"))
+        {
+            self.page.note(Tone::Good, done);
+        }
+        let registry = cluster.registry.as_ref().map(|it| match it.login {
+            RegistryLogin::Visitor => {
+                let mut extensions = Extensions::new();
+                extensions.insert(Peer(self.ip));
+                it.remote.as_caller(credential.as_ref().map(Credential::authorization), extensions)
+            }
+            RegistryLogin::Configured | RegistryLogin::Nobody => it.remote.clone(),
+        });
+        let visit = Visit {
+            name: self.name,
+            cluster,
+            path,
+            input: &self.input,
+            admin: &visitor.admin,
+            registry,
+            user: &visitor.name,
+            ip: self.ip,
+            key: self.site.key_of(cluster, credential.as_ref(), self.ip),
+            may_change: admission == Admission::Full,
+            is_sent,
+        };
+        let shown = paths::show(&visit, &mut self.page).await;
+        if is_sent && let Err(Stop::Done(_, outcome) | Stop::Failure(_, outcome)) = &shown {
+            cluster.surveys.forget();
+            let (principal, path) = (format!("User:{}", visitor.name), self.request.uri.path());
+            tracing::info!(target: "klamm::audit", principal, host = %self.ip, path, outcome, "console");
+        }
+        shown.map(|()| None)
+    }
+
+    async fn take_form(&mut self, cluster: &Cluster, path: &[&str], body: Body) -> Result<(), Stop> {
+        if !self.site.port.is_own_origin(&self.request.headers) {
+            return Err(forbidden(
+                "Nothing was done: this form was sent from another site. Behind a proxy, name it in klamm.http.hosts.",
+            ));
+        }
+        let is_login = path == ["login"];
+        if !is_login && self.session.is_none() && cluster.door.needs_login() {
+            return Err(self.refuse(cluster, Refusal::Missing));
+        }
+        let form = axum::body::to_bytes(body, if is_login { LOGIN_BYTES_MAX } else { FORM_BYTES_MAX }).await;
+        let form = form.map_err(|_| {
+            Stop::Failure(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "A form has 2 MiB at most; klamm produce takes more.".to_owned(),
+            )
+        })?;
+        self.input = Input::of(self.request.uri.query().unwrap_or_default(), &form);
+        // A link from another site comes without the session's cookie, and its login form with it.
+        match self
+            .sessions
+            .is_token(if is_login { &self.browser } else { self.holder() }, self.input.exact("token"))
+        {
+            true => Ok(()),
+            false => Err(forbidden(
+                "Nothing was done: this form is out of date. Go back, reload the page, and send it again.",
+            )),
+        }
+    }
+
+    async fn log_in(&mut self, cluster: &Cluster) -> Result<Response, Stop> {
+        let secret = self.input.exact("password");
+        let credential = match cluster.door.needs_token() {
+            true => Credential::Token(secret.trim().to_owned()),
+            false => Credential::Password(self.input.exact("username").trim().to_owned(), secret.to_owned()),
+        };
+        self.end_session();
+        cluster
+            .door
+            .enter(Some(&credential), self.ip)
+            .await
+            .map_err(|refusal| self.refuse(cluster, refusal))?;
+        let cookie = Cookie::of(&self.site.port, Some(self.name), &self.request.headers)
+            .set(&self.sessions.begin(self.name, credential));
+        Ok((cookie, self.go_to(self.input.text("next"))).into_response())
+    }
+
+    fn end_session(&mut self) {
+        self.session.take().inspect(|(id, _)| self.sessions.end(self.name, id));
+    }
+
+    fn go_to(&self, next: Option<&str>) -> Response {
+        Redirect::to(next.map_or(Link::to(["c", self.name]), Link::parse).as_str()).into_response()
+    }
+
+    /// Asks for a login, if that is what is missing.
+    fn refuse(&mut self, cluster: &Cluster, refusal: Refusal) -> Stop {
+        let words = match refusal {
+            Refusal::Unreachable(error) => {
+                return Stop::Failure(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("The cluster cannot be reached: {error}"),
+                );
+            }
+            Refusal::Missing if self.request.method == Method::POST => {
+                "Nothing was done: your session has ended."
+            }
+            Refusal::Missing => "",
+            Refusal::Wrong => "The cluster has refused this login.",
+        };
+        self.end_session();
+        let next = Link::parse(
+            self.input
+                .text("next")
+                .or(self.request.uri.path_and_query().map(|it| it.as_str()))
+                .unwrap_or_default(),
+        );
+        let form = Form::change(Link::to(["c", self.name, "login"]), "Log in").hidden("next", next.as_str());
+        self.page.title = format!("Log in to {}", self.name);
+        self.page.text("You are the same user here as in a client, and have the same rights.");
+        self.page.form(match cluster.door.needs_token() {
+            true => form.password("password", "OAuth token", "off"),
+            false => form.line("username", "User").password("password", "Password", "current-password"),
+        });
+        if self.request.headers.get("sec-fetch-site").is_some_and(|it| it == "cross-site") {
+            self.page.text(cells!["Logged in already?", next.named("Go on")]);
+        }
+        Stop::Failure(StatusCode::UNAUTHORIZED, words.to_owned())
+    }
+
+    fn render(&mut self, status: StatusCode, path: &[&str]) -> Response {
+        let (cluster, token) = (self.site.clusters.get(self.name), self.sessions.token(self.holder()));
+        let page = &mut self.page;
+        page.problem.take_if(|(_, why)| why.is_empty());
+        page.is_live &= self.request.method != Method::POST;
+        if page.title.is_empty() {
+            status.canonical_reason().unwrap_or_default().clone_into(&mut page.title);
+        }
+        if status == StatusCode::SERVICE_UNAVAILABLE
+            && let Some(since) = cluster.and_then(|it| Some(it.lag.get().missing.get("cluster")?.0))
+        {
+            page.text(cells!["It has not been seen since", Cell::Time(since)]);
+        }
+        if self.input.exact("format") == "json" {
+            let challenge = (status == StatusCode::UNAUTHORIZED)
+                .then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"Kafka\"")]);
+            return (challenge, [(header::CONTENT_TYPE, "application/json")], json::render(page))
+                .into_response();
+        }
+        let cluster = cluster
+            .filter(|it| self.site.closed_for(it).is_none() && status != StatusCode::UNAUTHORIZED)
+            .map(|_| self.name);
+        Html(html::render(
+            page,
+            &Frame { path, cluster, user: self.user.as_deref(), token: &token, input: &self.input },
+        ))
+        .into_response()
+    }
+}

@@ -1,0 +1,247 @@
+//! What several pages have or ask in the same way.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use klamm_client::admin::TopicDescription;
+use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::lag::pair::Status;
+use crate::page::input::{self, Mistake};
+use crate::page::link::Link;
+use crate::page::model::{Cell, Page, Table, Tone, cells};
+use crate::records::decode::Part;
+use crate::survey::risk::Risk;
+use crate::survey::rows::Risks;
+use crate::survey::sight::Missing;
+use crate::web::visit::{Stop, Visit};
+use crate::words::beginning;
+
+pub(super) type Bounds = BTreeMap<TopicPartition, Range<i64>>;
+/// A column, and a number by which the greatest comes first.
+pub(super) type Order<T> = (&'static str, fn(&T) -> Option<i64>);
+
+impl From<Status> for Cell {
+    fn from(status: Status) -> Self {
+        let tone = match status {
+            Status::Ok => Tone::Good,
+            Status::Warn => Tone::Warn,
+            _ => Tone::Bad,
+        };
+        Self::Badge(tone, format!("{status:?}").to_uppercase())
+    }
+}
+
+impl From<Risk> for Cell {
+    fn from(risk: Risk) -> Self {
+        Self::Badge(tone_of(risk), risk.name().to_owned())
+    }
+}
+
+impl From<&Risks> for Cell {
+    fn from(risks: &Risks) -> Self {
+        Self::Row(risks.keys().map(|risk| Self::from(*risk)).collect())
+    }
+}
+
+pub(super) fn tone_of(risk: Risk) -> Tone {
+    if risk.is_acute() { Tone::Bad } else { Tone::Warn }
+}
+
+/// What is not seen is said, not guessed.
+pub(super) fn say_missing(page: &mut Page, missing: &Missing) {
+    if !missing.0.is_empty() {
+        let all: Vec<_> = missing.0.iter().map(|(what, why)| format!("{what}: {why}")).collect();
+        page.note(Tone::Plain, format!("Not all is seen here – {}.", all.join("; ")));
+    }
+}
+
+/// A record, with its place among those who may hold one.
+pub(super) struct Held(pub(super) OwnedRecord, Option<OwnedSemaphorePermit>);
+
+impl Held {
+    pub(super) fn into_bytes(self, part: Part) -> Bytes {
+        struct Owner {
+            record: OwnedRecord,
+            part: Part,
+            _place: Option<OwnedSemaphorePermit>,
+        }
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                self.part.of(&self.record.get()).unwrap_or_default()
+            }
+        }
+        Bytes::from_owner(Owner { record: self.0, part, _place: self.1 })
+    }
+}
+
+impl Visit<'_> {
+    /// A name in a list, as a link.
+    pub(super) fn item(&self, list: &str, name: &str) -> Cell {
+        self.link(&[list, name]).named(beginning(name, 250))
+    }
+
+    pub(super) fn record_link(&self, at: &TopicPartition, offset: i64) -> Link {
+        self.link(&["topics", &at.topic, "messages", &at.partition.to_string(), &offset.to_string()])
+    }
+
+    /// Title and trail of a page under a list, or under one of its items.
+    pub(super) fn head(&self, page: &mut Page, list: &str, item: Option<&str>, title: impl Into<String>) {
+        let path = list.to_lowercase();
+        (page.title, page.trail) = (title.into(), cells![self.link(&[&path]).named(list)]);
+        page.trail.extend(item.map(|name| self.item(&path, name)));
+    }
+
+    pub(super) fn topic_head(&self, page: &mut Page, topic: &str) {
+        self.head(page, "Topics", None, topic);
+        page.tabs = vec![
+            ("Partitions", self.link(&["topics", topic])),
+            ("Messages", self.link(&["topics", topic, "messages"])),
+            ("Configuration", self.link(&["configs", "topic", topic])),
+        ];
+        page.tabs.extend(self.may_change.then(|| ("Produce", self.link(&["topics", topic, "produce"]))));
+    }
+
+    /// What the monitor lacks, and since when.
+    pub(super) fn say_unwatched(&self, page: &mut Page) {
+        let lag = self.cluster.lag.get();
+        if lag.grain.interval_ms == 0 {
+            page.note(Tone::Plain, "Statuses, rates and history are off by klamm.lag.interval.ms=0.");
+        }
+        for (what, (since, why)) in &lag.missing {
+            let why = if self.cluster.is_cut { String::new() } else { format!("({why})") };
+            page.note(
+                Tone::Plain,
+                cells![format!("The lag monitor has lacked the {what} since"), Cell::Time(*since), why],
+            );
+        }
+    }
+
+    /// As [`Visit::paged`], in the order that `sort` names. Without it rows stay as they come, which is by `natural`.
+    pub(super) fn sorted<T>(
+        &self,
+        name: &'static str,
+        columns: &[&'static str],
+        natural: (&'static str, &'static str),
+        orders: &[Order<T>],
+        mut all: Vec<&T>,
+        row: impl Fn(&T) -> Vec<Cell>,
+    ) -> Result<Table, Stop> {
+        let names = Vec::from_iter([natural.0].into_iter().chain(orders.iter().map(|it| it.0)));
+        let (by, mut direction) = (self.input.one_of("sort", &names)?, natural.1);
+        if let Some((_, key)) = orders.iter().find(|it| it.0 == by) {
+            all.sort_by_cached_key(|it| std::cmp::Reverse(key(it)));
+            direction = "descending";
+        }
+        let order = |column: &'static str| {
+            (
+                column,
+                self.again(&["sort", name]).with("sort", column.to_lowercase()),
+                (column == by).then_some(direction),
+            )
+        };
+        Ok(Table {
+            orders: names.into_iter().map(order).collect(),
+            ..self.paged(name, columns, &all, |it| row(it))?
+        })
+    }
+
+    pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Error> {
+        self.admin.describe_topics([name]).await?.one()
+    }
+
+    /// The partition that a parameter names, or all.
+    pub(super) fn chosen(
+        &self,
+        parameter: &'static str,
+        topic: &TopicDescription,
+    ) -> Result<Vec<TopicPartition>, Mistake> {
+        let one = match self.input.text(parameter) {
+            Some("all") => None,
+            _ => self.input.number(parameter, 0..=topic.partitions.len() as i64 - 1)?,
+        };
+        Ok(topic
+            .topic_partitions()
+            .filter(|at| one.is_none_or(|one| one == i64::from(at.partition)))
+            .collect())
+    }
+
+    /// From the first offset to the end. A partition without a leader is not waited for.
+    pub(super) async fn bounds(&self, mut partitions: Vec<TopicPartition>, missing: &mut Missing) -> Bounds {
+        let names = std::collections::BTreeSet::from_iter(partitions.iter().map(|at| at.topic.clone()));
+        let topics = missing.note_each("offsets", self.admin.describe_topics(names).await);
+        for at in partitions.extract_if(.., |at| {
+            topics.get(&*at.topic).and_then(|it| it.partitions.get(at.partition as usize)?.leader).is_none()
+        }) {
+            missing.0.entry("offsets").or_insert_with(|| format!("{at} has no leader"));
+        }
+        let starts = missing.note_each("offsets", self.admin.offsets(partitions, Position::Beginning).await);
+        let ends = missing.note_each(
+            "offsets",
+            self.admin.offsets(Vec::from_iter(starts.keys().cloned()), Position::End).await,
+        );
+        ends.into_iter().map(|(at, end)| (at.clone(), starts[&at].min(end)..end)).collect()
+    }
+
+    /// The same for a change, which is not planned on a part.
+    pub(super) async fn all_bounds(&self, partitions: Vec<TopicPartition>) -> Result<Bounds, Stop> {
+        let mut missing = Missing::default();
+        let bounds = self.bounds(partitions, &mut missing).await;
+        missing
+            .0
+            .into_values()
+            .next()
+            .map_or(Ok(bounds), |why| Err(Stop::Failure(axum::http::StatusCode::SERVICE_UNAVAILABLE, why)))
+    }
+
+    /// The first at an offset or behind it, as a consumer would get it.
+    pub(super) async fn record(&self, [topic, partition, offset]: [&str; 3]) -> Result<Held, Stop> {
+        let number = |name, text| {
+            input::number(text)
+                .filter(|it| *it >= 0)
+                .ok_or_else(|| Mistake(name, "it is a number from 0 on".to_owned()))
+        };
+        let (at, mut offset) = (
+            TopicPartition::new(topic, number("partition", partition)?.try_into().unwrap_or(i32::MAX)),
+            number("offset", offset)?,
+        );
+        let place = self.cluster.readers.clone().acquire_owned().await.ok();
+        while offset < i64::MAX {
+            let mut fetched = self
+                .admin
+                .fetch([(at.clone(), (offset..i64::MAX, 64 << 10))].into(), !self.input.is_set("aborted"))
+                .await?
+                .one()?;
+            if let Some(record) = fetched.next().transpose()?.iter().flatten().next() {
+                return Ok(Held(record.detach(), place));
+            }
+            offset = fetched.next_offset();
+        }
+        Err(Stop::not_found("There is no committed record at this offset or behind it."))
+    }
+}
+
+/// A number for each partition, as a form carries it from a preview to its change: ends move meanwhile.
+pub(super) fn pinned(visit: &Visit<'_>, count: usize) -> Result<Vec<i64>, Mistake> {
+    let all: Option<Vec<_>> =
+        visit.input.exact("offsets").split(' ').map(|it| it.parse().ok().filter(|it| *it >= 0)).collect();
+    all.filter(|all| all.len() == count)
+        .ok_or_else(|| Mistake("offsets", "they are not those of a preview".to_owned()))
+}
+
+pub(super) fn joined(all: impl IntoIterator<Item: ToString>, by: &str) -> String {
+    all.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(by)
+}
+
+/// Of a change by partition, the part that is done must not go unsaid.
+pub(super) fn all_done<T>(each: klamm_client::admin::Each<TopicPartition, T>) -> Result<(), Stop> {
+    let done = joined(each.iter().filter(|it| it.1.is_ok()).map(|it| it.0), ", ");
+    each.all().map(drop).map_err(|error| match Stop::from(error) {
+        Stop::Failure(status, why) if !done.is_empty() => {
+            Stop::Failure(status, format!("{why}. It is done for {done}."))
+        }
+        stop => stop,
+    })
+}

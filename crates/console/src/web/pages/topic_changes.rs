@@ -1,0 +1,182 @@
+//! Topics are made, grown, cut and deleted.
+
+use klamm_client::admin::{NewPartitions, TopicDescription};
+use klamm_client::{NewTopic, Position};
+use klamm_protocol::error_code::ErrorCode;
+
+use super::pieces::{all_done, joined, pinned, say_missing};
+use crate::page::form::Form;
+use crate::page::input::Mistake;
+use crate::page::model::{Cell, Page, Tone, cells};
+use crate::survey::sight::Missing;
+use crate::web::visit::{Shown, Stop, Visit, digest, settle};
+use crate::words::{beginning, counted};
+
+const PARTITIONS_MAX: i64 = 1_000_000;
+
+pub(super) async fn create(visit: &Visit<'_>, page: &mut Page) -> Shown {
+    visit.head(page, "Topics", None, "Create a topic");
+    page.form(
+        Form::change(visit.here(), "Create the topic")
+            .line("name", "Name")
+            .hint("Letters, digits, dots, hyphens and underscores")
+            .line("partitions", "Partitions")
+            .hint("Empty for the cluster's default")
+            .line("copies", "Copies")
+            .hint("The replication factor; empty for the cluster's default")
+            .lines("settings", "Settings")
+            .hint("One a line, such as cleanup.policy=compact"),
+    );
+    if !visit.is_sent {
+        return Ok(());
+    }
+    let (input, name) = (visit.input, visit.input.needed("name")?);
+    let topic = NewTopic::new(name)
+        .partitions(input.number("partitions", 1..=PARTITIONS_MAX)?.map(|it| it as i32))
+        .replication_factor(input.number("copies", 1..=i16::MAX.into())?.map(|it| it as i16));
+    let topic =
+        input.pairs("settings")?.into_iter().fold(topic, |topic, (key, value)| topic.config(key, value));
+    visit.admin.create_topics([topic]).await?.one().map_err(|error| {
+        let parameter = match error.code().map(|code| ErrorCode::of(code.0)) {
+            Some(ErrorCode::InvalidPartitions | ErrorCode::PolicyViolation) => "partitions",
+            Some(ErrorCode::InvalidReplicationFactor) => "copies",
+            Some(ErrorCode::InvalidConfig) => "settings",
+            _ => "name",
+        };
+        Stop::blame(parameter, error)
+    })?;
+    settle(|| serves(visit, name, 1)).await;
+    Err(Stop::Done(visit.link(&["topics", name]), format!("The topic {name} is created.")))
+}
+
+async fn serves(visit: &Visit<'_>, name: &str, partition_count: usize) -> bool {
+    let Ok(topic) = visit.topic(name).await else { return false };
+    topic.partitions.len() >= partition_count
+        && visit
+            .admin
+            .offsets(Vec::from_iter(topic.topic_partitions()), Position::End)
+            .await
+            .is_ok_and(|it| it.all().is_ok())
+}
+
+/// As Kafka's tool does, this leaves the brokers' own topics alone.
+async fn of_users(visit: &Visit<'_>, name: &str) -> Result<TopicDescription, Stop> {
+    let topic = Some(visit.topic(name).await?).filter(|it| !it.is_internal);
+    Ok(topic.ok_or_else(|| Mistake("topic", "it is the brokers' own".to_owned()))?)
+}
+
+pub(super) async fn add_partitions(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
+    visit.head(page, "Topics", Some(name), "Add partitions");
+    let old = of_users(visit, name).await?.partitions.len();
+    page.note(Tone::Warn, format!("{name} has {}. With more, most keys go to another partition than their earlier records, and may be read before them. It cannot be undone.", counted(old, "partition")));
+    page.form(Form::change(visit.here(), "Add the partitions").line("count", "Partitions in all"));
+    if !visit.is_sent {
+        return Ok(());
+    }
+    let count = visit.input.needed_number("count", old as i64 + 1..=PARTITIONS_MAX)? as i32;
+    visit
+        .admin
+        .create_partitions([NewPartitions { topic: name.to_owned(), count, replicas: Vec::new() }])
+        .await?
+        .one()
+        .map_err(|error| Stop::blame("count", error))?;
+    settle(|| serves(visit, name, count as usize)).await;
+    Err(Stop::Done(visit.link(&["topics", name]), format!("{name} has {}.", counted(count, "partition"))))
+}
+
+async fn name_readers(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
+    if let Some(row) = visit.survey().await?.topic(name).filter(|it| !it.lags.is_empty()) {
+        page.table(visit.paged(
+            "groups",
+            &["Read by", "Not yet read"],
+            &Vec::from_iter(&row.lags),
+            |(group, (_, lag))| cells![visit.item("groups", group), Cell::Count(*lag)],
+        )?);
+    }
+    Ok(())
+}
+
+pub(super) async fn delete_records(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
+    visit.head(page, "Topics", Some(name), "Delete records");
+    let topic = of_users(visit, name).await?;
+    page.form(
+        Form::ask(visit.here(), "Preview")
+            .line("p", "Partition")
+            .value("all")
+            .line("before", "Before offset")
+            .hint("A number, or end"),
+    );
+    let before = match visit.input.given("before").map(str::trim) {
+        None => return Ok(()),
+        Some("end") => i64::MAX,
+        Some(_) => visit.input.needed_number("before", 0..=i64::MAX)?,
+    };
+    let bounds = visit.all_bounds(visit.chosen("p", &topic)?).await?;
+    let plan: Vec<_> =
+        bounds.iter().map(|(at, it)| (at, it.start, before.clamp(it.start, it.end), it.end)).collect();
+    let (count, state) =
+        (counted(plan.iter().map(|it| it.2 - it.1).sum::<i64>(), "record"), digest(&(&topic.id, plan.len())));
+    page.note(Tone::Bad, format!("Up to {count} of {name} will be lost for good."));
+    page.table(visit.paged(
+        "partitions",
+        &["Partition", "First offset", "New first offset", "Left"],
+        &plan,
+        |&(at, start, new, end)| cells![at.partition, start, new, Cell::Count(end - new)],
+    )?);
+    name_readers(visit, page, name).await?;
+    page.form(
+        Form::destroy(visit.again(&["offsets"]), format!("Delete {count}"))
+            .hidden("shown", &state)
+            .hidden("offsets", joined(plan.iter().map(|it| it.2), " ")),
+    );
+    if !visit.confirms(&state)? {
+        return Ok(());
+    }
+    let before: std::collections::BTreeMap<_, _> =
+        bounds.keys().cloned().zip(pinned(visit, plan.len())?).collect();
+    let words = joined(before.iter().map(|(at, offset)| format!("{at} begins at {offset}")), ", ");
+    all_done(visit.admin.delete_records(before).await?)?;
+    Err(Stop::Done(
+        visit.link(&["topics", name]),
+        format!("The records are deleted: {}.", beginning(&words, 8 << 10)),
+    ))
+}
+
+pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
+    visit.head(page, "Topics", Some(name), format!("Delete {name}?"));
+    let (topic, mut missing) = (of_users(visit, name).await?, Missing::default());
+    let count: i64 = visit
+        .bounds(topic.topic_partitions().collect(), &mut missing)
+        .await
+        .values()
+        .map(|it| it.end - it.start)
+        .sum();
+    let records = if missing.0.is_empty() {
+        format!("Up to {}", counted(count, "record"))
+    } else {
+        "All records".to_owned()
+    };
+    page.note(
+        Tone::Bad,
+        format!(
+            "{records} in {}, the topic's settings and all groups' offsets in it will be lost for good.",
+            counted(topic.partitions.len(), "partition")
+        ),
+    );
+    say_missing(page, &missing);
+    name_readers(visit, page, name).await?;
+    page.form(
+        Form::destroy(visit.here(), "Delete the topic")
+            .hidden("shown", &topic.id)
+            .line("name", "Type its name"),
+    );
+    if !visit.confirms(&topic.id)? {
+        return Ok(());
+    }
+    if visit.input.text("name") != Some(name) {
+        return Err(Mistake("name", format!("this is not {name}")).into());
+    }
+    visit.admin.delete_topics([name]).await?.one()?;
+    settle(|| async { visit.topic(name).await.is_err() }).await;
+    Err(Stop::Done(visit.link(&["topics"]), format!("The topic {name} is deleted.")))
+}

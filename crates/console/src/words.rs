@@ -1,0 +1,44 @@
+//! Numbers as people read them.
+
+pub(crate) fn span(ms: i64) -> String {
+    match ms / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+pub(crate) fn grouped(number: i64) -> String {
+    if number < 1_000 {
+        number.to_string()
+    } else {
+        format!("{},{:03}", grouped(number / 1_000), number % 1_000)
+    }
+}
+
+pub(crate) fn size(bytes: i64) -> String {
+    match bytes.max(1).ilog(1_024) {
+        0 => format!("{bytes} B"),
+        power => format!(
+            "{:.1} {}iB",
+            bytes as f64 / 1_024f64.powi(power as i32),
+            char::from(b" KMGTPE"[power as usize])
+        ),
+    }
+}
+
+/// `1 record`, `1,200 records`.
+pub(crate) fn counted(count: impl TryInto<i64>, noun: &str) -> String {
+    let count = count.try_into().unwrap_or(i64::MAX);
+    format!("{} {noun}{}", grouped(count), if count == 1 { "" } else { "s" })
+}
+
+/// At most so many bytes of it, and a mark where there is more.
+pub(crate) fn beginning(text: &str, bytes_max: usize) -> String {
+    format!(
+        "{}{}",
+        &text[..text.floor_char_boundary(bytes_max)],
+        if text.len() > bytes_max { "…" } else { "" }
+    )
+}

@@ -1,0 +1,95 @@
+"""Wrong parameters, odd records, forms that are stale or foreign, closed ports, and clusters that are silent."""
+
+import socket
+import ssl
+
+from stage import *
+
+silent = socket.create_server(("127.0.0.1", 0))
+far = f"--set klamm.clusters=far --set klamm.cluster.far.bootstrap.servers=127.0.0.1:{silent.getsockname()[1]}"
+broker = serve(f"{far} --set message.max.bytes=104000000")
+URL = broker.banner["console"]
+visitor = Visitor(URL)
+sh("klamm topic create t -p 2; seq 0 9 | klamm produce t -p 0; klamm group reset .. --topic t --to 2 --yes")
+
+
+def offsets(query):
+    return [it["offset"] for it in visitor.json(f"topics/t/messages?limit=3&{query}")["messages"]]
+
+
+def parameters():
+    for query, expected in [("", [9, 8, 7]), ("from=end:-2", [8, 9]), ("from=4&dir=older", [4, 3, 2]), ("from=time:1h", [0, 1, 2]), ("text=5", [5])]:
+        assert offsets(query) == expected, query
+    visitor.ask("topics/t/messages?from=never&key=kept").gives(400, 'value="kept"').gives(400, 'value="never" aria-invalid')
+    pages = {
+        "topics/t/messages?": "p from dir key text path equals limit resume",
+        "topics/t/messages/0/1?": "download group headers",
+        "topics?": "q sort topics",
+        "groups/~../reset?to=offset&at=1&topic=t&": "topic p to at",
+        "topics/t/delete-records?before=1&": "p before",
+    }
+    odd = ["-1", "9223372036854775807", "-8000000000000000", "end:-9223372036854775807", "%ff%00", "99999y", "k" * 40000]
+    paths = [f"{page}{name}=%s" for page, names in pages.items() for name in names.split()]
+    for path in paths + ["topics/%s", "topics/t/messages/%s/0", "topics/t/messages/0/%s", "groups/%s", "configs/broker/%s", "schemas/%s"]:
+        for value in odd:
+            assert visitor.ask(path % value).status in (200, 400, 404), (path, value[:30], visitor.text[-300:])
+
+
+def forms():
+    action, fields = visitor.ask("groups/~../reset?to=latest").form()
+    for headers in [{"Origin": "http://127.0.0.1:1"}, {"Origin": "null"}, {"Sec-Fetch-Site": "cross-site"}]:
+        visitor.ask(action, fields, headers).gives(403, "another site")
+    Visitor(URL).ask("").ask(action, fields).gives(403, "out of date")
+    visitor.ask(action, fields, {"Host": "elsewhere.example"}).gives(421)
+    assert "Cluster local" not in visitor.ask("/", headers={"Host": "elsewhere.example"}).gives(200, "clients connect to").text
+    visitor.ask(f"{action}&{urllib.parse.urlencode(fields)}").gives(200, "will skip 8 records")
+    assert "note good" not in visitor.ask("topics?done=Forged&proof=x").text
+    # What came after the preview is not skipped, and a preview counts once.
+    sh("echo late | klamm produce t -p 0")
+    visitor.ask(action, fields).gives(200, "t-0 from 2 to 10").ask(action, fields).gives(409)
+    assert re.search('User:ANONYMOUS.*127.0.0.1.*t-0 from 2 to 10', open("log").read())
+    sh("klamm topic create u")
+    visitor.ask("topics/u/delete")
+    sh("klamm topic delete u --yes; klamm topic create u")
+    visitor.send(name="u").gives(409)
+
+
+def records():
+    visitor.ask("new-schema").send(subject="t-value", schema=ORDER).send()
+    for value, why in [("AAAAAAF+", "00 00 00 00 01 7e"), ("AAAAAAk=", "40403")]:
+        visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "No schema decodes").gives(200, why)
+    visitor.ask("topics/__consumer_offsets/messages").gives(200, 'group: ".."')
+    large = b"<p>" * 33_333_333
+    open("large", "wb").write(large)
+    sh("kcat -b $KLAMM_BOOTSTRAP_SERVER -P -t t -p 1 -X message.max.bytes=104000000 large")
+    assert len(visitor.ask("topics/t/messages/1/0").gives(200, "95.4 MiB of text; this is its beginning").body) < 100 << 10
+    assert visitor.ask("topics/t/messages/1/0?download=value").body == large
+    assert (visitor.headers["Content-Type"], visitor.headers["Content-Disposition"][:10]) == ("application/octet-stream", "attachment")
+    visitor.ask("topics/t/messages?text=late").gives(200, "Go on")
+
+
+def verdicts():
+    soon(lambda: "not been seen since" in visitor.ask("/").text)
+    visitor.ask("/c/far/topics").gives(503, "not been seen since")
+    sh("klamm group reset slow --topic t --to 0 --yes")
+    visitor.ask("configs/topic/t/retention.ms").send(value=3600000).send()
+    soon(lambda: "with unread records to be deleted within a day" in visitor.json("")["title"])
+    visitor.ask("topics/t/delete-records?p=0&before=3").send()
+    soon(lambda: visitor.json("")["title"].startswith("Data is at risk: 1 group with records deleted unread."))
+    assert [it["group"] for it in visitor.json("groups?q=deleted+unread")["groups"]] == ["slow"]
+
+
+def ports():
+    sh("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=a -addext subjectAltName=IP:127.0.0.1 -keyout k -out c; cat k c > kc")
+    reading = console("-b $KLAMM_BOOTSTRAP_SERVER --set klamm.console.anonymous=read --set klamm.http.ssl.keystore.location=kc")
+    reader = Visitor(reading, tls=ssl.create_default_context(cafile="c")).ask("topics/t").gives(200)
+    assert "Delete" not in reader.text and "HttpOnly; SameSite=Strict; Path=/; Secure" in reader.headers["Set-Cookie"]
+    reader.ask("topics/t/delete").gives(403)
+    banner = serve("--set log.dirs=outside --set klamm.http.listener=0.0.0.0:0").banner
+    outsider = Visitor(banner["http"].split("metrics")[0].replace("0.0.0.0", "127.0.0.1"))
+    assert [outsider.ask(path).status for path in ("/", "/metrics", "/readyz", "/metrics/lag", "/v3/kafka", "topics")] == [200] * 3 + [403] * 3
+    outsider.gives(403, "klamm.console.anonymous")
+
+
+parameters(), forms(), records(), verdicts(), ports()
+assert "panicked" not in open("log").read()
