@@ -105,7 +105,7 @@ function listenToKeys(help) {
 applyScheme();
 addEventListener("DOMContentLoaded", () => {
   const [main, help] = [document.querySelector("main"), settings()];
-  document.querySelector("header").append(make("button", { className: "quiet", onclick: () => help.showModal() }, "View and keys"));
+  document.querySelector("header").append(make("button", { className: "quiet", onclick: () => help.showModal() }, "View"));
   document.body.append(help);
   listenToKeys(help);
   improve(main);

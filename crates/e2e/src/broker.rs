@@ -241,6 +241,11 @@ impl Broker {
         line.unwrap_or_else(|| panic!("no line with all of {words:?} in:\n{}", self.output()))
     }
 
+    /// The URL of its console.
+    pub fn console(&self) -> String {
+        self.line_with(&["  console    http"]).replace("console", "").trim().to_owned()
+    }
+
     /// The URL of its schema registry.
     pub fn registry(&self) -> String {
         self.line_with(&["  registry   http"]).replace("registry", "").trim().to_owned()

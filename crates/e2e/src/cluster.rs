@@ -106,6 +106,12 @@ impl<'a> Cluster<'a> {
         broker.registry()
     }
 
+    /// The same of its console.
+    pub fn console(&self, index: usize) -> String {
+        let Some(Running::Klamm(broker)) = &self.nodes[index].running else { panic!("no Klamm runs there") };
+        broker.console()
+    }
+
     /// Starts what does not run, all at once, since each may wait for a majority; returns when all are in sync.
     ///
     /// # Panics

@@ -7,6 +7,7 @@ mod bad_input;
 mod client;
 mod cluster;
 mod compaction;
+mod console;
 mod corruption;
 mod cut_connections;
 mod desk;

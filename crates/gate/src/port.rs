@@ -156,6 +156,13 @@ impl Port {
     pub fn is_own_host(&self, headers: &HeaderMap) -> bool {
         let (host, hosts) =
             (text(headers, header::HOST.as_str()).unwrap_or_default().to_lowercase(), &self.rules.hosts);
+        // A proxy that was put there for `/metrics` writes loopback's name for all the world.
+        if hosts.is_empty()
+            && self.address.ip().is_loopback()
+            && ["forwarded", "x-forwarded-for", "x-real-ip"].iter().any(|name| headers.contains_key(*name))
+        {
+            return false;
+        }
         let name = without_port(&host);
         names_loopback(&host)
             || hosts.iter().any(|it| *it == name || *it == host)
@@ -223,6 +230,18 @@ mod tests {
                 "{ip} {setting} {cluster}"
             );
         }
+    }
+
+    #[test]
+    fn a_proxy_must_be_named() {
+        let headers = [("host", "localhost"), ("x-forwarded-for", "10.0.0.1")]
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .into_iter()
+            .collect();
+        assert_eq!(
+            ["", "http.hosts=a"].map(|setting| port("::1", setting).is_own_host(&headers)),
+            [false, true]
+        );
     }
 
     #[test]

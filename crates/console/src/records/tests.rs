@@ -98,3 +98,12 @@ fn a_path_names_one_place() {
     );
     assert!(["$..a", "$.*", "$[?(@.a)]", "a['"].iter().all(|it| pointer(it).is_none()));
 }
+
+proptest! {
+    #[test]
+    fn no_text_breaks_a_reader_and_indenting_changes_no_value(text in r#"[\[{$]([\[\]{},:.'"\\ ä1]|"a"){0,6}[\]}]?"#) {
+        let _ = (pointer(&text), crate::page::input::time_ms(&text));
+        let value = |text: &str| text.parse::<serde_json::Value>().ok();
+        assert_eq!(indented(&text).and_then(|it| value(&it)), value(&text));
+    }
+}

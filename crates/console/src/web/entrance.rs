@@ -109,6 +109,9 @@ impl Entrance<'_> {
         if let Admission::Closed(why) = admission {
             return Err(forbidden(&format!("The console is {why}.")));
         }
+        if path.iter().any(|name| name.len() > i16::MAX as usize) {
+            return Err(Stop::not_found("No name is so long."));
+        }
         if is_sent {
             self.take_form(cluster, path, body).await?;
         }

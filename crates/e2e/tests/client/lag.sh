@@ -109,12 +109,12 @@ seconds() {
 behind_logins() {
   local serve="klamm serve --secure --set listeners=SASL_SSL://127.0.0.1:${DOWN#*:} --set klamm.http.listener=127.0.0.1:0"
   start $serve
-  says 'closed.*klamm.console.anonymous=read' curl -s $M/v3/kafka
-  says '^403|' code $M/metrics/lag
+  says 'log in.*klamm.console.anonymous=lag' curl -s $M/v3/kafka/local/topic
+  says '^401|' code $M/metrics/lag
   says 200 code $M/metrics
   kill $MONITOR
   wait $MONITOR
-  start $serve --set klamm.console.anonymous=read --set klamm.lag.interval.ms=200 --set klamm.clusters=far \
+  start $serve --set klamm.console.anonymous=lag --set klamm.lag.interval.ms=200 --set klamm.clusters=far \
     --set klamm.cluster.far.bootstrap.servers=$PROMETHEUS --set klamm.cluster.far.ssl.key.password=SECRET
   local file=klamm-secure/client.properties
   klamm() { command klamm "$@" --command-config $file; }
@@ -128,7 +128,7 @@ behind_logins() {
   klamm acl add --allow half --operation describe --topic t --group g
   unset -f klamm
   sed 's/username=.*/username="half" password="secret";/' $file > half
-  start klamm console --command-config half --set klamm.http.listener=127.0.0.1:0 --set klamm.lag.interval.ms=200
+  start klamm console --command-config half --set klamm.console.anonymous=lag --set klamm.http.listener=127.0.0.1:0 --set klamm.lag.interval.ms=200
   soon is consumer/g/lag '.status.totallag == 7 and .status.status == "OK" and [.missing[].what] == ["commit log", "records"]'
 }
 

@@ -112,7 +112,7 @@ def waits_for(path, words):
 
 def first_topic():
     browser.get(URL)
-    assert ("View and keys" in browser.page_source) == SCRIPTS
+    assert ("Use these keys" in browser.page_source) == SCRIPTS
     # A refresh between two keys would move the focus.
     if SCRIPTS:
         press("?")
@@ -140,7 +140,7 @@ def first_topic():
 
 def stuck_group():
     sh(f"klamm group reset '{MARKUP}' --topic orders --to 41 --yes")
-    member = spawn(f"kcat -q -b $KLAMM_BOOTSTRAP_SERVER -X enable.auto.commit=false -X enable.auto.offset.store=false -G '{MARKUP}' orders > read")
+    member = spawn(f"kcat -q -b $KLAMM_BOOTSTRAP_SERVER -X enable.auto.offset.store=false -G '{MARKUP}' orders > read")
     waits_for("", "rdkafka at")
     go("Klamm")
     sees("1 group in trouble")

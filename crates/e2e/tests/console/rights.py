@@ -15,7 +15,7 @@ klamm acl add --allow owner --operation all --topic t --group g --cluster
 printf '%s\n' security.protocol=SASL_PLAINTEXT sasl.{mechanism=PLAIN,username=root,'password=${env:ROOT}'} bootstrap.servers=$LOGINS > root
 """)
 os.environ["ROOT"] = "secret"
-inherit = "--set klamm.cluster.local.schema.registry.{basic.auth.credentials.source=SASL_INHERIT,url=%s}"
+inherit = "--set=klamm.cluster.local.schema.registry.{basic.auth.credentials.source=SASL_INHERIT,url=%s}"
 URL = os.environ.get("URL") or console("--command-config root " + inherit % registry("--command-config root"))
 ALL = "nobody looker reader writer owner"
 root, *visitors = [Visitor(URL).log_in(user, "secret").gives(200) for user in ["root", *ALL.split()]]

@@ -110,6 +110,12 @@ fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
     let _kafka = Kafka::spawn(&desk.tools, properties);
     wait_for(&desk, kafkas, "4 brokers");
     work(&desk, [&ours[0].1, kafkas], "1:2:4,4:3:2");
+    // The console reaches the leader of partition 1 as its visitor, with TLS.
+    let page = |path| format!("curl -su ann:ann-secret '{}c/local/{path}'", first.console());
+    assert!(
+        desk.sh(&page("topics/t/messages?p=1")).contains("50 found")
+            && desk.sh(&page("configs/broker/4")).contains("does not allow")
+    );
     first.kill_9();
     let _first = Options::of_file(&ours[0].0).start();
     assert_eq!(desk.sh(&format!("{} -E -t t -C -c 2000 | wc -l", ann(&ours[0].1))), "2000\n");

@@ -119,6 +119,14 @@ fn purity(path: &str, code: &Code, findings: &mut Vec<Finding>) {
 
 fn leftovers(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     for (index, line) in code.code.iter().enumerate() {
+        if names(line, "PreEscaped") {
+            findings.push(Finding::error(
+                path,
+                index + 1,
+                "markup",
+                "no text becomes HTML: build it with `html!`".to_owned(),
+            ));
+        }
         for leftover in LEFTOVERS {
             if line.contains(leftover) {
                 let message = format!(
@@ -230,6 +238,7 @@ mod tests {
 
     #[test]
     fn unfinished_work_is_found() {
+        assert_eq!(rules("crates/console/src/a.rs", "//! x\nuse maud::PreEscaped;\n"), ["2:markup"]);
         assert_eq!(rules("crates/log/src/a.rs", "//! x\nfn a() { todo!() }\n"), ["2:leftover"]);
         assert_eq!(rules("crates/log/src/a.rs", "//! x\nfn a() { unimplemented!(\"b\") }\n"), ["2:leftover"]);
         assert_eq!(rules("crates/log/src/a.rs", "//! x\nfn a() { dbg!(1); }\n"), ["2:leftover"]);

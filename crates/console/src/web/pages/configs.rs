@@ -25,11 +25,17 @@ fn title(it: &ConfigResource) -> String {
     }
 }
 
-async fn entries(visit: &Visit<'_>, of: &ConfigResource) -> Result<BTreeMap<String, ConfigEntry>, Error> {
+async fn entries(visit: &Visit<'_>, of: &ConfigResource) -> Result<BTreeMap<String, ConfigEntry>, Stop> {
+    let brokers = visit.admin.describe_cluster().await?.brokers;
+    if matches!(of.own_source(), ConfigSource::Broker | ConfigSource::BrokerLogger)
+        && !brokers.iter().any(|it| it.id.to_string() == of.name)
+    {
+        return Err(Stop::not_found("No broker with this id is serving."));
+    }
     let mut all = visit.admin.describe_configs([of.clone()]).await?.one()?;
     // For all brokers only what is set is told; one of them knows what else could be.
     if of.own_source() == ConfigSource::AllBrokers
-        && let Some(one) = visit.admin.describe_cluster().await?.brokers.first()
+        && let Some(one) = brokers.first()
     {
         for (key, mut entry) in
             visit.admin.describe_configs([ConfigResource::new(of.kind, one.id)]).await?.one()?

@@ -85,7 +85,7 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
     rows.sort_by_cached_key(|(at, _)| {
         std::cmp::Reverse(pair(at).map(|it| (it.status(), it.verdict.age_ms)).filter(|it| it.0 > Status::Ok))
     });
-    let status = rows.iter().filter_map(|(at, _)| Some(pair(at)?.status())).max();
+    let status = rows.iter().filter_map(|(at, _)| Some(pair(at)?.status().min(Status::Err))).max();
     if let Some((at, _)) = rows.first()
         && let Some(worst) = pair(at).filter(|it| it.status() > Status::Ok)
     {

@@ -35,7 +35,7 @@ fn origin(text: &str) -> Result<(Position, i64), &'static str> {
         ("end" | "latest", "") => (Position::End, 0),
         ("end", count) => (Position::End, number(count.trim_start_matches('-'))?),
         ("offset", offset) => (Position::Offset(number(offset)?), 0),
-        ("time", time) => (Position::Time(input::time_ms(&time.to_uppercase())?), 0),
+        ("time", time) => (Position::Time(input::time_ms(time)?), 0),
         _ => (
             number(text).map(Position::Offset).or(input::time_ms(text).map(Position::Time)).or(Err(hint))?,
             0,
@@ -248,6 +248,7 @@ pub(super) async fn one(
     let mut actions = Vec::new();
     if let Some(group) = visit.input.given("group") {
         page.trail = cells![visit.link(&["groups"]).named("Groups"), visit.item("groups", group)];
+        page.text("The group has not committed this record. A consumer that commits in batches may hang on a newer one.");
         let reset = visit.link(&["groups", group, "reset"]).with("topic", topic).with("p", partition);
         actions.push(("Skip it", reset.with("to", "offset").with("at", offset + 1)));
     }

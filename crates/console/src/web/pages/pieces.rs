@@ -19,6 +19,8 @@ use crate::survey::sight::Missing;
 use crate::web::visit::{Stop, Visit};
 use crate::words::beginning;
 
+const TOPIC_NAME_BYTES_MAX: usize = 249;
+
 pub(super) type Bounds = BTreeMap<TopicPartition, Range<i64>>;
 /// A column, and a number by which the greatest comes first.
 pub(super) type Order<T> = (&'static str, fn(&T) -> Option<i64>);
@@ -149,6 +151,9 @@ impl Visit<'_> {
     }
 
     pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Error> {
+        if name.len() > TOPIC_NAME_BYTES_MAX {
+            return Err(Error::Invalid(format!("a topic's name has {TOPIC_NAME_BYTES_MAX} letters at most")));
+        }
         self.admin.describe_topics([name]).await?.one()
     }
 

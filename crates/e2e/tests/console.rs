@@ -1,0 +1,105 @@
+//! The web console. What is done with it stands in `console/`, in Python.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::Duration;
+
+use klamm_e2e::cluster::Cluster;
+use klamm_e2e::kafka::{Layout, Node};
+use klamm_e2e::server::{Product, Server};
+use klamm_e2e::{broker, process, python, skip, wait};
+
+use crate::desk::{AUTHORIZER, Desk, PLAIN};
+
+const SELENIUM: &str = "selenium==4.51.0";
+const AXE: &str = "axe-core@4.14.1";
+const LIMIT: Duration = Duration::from_mins(15);
+
+fn desk(programs: &[&str]) -> Option<Desk> {
+    Desk::new().filter(|_| programs.iter().all(|program| skip::need("console", program).is_some()))
+}
+
+/// `variables` as a shell takes them.
+fn run(desk: &Desk, variables: &str, script: &str) {
+    let Some(python) = python::need_with("console", &[SELENIUM]) else { return };
+    let line = format!("PATH=$PWD:$PATH {variables} exec \"$0\" -B \"$1\"/tests/console/{script}");
+    let mut bash = Command::new("bash");
+    bash.current_dir(desk.folder.path()).args(["-c", &line]).arg(python).arg(env!("CARGO_MANIFEST_DIR"));
+    process::run(&mut bash, b"", LIMIT).success();
+}
+
+#[test]
+fn a_first_day_by_keyboard_on_pages_that_pass_axe() {
+    let Some(desk) = desk(&["chromium", "chromedriver", "npm"]) else { return };
+    desk.sh(&format!("tar xzf $(npm pack --silent --prefer-offline {AXE})"));
+    run(&desk, "AXE=package/axe.min.js", "browser.py scripts");
+}
+
+#[test]
+fn the_same_beside_kafka_without_javascript() {
+    let Some(desk) = desk(&["chromium", "chromedriver"]) else { return };
+    let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];
+    let mut kafka = Server::new(Product::Kafka(&desk.tools), desk.folder.path(), None, &settings);
+    kafka.start();
+    run(&desk, &format!("B={0} KLAMM_BOOTSTRAP_SERVER={0}", kafka.bootstrap()), "browser.py");
+}
+
+#[test]
+fn edges() {
+    Desk::new().inspect(|desk| run(desk, "", "edges.py"));
+}
+
+#[test]
+fn rights_within_klamm() {
+    Desk::new().inspect(|desk| rights(desk, false));
+}
+
+#[test]
+fn rights_beside_kafka() {
+    Desk::new().inspect(|desk| rights(desk, true));
+}
+
+fn rights(desk: &Desk, is_kafka: bool) {
+    let users = ["root", "nobody", "looker", "reader", "writer", "owner"]
+        .map(|name| format!("user_{name}=\"secret\""))
+        .join(" ");
+    let settings = [
+        ("authorizer.class.name", AUTHORIZER),
+        ("super.users", "User:ANONYMOUS;User:root"),
+        ("sasl.enabled.mechanisms", "PLAIN"),
+        ("listener.name.sasl_plaintext.plain.sasl.jaas.config", &format!("{PLAIN} required {users};")),
+        ("klamm.lag.interval.ms", "300"),
+        ("log.dirs", &desk.path("data")),
+    ];
+    let (node, logins) = (
+        Node::new(&desk.tools, desk.folder.path(), Layout::Static, 1, &settings),
+        SocketAddr::from(([127, 0, 0, 1], broker::reserve_port())),
+    );
+    node.add_listener("SASL_PLAINTEXT", logins);
+    let running = if is_kafka { Err((node.format(), node.start_kafka())) } else { Ok(node.klamm().start()) };
+    let url = running.as_ref().map(|it| it.console()).unwrap_or_default();
+    run(desk, &format!("URL={url} LOGINS={logins} KLAMM_BOOTSTRAP_SERVER={}", node.bootstrap()), "rights.py");
+}
+
+#[test]
+fn the_first_line_follows_a_cluster_that_loses_a_node() {
+    let Some(desk) = desk(&["curl"]) else { return };
+    let mut cluster = Cluster::start(&[Product::Klamm; 3], desk.folder.path(), false, &[]);
+    let (klamm, url) = (format!("KLAMM_BOOTSTRAP_SERVER={} klamm", cluster.bootstrap()), cluster.console(0));
+    let shows = |path: &str, words: &str| {
+        wait::until(words, || {
+            desk.sh(&format!("curl -s '{url}c/local/{path}?format=json'")).contains(words).then_some(())
+        })
+    };
+    desk.sh(&format!("{klamm} topic create safe -p 2"));
+    shows("", "No data is at risk.");
+    desk.sh(&format!(
+        "{klamm} topic create lone -p 3 -r 1; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
+    ));
+    shows("", "Data is at risk: 1 topic with a single copy.");
+    cluster.kill_9(2);
+    shows("", "Data is at risk: 1 partition without a leader.");
+    shows("", "2 partitions under-replicated");
+    shows("topics/lone/messages", r#"has no leader.",["2 found"#);
+    shows("brokers", "away");
+}
