@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use klamm_schema::{Schema, Validation};
+use klamm_schema::{Schema, SchemaType, Validation};
 use serde_json::{Value, json};
 
 use super::content::{AVRO, Content, Reference, Stored, Submission};
@@ -100,7 +100,11 @@ impl<'a> Desk<'a> {
         fitting.retain(|it| {
             given.id.is_none_or(|id| id == it.id) && given.version.is_none_or(|number| number == it.number)
         });
-        let as_given = self.find(&candidate, &fitting);
+        let mut as_given = self.find(&candidate, &fitting);
+        // Karapace has stored what this producer sent it with the keys sorted.
+        if as_given.is_none() && candidate.schema.schema_type() == SchemaType::Json {
+            as_given = self.find(&self.candidate(subject, &content, true)?, &fitting);
+        }
         inherit(&mut candidate.content, live.last().copied().filter(|_| !imports));
         if let Some(found) = as_given.or_else(|| self.find(&candidate, &fitting)) {
             return Ok((Vec::new(), found.clone()));
