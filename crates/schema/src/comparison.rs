@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// How the properties of a JSON Schema may change; the other languages know no difference.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Policy {
     /// Open content may hold any property with any value.
     #[default]
@@ -42,8 +42,8 @@ const STEPS_MAX: usize = 50 * COMPARISONS_MAX;
 /// The walk went on to its end; what it found is in the [`Comparison`].
 pub(crate) type Walked = Result<(), TooComplex>;
 
-/// A type of the reader, one of the writer, and whether these have changed roles.
-type Pair = (usize, usize, bool);
+/// A type of the reader, one of the writer, whether these have changed roles, and the policy.
+type Pair = (usize, usize, bool, Policy);
 
 pub(crate) struct Comparison<'a, Language> {
     pub(crate) reader: &'a Language,
@@ -103,7 +103,7 @@ impl<'a, Language> Comparison<'a, Language> {
         compare: impl FnOnce(&mut Self) -> Walked,
     ) -> Walked {
         self.spend(1)?;
-        let pair = (reader, writer, self.is_swapped);
+        let pair = (reader, writer, self.is_swapped, self.policy);
         if self.recall(pair) {
             return Ok(());
         }
@@ -133,6 +133,14 @@ impl<'a, Language> Comparison<'a, Language> {
         (self.reader, self.writer, self.is_swapped) = (self.writer, self.reader, !self.is_swapped);
         let outcome = walk(self);
         (self.reader, self.writer, self.is_swapped) = (self.writer, self.reader, !self.is_swapped);
+        outcome
+    }
+
+    /// Where leniency would hide a change instead of allowing one.
+    pub(crate) fn strictly<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
+        let policy = std::mem::replace(&mut self.policy, Policy::Strict);
+        let outcome = walk(self);
+        self.policy = policy;
         outcome
     }
 

@@ -21,7 +21,7 @@ pub struct Schema {
 enum Language {
     Avro(Avro),
     Json(JsonSchema),
-    Protobuf(Protobuf),
+    Protobuf(Box<Protobuf>),
 }
 
 impl Schema {
@@ -47,7 +47,9 @@ impl Schema {
         let language = match schema_type {
             SchemaType::Avro => Language::Avro(Avro::parse(text, dependencies, validation)?),
             SchemaType::Json => Language::Json(JsonSchema::parse(text, dependencies, validation)?),
-            SchemaType::Protobuf => Language::Protobuf(Protobuf::parse(text, dependencies, validation)?),
+            SchemaType::Protobuf => {
+                Language::Protobuf(Box::new(Protobuf::parse(text, dependencies, validation)?))
+            }
         };
         let canonical = match &language {
             Language::Avro(avro) => {

@@ -118,7 +118,7 @@ impl Decoder<'_> {
     }
 
     fn length(&mut self) -> Result<u64, Fault> {
-        u64::try_from(self.input.zigzag()?).or_else(|_| fail!("a length is negative"))
+        u64::try_from(self.input.zigzag()?).map_err(|_| Fault::new("a length is negative"))
     }
 
     fn string(&mut self) -> Result<(), Fault> {

@@ -205,5 +205,5 @@ fn float<Float: std::str::FromStr>(value: &Json) -> Option<Float> {
 
 fn bytes(text: &str) -> Result<Vec<u8>, Fault> {
     let bytes: Result<_, _> = text.chars().map(u8::try_from).collect();
-    bytes.or_else(|_| fail!("bytes are written as the characters U+0000 to U+00FF"))
+    bytes.map_err(|_| Fault::new("bytes are written as the characters U+0000 to U+00FF"))
 }

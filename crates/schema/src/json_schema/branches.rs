@@ -4,7 +4,7 @@ use super::demand::{Demand, Written};
 use super::graph::{Graph, Node, NodeIndex, Types};
 use crate::comparison::{Comparison, Policy, Walked};
 use crate::error::TooComplex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A place where the writer may meet a demand.
 #[derive(Clone, Copy)]
@@ -24,8 +24,16 @@ impl<'a> Comparison<'a, Graph> {
         trail: &mut Vec<NodeIndex>,
     ) -> Walked {
         let ways = self.ways(demand, &self.writer.nodes[written.index])?;
-        for way in &ways {
-            if self.holds(|this| this.go(*way, demand, reader, written, trail))? {
+        let is_for_branches =
+            self.policy == Policy::Lenient && matches!(demand, Demand::AnyOf | Demand::OneOf);
+        // Leniently a part fits any branch that it is silent about: so only the likeliest way is tried leniently.
+        let (as_they_are, strictly) =
+            if is_for_branches { (&ways[..1], &ways[..]) } else { (&ways[..], &[][..]) };
+        for (position, way) in as_they_are.iter().chain(strictly).enumerate() {
+            let mut holds =
+                |this: &mut Self| this.holds(|this| this.go(*way, demand, reader, written, trail));
+            let is_met = if position < as_they_are.len() { holds(self)? } else { self.strictly(holds)? };
+            if is_met {
                 return Ok(());
             }
         }
@@ -34,24 +42,48 @@ impl<'a> Comparison<'a, Graph> {
 
     /// The likeliest first, whose failure is the one to tell of.
     fn ways(&mut self, demand: Demand<'_>, writer: &Node) -> Result<Vec<Way>, TooComplex> {
-        let unions = [writer.one_of.first().map(|_| Way::OneOf), writer.any_of.first().map(|_| Way::AnyOf)];
-        let parts = writer.all_of.iter().copied().map(Way::Part);
-        let mut ways: Vec<Way> = unions.into_iter().flatten().chain(parts).chain([Way::Directly]).collect();
-        self.spend(ways.len())?;
+        let is_for_branches = matches!(demand, Demand::AnyOf | Demand::OneOf);
         let speaks_of_it = |node: &Node| match demand {
             Demand::Property(name, _) => node.properties.contains_key(name),
             Demand::OtherProperties(_) => {
                 node.additional_properties.or(node.unevaluated_properties).is_some()
             }
             Demand::Items => node.item(0).is_some(),
+            Demand::AnyOf => !node.any_of.is_empty(),
+            Demand::OneOf => !node.one_of.is_empty(),
             _ => false,
         };
-        ways.sort_by_key(|way| match way {
-            Way::Directly => !speaks_of_it(writer),
-            Way::Part(part) => !speaks_of_it(&self.writer.nodes[*part]),
-            Way::AnyOf | Way::OneOf => true,
-        });
-        Ok(ways)
+        let [first, second, middle, last] = [0, 1, 2, 3];
+        let mut ranked = Vec::new();
+        ranked.extend(
+            writer
+                .any_of
+                .first()
+                .map(|_| (if matches!(demand, Demand::AnyOf) { first } else { middle }, Way::AnyOf)),
+        );
+        ranked.extend(
+            writer
+                .one_of
+                .first()
+                .map(|_| (if matches!(demand, Demand::OneOf) { first } else { middle }, Way::OneOf)),
+        );
+        for part in &writer.all_of {
+            let target = self.behind_aliases(self.writer, *part)?;
+            ranked.push((
+                if speaks_of_it(&self.writer.nodes[target]) { second } else { last },
+                Way::Part(target),
+            ));
+        }
+        let own_rank = if is_for_branches {
+            middle
+        } else if speaks_of_it(writer) {
+            first
+        } else {
+            last
+        };
+        ranked.push((own_rank, Way::Directly));
+        ranked.sort_by_key(|way| way.0);
+        Ok(ranked.into_iter().map(|way| way.1).collect())
     }
 
     fn go(
@@ -80,10 +112,28 @@ impl<'a> Comparison<'a, Graph> {
             }
             _ => branches.clone(),
         };
+        // A branch is not excused for its silence about a property that is declared beside the branches.
+        let is_spoken_of = self.policy == Policy::Strict || self.is_declared_along(demand, trail)?;
         for branch in left {
-            self.meet(demand, reader, written.at(branch), trail)?;
+            if is_spoken_of || !self.is_excused(demand, reader, &self.writer.nodes[branch])? {
+                self.meet(demand, reader, written.at(branch), trail)?;
+            }
         }
         Ok(())
+    }
+
+    fn is_declared_along(&mut self, demand: Demand<'_>, trail: &[NodeIndex]) -> Result<bool, TooComplex> {
+        let Demand::Property(name, _) = demand else { return Ok(true) };
+        let (mut pending, mut seen) = (trail.to_vec(), BTreeSet::new());
+        while let Some(index) = pending.pop() {
+            let node = &self.writer.nodes[index];
+            self.spend(1 + node.all_of.len())?;
+            if node.properties.contains_key(name) {
+                return Ok(true);
+            }
+            pending.extend(node.all_of.iter().filter(|part| seen.insert(**part)));
+        }
+        Ok(false)
     }
 
     /// A maximum matching. Gives the writer's branches that no single branch reads: several together still may.
@@ -179,13 +229,15 @@ impl<'a> Comparison<'a, Graph> {
         written: Written,
     ) -> Walked {
         if let Some(same) = self.writer.nodes[written.index].condition
-            && self.accepts(condition, same[0])?
+            && self.strictly(|this| this.accepts(condition, same[0]))?
             && self.is_no_wider(condition, same[0])?
         {
             self.below("then", |this| this.covers(then, written.at(same[1])))?;
             return self.below("else", |this| this.covers(otherwise, written.at(same[2])));
         }
-        if !self.is_covered(then, written)? || !self.is_covered(otherwise, written)? {
+        if !self
+            .strictly(|this| Ok(this.is_covered(then, written)? && this.is_covered(otherwise, written)?))?
+        {
             self.report("CONDITION_CHANGED", "the reader has an `if` that the writer has not");
         }
         Ok(())

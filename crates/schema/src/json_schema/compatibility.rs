@@ -47,7 +47,7 @@ impl<'a> Comparison<'a, Graph> {
 
     /// Whether the writer's node takes all that the reader's does.
     pub(super) fn is_no_wider(&mut self, reader: NodeIndex, writer: NodeIndex) -> Result<bool, TooComplex> {
-        self.swapped(|this| this.accepts(writer, reader))
+        self.strictly(|this| this.swapped(|this| this.accepts(writer, reader)))
     }
 
     pub(super) fn behind_aliases(
@@ -85,8 +85,8 @@ impl<'a> Comparison<'a, Graph> {
         }
         for (position, part) in reader.all_of.iter().enumerate() {
             // Most parts stay where they are. Leniently any part would do that lacks the properties that changed.
-            match writer.all_of.get(position).filter(|_| self.policy == Policy::Strict) {
-                Some(same) if self.is_covered(*part, written.at(*same))? => {}
+            match writer.all_of.get(position) {
+                Some(same) if self.strictly(|this| this.is_covered(*part, written.at(*same)))? => {}
                 _ => self.covers(*part, written)?,
             }
         }
@@ -109,7 +109,8 @@ impl<'a> Comparison<'a, Graph> {
         }
         let is_combined = writer.all_of.len() + writer.any_of.len() + writer.one_of.len() > 0;
         if !is_combined || trail.contains(&written.index) {
-            return self.meet_directly(demand, reader, written);
+            // A level of its own: the frames between two pairs are twice as large as Avro's.
+            return self.deeper(|this| this.meet_directly(demand, reader, written));
         }
         trail.push(written.index);
         self.deeper(|this| this.meet_in_combination(demand, reader, written, trail))?;

@@ -26,7 +26,7 @@ impl<'a> Comparison<'a, Graph> {
                 let target = self.behind_aliases(self.reader, property)?;
                 Ok(self.reader.nodes[property].has_default || self.reader.nodes[target].has_default)
             }
-            (Demand::Property(name, _), Policy::Lenient) => {
+            (Demand::Property(name, _), Policy::Lenient) if !writer.properties.contains_key(name) => {
                 let nodes = self.in_place(self.writer, writer)?;
                 let is_partly_open = nodes.iter().any(|node| !matches!(others(node), ANYTHING | NOTHING));
                 Ok(!is_partly_open && self.declares(self.writer, &nodes, name)? == Some(false))

@@ -19,6 +19,13 @@ pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), Fault> {
     let for_extensions = message.extension_ranges.iter().flat_map(|(ranges, _)| ranges.iter().copied());
     let members = message.all_fields().map(|(field, _)| (field.name.as_str(), field.number));
     check_numbers(members, &message.reserved, for_extensions.collect(), false)?;
+    let mut json_names = BTreeSet::new();
+    if !matches!(syntax, Syntax::Unstated | Syntax::Proto2)
+        && let Some((field, _)) =
+            message.all_fields().find(|(field, _)| !json_names.insert(field.json_name()))
+    {
+        return fail!("another field has the same name in JSON").below(&field.name);
+    }
     let extensions = || message.extends.iter().flat_map(|extend| &extend.fields).map(|field| (field, None));
     for (field, oneof) in message.all_fields().chain(extensions()) {
         check_field(field, oneof.is_some(), syntax).below(&field.name)?;

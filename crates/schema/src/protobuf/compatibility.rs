@@ -102,17 +102,26 @@ impl<'a> Comparison<'a, Pool> {
     }
 
     fn oneofs(&mut self, reader: &'a MessageType, writer: &'a MessageType) {
-        let kept: BTreeSet<&String> = reader.oneofs.iter().collect();
+        // A oneof stays if its name does, or if one of its fields is still in a oneof.
+        let renamed = reader
+            .fields
+            .values()
+            .filter(|read| read.oneof.is_some())
+            .filter_map(|read| writer.fields.get(&read.number)?.oneof);
+        let kept: BTreeSet<&String> =
+            renamed.map(|index| &writer.oneofs[index]).chain(&reader.oneofs).collect();
         let mut first_fields = BTreeMap::new();
         for (number, written) in &writer.fields {
             let read_in =
                 reader.fields.get(number).and_then(|read| read.oneof).map(|index| &reader.oneofs[index]);
             let written_in = written.oneof.map(|index| &writer.oneofs[index]);
-            if let Some(oneof) = written_in.filter(|oneof| kept.contains(oneof) && read_in != written_in) {
+            if let Some(oneof) =
+                written_in.filter(|oneof| kept.contains(oneof) && !reader.fields.contains_key(number))
+            {
                 self.report_below(
                     &written.name,
                     "ONEOF_FIELD_REMOVED",
-                    format_args!("the reader's oneof `{oneof}` lacks field {number}"),
+                    format_args!("the reader lacks field {number} of the oneof `{oneof}`"),
                 );
             }
             let Some(oneof) = read_in else { continue };

@@ -131,7 +131,8 @@ pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
             let digits;
             (digits, text) =
                 text.split_at(text.chars().take(count_max).take_while(|digit| digit.is_digit(radix)).count());
-            u32::from_str_radix(digits, radix).or_else(|_| fail!("`\\{letter}` without digits"))
+            u32::from_str_radix(digits, radix)
+                .map_err(|_| Fault::new(format_args!("`\\{letter}` without digits")))
         };
         match letter {
             '0'..='7' => bytes.push(digits(8, 3)? as u8),

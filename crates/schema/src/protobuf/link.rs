@@ -172,6 +172,12 @@ impl Linker<'_> {
         oneof: Option<usize>,
     ) -> Result<FieldType, Fault> {
         let kind = self.kind(scope, &field.type_name)?;
+        if self.is_strict
+            && option(&field.options, "default")
+                .is_some_and(|default| self.pool.respelled(kind, default).is_none())
+        {
+            return fail!("the default is no value of `{}`", field.type_name);
+        }
         let features = self.features.with(&field.options);
         let is_required = features.field_presence == "LEGACY_REQUIRED";
         let label = field.label.unwrap_or(if is_required { Label::Required } else { Label::Optional });

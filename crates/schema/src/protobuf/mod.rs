@@ -16,6 +16,7 @@ mod options;
 
 mod builtin;
 
+mod constants;
 mod link;
 mod parse;
 

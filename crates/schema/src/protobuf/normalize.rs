@@ -73,14 +73,18 @@ impl Normalizer<'_> {
             self.body(self.pool.inside(scope, &inner.name), inner);
         }
         body.enums.iter_mut().for_each(|inner| self.enumeration(scope, inner));
-        let mut extensions: BTreeMap<String, Vec<Field>> = BTreeMap::new();
-        for extend in body.extends.drain(..).filter(|extend| !extend.fields.is_empty()) {
-            extensions.entry(self.pool.absolute(scope, &extend.extendee)).or_default().extend(extend.fields);
+        let mut positions = BTreeMap::new();
+        for extend in std::mem::take(&mut body.extends).into_iter().filter(|extend| !extend.fields.is_empty())
+        {
+            let position = *positions.entry(self.pool.absolute(scope, &extend.extendee)).or_insert_with_key(
+                |extendee| {
+                    body.extends.push(Extend { extendee: extendee.clone(), fields: Vec::new() });
+                    body.extends.len() - 1
+                },
+            );
+            body.extends[position].fields.extend(extend.fields);
         }
-        for (extendee, mut fields) in extensions {
-            self.fields(scope, &mut fields);
-            body.extends.push(Extend { extendee, fields });
-        }
+        body.extends.iter_mut().for_each(|extend| self.fields(scope, &mut extend.fields));
     }
 
     fn fields(&mut self, scope: ScopeIndex, fields: &mut [Field]) {
@@ -89,7 +93,7 @@ impl Normalizer<'_> {
             if !field.is_group {
                 field.type_name = self.pool.absolute(scope, &field.type_name);
             }
-            if field.json_name() == camel_case(&field.name) {
+            if self.order == Order::Kept && field.json_name() == camel_case(&field.name) {
                 field.options.retain(|option| option.0 != "json_name");
             }
             for (_, default) in field.options.iter_mut().filter(|option| option.0 == "default") {

@@ -332,7 +332,7 @@ impl Lexer<'_> {
     }
 
     fn text(&mut self) -> Result<String, Fault> {
-        String::from_utf8(self.string()?).or_else(|_| fail!("the string is not UTF-8"))
+        String::from_utf8(self.string()?).map_err(|_| Fault::new("the string is not UTF-8"))
     }
 
     fn block(&mut self, mut statement: impl FnMut(&mut Self) -> Result<(), Fault>) -> Result<(), Fault> {

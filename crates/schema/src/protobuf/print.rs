@@ -69,6 +69,10 @@ impl Printer {
             this.options_in_brackets(options);
             this.put(";\n");
         });
+        // Before the types of a message, after those of a file.
+        if indent > 0 {
+            self.extends(indent, message, groups);
+        }
         if !messages.is_empty() || !message.enums.is_empty() {
             self.indented(indent, |this| {
                 for inner in messages {
@@ -79,6 +83,12 @@ impl Printer {
                 message.enums.iter().for_each(|inner| this.enumeration(inner));
             });
         }
+        if indent == 0 {
+            self.extends(indent, message, groups);
+        }
+    }
+
+    fn extends(&mut self, indent: usize, message: &Message, groups: &mut Groups<'_>) {
         self.section(indent, &message.extends, |this, extend| {
             this.open(None, "extend", &extend.extendee);
             this.fields(&extend.fields, groups);
@@ -173,7 +183,14 @@ impl Printer {
     fn member(&mut self, (name, value): &(String, Constant), separator: &str) {
         self.put(name);
         self.put(separator);
-        self.constant(value);
+        match value {
+            Constant::List(items) if separator == " = " && items.len() == 1 => {
+                self.put("[");
+                self.constant(&items[0]);
+                self.put("]");
+            }
+            _ => self.constant(value),
+        }
     }
 
     fn constant(&mut self, constant: &Constant) {
