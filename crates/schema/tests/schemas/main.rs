@@ -1,0 +1,91 @@
+//! The crate through its public API, in one binary: tables of rules, generated schemas, bad input, and oracles.
+//!
+//! In schemas and records of these tests `'` stands for `"`.
+
+mod avro;
+mod bad_input;
+mod generate;
+mod json_schema;
+mod oracles;
+mod properties;
+mod protobuf;
+
+use klamm_schema::{Dependency, InvalidSchema, Policy, Schema, SchemaType, Validation};
+
+fn quotes(text: &str) -> String {
+    text.replace('\'', "\"")
+}
+
+fn parse_with(
+    language: SchemaType,
+    text: &str,
+    references: &[(&str, &str)],
+) -> Result<Schema, InvalidSchema> {
+    let dependencies = references
+        .iter()
+        .map(|(name, text)| Dependency { name: (*name).to_owned(), text: quotes(text).into() });
+    Schema::parse(language, &quotes(text), &dependencies.collect::<Vec<_>>(), Validation::Strict)
+}
+
+fn parse(language: SchemaType, text: &str) -> Schema {
+    parse_with(language, text, &[]).unwrap_or_else(|error| panic!("{error}: {text:.3000}"))
+}
+
+/// The cells of a table with a row on each line and ` | ` between columns.
+fn rows<const COLUMNS: usize>(table: &str) -> impl Iterator<Item = [&str; COLUMNS]> {
+    let lines = table.lines().filter(|line| !line.trim().is_empty());
+    lines.map(|line| line.split(" | ").map(str::trim).collect::<Vec<_>>().try_into().expect(line))
+}
+
+/// The first rule that is broken, or `fine`.
+fn verdict(reader: &Schema, writer: &Schema, policy: Policy) -> &'static str {
+    reader
+        .reads(writer, policy)
+        .map_or("too complex", |found| found.first().map_or("fine", |first| first.rule))
+}
+
+/// Rows of the old schema, the new one, and how the verdicts begin: backward, then forward.
+fn check_changes(parse: impl Fn(&str) -> Schema, policy: Policy, table: &str) {
+    let wrong = rows(table).filter_map(|[old, new, backward, forward]| {
+        let found =
+            [(new, old), (old, new)].map(|(reader, writer)| verdict(&parse(reader), &parse(writer), policy));
+        (!found[0].starts_with(backward) || !found[1].starts_with(forward))
+            .then(|| format!("{old} to {new}: {found:?}"))
+    });
+    assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
+}
+
+/// Rows of a text, a part of its error, and `read` or `refused` for a stored schema.
+fn check_mistakes(language: SchemaType, table: &str) {
+    for [text, expected, stored] in rows(table) {
+        let error = parse_with(language, text, &[]).expect_err(text).to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+        assert_eq!(
+            Schema::parse(language, &quotes(text), &[], Validation::Lenient).is_ok(),
+            stored == "read",
+            "{text}"
+        );
+    }
+}
+
+fn from_hex(text: &str) -> Vec<u8> {
+    let digits = text.replace(' ', "");
+    (0..digits.len())
+        .step_by(2)
+        .map(|start| u8::from_str_radix(&digits[start..start + 2], 16).expect(text))
+        .collect()
+}
+
+#[test]
+fn another_language_is_incompatible_and_never_the_same() {
+    fn shared(schema: Schema) -> impl Send + Sync + std::ops::Deref<Target = Schema> {
+        Box::new(schema)
+    }
+    let [avro, json] =
+        ["AVRO", "json"].map(|name| shared(parse(name.parse().unwrap(), "{'type':'string','a':1}")));
+    assert_eq!(avro.canonical(), json.canonical());
+    assert!(!avro.is_same_as(&json));
+    assert_eq!(verdict(&avro, &json, Policy::Lenient), "SCHEMA_TYPE_CHANGED");
+    assert_eq!(avro.formatted("serialized"), None);
+    assert!("XML".parse::<SchemaType>().is_err());
+}

@@ -1,0 +1,252 @@
+//! Other implementations judge generated schemas. They are downloaded, so these tests run when asked for:
+//! `cargo test -p klamm-schema -- --ignored --nocapture`.
+
+use crate::generate::{Dice, json_value, schema_and_record};
+use crate::protobuf::EVERYTHING;
+use crate::{parse, verdict};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use klamm_schema::Policy;
+use klamm_schema::SchemaType::{Avro, Json, Protobuf};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// Where an oracle is installed and run.
+struct Folder(tempfile::TempDir);
+
+impl Folder {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        let path = self.0.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+
+    fn run(&self, command: &str) -> Vec<u8> {
+        let output =
+            std::process::Command::new("sh").args(["-c", command]).current_dir(&self.0).output().unwrap();
+        assert!(
+            output.status.success(),
+            "{command}: {:.3000}",
+            String::from_utf8_lossy(&[output.stderr, output.stdout].concat())
+        );
+        output.stdout
+    }
+
+    fn lines(&self, command: &str) -> Vec<String> {
+        String::from_utf8(self.run(command)).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    fn with_buf() -> Self {
+        let folder = Self::new();
+        folder.run(
+            "npm install --prefix . @bufbuild/buf@1.76.0 && ln -s node_modules/@bufbuild/buf-*/bin/buf buf",
+        );
+        folder
+    }
+}
+
+#[test]
+#[ignore = "downloads Apache Avro; needs java and mvn"]
+fn avro_agrees_with_java() {
+    const PAIR_COUNT: u64 = 10_000;
+    let folder = Folder::new();
+    folder.write(
+        "pom.xml",
+        "<project><modelVersion>4.0.0</modelVersion><groupId>test</groupId><artifactId>oracle</artifactId>\
+         <version>1</version><dependencies><dependency><groupId>org.apache.avro</groupId>\
+         <artifactId>avro</artifactId><version>1.12.1</version></dependency></dependencies></project>",
+    );
+    folder.run("mvn -q -B dependency:copy-dependencies -DoutputDirectory=libs");
+    let (mut questions, mut ours) = (Vec::new(), Vec::new());
+    for seed in 0..PAIR_COUNT {
+        let [(new, _), (old, record)] = [0, 1].map(|variant| schema_and_record(Avro, seed, variant));
+        let (reader, writer) = (parse(Avro, &new), parse(Avro, &old));
+        let bytes = writer.encode(&record, None).unwrap();
+        let verdict =
+            if verdict(&reader, &writer, Policy::Strict) == "fine" { "COMPATIBLE" } else { "INCOMPATIBLE" };
+        questions.push(format!(
+            "{new}\t{old}\t{}",
+            bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        ));
+        ours.push(format!("{}\t{verdict}\t{}", reader.canonical(), writer.decode(&bytes).unwrap()));
+    }
+    folder.write("questions", questions.join("\n"));
+    folder.write("AvroOracle.java", include_str!("AvroOracle.java"));
+    let theirs = folder.lines("java -cp 'libs/*' AvroOracle.java questions");
+    (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", questions[index]));
+    let incompatible_count = ours.iter().filter(|answer| answer.contains("INCOMPATIBLE")).count();
+    println!(
+        "Avro: text, verdict and record as Java's in {PAIR_COUNT} pairs, {incompatible_count} of them incompatible"
+    );
+}
+
+#[test]
+#[ignore = "downloads buf; needs npm"]
+fn descriptors_and_records_agree_with_buf() {
+    const SCHEMA_COUNT: u64 = 200;
+    let folder = Folder::with_buf();
+    let meta = include_str!("../../src/protobuf/builtin/confluent.txt").split("\n\n").next().unwrap();
+    folder.write("module/confluent/meta.proto", meta);
+    // A set of descriptors is a message like any other, and this is the shortest way into one and out of it.
+    let set = parse(Protobuf, "message Set { repeated bytes file = 1; }");
+    let files =
+        |bytes: &[u8]| serde_json::from_str::<Value>(&set.decode(&[&[0], bytes].concat()).unwrap()).unwrap();
+    let generated =
+        (0..SCHEMA_COUNT).map(|seed| (schema_and_record(Protobuf, seed, 0), format!("p{seed}.M")));
+    let everything =
+        (EVERYTHING.to_owned(), r#"{"id":1,"lines":{"a":{"part":[{"state":"LOST"}]}}}"#.to_owned());
+    for ((text, record), message) in generated.chain([(everything, "shop.orders.Order".to_owned())]) {
+        let schema = parse(Protobuf, &text);
+        folder.write("module/a.proto", schema.canonical());
+        let mut built = files(&folder.run("./buf build module --path module/a.proto --as-file-descriptor-set --exclude-source-info -o - | tee theirs.binpb"));
+        let own_file = built["file"].as_array_mut().unwrap().last_mut().unwrap();
+        assert!(parse(Protobuf, own_file.as_str().unwrap()).is_same_as(&schema), "{text}");
+        let renamed = [
+            &BASE64_STANDARD.decode(schema.formatted("serialized").unwrap()).unwrap()[..],
+            b"\x0a\x07a.proto",
+        ]
+        .concat();
+        *own_file = BASE64_STANDARD.encode(renamed).into();
+        folder.write("ours.binpb", &set.encode(&built.to_string(), None).unwrap()[1..]);
+        let as_json =
+            |name| {
+                serde_json::from_slice::<Value>(&folder.run(&format!(
+                    "./buf build {name}.binpb --path a.proto --exclude-imports -o -#format=json"
+                )))
+                .unwrap()
+            };
+        assert_eq!(as_json("ours"), as_json("theirs"), "{text}");
+
+        let bytes = schema.encode(&record, None).unwrap();
+        let convert = |name: &str, content: &[u8], format: &str| {
+            folder.write(name, content);
+            folder.run(&format!(
+                "./buf convert theirs.binpb --type {message} --from {name} --to -#format={format}"
+            ))
+        };
+        let their_bytes = convert("record.json", record.as_bytes(), "binpb");
+        let printed = schema.decode(&[&[0], &their_bytes[..]].concat()).unwrap();
+        let expected = convert("record.json", record.as_bytes(), "json");
+        assert_eq!(convert("record.json", printed.as_bytes(), "json"), expected, "{text} {record}");
+        // The order of fields is free, and buf reads no empty file.
+        assert_eq!(bytes.len() - 1, their_bytes.len(), "{text} {record}");
+        assert!(
+            their_bytes.is_empty() || convert("record.binpb", &bytes[1..], "json") == expected,
+            "{text} {record}"
+        );
+    }
+    println!("Protobuf: descriptors and records, both ways, as buf's for {} schemas", SCHEMA_COUNT + 1);
+}
+
+#[test]
+#[ignore = "downloads buf; needs npm"]
+fn compatibility_differs_from_bufs_only_where_it_is_meant_to() {
+    const PAIR_COUNT: u64 = 2_000;
+    let folder = Folder::with_buf();
+    let mut ours = Vec::new();
+    for seed in 0..PAIR_COUNT {
+        let [old, new] = [(0, "old"), (1, "new")].map(|(variant, side)| {
+            let text = schema_and_record(Protobuf, seed, variant).0;
+            folder.write(&format!("{side}/{seed}.proto"), &text);
+            parse(Protobuf, &text)
+        });
+        ours.push(verdict(&new, &old, Policy::Strict));
+    }
+    // A registry lets a field go without reserving its number.
+    folder.write(
+        "new/buf.yaml",
+        "{version: v2, breaking: {use: [WIRE], except: [FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED]}}",
+    );
+    let mut theirs: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+    for line in folder.lines("./buf breaking new --against old --error-format json; test $? = 100") {
+        let finding: Value = serde_json::from_str(&line).unwrap();
+        let seed = finding["path"].as_str().unwrap().trim_matches(|letter: char| !letter.is_ascii_digit());
+        theirs.entry(seed.parse().unwrap()).or_default().push(format!(
+            "{} {}",
+            finding["type"],
+            finding["message"].as_str().unwrap()
+        ));
+    }
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for (seed, ours) in ours.into_iter().enumerate() {
+        let outcome = match (ours, theirs.get(&seed)) {
+            ("fine", None) => "both fine",
+            ("fine", Some(findings)) => {
+                findings.iter().map(|finding| allowed_by_registries(finding)).min().unwrap()
+            }
+            (_, Some(_)) => "both breaking",
+            ("ONEOF_FIELD_REMOVED", None) => "only we: field deleted from a oneof",
+            (rule, None) => panic!("only we find {rule} for seed {seed}"),
+        };
+        *counts.entry(outcome).or_default() += 1;
+    }
+    println!("Protobuf: {PAIR_COUNT} pairs beside buf breaking: {counts:#?}");
+}
+
+fn allowed_by_registries(finding: &str) -> &'static str {
+    let known = [
+        ("FIELD_SAME_ONEOF", "only buf: field into or out of a oneof"),
+        ("FIELD_WIRE_COMPATIBLE_CARDINALITY", "only buf: label of a string or message"),
+        ("MESSAGE_SAME_REQUIRED_FIELDS", "only buf: label of a string or message"),
+        ("\"enum\"", "only buf: enum and integer"),
+        ("\"bytes\" to \"string\"", "only buf: bytes to string"),
+        ("Entry\" to \"", "only buf: map renamed"),
+    ];
+    known
+        .iter()
+        .find(|known| finding.contains(known.0))
+        .unwrap_or_else(|| panic!("only buf finds {finding}"))
+        .1
+}
+
+#[test]
+#[ignore = "downloads Python's jsonschema; needs python3"]
+fn json_schema_agrees_with_python() {
+    const PAIR_COUNT: u64 = 3_000;
+    const VALUE_COUNT: u64 = 80;
+    let folder = Folder::new();
+    folder.run("python3 -m venv python && python/bin/pip -q install jsonschema==4.25.1");
+    folder.write(
+        "oracle.py",
+        "import json, jsonschema\nfor schema, values in map(json.loads, open('questions')):\n    \
+         print(*map(int, map(jsonschema.Draft202012Validator(schema).is_valid, values)), sep='')",
+    );
+    let (mut questions, mut ours, mut compatible) = (Vec::new(), Vec::new(), Vec::new());
+    for seed in 0..PAIR_COUNT {
+        let values: Vec<String> =
+            (0..VALUE_COUNT).map(|index| json_value(Dice::new(seed + index, 0), 2)).collect();
+        let [old, new] = [0, 1].map(|variant| parse(Json, &schema_and_record(Json, seed, variant).0));
+        if !new.is_same_as(&old) && verdict(&new, &old, Policy::Strict) == "fine" {
+            compatible.push(ours.len());
+        }
+        for schema in [old, new] {
+            questions.push(format!("[{},[{}]]", schema.canonical(), values.join(",")));
+            ours.push(
+                values
+                    .iter()
+                    .map(|value| if schema.encode(value, None).is_ok() { '1' } else { '0' })
+                    .collect::<String>(),
+            );
+        }
+    }
+    folder.write("questions", questions.join("\n"));
+    let theirs = folder.lines("python/bin/python oracle.py");
+    (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", questions[index]));
+    let mut kept_count = 0;
+    for &old in &compatible {
+        assert!(
+            theirs[old].bytes().zip(theirs[old + 1].bytes()).all(|(was, is)| was <= is),
+            "{:?}",
+            &questions[old..old + 2]
+        );
+        kept_count += theirs[old].matches('1').count();
+    }
+    println!(
+        "JSON Schema: {} validations as Python's; {} changes called compatible kept all {kept_count} valid values valid",
+        2 * PAIR_COUNT * VALUE_COUNT,
+        compatible.len()
+    );
+}
