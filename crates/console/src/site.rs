@@ -42,6 +42,7 @@ pub(crate) struct Cluster {
     pub(crate) cut_lags: Kept<ClusterLag>,
     pub(crate) requests: Semaphore,
     pub(crate) readers: Arc<Semaphore>,
+    pub(crate) downloads: Arc<Semaphore>,
 }
 
 #[derive(Clone)]
@@ -70,6 +71,7 @@ impl Cluster {
             cut_lags: Kept::new(false),
             requests: Semaphore::new(REQUESTS_MAX),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
+            downloads: Arc::new(Semaphore::new(READERS_MAX)),
         }
     }
 }

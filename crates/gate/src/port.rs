@@ -131,7 +131,7 @@ impl Port {
         let (is_loopback, rules) = (self.address.ip().is_loopback(), &self.rules);
         match rules.anonymous {
             Anonymous::None | Anonymous::Lag if door.wants().certificate => Admission::Closed(
-                "closed, as the cluster wants a client certificate, which no visitor can bring; klamm.console.anonymous=read or full lets them in without one",
+                "closed, as the cluster wants a client certificate, which no visitor can bring; klamm.console.anonymous=read or full lends all visitors the configured one, if there is any",
             ),
             _ if door.wants().cleartext => Admission::Closed(
                 "closed, as passwords would go to the cluster as they are; reach it by SASL_SSL or with SCRAM",

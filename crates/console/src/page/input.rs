@@ -104,7 +104,7 @@ pub(crate) fn number(text: &str) -> Option<i64> {
 
 /// A moment, in UTC unless it names an offset; milliseconds since 1970; or an age.
 pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
-    let text = text.trim_end_matches("UTC").trim().replace(" +", "+").replace(" -", "-");
+    let text = text.to_lowercase().trim_end_matches("utc").trim().replace(" +", "+").replace(" -", "-");
     let moment = || ["", "Z", "T00:00Z"].iter().find_map(|rest| format!("{text}{rest}").parse().ok());
     let age = || {
         let age = text
@@ -141,7 +141,7 @@ mod tests {
         ] {
             assert_eq!(time_ms(text), Ok(1_769_817_600_000), "{text}");
         }
-        assert!(time_ms("2026").is_err() && time_ms("2h").is_ok());
+        assert!(time_ms("2026").is_err() && time_ms("2H ago").is_ok());
         assert_eq!(["1,200", "1,2"].map(number), [Some(1_200), None]);
     }
 }

@@ -5,7 +5,7 @@ use klamm_registry::Remote;
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use super::decode::{PARSED_BYTES_MAX, Part};
+use super::decode::{Decoded, PARSED_BYTES_MAX, Part};
 use crate::page::input::{Input, Mistake};
 
 /// All that is given must fit.
@@ -37,7 +37,12 @@ impl Filter {
         })
     }
 
-    pub(super) async fn fits(&self, record: &ConsumedRecord<'_>, registry: Option<&Remote>) -> bool {
+    /// Fails for a record that might fit if it could be decoded, with the reason.
+    pub(super) async fn fits(
+        &self,
+        record: &ConsumedRecord<'_>,
+        registry: Option<&Remote>,
+    ) -> Result<bool, String> {
         let key = Part::Key.decode(record, registry).await;
         // As a page shows it, or as it is.
         let is_key = |wanted: &String| {
@@ -52,7 +57,7 @@ impl Filter {
             })
         };
         if !self.key.as_ref().is_none_or(is_key) {
-            return false;
+            return key.and_then(|it| it.problem).map_or(Ok(false), Err);
         }
         let value = Part::Value.decode(record, registry).await;
         let has_text = |text: &Regex| {
@@ -69,7 +74,14 @@ impl Filter {
                 .and_then(|tree| tree.pointer(pointer))
                 .is_some_and(|found| wanted.as_ref().is_none_or(|wanted| equals(found, wanted)))
         };
-        self.text.as_ref().is_none_or(has_text) && self.field.as_ref().is_none_or(has_field)
+        if self.text.as_ref().is_none_or(has_text) && self.field.as_ref().is_none_or(has_field) {
+            return Ok(true);
+        }
+        let too_large = |it: &Decoded<'_>| {
+            (self.field.is_some() && it.text.as_ref()?.len() > PARSED_BYTES_MAX)
+                .then(|| "it is too large for a path".to_owned())
+        };
+        value.and_then(|it| too_large(&it).or(it.problem)).map_or(Ok(false), Err)
     }
 }
 

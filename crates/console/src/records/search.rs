@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::time::Duration;
 
 use klamm_client::admin::Fetched;
 use klamm_client::{Admin, ConsumedRecord, Error, TopicPartition};
@@ -22,6 +23,8 @@ const STEP_BYTES_MAX: i32 = 8 << 20;
 const WINDOW_BYTES: i64 = 4 << 20;
 /// What a record costs beside its key and value.
 const RECORD_BYTES: i64 = 16;
+/// The thread is that of all pages and monitors.
+const TURN: Duration = Duration::from_millis(1);
 const KEY_SHOWN_BYTES: usize = 60;
 const VALUE_SHOWN_BYTES: usize = 200;
 
@@ -58,6 +61,8 @@ pub(crate) struct Found {
     pub(crate) reached: Option<i64>,
     /// The last of each partition.
     pub(crate) errors: BTreeMap<i32, Error>,
+    /// How many could be searched as bytes only, and why the first.
+    pub(crate) undecoded: Option<(usize, String)>,
     bytes: i64,
     has_moved: bool,
 }
@@ -174,6 +179,7 @@ impl Search<'_> {
         let mut answers = self.admin.fetch(wanted, self.reads_committed).await?.0;
         for lane in lanes {
             match answers.remove(&TopicPartition::new(self.topic, lane.partition)) {
+                Some(Ok(_)) if self.is_spent(found) => {}
                 Some(Ok(fetched)) => self.read(lane, fetched, found).await,
                 Some(Err(error)) => {
                     lane.has_failed = true;
@@ -188,30 +194,22 @@ impl Search<'_> {
     async fn read(&self, lane: &mut Lane, mut fetched: Fetched, found: &mut Found) {
         let mut window = lane.window.take().expect("it was asked for");
         let is_full = |window: &Window| !self.goes_back && window.hits.len() >= self.hits_max;
-        while !self.is_spent(found)
-            && !is_full(&window)
-            && let Some(records) = fetched.next()
-        {
+        let mut turn = Instant::now();
+        window.next = 'reading: loop {
+            let Some(records) = fetched.next() else { break fetched.next_offset() };
             for record in
                 &records.map_err(|error| found.errors.insert(lane.partition, error)).unwrap_or_default()
             {
-                let bytes = RECORD_BYTES
-                    + record.key().into_iter().chain(record.value()).map(|it| it.len() as i64).sum::<i64>();
-                (window.bytes, found.bytes) = (window.bytes + bytes, found.bytes + bytes);
-                window.time = window.time.filter(|_| self.goes_back).or(Some(record.timestamp()));
-                // One more than a page marks where the next begins.
-                if (self.goes_back || window.hits.len() <= self.hits_max)
-                    && self.filter.fits(&record, self.registry).await
-                {
-                    window.hits.push_back(self.hit(&record).await);
-                    window.hits.drain(..window.hits.len().saturating_sub(self.hits_max + 1));
+                if self.is_spent(found) || is_full(&window) {
+                    break 'reading record.offset();
+                }
+                self.look_at(&record, &mut window, found).await;
+                if turn.elapsed() > TURN {
+                    tokio::task::yield_now().await;
+                    turn = Instant::now();
                 }
             }
-            found.has_moved |= !self.goes_back && fetched.next_offset() > window.start;
-            // The thread is that of all pages and monitors.
-            tokio::task::yield_now().await;
-        }
-        window.next = fetched.next_offset();
+        };
         if self.goes_back && window.next < lane.rest.end {
             lane.window = Some(window);
             return;
@@ -226,6 +224,23 @@ impl Search<'_> {
             .ceil() as i64;
         } else {
             lane.rest.start = window.next;
+        }
+    }
+
+    async fn look_at(&self, record: &ConsumedRecord<'_>, window: &mut Window, found: &mut Found) {
+        let bytes = RECORD_BYTES
+            + record.key().into_iter().chain(record.value()).map(|it| it.len() as i64).sum::<i64>();
+        (window.bytes, found.bytes) = (window.bytes + bytes, found.bytes + bytes);
+        window.time = window.time.filter(|_| self.goes_back).or(Some(record.timestamp()));
+        found.has_moved |= !self.goes_back;
+        match self.filter.fits(record, self.registry).await {
+            Ok(true) => window.hits.push_back(self.hit(record).await),
+            Ok(false) => {}
+            Err(why) => found.undecoded.get_or_insert((0, why)).0 += 1,
+        }
+        // One more than a page marks where the next begins.
+        if window.hits.len() > self.hits_max + 1 {
+            window.hits.pop_front();
         }
     }
 

@@ -38,6 +38,8 @@ pub(crate) struct Survey {
     pub(crate) brokers: BTreeMap<i32, BrokerRow>,
     pub(crate) risks: Risks,
     pub(crate) missing: Missing,
+    /// Nothing is missing, hidden from the visitor, or unseen by the monitor.
+    pub(crate) is_whole: bool,
 }
 
 #[derive(Default)]
@@ -93,9 +95,15 @@ impl Survey {
         let (cluster, time) = (admin.describe_cluster().await?, jiff::Timestamp::now().as_millisecond());
         let (sight, directories) = tokio::join!(Sight::of(&admin), admin.describe_log_dirs());
         let mut sight = sight?;
+        let count = |lag: &ClusterLag| lag.topics.len() + lag.groups.len();
+        let watched_count = count(&lag);
         if is_cut {
             lag = Arc::new(sight.cut(&admin, Arc::unwrap_or_clone(lag)).await);
         }
+        // Without the log of commits they are asked for, and no risk is missed.
+        let is_watched = lag.round_ms.is_some()
+            && lag.missing.keys().all(|it| *it == "commit log")
+            && count(&lag) == watched_count;
         let Sight { topics, groups, mut missing } = sight;
         let led = topics.values().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
         let led: Vec<_> = led.filter(|it| it.1.leader.is_some()).map(|it| it.0).collect();
@@ -145,9 +153,7 @@ impl Survey {
             topics,
             groups,
             brokers: facts.brokers,
-            risks,
-            missing,
-        })
+            risks, is_whole: is_watched && missing.0.is_empty(), missing })
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<&TopicRow> {

@@ -111,6 +111,7 @@ def waits_for(path, words):
 
 
 def first_topic():
+    waits_for("", "No data is at risk.")
     browser.get(URL)
     assert ("Use these keys" in browser.page_source) == SCRIPTS
     # A refresh between two keys would move the focus.

@@ -58,6 +58,8 @@ def records():
     visitor.ask("new-schema").send(subject="t-value", schema=ORDER).send()
     for value, why in [("AAAAAAF+", "00 00 00 00 01 7e"), ("AAAAAAk=", "40403")]:
         visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "No schema decodes").gives(200, why)
+    visitor.ask("topics/t/messages?path=city").gives(200, "2 records could not be decoded")
+    visitor.ask("topics/_schemas/delete").gives(200, "keeps its schemas here")
     visitor.ask("topics/__consumer_offsets/messages").gives(200, 'group: ".."')
     large = b"<p>" * 33_333_333
     open("large", "wb").write(large)
@@ -65,7 +67,10 @@ def records():
     assert len(visitor.ask("topics/t/messages/1/0").gives(200, "95.4 MiB of text; this is its beginning").body) < 100 << 10
     assert visitor.ask("topics/t/messages/1/0?download=value").body == large
     assert (visitor.headers["Content-Type"], visitor.headers["Content-Disposition"][:10]) == ("application/octet-stream", "attachment")
+    stalled = [visitor.opener.open(visitor.base + "topics/t/messages/1/0?download=value") for _ in range(4)]
+    visitor.ask("topics/t/messages/0/0?download=value").gives(503, "downloads")
     visitor.ask("topics/t/messages?text=late").gives(200, "Go on")
+    stalled.clear()
 
 
 def verdicts():
@@ -81,10 +86,10 @@ def verdicts():
 
 def ports():
     sh("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=a -addext subjectAltName=IP:127.0.0.1 -keyout k -out c; cat k c > kc")
-    reading = console("-b $KLAMM_BOOTSTRAP_SERVER --set klamm.console.anonymous=read --set klamm.http.ssl.keystore.location=kc")
+    reading = console("-b $KLAMM_BOOTSTRAP_SERVER --set klamm.console.anonymous=read --set klamm.lag.interval.ms=0 --set klamm.http.ssl.keystore.location=kc")
     reader = Visitor(reading, tls=ssl.create_default_context(cafile="c")).ask("topics/t").gives(200)
     assert "Delete" not in reader.text and "HttpOnly; SameSite=Strict; Path=/; Secure" in reader.headers["Set-Cookie"]
-    reader.ask("topics/t/delete").gives(403)
+    reader.ask("topics/t/delete").gives(403).ask("").gives(200, "as far as can be seen")
     banner = serve("--set log.dirs=outside --set klamm.http.listener=0.0.0.0:0").banner
     outsider = Visitor(banner["http"].split("metrics")[0].replace("0.0.0.0", "127.0.0.1"))
     assert [outsider.ask(path).status for path in ("/", "/metrics", "/readyz", "/metrics/lag", "/v3/kafka", "topics")] == [200] * 3 + [403] * 3

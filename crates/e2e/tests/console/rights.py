@@ -29,7 +29,8 @@ for visitor, user, lag in zip(visitors, ALL.split(), [None, 2, 2, None, 2]):
     assert "hidden" not in api.ask("/metrics/lag").gives(200).text + api.ask("/v3/kafka/local/topic").text, user
     assert not [it for it in api.json("groups")["groups"] if it["group"] == "hidden" and it["lag"]], user
     assert not [path for path in ("", "topics", "topics/t", "groups/g", "schemas") if "hidden" in str(api.json(path))], user
-assert "log directories: not allowed" in visitors[2].ask("").text and "as far as can be seen" in visitors[2].text
+assert "log directories: not allowed" in visitors[2].ask("").text and "as far as can be seen" in visitors[4].ask("").text
+root.ask("acls/new").send(principal="far", name="far", host="::1").gives(200, "0:0:0:0:0:0:0:1")
 
 # The page, the forms that are sent from it, and who gets through.
 for path, forms, allowed in [

@@ -8,7 +8,7 @@ use klamm_client::admin::Operation;
 use serde_json::{Value, json};
 
 use super::call::{Action, Call, OfId, Route, Verb};
-use super::rights::Rights;
+use super::rights::{CLUSTER, Rights};
 use crate::error::{Code, Result, refuse};
 use crate::names::{
     DEFAULT_CONTEXT, context_of, guid_text, has_prefix, is_context, qualified, split, topic_of,
@@ -63,6 +63,7 @@ impl Call {
             Route::Associations { name, .. } => return BTreeSet::from([topic_of(name).to_owned()]),
             Route::Subject(subject, action) => {
                 subjects.push(subject.clone());
+subjects.extend(self.imports(state).then(|| CLUSTER.to_owned()));
                 subjects
                     .extend(Submission::of(&self.body).iter().flat_map(|it| referred(state, subject, it)));
                 let own = state.versions(subject, Shown::All);
@@ -80,7 +81,10 @@ impl Call {
         all.map(|subject| topic_of(subject).to_owned()).collect()
     }
 
-    fn is_resolved(&self) -> bool {
+    /// Ids are everybody's: who picks them can use them up, or give that of a deleted schema to another.
+fn imports(&self, state: &State) -> bool { matches!(&self.route, Route::Subject(subject, Action::Register) if state.is_importing(subject)) }
+
+fn is_resolved(&self) -> bool {
         self.text("format").is_some_and(|format| format.trim().eq_ignore_ascii_case(RESOLVED))
     }
 
@@ -151,7 +155,8 @@ impl<'a> Asked<'a> {
                 if call.flag("force") {
                     rights.check(Operation::AlterConfigs, subject)?;
                 }
-                let (records, version) =
+                if call.imports(state) { rights.check(Operation::AlterConfigs, CLUSTER)?; }
+let (records, version) =
                     desk.register(subject, &submission()?, normalizes, call.flag("force"))?;
                 let answer =
                     if call.takes_all { self.version(&version)? } else { json!({ "id": version.id }) };

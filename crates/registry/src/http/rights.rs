@@ -20,7 +20,7 @@ const REMEMBERED: Duration = Duration::from_secs(2);
 const REMEMBERED_BYTES_MAX: usize = 4 << 20;
 const ENTRY_BYTES: usize = 200;
 /// Stands for the cluster, as it is the "topic" of a context.
-const CLUSTER: &str = "";
+pub const CLUSTER: &str = "";
 
 pub enum Rights {
     /// The cluster has no authorizer.

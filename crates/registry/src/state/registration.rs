@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::content::{AVRO, Content, Reference, Stored, Submission};
 use super::desk::Desk;
 use super::record::{Key, Record};
-use super::settings::{IMPORT, check_name};
+use super::settings::check_name;
 use super::subjects::{Shown, Version, Wanted};
 use crate::error::{Code, Result, refuse};
 use crate::names::{DEFAULT_CONTEXT, context_of, is_context, qualified};
@@ -84,7 +84,7 @@ impl<'a> Desk<'a> {
             refuse!(InvalidSubject, "'{subject}' is a context, not a subject");
         }
         let (live, imports) =
-            (Vec::from_iter(self.state.versions(subject, Shown::Live)), self.state.mode(subject) == IMPORT);
+            (Vec::from_iter(self.state.versions(subject, Shown::Live)), self.state.is_importing(subject));
         let mut content = given.content.clone();
         let is_amendment = content.text.trim().is_empty();
         if let Some(latest) = live.last().filter(|_| is_amendment) {

@@ -11,7 +11,7 @@ use crate::error::{Code, Result, refuse};
 use crate::names::{GLOBAL, context_of, is_within, qualified, split};
 
 pub const LEVEL: &str = "compatibilityLevel";
-pub const IMPORT: &str = "IMPORT";
+const IMPORT: &str = "IMPORT";
 const READWRITE: &str = "READWRITE";
 /// Of a context: read-only, whatever its subjects say.
 const OVERRIDE: &str = "READONLY_OVERRIDE";
@@ -120,7 +120,9 @@ impl State {
         Ok(Decision { records, answer: changes.into() })
     }
 
-    pub fn delete_mode(&self, scope: &str) -> Result<Decision> {
+    pub fn is_importing(&self, scope: &str) -> bool { self.mode(scope) == IMPORT }
+
+pub fn delete_mode(&self, scope: &str) -> Result<Decision> {
         let mode = self.own_mode(scope).map_err(|why| Code::UnknownSubject.because(why))?;
         Ok(Decision {
             records: self.tombstones(&Key::Mode(scope.to_owned())),

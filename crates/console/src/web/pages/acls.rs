@@ -53,7 +53,9 @@ fn typed(input: &Input) -> Result<Acl, Mistake> {
             .to_owned(),
         pattern_type: chosen(input, "pattern", PatternType::Literal)?,
         principal: if principal.contains(':') { principal.to_owned() } else { format!("User:{principal}") },
-        host: input.text("host").unwrap_or("*").to_owned(),
+        host: input
+            .text("host")
+            .map_or("*".to_owned(), |host| host.parse().map_or(host.to_owned(), java_spelling)),
         operation: chosen(input, "operation", Operation::Read)?,
         permission: chosen(input, "permission", Permission::Allow)?,
     })
@@ -84,6 +86,14 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
     Ok(())
 }
 
+/// An address counts only so.
+fn java_spelling(ip: IpAddr) -> String {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.to_string(),
+        IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join(":"),
+    }
+}
+
 /// Of a line whose pattern covers the resource, as Kafka's own authorizer reads it.
 fn speaks_of(line: &Acl, asked: &Acl, ip: IpAddr) -> bool {
     use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
@@ -91,11 +101,7 @@ fn speaks_of(line: &Acl, asked: &Acl, ip: IpAddr) -> bool {
         (line.operation, asked.operation),
         (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
     );
-    // An address counts only as Java writes it.
-    let host = match ip {
-        IpAddr::V4(ip) => ip.to_string(),
-        IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join(":"),
-    };
+    let host = java_spelling(ip);
     [&*asked.principal, "User:*"].contains(&&*line.principal)
         && (["*", &host].contains(&&*line.host)
             || line.host.parse().is_ok_and(|range: ipnet::IpNet| range.contains(&ip)))

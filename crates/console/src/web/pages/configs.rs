@@ -129,7 +129,12 @@ pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name:
         (shown(entry.value.as_deref()), digest(&entry), Form::change(visit.here(), "Preview"));
     page.facts(["Value", "Source"], cells![Cell::Code(old.clone()), source(&of, &entry)]);
     let form = match entry.is_sensitive {
-        true => form.password("value", "New value", "new-password"),
+        // A secret has no difference to show, and is not sent back in a second form.
+        true => Form::destroy(visit.here(), "Replace the secret").hidden("shown", &state).password(
+            "value",
+            "New value",
+            "new-password",
+        ),
         false => form.line("value", "New value").value(entry.value.as_deref().unwrap_or_default()),
     };
     page.form(if entry.source == of.own_source() {
@@ -154,20 +159,22 @@ pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name:
         .await?
         .one()
         .map_err(|error| Stop::blame("value", error))?;
-    page.heading("The cluster would take this");
-    page.add(Block::Difference(format!("{key}={old}"), format!("{key}={new}")));
-    if key.contains("retention") || key.ends_with("cleanup.policy") {
-        page.note(
+    if !entry.is_sensitive {
+        page.heading("The cluster would take this");
+        page.add(Block::Difference(format!("{key}={old}"), format!("{key}={new}")));
+        if key.contains("retention") || key.ends_with("cleanup.policy") {
+            page.note(
             Tone::Warn,
             "Records that the new value does not keep are deleted, and do not come back with the old one.",
         );
+        }
+        page.form(
+            Form::destroy(visit.here(), "Make the change")
+                .hidden("shown", &state)
+                .hidden("value", value)
+                .hidden("unset", unsets),
+        );
     }
-    page.form(
-        Form::destroy(visit.here(), "Make the change")
-            .hidden("shown", &state)
-            .hidden("value", value)
-            .hidden("unset", unsets),
-    );
     if !visit.confirms(&state)? {
         return Ok(());
     }

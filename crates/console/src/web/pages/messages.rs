@@ -194,6 +194,12 @@ fn show(visit: &Visit<'_>, page: &mut Page, search: &Search<'_>, found: &Found, 
             .map(|it| format!("(first partition {it}, where Kafka's partitioner puts this key)").into()),
     );
     page.text(progress);
+    if let Some((count, why)) = &found.undecoded {
+        page.note(
+            Tone::Warn,
+            format!("{} could not be decoded, and may be missed: {why}", counted(*count, "record")),
+        );
+    }
     if let Some((hit, why)) = found.hits.iter().find_map(|hit| Some((hit, hit.problem.as_ref()?))) {
         page.note(
             Tone::Warn,
@@ -228,7 +234,7 @@ pub(super) async fn one(
     visit.head(page, "Topics", Some(topic), format!("Offset {asked} of {topic}-{partition}"));
     page.trail.push(visit.link(&["topics", topic, "messages"]).named("Messages"));
     let held = visit.record(place).await?;
-    let record = held.0.get();
+    let record = held.record.get();
     let (at, offset, is_exact) =
         (record.topic_partition(), record.offset(), input::number(asked) == Some(record.offset()));
     if visit.input.is_set("download") {
@@ -238,7 +244,7 @@ pub(super) async fn one(
             .ok_or_else(|| Stop::not_found("This record is gone."))?;
         return Err(Stop::Download(
             file,
-            held.into_bytes(if part == "key" { Part::Key } else { Part::Value }),
+            held.into_download(visit, if part == "key" { Part::Key } else { Part::Value })?,
         ));
     }
     page.title = format!("Offset {offset} of {at}");

@@ -16,7 +16,7 @@ fn in_trouble(survey: &Survey) -> &[GroupRow] {
 pub(in crate::web) fn verdict(survey: &Survey) -> (Tone, String) {
     let (tone, words) = match survey.risks.first_key_value() {
         Some((risk, count)) => (tone_of(*risk), format!("Data is at risk: {}.", risk.words(*count))),
-        None if survey.missing.0.is_empty() => (Tone::Good, "No data is at risk.".to_owned()),
+        None if survey.is_whole => (Tone::Good, "No data is at risk.".to_owned()),
         None => (Tone::Plain, "No data is at risk, as far as can be seen.".to_owned()),
     };
     match in_trouble(survey).len() {

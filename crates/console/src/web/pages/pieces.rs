@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use axum::http::StatusCode;
 use bytes::Bytes;
 use klamm_client::admin::TopicDescription;
 use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
@@ -61,21 +62,32 @@ pub(super) fn say_missing(page: &mut Page, missing: &Missing) {
 }
 
 /// A record, with its place among those who may hold one.
-pub(super) struct Held(pub(super) OwnedRecord, Option<OwnedSemaphorePermit>);
+pub(super) struct Held {
+    pub(super) record: OwnedRecord,
+    _place: Option<OwnedSemaphorePermit>,
+}
 
 impl Held {
-    pub(super) fn into_bytes(self, part: Part) -> Bytes {
+    /// It takes another kind of place, which a slow browser may keep for minutes.
+    pub(super) fn into_download(self, visit: &Visit<'_>, part: Part) -> Result<Bytes, Stop> {
         struct Owner {
             record: OwnedRecord,
             part: Part,
-            _place: Option<OwnedSemaphorePermit>,
+            _place: OwnedSemaphorePermit,
         }
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
                 self.part.of(&self.record.get()).unwrap_or_default()
             }
         }
-        Bytes::from_owner(Owner { record: self.0, part, _place: self.1 })
+        let busy = |_| {
+            Stop::Failure(StatusCode::SERVICE_UNAVAILABLE, "Too many downloads are under way.".to_owned())
+        };
+        Ok(Bytes::from_owner(Owner {
+            record: self.record,
+            part,
+            _place: visit.cluster.downloads.clone().try_acquire_owned().map_err(busy)?,
+        }))
     }
 }
 
@@ -198,7 +210,7 @@ impl Visit<'_> {
             .0
             .into_values()
             .next()
-            .map_or(Ok(bounds), |why| Err(Stop::Failure(axum::http::StatusCode::SERVICE_UNAVAILABLE, why)))
+            .map_or(Ok(bounds), |why| Err(Stop::Failure(StatusCode::SERVICE_UNAVAILABLE, why)))
     }
 
     /// The first at an offset or behind it, as a consumer would get it.
@@ -220,7 +232,7 @@ impl Visit<'_> {
                 .await?
                 .one()?;
             if let Some(record) = fetched.next().transpose()?.iter().flatten().next() {
-                return Ok(Held(record.detach(), place));
+                return Ok(Held { record: record.detach(), _place: place });
             }
             offset = fetched.next_offset();
         }

@@ -93,7 +93,7 @@ async fn encoded(
 pub(super) async fn again(visit: &Visit<'_>, page: &mut Page, place @ [name, ..]: [&str; 3]) -> Shown {
     visit.head(page, "Topics", Some(name), "Send this record again?");
     let held = visit.record(place).await?;
-    let (record, topic) = (held.0.get(), visit.input.text("topic").unwrap_or(name));
+    let (record, topic) = (held.record.get(), visit.input.text("topic").unwrap_or(name));
     let state = digest(&(record.offset(), record.timestamp()));
     page.note(Tone::Warn, "A copy with the same key, value and headers is written at the end, with a new time. Every group that reads the topic gets it.");
     page.form(

@@ -85,6 +85,9 @@ pub(super) async fn add_partitions(visit: &Visit<'_>, page: &mut Page, name: &st
 }
 
 async fn name_readers(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
+    if name.starts_with('_') && name.contains("schemas") {
+        page.note(Tone::Bad, "A schema registry keeps its schemas here. Without them no record that names one can be decoded, and their ids are given out again.");
+    }
     if let Some(row) = visit.survey().await?.topic(name).filter(|it| !it.lags.is_empty()) {
         page.table(visit.paged(
             "groups",
