@@ -55,7 +55,6 @@ pub struct Planned {
 /// The registry of a broker that runs.
 pub struct Started {
     /// `None` where it is off.
-    #[allow(dead_code, reason = "for clients within the process")]
     pub registry: Option<Registry>,
     /// For the banner: where it answers, or why it does not.
     pub line: String,
