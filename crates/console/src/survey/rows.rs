@@ -153,7 +153,10 @@ impl Survey {
             topics,
             groups,
             brokers: facts.brokers,
-            risks, is_whole: is_watched && missing.0.is_empty(), missing })
+            risks,
+            is_whole: is_watched && missing.0.is_empty(),
+            missing,
+        })
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<&TopicRow> {

@@ -120,9 +120,11 @@ impl State {
         Ok(Decision { records, answer: changes.into() })
     }
 
-    pub fn is_importing(&self, scope: &str) -> bool { self.mode(scope) == IMPORT }
+    pub fn is_importing(&self, scope: &str) -> bool {
+        self.mode(scope) == IMPORT
+    }
 
-pub fn delete_mode(&self, scope: &str) -> Result<Decision> {
+    pub fn delete_mode(&self, scope: &str) -> Result<Decision> {
         let mode = self.own_mode(scope).map_err(|why| Code::UnknownSubject.because(why))?;
         Ok(Decision {
             records: self.tombstones(&Key::Mode(scope.to_owned())),
