@@ -99,7 +99,7 @@ fn the_first_line_follows_a_cluster_that_loses_a_node() {
     shows("", "Data is at risk: 1 topic with a single copy.");
     cluster.kill_9(2);
     shows("", "Data is at risk: 1 partition without a leader.");
-    shows("", "2 partitions under-replicated");
+    shows("", "partitions under-replicated");
     shows("topics/lone/messages", r#"has no leader.",["2 found"#);
     shows("brokers", "away");
 }

@@ -30,7 +30,8 @@ pub enum ScramChange {
 impl Admin {
     /// All users, with the iterations of each of their credentials.
     pub async fn list_users(&self) -> Result<BTreeMap<String, BTreeMap<ScramMechanism, i32>>, Error> {
-        self.one(Route::Any, DescribeUserScramCredentialsRequest { users: None }, |answer| {
+        // Null means all too, but Kafka 4.4 fails over it where it should refuse, and never answers.
+        self.one(Route::Any, DescribeUserScramCredentialsRequest { users: Some(Vec::new()) }, |answer| {
             let users = answer.results.iter().map(|it| {
                 (
                     it.user.to_string(),

@@ -17,6 +17,7 @@ pub(crate) use self::commit_log::OFFSETS_TOPIC;
 use self::commit_log::{CommitLog, Commits};
 use crate::lag::cluster::{ClusterLag, Placement};
 use crate::lag::pair::{Owner, Probe, Status};
+use crate::words::counted;
 
 /// What changes seldom is asked for in one round of so many.
 const FULL_ROUND_EVERY: u64 = 6;
@@ -178,7 +179,7 @@ impl Monitor {
             .flat_map(|topic| topic.topic_partitions().zip(&topic.partitions))
             .partition(|(_, it)| it.leader.is_some());
         self.missing.extend(leaderless.first().map(|(at, _)| {
-            ("ends", format!("{} partitions have no leader, such as {at}", leaderless.len()))
+            ("ends", format!("{} without a leader, such as {at}", counted(leaderless.len(), "partition")))
         }));
         let starts = self.note_each(
             "starts",
