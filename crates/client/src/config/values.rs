@@ -83,11 +83,15 @@ impl Values {
         Ok(this)
     }
 
-    /// What another client takes over: how to reach the cluster and to log in.
+    /// What another client takes over: how to reach the cluster and to log in, under Java's names.
     pub(crate) fn common(&self) -> Properties {
         let common = definitions().filter(|(role, _)| *role == Role::Any);
         Properties {
-            entries: common.filter_map(|(_, definition)| self.given.get(definition.0).cloned()).collect(),
+            entries: common
+                .filter_map(|(_, (key, ..))| {
+                    Some(Entry { key: (*key).to_owned(), ..self.given.get(key)?.clone() })
+                })
+                .collect(),
         }
     }
 
