@@ -144,7 +144,7 @@ def stuck_group():
     member = spawn(f"kcat -q -b $KLAMM_BOOTSTRAP_SERVER -X enable.auto.offset.store=false -G '{MARKUP}' orders > read")
     waits_for("", "rdkafka at")
     go("Klamm")
-    sees("1 group in trouble")
+    soon(lambda: "1 group in trouble" in text() or browser.refresh())
     go("Cluster local", MARKUP, "See the record that it stands at")
     sees("Offset 41 of orders-0")
     go("Skip it")

@@ -101,9 +101,9 @@ DELETE /mode                                        none  40301 40301 40301 4030
 DELETE /subjects/t-value/versions/1                 none  40301 40301 40301 ok    40301 40406
 DELETE /subjects/t-value?permanent                  none  40301 40301 40301 1     40301 40401
 END
-  says IMPORT curl -su root:root -X PUT $R/mode/t -d '{"mode":"IMPORT"}'
-  says 'on the cluster' curl -su writer:writer $R/subjects/t/versions -d "${int%?},\"id\":99}"
-  says '"id":99' curl -su root:root $R/subjects/t/versions -d "${int%?},\"id\":99}"
+  says '"mode":"IMPORT"' curl -su root:root -X PUT $R/mode/:.moved:t -d '{"mode":"IMPORT"}'
+  says 'on the cluster' curl -su writer:writer $R/subjects/:.moved:t/versions -d "${int%?},\"id\":99}"
+  says '"id":99' curl -su root:root $R/subjects/:.moved:t/versions -d "${int%?},\"id\":99}"
   klamm acl add --deny reader --operation all --topic t
   soon says 40301 curl -su reader:reader $R/subjects/t-key/versions
 }
