@@ -1,6 +1,6 @@
 //! Logs in to one cluster as whoever asks.
 //!
-//! **Invariants:** no part of a configured login is left in a visitor's; an address tries one password at a time, and
+//! **Invariants:** no part of a configured SASL login is left in a visitor's; an address tries one password at a time, and
 //! waits out the broker's pause for a wrong one even if it hangs up.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use klamm_client::{Admin, Bootstrap, Error, Properties};
 
 use crate::credential::{Credential, Seal};
 
-/// Then the login is made anew: a password that was changed counts for so long at most.
+/// Then the login is made anew: an old password counts for so long at most.
 const REMEMBERED: Duration = Duration::from_secs(60);
 /// Each has a connection or a few.
 const VISITORS_MAX: usize = 256;

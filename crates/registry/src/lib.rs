@@ -17,5 +17,7 @@ mod recent;
 
 #[doc(hidden)]
 pub use crate::http::Rehearsal;
+pub use crate::names::topic_of;
 pub use crate::registry::{NotReady, Registry, Settings};
 pub use crate::remote::{Decoded, Remote, RemoteError};
+pub use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};

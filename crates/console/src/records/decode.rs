@@ -6,7 +6,7 @@ use bytes::Bytes;
 use klamm_client::ConsumedRecord;
 use klamm_protocol::messages::{group_records as group, transaction_records as transaction};
 use klamm_protocol::wire::{Message, decode_data, decode_versioned};
-use klamm_registry::Remote;
+use klamm_registry::{KEY_SCHEMA_ID_HEADER, Remote, VALUE_SCHEMA_ID_HEADER};
 
 use crate::words::{beginning, size};
 
@@ -42,7 +42,7 @@ impl Part {
         registry: Option<&Remote>,
     ) -> Option<Decoded<'a>> {
         let (plain, is_key) = (Decoded::plain(self.of(record)?), self == Self::Key);
-        let header = record.header(if is_key { "__key_schema_id" } else { "__value_schema_id" });
+        let header = record.header(if is_key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER });
         let found = match (internal(record, self), registry) {
             (Some(text), _) => Some(Ok((text, "Kafka's own format".to_owned()))),
             _ if header.is_none() && !matches!(plain.bytes, [0 | 1, ..]) => None,

@@ -1,5 +1,5 @@
 //! A whole cluster as one visitor may see it, for lists and the overview. It is asked for with their own rights, and kept a
-//! while so that no page costs more with ten thousand topics than with ten.
+//! while so that only the first page pays for ten thousand topics.
 
 pub(crate) mod kept;
 pub(crate) mod risk;

@@ -1,7 +1,7 @@
 //! From a request under `/c/` to a visit, and from its outcome to an answer.
 //!
 //! **Invariants:** no page runs before the cluster has let its visitor in; no POST counts that is not of this origin and has
-//! no token of this browser's; each change, and each that is refused, is in the audit log.
+//! no token of this browser's; each change, and each that the cluster denies, is in the audit log.
 
 use std::net::IpAddr;
 
@@ -135,7 +135,7 @@ impl Entrance<'_> {
         let _place = cluster.requests.try_acquire().map_err(|_| {
             Stop::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "Too many requests wait for this cluster.".to_owned(),
+                "Too many requests wait for this cluster; try again in a moment.".to_owned(),
             )
         })?;
         self.user = self.session.as_ref().map(|_| visitor.name.clone());

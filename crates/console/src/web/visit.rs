@@ -41,7 +41,7 @@ pub(super) struct Visit<'a> {
 pub(super) enum Stop {
     Mistake(Mistake),
     Failure(StatusCode, String),
-    /// Where to go on, and what was changed.
+    /// Where to go on, and the change in words.
     Done(Link, String),
     /// With the name of the file.
     Download(String, Bytes),

@@ -81,7 +81,10 @@ impl Held {
             }
         }
         let busy = |_| {
-            Stop::Failure(StatusCode::SERVICE_UNAVAILABLE, "Too many downloads are under way.".to_owned())
+            Stop::Failure(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "Too many downloads are under way; try again when one has ended.".to_owned(),
+            )
         };
         Ok(Bytes::from_owner(Owner {
             record: self.record,

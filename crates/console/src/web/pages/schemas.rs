@@ -4,7 +4,7 @@
 //! only where neither it nor the cluster knows of rights.
 
 use axum::http::StatusCode;
-use klamm_registry::Remote;
+use klamm_registry::{Remote, topic_of};
 use serde_json::{Value, json};
 
 use super::pieces::joined;
@@ -31,11 +31,6 @@ fn is_cut(visit: &Visit<'_>) -> bool {
 
 fn may_change(visit: &Visit<'_>) -> bool {
     !is_cut(visit) && login(visit) != Some(RegistryLogin::Configured)
-}
-
-fn topic_of(subject: &str) -> &str {
-    let name = subject.strip_prefix(":.").and_then(|it| it.split_once(':')).map_or(subject, |it| it.1);
-    name.strip_suffix("-value").or(name.strip_suffix("-key")).unwrap_or(name)
 }
 
 struct Subject<'a> {
