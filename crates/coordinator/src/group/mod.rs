@@ -16,21 +16,28 @@ pub mod consumer;
 pub mod offsets;
 pub mod questions;
 pub mod record;
+mod refusal;
 pub mod settings;
+pub mod share;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::mem::discriminant;
 use std::sync::Arc;
 
 use klamm_cluster::image::MetadataDelta;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::ProducerId;
+use klamm_protocol::ids::{ProducerId, TopicId};
+use klamm_protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+};
 use klamm_protocol::messages::consumer_group_describe;
 use klamm_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
 use klamm_protocol::messages::delete_groups::DeletableGroupResult;
+use klamm_protocol::messages::delete_share_group_offsets::{
+    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
+};
 use klamm_protocol::messages::describe_groups;
 use klamm_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
@@ -39,16 +46,22 @@ use klamm_protocol::messages::list_groups::ListedGroup;
 use klamm_protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
 use klamm_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use klamm_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
+use klamm_protocol::messages::share_group_describe;
+use klamm_protocol::messages::share_group_heartbeat::{
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+};
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use klamm_protocol::wire::WireStr;
 
 use crate::contract::{At, Coordinator, Ctx, Outcome, ReplyKey};
+use assignor::Assignment;
 use classic::{ClassicGroup, ClassicTimer};
 use consumer::{ConsumerGroup, ConsumerTimer, Topics};
 use offsets::Offsets;
-use record::GroupRecord;
+use record::{GroupRecord, Subject};
 use settings::GroupSettings;
+use share::{Admin, ShareGroup, ShareStateOutcome, ShareTimer, Ticket};
 
 /// What a group coordinator sees of the world.
 pub type GroupCtx<'a> = Ctx<'a, GroupSettings>;
@@ -150,6 +163,23 @@ pub enum GroupCommand {
     },
     /// One group of ConsumerGroupDescribe.
     ConsumerGroupDescribe(WireStr),
+    /// ShareGroupHeartbeat; the answer to who joins may take a second.
+    ShareGroupHeartbeat {
+        /// As it came.
+        request: ShareGroupHeartbeatRequest,
+        /// Who sent it.
+        client: Client,
+    },
+    /// One group of ShareGroupDescribe.
+    ShareGroupDescribe(WireStr),
+    /// The partitions for which a share group has state; none if there is no such group.
+    ShareGroupPartitions(WireStr),
+    /// AlterShareGroupOffsets; answered once the state has changed.
+    AlterShareGroupOffsets(AlterShareGroupOffsetsRequest),
+    /// DeleteShareGroupOffsets; answered once the state is gone.
+    DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest),
+    /// What came of an effect.
+    ShareStateChanged(ShareStateOutcome),
     /// ListGroups.
     ListGroups {
         /// Only those in one of these states; all if empty. In lower case.
@@ -186,10 +216,48 @@ pub enum GroupReply {
     DescribeGroup(describe_groups::DescribedGroup),
     /// To [`GroupCommand::ConsumerGroupDescribe`].
     ConsumerGroupDescribe(consumer_group_describe::DescribedGroup),
+    /// To [`GroupCommand::ShareGroupHeartbeat`].
+    ShareGroupHeartbeat(ShareGroupHeartbeatResponse),
+    /// To [`GroupCommand::ShareGroupDescribe`].
+    ShareGroupDescribe(share_group_describe::DescribedGroup),
+    /// To [`GroupCommand::ShareGroupPartitions`].
+    ShareGroupPartitions(Assignment),
+    /// To [`GroupCommand::AlterShareGroupOffsets`].
+    AlterShareGroupOffsets(AlterShareGroupOffsetsResponse),
+    /// To [`GroupCommand::DeleteShareGroupOffsets`].
+    DeleteShareGroupOffsets(DeleteShareGroupOffsetsResponse),
+    /// To [`GroupCommand::ShareStateChanged`].
+    ShareStateChanged,
     /// To [`GroupCommand::ListGroups`].
     ListGroups(Vec<ListedGroup>),
     /// To [`GroupCommand::DeleteGroup`].
     DeleteGroup(DeletableGroupResult),
+}
+
+/// What a group coordinator wants done in `__share_group_state`. Who does it tells what came of it, by
+/// [`GroupCommand::ShareStateChanged`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupEffect {
+    /// InitializeShareGroupState.
+    InitializeShareState {
+        /// Whose state.
+        group_id: Arc<str>,
+        /// For the outcome.
+        ticket: Ticket,
+        /// Higher than that of the group's last initialization.
+        state_epoch: i32,
+        /// By partition; -1 leaves it to `share.auto.offset.reset`.
+        start_offsets: BTreeMap<(TopicId, i32), i64>,
+    },
+    /// DeleteShareGroupState.
+    DeleteShareState {
+        /// Whose state.
+        group_id: Arc<str>,
+        /// For the outcome.
+        ticket: Ticket,
+        /// Some may have none.
+        partitions: BTreeSet<(TopicId, i32)>,
+    },
 }
 
 /// A timer of a group coordinator.
@@ -201,6 +269,8 @@ pub enum GroupTimer {
     Classic(Arc<str>, ClassicTimer),
     /// Of a consumer group.
     Consumer(Arc<str>, ConsumerTimer),
+    /// Of a share group.
+    Share(Arc<str>, ShareTimer),
 }
 
 /// A group by its kind.
@@ -210,8 +280,8 @@ pub enum Group {
     Classic(Box<ClassicGroup>),
     /// The coordinator assigns (KIP-848).
     Consumer(Box<ConsumerGroup>),
-    /// A share group (KIP-932): only its id is known here.
-    Share,
+    /// Its members share partitions (KIP-932).
+    Share(Box<ShareGroup>),
     /// A streams group (KIP-1071): only its id is known here.
     Streams,
 }
@@ -222,6 +292,7 @@ pub struct GroupCoordinator {
     groups: BTreeMap<Arc<str>, Group>,
     offsets: Offsets,
     topics: Topics,
+    share_work: BTreeMap<Arc<str>, share::Work>,
 }
 
 impl Coordinator for GroupCoordinator {
@@ -229,7 +300,7 @@ impl Coordinator for GroupCoordinator {
     type Reply = GroupReply;
     type Record = GroupRecord;
     type Timer = GroupTimer;
-    type Effect = Infallible;
+    type Effect = GroupEffect;
     type Settings = GroupSettings;
 
     const OUTLIVES_REFUSALS: bool = true;
@@ -273,6 +344,28 @@ impl Coordinator for GroupCoordinator {
             GroupCommand::ConsumerGroupDescribe(group_id) => {
                 out.reply(key, GroupReply::ConsumerGroupDescribe(self.describe_consumer(cx, &group_id)));
             }
+            GroupCommand::ShareGroupHeartbeat { request, client } => {
+                self.share_group_heartbeat(cx, key, &request, &client, out);
+            }
+            GroupCommand::ShareGroupDescribe(id) => {
+                out.reply(key, GroupReply::ShareGroupDescribe(self.describe_share(cx, &id)));
+            }
+            GroupCommand::ShareGroupPartitions(id) => {
+                out.reply(key, GroupReply::ShareGroupPartitions(self.share_partitions(cx, &id)));
+            }
+            GroupCommand::AlterShareGroupOffsets(request) => {
+                self.administer_share(cx, key, Admin::Alter(request), out);
+            }
+            GroupCommand::DeleteShareGroupOffsets(request) => {
+                self.administer_share(cx, key, Admin::DeleteOffsets(request), out);
+            }
+            GroupCommand::ShareStateChanged(outcome) => {
+                self.share_state_changed(cx, outcome, out);
+                out.reply(key, GroupReply::ShareStateChanged);
+            }
+            GroupCommand::DeleteGroup(id) if matches!(self.groups.get(&*id), Some(Group::Share(_))) => {
+                self.administer_share(cx, key, Admin::DeleteGroup(id), out);
+            }
             GroupCommand::ListGroups { states, types } => {
                 out.reply(key, GroupReply::ListGroups(self.list(&states, &types)));
             }
@@ -292,12 +385,14 @@ impl Coordinator for GroupCoordinator {
             }
             GroupTimer::Classic(group, timer) => self.expire_classic(cx, &group, timer, out),
             GroupTimer::Consumer(group, timer) => self.expire_consumer(cx, &group, timer, out),
+            GroupTimer::Share(group, timer) => self.expire_share(cx, &group, timer, out),
         }
     }
 
     fn follow_image(&mut self, cx: &GroupCtx<'_>, delta: &MetadataDelta, out: &mut GroupOutcome) {
         self.delete_offsets_of(delta.topics_deleted.values(), out);
         self.follow_topics(cx, delta, out);
+        self.forget_share_topics(cx, delta, out);
     }
 
     fn loaded(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
@@ -308,44 +403,40 @@ impl Coordinator for GroupCoordinator {
             match self.groups.get_mut(&id) {
                 Some(Group::Classic(group)) => group.loaded(cx, &id, out),
                 Some(Group::Consumer(group)) => group.loaded(cx, &id, out),
-                Some(Group::Share | Group::Streams) | None => {}
+                Some(Group::Share(group)) => group.loaded(cx, &id, out),
+                Some(Group::Streams) | None => {}
             }
         }
     }
 
     fn refused(&mut self, cx: &GroupCtx<'_>, records: &[GroupRecord], out: &mut GroupOutcome) {
-        let mut consumer_groups = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
         for record in records {
             match record {
-                // Offsets have nothing beside their records, and what was to be deleted stays.
-                GroupRecord::OffsetCommit(..)
-                | GroupRecord::GroupMetadata(_, None)
-                | GroupRecord::ShareGroupMetadata(..)
-                | GroupRecord::StreamsGroupMetadata(..) => {}
                 GroupRecord::GroupMetadata(key, Some(_)) => self.refused_classic(cx, &key.group, out),
-                of_consumer_group => {
-                    if let Some(id) = consumer::group_of(of_consumer_group) {
-                        consumer_groups.entry(id).or_default().extend(consumer::member_of(of_consumer_group));
-                    }
-                }
+                _ => by_group.entry(record.subject()).or_default().push(record),
             }
         }
-        for (id, members) in consumer_groups {
-            self.refused_consumer(cx, id, members, out);
+        for ((subject, id), records) in by_group {
+            match subject {
+                // Offsets have nothing beside their records, and what was to be deleted stays.
+                Subject::Offset | Subject::Classic | Subject::Streams => {}
+                Subject::Consumer => {
+                    let members: BTreeSet<_> = records.into_iter().filter_map(consumer::member_of).collect();
+                    self.refused_consumer(cx, id, members, out);
+                }
+                Subject::Share => self.refused_share(cx, id, &records, out),
+            }
         }
     }
 
     fn apply(&mut self, at: At, record: &GroupRecord) {
-        match record {
-            GroupRecord::OffsetCommit(key, value) => self.apply_offset_commit(at, key, value.as_ref()),
-            GroupRecord::GroupMetadata(key, value) => self.apply_classic(&key.group, value.as_ref()),
-            GroupRecord::ShareGroupMetadata(key, value) => {
-                self.apply_unserved(&key.group_id, value.is_some(), Group::Share);
-            }
-            GroupRecord::StreamsGroupMetadata(key, value) => {
-                self.apply_unserved(&key.group_id, value.is_some(), Group::Streams);
-            }
-            of_consumer_group => self.apply_consumer(of_consumer_group),
+        match (record, record.subject()) {
+            (GroupRecord::OffsetCommit(key, value), _) => self.apply_offset_commit(at, key, value.as_ref()),
+            (GroupRecord::GroupMetadata(key, value), _) => self.apply_classic(&key.group, value.as_ref()),
+            (_, (Subject::Share, id)) => self.apply_share(id, record),
+            (_, (Subject::Streams, id)) => self.apply_unserved(id, !record.is_tombstone(), Group::Streams),
+            _ => self.apply_consumer(record),
         }
     }
 
@@ -359,7 +450,8 @@ impl Group {
         match self {
             Self::Classic(group) => group.is_empty(),
             Self::Consumer(group) => group.is_empty(),
-            Self::Share | Self::Streams => false,
+            Self::Share(group) => group.is_empty(),
+            Self::Streams => false,
         }
     }
 
@@ -367,7 +459,7 @@ impl Group {
         match self {
             Self::Classic(group) => group.is_subscribed_to(topic),
             Self::Consumer(group) => group.is_subscribed_to(topic),
-            Self::Share | Self::Streams => false,
+            Self::Share(_) | Self::Streams => false,
         }
     }
 }
@@ -397,8 +489,9 @@ impl GroupCoordinator {
                 let (group_type, protocol_type, state) = match group {
                     Group::Classic(group) => ("classic", group.protocol_type(), group.state_name()),
                     Group::Consumer(group) => ("consumer", "consumer", group.state_name()),
-                    // Their members are not known.
-                    Group::Share | Group::Streams => return None,
+                    Group::Share(group) => ("share", "share", group.state_name()),
+                    // Its members are not known.
+                    Group::Streams => return None,
                 };
                 (is_wanted(states, state) && is_wanted(types, group_type)).then(|| ListedGroup {
                     group_id: WireStr::from(id.to_string()),
@@ -413,7 +506,7 @@ impl GroupCoordinator {
     /// Deletes a group without members, and its offsets.
     fn delete(&mut self, id: &str, out: &mut GroupOutcome) -> DeletableGroupResult {
         let result = match self.groups.get(id) {
-            None | Some(Group::Share | Group::Streams) => Err(ErrorCode::GroupIdNotFound),
+            None | Some(Group::Share(_) | Group::Streams) => Err(ErrorCode::GroupIdNotFound),
             Some(Group::Classic(group)) => group.validate_delete(),
             Some(Group::Consumer(group)) => group.validate_delete(),
         };
@@ -442,10 +535,10 @@ mod tests {
     #[test]
     fn a_late_tombstone_of_another_kind_takes_no_group() {
         let mut machine = GroupCoordinator::default();
-        machine.apply_unserved("g", true, Group::Share);
+        machine.apply_unserved("g", true, Group::Share(Box::default()));
         machine.apply_unserved("g", false, Group::Streams);
         assert!(machine.groups.contains_key("g"));
-        machine.apply_unserved("g", false, Group::Share);
+        machine.apply_unserved("g", false, Group::Share(Box::default()));
         assert!(machine.groups.is_empty());
     }
 }

@@ -1,11 +1,17 @@
 //! What a group coordinator can be asked, each with the type of its answer: the [`GroupCommand`] of that name.
 
 use klamm_cluster::question::questions;
+use klamm_protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+};
 use klamm_protocol::messages::consumer_group_describe;
 use klamm_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
 use klamm_protocol::messages::delete_groups::DeletableGroupResult;
+use klamm_protocol::messages::delete_share_group_offsets::{
+    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
+};
 use klamm_protocol::messages::describe_groups;
 use klamm_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
@@ -14,10 +20,16 @@ use klamm_protocol::messages::list_groups::ListedGroup;
 use klamm_protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
 use klamm_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use klamm_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
+use klamm_protocol::messages::share_group_describe;
+use klamm_protocol::messages::share_group_heartbeat::{
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+};
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use klamm_protocol::wire::WireStr;
 
+use super::assignor::Assignment;
+use super::share::ShareStateOutcome;
 use super::{Client, GroupCommand, GroupCoordinator, GroupReply};
 use crate::contract;
 
@@ -82,6 +94,36 @@ questions! {
     consumer_group_describe(group_id: WireStr) -> consumer_group_describe::DescribedGroup {
         GroupCommand::ConsumerGroupDescribe(group_id);
         GroupReply::ConsumerGroupDescribe(group) => group
+    }
+    /// ShareGroupHeartbeat; the answer to who joins may take a second.
+    share_group_heartbeat(request: ShareGroupHeartbeatRequest, client: Client) -> ShareGroupHeartbeatResponse {
+        GroupCommand::ShareGroupHeartbeat { request, client };
+        GroupReply::ShareGroupHeartbeat(answer) => answer
+    }
+    /// One group of ShareGroupDescribe.
+    share_group_describe(group_id: WireStr) -> share_group_describe::DescribedGroup {
+        GroupCommand::ShareGroupDescribe(group_id);
+        GroupReply::ShareGroupDescribe(answer) => answer
+    }
+    /// The partitions for which a share group has state; none if there is no such group.
+    share_group_partitions(group_id: WireStr) -> Assignment {
+        GroupCommand::ShareGroupPartitions(group_id);
+        GroupReply::ShareGroupPartitions(answer) => answer
+    }
+    /// AlterShareGroupOffsets; answered once the state has changed.
+    alter_share_group_offsets(request: AlterShareGroupOffsetsRequest) -> AlterShareGroupOffsetsResponse {
+        GroupCommand::AlterShareGroupOffsets(request);
+        GroupReply::AlterShareGroupOffsets(answer) => answer
+    }
+    /// DeleteShareGroupOffsets; answered once the state is gone.
+    delete_share_group_offsets(request: DeleteShareGroupOffsetsRequest) -> DeleteShareGroupOffsetsResponse {
+        GroupCommand::DeleteShareGroupOffsets(request);
+        GroupReply::DeleteShareGroupOffsets(answer) => answer
+    }
+    /// What came of an effect.
+    share_state_changed(outcome: ShareStateOutcome) -> () {
+        GroupCommand::ShareStateChanged(outcome);
+        GroupReply::ShareStateChanged => ()
     }
     /// ListGroups.
     list_groups(states: Vec<String>, types: Vec<String>) -> Vec<ListedGroup> {

@@ -1,7 +1,7 @@
 //! The records of `__consumer_offsets`, as Kafka 4.3 writes and reads them.
 //!
 //! A key's version is the kind of record. Kinds 0 and 1 are both an offset commit (0 is what Kafka
-//! 0.8 wrote). Of share and streams groups only the group's own record is told apart: its id is
+//! 0.8 wrote). Of streams groups only the group's own record is told apart: its id is
 //! taken. All others of theirs stay in the log and say nothing here.
 
 use bytes::{Buf, Bytes};
@@ -14,9 +14,15 @@ use klamm_protocol::messages::group_records::{
     ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue, GroupMetadataKey,
     GroupMetadataValue, OffsetCommitKey, OffsetCommitValue,
 };
-use klamm_protocol::messages::share_group_records::{ShareGroupMetadataKey, ShareGroupMetadataValue};
+use klamm_protocol::messages::share_group_records::{
+    ShareGroupCurrentMemberAssignmentKey, ShareGroupCurrentMemberAssignmentValue,
+    ShareGroupMemberMetadataKey, ShareGroupMemberMetadataValue, ShareGroupMetadataKey,
+    ShareGroupMetadataValue, ShareGroupStatePartitionMetadataKey, ShareGroupStatePartitionMetadataValue,
+    ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMemberValue,
+    ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue,
+};
 use klamm_protocol::messages::streams_group_records::{StreamsGroupMetadataKey, StreamsGroupMetadataValue};
-use klamm_protocol::wire::{self, DecodeError, EncodeError, Message};
+use klamm_protocol::wire::{self, DecodeError, EncodeError, Message, WireStr};
 
 use crate::record::{Codec, RecordError};
 
@@ -37,6 +43,14 @@ macro_rules! group_records {
                 Self::$variant(key, value)
             }
         })*
+
+        impl GroupRecord {
+            pub(super) fn is_tombstone(&self) -> bool {
+                match self {
+                    $(Self::$variant(_, value) => value.is_none(),)*
+                }
+            }
+        }
 
         impl Codec for GroupRecord {
             fn decode(key: Option<Bytes>, value: Option<Bytes>) -> Result<Option<Self>, RecordError> {
@@ -102,10 +116,69 @@ group_records! {
     ConsumerGroupRegularExpression(
         ConsumerGroupRegularExpressionKey, ConsumerGroupRegularExpressionValue, newest
     ),
-    /// A share group; this version does not serve them.
+    /// A share group (KIP-932): its epoch.
     ShareGroupMetadata(ShareGroupMetadataKey, ShareGroupMetadataValue, newest),
+    /// A member of a share group.
+    ShareGroupMemberMetadata(
+        ShareGroupMemberMetadataKey, ShareGroupMemberMetadataValue, newest
+    ),
+    /// The epoch of a share group's target assignment.
+    ShareGroupTargetAssignmentMetadata(
+        ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue, newest
+    ),
+    /// What one member of a share group shall have.
+    ShareGroupTargetAssignmentMember(
+        ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMemberValue, newest
+    ),
+    /// What one member of a share group has.
+    ShareGroupCurrentMemberAssignment(
+        ShareGroupCurrentMemberAssignmentKey, ShareGroupCurrentMemberAssignmentValue, newest
+    ),
+    /// The partitions for which a share group has state.
+    ShareGroupStatePartitionMetadata(
+        ShareGroupStatePartitionMetadataKey, ShareGroupStatePartitionMetadataValue, newest
+    ),
     /// A streams group; this version does not serve them.
     StreamsGroupMetadata(StreamsGroupMetadataKey, StreamsGroupMetadataValue, newest),
+}
+
+/// What a record is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Offset,
+    Classic,
+    Consumer,
+    Share,
+    Streams,
+}
+
+impl GroupRecord {
+    /// What it is about, and the id of the group.
+    pub(super) fn subject(&self) -> (Subject, &str) {
+        match self {
+            Self::OffsetCommit(key, _) => (Subject::Offset, &key.group),
+            Self::GroupMetadata(key, _) => (Subject::Classic, &key.group),
+            Self::ConsumerGroupMetadata(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ConsumerGroupPartitionMetadata(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ConsumerGroupMemberMetadata(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ConsumerGroupTargetAssignmentMetadata(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ConsumerGroupTargetAssignmentMember(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ConsumerGroupCurrentMemberAssignment(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ConsumerGroupRegularExpression(key, _) => (Subject::Consumer, &key.group_id),
+            Self::ShareGroupMetadata(key, _) => (Subject::Share, &key.group_id),
+            Self::ShareGroupMemberMetadata(key, _) => (Subject::Share, &key.group_id),
+            Self::ShareGroupTargetAssignmentMetadata(key, _) => (Subject::Share, &key.group_id),
+            Self::ShareGroupTargetAssignmentMember(key, _) => (Subject::Share, &key.group_id),
+            Self::ShareGroupCurrentMemberAssignment(key, _) => (Subject::Share, &key.group_id),
+            Self::ShareGroupStatePartitionMetadata(key, _) => (Subject::Share, &key.group_id),
+            Self::StreamsGroupMetadata(key, _) => (Subject::Streams, &key.group_id),
+        }
+    }
+}
+
+/// Copies: what a record holds is its own.
+pub(super) fn wire(text: &str) -> WireStr {
+    WireStr::from(text.to_owned())
 }
 
 fn decode_value<M: Message>(bytes: Bytes) -> Result<M, DecodeError> {
@@ -128,8 +201,6 @@ fn group_metadata_version(_: &GroupMetadataValue) -> i16 {
 
 #[cfg(test)]
 mod tests {
-    use klamm_protocol::wire::WireStr;
-
     use super::*;
 
     fn commit(expire_timestamp: i64) -> GroupRecord {

@@ -1,7 +1,11 @@
 //! What the broker's configuration says about groups.
 
-use klamm_cluster::config::{ConfigLayers, ConfigValue};
+use std::sync::Arc;
 
+use klamm_cluster::config::{ConfigLayers, ConfigValue, group_number};
+use klamm_cluster::image::{ConfigResource, ConfigResourceType};
+
+use super::GroupCtx;
 use super::assignor::Assignor;
 
 /// The values of one moment; durations in milliseconds.
@@ -25,6 +29,8 @@ pub struct GroupSettings {
     pub serves_consumer_groups: bool,
     /// Of groups of the consumer protocol.
     pub consumer: ConsumerGroupSettings,
+    /// Of share groups.
+    pub share: ShareGroupSettings,
     /// The layers that a group's own configuration is put on.
     pub layers: ConfigLayers,
 }
@@ -46,6 +52,52 @@ pub struct ConsumerGroupSettings {
     pub regex_refresh_interval_ms: u64,
     /// `….migration.policy`.
     pub migration_policy: MigrationPolicy,
+}
+
+/// What `group.share.*` says about membership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShareGroupSettings {
+    /// The defaults for a group.
+    pub timing: Timing,
+    /// `….max.size`.
+    pub max_size: usize,
+    /// `….initialize.retry.interval.ms`.
+    pub initialize_retry_interval_ms: i32,
+}
+
+/// The pace of a group that the coordinator assigns for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// `….session.timeout.ms`.
+    pub session_timeout_ms: i32,
+    /// `….heartbeat.interval.ms`.
+    pub heartbeat_interval_ms: i32,
+    /// `….assignment.interval.ms`.
+    pub assignment_interval_ms: i32,
+}
+
+impl Timing {
+    /// With what the group's own configuration says under these keys, one for each field.
+    pub(super) fn of_group(self, cx: &GroupCtx<'_>, id: &Arc<str>, keys: [&str; 3]) -> Self {
+        let [session, heartbeat, assignment] = keys.map(|key| own_number(cx, id, key));
+        Self {
+            session_timeout_ms: session.unwrap_or(self.session_timeout_ms),
+            heartbeat_interval_ms: heartbeat.unwrap_or(self.heartbeat_interval_ms),
+            assignment_interval_ms: assignment.unwrap_or(self.assignment_interval_ms),
+        }
+    }
+
+    /// How long changes still gather after an assignment at `timestamp`.
+    pub(super) fn until_assignment_ms(self, cx: &GroupCtx<'_>, timestamp: i64) -> i32 {
+        let since_ms = cx.ms_since(timestamp).and_then(|ms| i32::try_from(ms).ok());
+        since_ms.map_or(0, |ms| self.assignment_interval_ms.saturating_sub(ms).max(0))
+    }
+}
+
+/// What a group's own configuration says, within the broker's bounds.
+pub(super) fn own_number<N: TryFrom<i64>>(cx: &GroupCtx<'_>, id: &Arc<str>, key: &str) -> Option<N> {
+    let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()))?;
+    group_number(own, key, &cx.settings.layers)?.try_into().ok()
 }
 
 /// Between which protocols a group with members may change.
@@ -111,6 +163,15 @@ impl From<&ConfigLayers> for GroupSettings {
                     "downgrade" => MigrationPolicy::Downgrade,
                     _ => MigrationPolicy::Bidirectional,
                 },
+            },
+            share: ShareGroupSettings {
+                timing: Timing {
+                    session_timeout_ms: int("group.share.session.timeout.ms"),
+                    heartbeat_interval_ms: int("group.share.heartbeat.interval.ms"),
+                    assignment_interval_ms: int("group.share.assignment.interval.ms"),
+                },
+                max_size: count("group.share.max.size"),
+                initialize_retry_interval_ms: int("group.share.initialize.retry.interval.ms"),
             },
             layers: layers.clone(),
         }

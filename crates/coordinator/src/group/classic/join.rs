@@ -86,7 +86,9 @@ impl GroupCoordinator {
             Some(Group::Consumer(group)) if !group.is_empty() => {
                 return self.join_consumer_group(cx, key, request, version, client, out);
             }
-            Some(Group::Share | Group::Streams) => return refuse("", ErrorCode::InconsistentGroupProtocol),
+            Some(Group::Share(_) | Group::Streams) => {
+                return refuse("", ErrorCode::InconsistentGroupProtocol);
+            }
             // Whoever has an id got it from a group that is not there any more.
             None | Some(Group::Consumer(_)) if !request.member_id.is_empty() => {
                 return refuse(&request.member_id, ErrorCode::UnknownMemberId);

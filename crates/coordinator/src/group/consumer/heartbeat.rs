@@ -194,8 +194,7 @@ impl Visit<'_, '_> {
         if group.members().len() < max || is_member {
             return Ok(());
         }
-        let message = format!("The consumer group has reached its maximum capacity of {max} members.");
-        Err(Refusal::new(ErrorCode::GroupMaxSizeReached, message))
+        Err(Refusal::full("consumer", max))
     }
 
     /// The member, and whether it is new.

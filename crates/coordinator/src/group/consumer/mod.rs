@@ -34,10 +34,11 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{TopicId, Uuid};
 
 pub use self::group::ConsumerGroup;
-pub(super) use self::records::{group_of, member_of};
+pub(super) use self::records::member_of;
 pub(super) use self::topics::Topics;
 
 use super::offsets::{Committer, Expiration};
+use super::refusal::Refusal;
 use super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use member::{Member, MemberState};
 
@@ -59,42 +60,6 @@ pub enum ConsumerTimer {
     Regex,
     /// The group has become a classic one, which goes on as after a load.
     Downgraded,
-}
-
-/// Why a request is refused, in Kafka's words.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Refusal {
-    error: ErrorCode,
-    message: String,
-}
-
-impl Refusal {
-    fn new(error: ErrorCode, message: impl Into<String>) -> Self {
-        Self { error, message: message.into() }
-    }
-
-    fn group_not_found(id: &str) -> Self {
-        Self::new(ErrorCode::GroupIdNotFound, format!("Group {id} not found."))
-    }
-
-    fn not_a_consumer_group(id: &str) -> Self {
-        Self::new(ErrorCode::GroupIdNotFound, format!("Group {id} is not a consumer group."))
-    }
-
-    fn unknown_member(member_id: &str, group_id: &str) -> Self {
-        let message = format!("Member {member_id} is not a member of group {group_id}.");
-        Self::new(ErrorCode::UnknownMemberId, message)
-    }
-
-    fn unknown_instance(instance_id: &str) -> Self {
-        Self::new(ErrorCode::UnknownMemberId, format!("Instance id {instance_id} is unknown."))
-    }
-
-    fn fenced_instance(member_id: &str, instance_id: &str, owner: &str) -> Self {
-        let message =
-            format!("Static member {member_id} with instance id {instance_id} was fenced by member {owner}.");
-        Self::new(ErrorCode::FencedInstanceId, message)
-    }
 }
 
 impl ConsumerGroup {

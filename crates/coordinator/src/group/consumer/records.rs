@@ -10,29 +10,12 @@ use klamm_protocol::messages::group_records::{
     ConsumerGroupTargetAssignmentMemberKey, ConsumerGroupTargetAssignmentMemberValue,
     ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue, TopicPartition,
 };
-use klamm_protocol::wire::WireStr;
 
 use super::super::assignor::Assignment;
 use super::super::record::GroupRecord;
+pub(super) use super::super::record::wire;
 use super::group::{ConsumerGroup, ResolvedRegex};
 use super::member::Member;
-
-/// The consumer group that a record is about; `None` if it is about no such group.
-pub(in crate::group) fn group_of(record: &GroupRecord) -> Option<&str> {
-    Some(match record {
-        GroupRecord::ConsumerGroupMetadata(key, _) => &key.group_id,
-        GroupRecord::ConsumerGroupPartitionMetadata(key, _) => &key.group_id,
-        GroupRecord::ConsumerGroupMemberMetadata(key, _) => &key.group_id,
-        GroupRecord::ConsumerGroupTargetAssignmentMetadata(key, _) => &key.group_id,
-        GroupRecord::ConsumerGroupTargetAssignmentMember(key, _) => &key.group_id,
-        GroupRecord::ConsumerGroupCurrentMemberAssignment(key, _) => &key.group_id,
-        GroupRecord::ConsumerGroupRegularExpression(key, _) => &key.group_id,
-        GroupRecord::OffsetCommit(..)
-        | GroupRecord::GroupMetadata(..)
-        | GroupRecord::ShareGroupMetadata(..)
-        | GroupRecord::StreamsGroupMetadata(..) => return None,
-    })
-}
 
 /// The member that a record says something of itself about; `None` of all that others decide for it.
 pub(in crate::group) fn member_of(record: &GroupRecord) -> Option<&str> {
@@ -41,11 +24,6 @@ pub(in crate::group) fn member_of(record: &GroupRecord) -> Option<&str> {
         GroupRecord::ConsumerGroupCurrentMemberAssignment(key, _) => Some(&key.member_id),
         _ => None,
     }
-}
-
-/// Copies: what a record holds is its own.
-pub(super) fn wire(text: &str) -> WireStr {
-    WireStr::from(text.to_owned())
 }
 
 pub(super) fn epoch(group: &str, epoch: i32, metadata_hash: i64) -> GroupRecord {
@@ -137,7 +115,7 @@ pub(super) fn group_tombstones(
         Some((old, new)) if old == member_id => wire(new),
         _ => wire(member_id),
     };
-    let members: Vec<WireStr> = group.members().keys().map(|member_id| name(member_id)).collect();
+    let members: Vec<_> = group.members().keys().map(|member_id| name(member_id)).collect();
     let mut records: Vec<GroupRecord> = Vec::with_capacity(3 * members.len() + 3);
     records.extend(members.iter().map(|member_id| {
         (current_key(id, member_id), None::<ConsumerGroupCurrentMemberAssignmentValue>).into()

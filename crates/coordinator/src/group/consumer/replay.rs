@@ -94,10 +94,7 @@ impl GroupCoordinator {
                     group.put_resolved(&key.regular_expression, resolved);
                 });
             }
-            GroupRecord::OffsetCommit(..)
-            | GroupRecord::GroupMetadata(..)
-            | GroupRecord::ShareGroupMetadata(..)
-            | GroupRecord::StreamsGroupMetadata(..) => {}
+            _ => {}
         }
     }
 

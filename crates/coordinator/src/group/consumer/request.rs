@@ -26,8 +26,7 @@ pub(super) fn validate(
     version: i16,
 ) -> Result<(), Refusal> {
     if !cx.settings.serves_consumer_groups {
-        let message = "The version of API is not supported.";
-        return Err(Refusal::new(ErrorCode::UnsupportedVersion, message));
+        return Err(Refusal::unsupported_version());
     }
     let refuse = |message: &str| Err(Refusal::new(ErrorCode::InvalidRequest, message));
     let is_blank = |text: Option<&str>| text.is_some_and(|text| text.trim().is_empty());
@@ -87,12 +86,7 @@ pub(super) fn check_epoch(member: &Member, request: &ConsumerGroupHeartbeatReque
     if received < known && received == member.previous_member_epoch && owns_no_more(owned, &member.assigned) {
         return Ok(());
     }
-    let relation = if received > known { "greater" } else { "smaller" };
-    let message = format!(
-        "The consumer group member has a {relation} member epoch ({received}) than the one known by the group \
-         coordinator ({known}). The member must abandon all its partitions and rejoin."
-    );
-    Err(Refusal::new(ErrorCode::FencedMemberEpoch, message))
+    Err(Refusal::fenced_epoch("consumer", received, known))
 }
 
 /// A member that does not say what it has may have more.

@@ -183,7 +183,7 @@ impl GroupCoordinator {
             None => Err(ErrorCode::IllegalGeneration),
             Some(Group::Classic(group)) => group.validate_commit(committer),
             Some(Group::Consumer(group)) => group.validate_commit(committer, partitions),
-            Some(Group::Share | Group::Streams) => Err(ErrorCode::GroupIdNotFound),
+            Some(Group::Share(_) | Group::Streams) => Err(ErrorCode::GroupIdNotFound),
         }
     }
 }

@@ -1,0 +1,59 @@
+//! ShareGroupDescribe, version 1, and the partitions of which DescribeShareGroupOffsets tells unasked.
+
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::ids::TopicId;
+use klamm_protocol::messages::share_group_describe::{self as described, DescribedGroup, TopicPartitions};
+use klamm_protocol::wire::WireStr;
+
+use super::super::assignor::Assignment;
+use super::super::record::wire;
+use super::super::{GroupCoordinator, GroupCtx};
+use super::group::Member;
+use super::{assignor, check_served, existing, records};
+
+impl GroupCoordinator {
+    pub(in crate::group) fn describe_share(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
+        let named = DescribedGroup { group_id: wire(id), ..Default::default() };
+        match check_served(cx).and_then(|()| existing(&self.groups, id)) {
+            Ok(group) => DescribedGroup {
+                group_state: WireStr::from_static(group.state_name()),
+                group_epoch: group.epoch,
+                assignment_epoch: group.assignment_epoch,
+                assignor_name: WireStr::from_static(assignor::NAME),
+                members: group.members.iter().map(|(id, member)| describe(cx.image, id, member)).collect(),
+                ..named
+            },
+            Err(refusal) => DescribedGroup {
+                error_code: refusal.error.code(),
+                error_message: Some(refusal.message.into()),
+                ..named
+            },
+        }
+    }
+
+    pub(in crate::group) fn share_partitions(&self, cx: &GroupCtx<'_>, id: &str) -> Assignment {
+        existing(&self.groups, id)
+            .map(|group| group.partitions.within(cx.image).initialized)
+            .unwrap_or_default()
+    }
+}
+
+fn describe(image: &MetadataImage, id: &str, member: &Member) -> described::Member {
+    // Topics that are gone have no name, and are left out.
+    let topics = records::listed(&member.assigned).filter_map(|(topic_id, partitions)| {
+        Some(TopicPartitions {
+            topic_id,
+            topic_name: wire(&image.topic(TopicId(topic_id))?.name),
+            partitions,
+        })
+    });
+    described::Member {
+        member_id: wire(id),
+        rack_id: member.rack_id.as_deref().map(wire),
+        member_epoch: member.epoch,
+        client_id: wire(&member.client_id),
+        client_host: wire(&member.client_host),
+        subscribed_topic_names: member.subscribed.iter().map(|name| wire(name)).collect(),
+        assignment: described::Assignment { topic_partitions: topics.collect() },
+    }
+}

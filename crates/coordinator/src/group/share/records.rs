@@ -1,0 +1,184 @@
+//! The records of share groups, kinds 10 to 15: how they are written, and how they become state.
+
+use std::sync::Arc;
+
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::ids::{TopicId, Uuid};
+use klamm_protocol::messages::share_group_records::{
+    ShareGroupCurrentMemberAssignmentKey, ShareGroupCurrentMemberAssignmentValue,
+    ShareGroupMemberMetadataKey, ShareGroupMemberMetadataValue, ShareGroupMetadataKey,
+    ShareGroupMetadataValue, ShareGroupStatePartitionMetadataKey, ShareGroupStatePartitionMetadataValue,
+    ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMemberValue,
+    ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue, TopicInfo,
+    TopicPartition, TopicPartitions, TopicPartitionsInfo,
+};
+
+use super::super::assignor::Assignment;
+use super::super::record::{GroupRecord, wire};
+use super::super::{Group, GroupCoordinator};
+use super::group::{Member, ShareGroup, StatePartitions, each};
+
+/// The one state that a member of a share group has.
+const STABLE: i8 = 0;
+
+pub(super) fn epoch(group: &str, epoch: i32, metadata_hash: i64) -> GroupRecord {
+    (ShareGroupMetadataKey { group_id: wire(group) }, Some(ShareGroupMetadataValue { epoch, metadata_hash }))
+        .into()
+}
+
+pub(super) fn subscription(group: &str, id: &str, member: Option<&Member>) -> GroupRecord {
+    let value = member.map(|member| ShareGroupMemberMetadataValue {
+        rack_id: member.rack_id.as_deref().map(wire),
+        client_id: wire(&member.client_id),
+        client_host: wire(&member.client_host),
+        subscribed_topic_names: member.subscribed.iter().map(|name| wire(name)).collect(),
+    });
+    (ShareGroupMemberMetadataKey { group_id: wire(group), member_id: wire(id) }, value).into()
+}
+
+pub(super) fn target_epoch(group: &str, assignment_epoch: i32, assignment_timestamp: i64) -> GroupRecord {
+    let value = ShareGroupTargetAssignmentMetadataValue { assignment_epoch, assignment_timestamp };
+    (ShareGroupTargetAssignmentMetadataKey { group_id: wire(group) }, Some(value)).into()
+}
+
+pub(super) fn target(group: &str, id: &str, target: Option<&Assignment>) -> GroupRecord {
+    let value = target.map(|target| ShareGroupTargetAssignmentMemberValue {
+        topic_partitions: listed(target)
+            .map(|(topic_id, partitions)| TopicPartition { topic_id, partitions })
+            .collect(),
+    });
+    (ShareGroupTargetAssignmentMemberKey { group_id: wire(group), member_id: wire(id) }, value).into()
+}
+
+pub(super) fn current(group: &str, id: &str, member: Option<&Member>) -> GroupRecord {
+    let value = member.map(|member| ShareGroupCurrentMemberAssignmentValue {
+        member_epoch: member.epoch,
+        previous_member_epoch: member.previous_epoch,
+        state: STABLE,
+        assigned_partitions: listed(&member.assigned)
+            .map(|(topic_id, partitions)| TopicPartitions { topic_id, partitions })
+            .collect(),
+    });
+    (ShareGroupCurrentMemberAssignmentKey { group_id: wire(group), member_id: wire(id) }, value).into()
+}
+
+/// Topics that are gone are left out.
+pub(super) fn state_partitions(image: &MetadataImage, group: &str, state: &StatePartitions) -> GroupRecord {
+    let name = |id: Uuid| image.topic(TopicId(id)).map(|topic| wire(&topic.name));
+    let info = |(topic_id, partitions)| {
+        Some(TopicPartitionsInfo { topic_id, topic_name: name(topic_id)?, partitions })
+    };
+    let deleting = |id: &TopicId| Some(TopicInfo { topic_id: id.0, topic_name: name(id.0)? });
+    let value = ShareGroupStatePartitionMetadataValue {
+        initializing_topics: listed(&state.initializing).filter_map(info).collect(),
+        initialized_topics: listed(&state.initialized).filter_map(info).collect(),
+        deleting_topics: state.deleting.iter().filter_map(deleting).collect(),
+    };
+    (ShareGroupStatePartitionMetadataKey { group_id: wire(group) }, Some(value)).into()
+}
+
+/// In the order in which Kafka can load them.
+pub(super) fn member_tombstones(group: &str, id: &str) -> [GroupRecord; 3] {
+    [current(group, id, None), target(group, id, None), subscription(group, id, None)]
+}
+
+/// Of a group without members.
+pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
+    [
+        (ShareGroupTargetAssignmentMetadataKey { group_id: wire(group) }, None).into(),
+        (ShareGroupStatePartitionMetadataKey { group_id: wire(group) }, None).into(),
+        (ShareGroupMetadataKey { group_id: wire(group) }, None).into(),
+    ]
+}
+
+/// As records and messages have it.
+pub(super) fn listed(assignment: &Assignment) -> impl Iterator<Item = (Uuid, Vec<i32>)> {
+    assignment.iter().map(|(topic, partitions)| (topic.0, partitions.iter().copied().collect()))
+}
+
+fn gathered<'a>(topics: impl Iterator<Item = (Uuid, &'a Vec<i32>)>) -> Assignment {
+    let topics = topics.filter(|(_, partitions)| !partitions.is_empty());
+    topics.map(|(id, partitions)| (TopicId(id), partitions.iter().copied().collect())).collect()
+}
+
+impl GroupCoordinator {
+    /// Takes in a record of the share group `id`. Without one a tombstone means nothing, and a value makes it, in the
+    /// place of a group of another kind that it follows in the log.
+    pub(in crate::group) fn apply_share(&mut self, id: &str, record: &GroupRecord) {
+        match self.groups.get_mut(id) {
+            Some(Group::Share(_)) if matches!(record, GroupRecord::ShareGroupMetadata(_, None)) => {
+                self.groups.remove(id);
+            }
+            Some(Group::Share(group)) => group.apply(record),
+            _ if record.is_tombstone() => {}
+            _ => {
+                let mut group = Box::<ShareGroup>::default();
+                group.apply(record);
+                self.groups.insert(id.into(), Group::Share(group));
+            }
+        }
+    }
+}
+
+impl ShareGroup {
+    fn apply(&mut self, record: &GroupRecord) {
+        match record {
+            GroupRecord::ShareGroupMetadata(_, Some(value)) => {
+                (self.epoch, self.metadata_hash) = (value.epoch, value.metadata_hash);
+            }
+            GroupRecord::ShareGroupMemberMetadata(key, Some(value)) => {
+                let member = self.members.entry(Arc::from(&*key.member_id)).or_default();
+                member.rack_id = value.rack_id.as_deref().map(Arc::from);
+                member.client_id = Arc::from(&*value.client_id);
+                member.client_host = Arc::from(&*value.client_host);
+                member.subscribed =
+                    Arc::new(value.subscribed_topic_names.iter().map(|name| Arc::from(&**name)).collect());
+            }
+            GroupRecord::ShareGroupMemberMetadata(key, None) => {
+                self.members.remove(&*key.member_id);
+            }
+            GroupRecord::ShareGroupTargetAssignmentMetadata(_, value) => {
+                (self.assignment_epoch, self.assignment_timestamp) = value
+                    .as_ref()
+                    .map_or((-1, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
+            }
+            GroupRecord::ShareGroupTargetAssignmentMember(key, Some(value)) => {
+                let target =
+                    gathered(value.topic_partitions.iter().map(|one| (one.topic_id, &one.partitions)));
+                self.targets.insert(Arc::from(&*key.member_id), target);
+            }
+            GroupRecord::ShareGroupTargetAssignmentMember(key, None) => {
+                self.targets.remove(&*key.member_id);
+            }
+            GroupRecord::ShareGroupCurrentMemberAssignment(key, Some(value)) => {
+                let member = self.members.entry(Arc::from(&*key.member_id)).or_default();
+                (member.epoch, member.previous_epoch) = (value.member_epoch, value.previous_member_epoch);
+                let topics = value.assigned_partitions.iter();
+                member.assigned = Arc::new(gathered(topics.map(|one| (one.topic_id, &one.partitions))));
+            }
+            GroupRecord::ShareGroupCurrentMemberAssignment(key, None) => {
+                if let Some(member) = self.members.get_mut(&*key.member_id) {
+                    (member.epoch, member.previous_epoch, member.assigned) = (-1, -1, Arc::default());
+                }
+            }
+            GroupRecord::ShareGroupStatePartitionMetadata(_, value) => {
+                self.partitions = value.as_ref().map(read_partitions).unwrap_or_default();
+                self.checked_topics = None;
+            }
+            _ => {}
+        }
+    }
+}
+
+fn read_partitions(value: &ShareGroupStatePartitionMetadataValue) -> StatePartitions {
+    let read =
+        |topics: &[TopicPartitionsInfo]| gathered(topics.iter().map(|one| (one.topic_id, &one.partitions)));
+    let mut state = StatePartitions {
+        initializing: read(&value.initializing_topics),
+        initialized: Assignment::new(),
+        deleting: value.deleting_topics.iter().map(|topic| TopicId(topic.topic_id)).collect(),
+    };
+    // What is in both lists has state, and must not begin anew.
+    each(&read(&value.initialized_topics)).for_each(|partition| state.note_initialized(partition));
+    state
+}

@@ -1,0 +1,69 @@
+//! What the members of a share group shall have, and a member's one step there.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::super::assignor::Assignment;
+use super::super::{GroupCtx, GroupOutcome};
+use super::assignor::{self, Subscriber};
+use super::group::{Member, ShareGroup};
+use super::records;
+
+/// A target that is written and not applied yet.
+pub(super) struct NewTarget {
+    epoch: i32,
+    by_member: BTreeMap<Arc<str>, Assignment>,
+}
+
+/// A group while something is decided about it.
+#[derive(Clone, Copy)]
+pub(super) struct Turn<'a, 'c> {
+    pub cx: &'a GroupCtx<'c>,
+    pub id: &'a Arc<str>,
+    pub group: &'a ShareGroup,
+}
+
+impl Turn<'_, '_> {
+    /// Computes and writes the target of `epoch`.
+    pub fn assign<'m>(
+        self,
+        epoch: i32,
+        members: impl Iterator<Item = (&'m Arc<str>, &'m Member)>,
+        assignable: &Assignment,
+        out: &mut GroupOutcome,
+    ) -> NewTarget {
+        let subscriber = |(id, member): (&Arc<str>, &Member)| {
+            let topics = member.subscribed.iter().filter_map(|name| self.cx.image.topic_by_name(name));
+            let topics = topics.map(|topic| topic.id).collect();
+            (id.clone(), Subscriber { topics, had: self.group.targets.get(id) })
+        };
+        let (ids, subscribers): (Vec<_>, Vec<_>) = members.map(subscriber).unzip();
+        let by_member: BTreeMap<_, _> =
+            ids.into_iter().zip(assignor::assign(&subscribers, assignable)).collect();
+        for (id, target) in &by_member {
+            if self.group.targets.get(id) != Some(target) {
+                out.write(records::target(self.id, id, Some(target)));
+            }
+        }
+        out.write(records::target_epoch(self.id, epoch, self.cx.wall.0));
+        NewTarget { epoch, by_member }
+    }
+
+    /// Gives the member what the target has for it, as far as it still subscribes to that.
+    pub fn lead(self, id: &str, member: &mut Member, new: Option<&NewTarget>, out: &mut GroupOutcome) {
+        let (epoch, targets) =
+            new.map_or((self.group.assignment_epoch, &self.group.targets), |new| (new.epoch, &new.by_member));
+        let mut target = targets.get(id).cloned().unwrap_or_default();
+        target.retain(|topic, _| {
+            self.cx.image.topic(*topic).is_some_and(|topic| member.subscribed.contains(&topic.name))
+        });
+        if member.epoch == epoch && *member.assigned == target {
+            return;
+        }
+        if member.epoch != epoch {
+            (member.previous_epoch, member.epoch) = (member.epoch, epoch);
+        }
+        member.assigned = Arc::new(target);
+        out.write(records::current(self.id, id, Some(member)));
+    }
+}
