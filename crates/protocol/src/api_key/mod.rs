@@ -177,9 +177,9 @@ pub enum ApiKey {
     DeleteShareGroupState = 86,
     /// Versions 0-1.
     ReadShareGroupStateSummary = 87,
-    /// Versions 0.
+    /// Versions 0-1.
     StreamsGroupHeartbeat = 88,
-    /// Versions 0.
+    /// Versions 0-1.
     StreamsGroupDescribe = 89,
     /// Versions 0-1.
     DescribeShareGroupOffsets = 90,

@@ -41,6 +41,8 @@ impl ApiKey {
             | Self::AddRaftVoter
             | Self::WriteShareGroupState
             | Self::ReadShareGroupStateSummary
+            | Self::StreamsGroupHeartbeat
+            | Self::StreamsGroupDescribe
             | Self::DescribeShareGroupOffsets => 0..=1,
             Self::CreateTopics => 2..=7,
             Self::DeleteTopics => 1..=6,
@@ -88,8 +90,6 @@ impl ApiKey {
             | Self::InitializeShareGroupState
             | Self::ReadShareGroupState
             | Self::DeleteShareGroupState
-            | Self::StreamsGroupHeartbeat
-            | Self::StreamsGroupDescribe
             | Self::AlterShareGroupOffsets
             | Self::DeleteShareGroupOffsets => 0..=0,
             Self::AlterPartition => 2..=3,

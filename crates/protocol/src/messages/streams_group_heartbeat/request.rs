@@ -4,7 +4,7 @@
 
 use crate::wire::{DecodeError, EncodeError, Sink, Source, Structure, WireStr, message};
 
-/// `StreamsGroupHeartbeatRequest`, versions 0, flexible.
+/// `StreamsGroupHeartbeatRequest`, versions 0-1, flexible.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StreamsGroupHeartbeatRequest {
     /// Every version, a group id.
@@ -117,7 +117,7 @@ impl Structure for StreamsGroupHeartbeatRequest {
     }
 }
 
-message!(StreamsGroupHeartbeatRequest, 0..=0);
+message!(StreamsGroupHeartbeatRequest, 0..=1);
 
 /// Part of [`StreamsGroupHeartbeatRequest`].
 #[derive(Clone, Debug, PartialEq, Default)]

@@ -4,7 +4,7 @@
 
 use crate::wire::{DecodeError, EncodeError, Sink, Source, Structure, WireStr, message};
 
-/// `StreamsGroupHeartbeatResponse`, versions 0, flexible.
+/// `StreamsGroupHeartbeatResponse`, versions 0-1, flexible.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StreamsGroupHeartbeatResponse {
     /// Every version.
@@ -19,10 +19,12 @@ pub struct StreamsGroupHeartbeatResponse {
     pub member_epoch: i32,
     /// Every version.
     pub heartbeat_interval_ms: i32,
-    /// Every version.
-    pub acceptable_recovery_lag: i32,
+    /// Versions 0.
+    pub acceptable_recovery_lag_legacy: i32,
     /// Every version.
     pub task_offset_interval_ms: i32,
+    /// Versions 1+, default -1, ignorable.
+    pub acceptable_recovery_lag: i64,
     /// Every version.
     pub status: Option<Vec<Status>>,
     /// Every version.
@@ -31,6 +33,8 @@ pub struct StreamsGroupHeartbeatResponse {
     pub standby_tasks: Option<Vec<ResponseTaskIds>>,
     /// Every version.
     pub warmup_tasks: Option<Vec<ResponseTaskIds>>,
+    /// Versions 1+.
+    pub topology_description_required: bool,
     /// Every version.
     pub endpoint_information_epoch: i32,
     /// Every version.
@@ -46,12 +50,14 @@ impl Default for StreamsGroupHeartbeatResponse {
             member_id: WireStr::default(),
             member_epoch: 0,
             heartbeat_interval_ms: 0,
-            acceptable_recovery_lag: 0,
+            acceptable_recovery_lag_legacy: 0,
             task_offset_interval_ms: 0,
+            acceptable_recovery_lag: -1,
             status: Some(Vec::new()),
             active_tasks: None,
             standby_tasks: None,
             warmup_tasks: None,
+            topology_description_required: false,
             endpoint_information_epoch: 0,
             partitions_by_user_endpoint: None,
         }
@@ -69,12 +75,14 @@ impl Structure for StreamsGroupHeartbeatResponse {
             member_id: d.string(true)?,
             member_epoch: d.i32()?,
             heartbeat_interval_ms: d.i32()?,
-            acceptable_recovery_lag: d.i32()?,
+            acceptable_recovery_lag_legacy: if version <= 0 { d.i32()? } else { 0 },
             task_offset_interval_ms: d.i32()?,
+            acceptable_recovery_lag: if version >= 1 { d.i64()? } else { -1 },
             status: d.nullable_array(true, version)?,
             active_tasks: d.nullable_array(true, version)?,
             standby_tasks: d.nullable_array(true, version)?,
             warmup_tasks: d.nullable_array(true, version)?,
+            topology_description_required: if version >= 1 { d.bool()? } else { false },
             endpoint_information_epoch: d.i32()?,
             partitions_by_user_endpoint: d.nullable_array(true, version)?,
         };
@@ -89,12 +97,32 @@ impl Structure for StreamsGroupHeartbeatResponse {
         s.string(&self.member_id, true)?;
         s.i32(self.member_epoch);
         s.i32(self.heartbeat_interval_ms);
-        s.i32(self.acceptable_recovery_lag);
+        if version <= 0 {
+            s.i32(self.acceptable_recovery_lag_legacy);
+        } else {
+            EncodeError::unless_default(
+                self.acceptable_recovery_lag_legacy != 0,
+                "AcceptableRecoveryLagLegacy",
+                version,
+            )?;
+        }
         s.i32(self.task_offset_interval_ms);
+        if version >= 1 {
+            s.i64(self.acceptable_recovery_lag);
+        }
         s.nullable_array(self.status.as_ref(), true, version)?;
         s.nullable_array(self.active_tasks.as_ref(), true, version)?;
         s.nullable_array(self.standby_tasks.as_ref(), true, version)?;
         s.nullable_array(self.warmup_tasks.as_ref(), true, version)?;
+        if version >= 1 {
+            s.bool(self.topology_description_required);
+        } else {
+            EncodeError::unless_default(
+                self.topology_description_required,
+                "TopologyDescriptionRequired",
+                version,
+            )?;
+        }
         s.i32(self.endpoint_information_epoch);
         s.nullable_array(self.partitions_by_user_endpoint.as_ref(), true, version)?;
         s.tag_count([]);
@@ -102,7 +130,7 @@ impl Structure for StreamsGroupHeartbeatResponse {
     }
 }
 
-message!(StreamsGroupHeartbeatResponse, 0..=0);
+message!(StreamsGroupHeartbeatResponse, 0..=1);
 
 /// Part of [`StreamsGroupHeartbeatResponse`].
 #[derive(Clone, Debug, PartialEq, Default)]
