@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use klamm_cluster::features::GROUP_VERSION;
-use klamm_coordinator::group::{Client, Sight};
+use klamm_coordinator::group::{Client, Sight, streams};
 
 use super::context::Context;
 use crate::broker::Broker;
@@ -22,4 +22,9 @@ pub(super) fn client<H: Host>(cx: &Context<H>) -> Client {
 pub(super) fn serves_consumer_groups<H: Host>(broker: &Broker<H>) -> bool {
     broker.coordinators.groups.settings().serves_consumer_groups
         && broker.image.load().feature_level(GROUP_VERSION) >= 1
+}
+
+/// The same of streams groups (KIP-1071).
+pub(super) fn serves_streams_groups<H: Host>(broker: &Broker<H>) -> bool {
+    streams::is_served(&broker.coordinators.groups.settings(), &broker.image.load())
 }

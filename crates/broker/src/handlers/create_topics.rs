@@ -46,7 +46,7 @@ pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<Ne
     }
 }
 
-async fn create<H: Host>(
+pub(super) async fn create<H: Host>(
     controller: &ControllerClient<H>,
     command: CreateTopics,
 ) -> Vec<(String, Result<CreatedTopic, ApiError>)> {

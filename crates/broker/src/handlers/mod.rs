@@ -60,6 +60,8 @@ mod offset_for_leader_epoch;
 mod partition_reassignments;
 mod replica_fetch;
 pub(crate) mod sasl;
+mod streams_group_describe;
+mod streams_group_heartbeat;
 mod sync_group;
 mod txn_offset_commit;
 mod unregister_broker;
@@ -174,6 +176,8 @@ serve! {
     ConsumerGroupDescribe => consumer_group_describe::handle;
     ListConfigResources => list_config_resources::handle;
     DescribeTopicPartitions => describe_topic_partitions::handle;
+    StreamsGroupHeartbeat => streams_group_heartbeat::handle;
+    StreamsGroupDescribe => streams_group_describe::handle;
 }
 
 /// What a controller decides for clients, and answers to whom brokers forward it.

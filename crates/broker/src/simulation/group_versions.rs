@@ -20,6 +20,10 @@ use klamm_protocol::messages::offset_delete::{
 use klamm_protocol::messages::offset_fetch::{
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
 };
+use klamm_protocol::messages::streams_group_describe::StreamsGroupDescribeRequest;
+use klamm_protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, Subtopology, TopicInfo, Topology,
+};
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
 
 use super::versions::all_versions;
@@ -43,6 +47,7 @@ pub(super) async fn groups(host: &SimHost, client: &mut Client, id: Uuid, tried:
     while client.call(&ListGroupsRequest::default(), 4).await.error_code != 0 {
         host.sleep_until(host.mono().plus_ms(10)).await;
     }
+    streams(client, tried).await;
     offsets(client, id, tried).await;
     members(client, tried).await;
     all_versions(client, tried, |version| DescribeGroupsRequest {
@@ -62,6 +67,34 @@ pub(super) async fn groups(host: &SimHost, client: &mut Client, id: Uuid, tried:
     .await;
     all_versions(client, tried, |_| DeleteGroupsRequest { groups_names: GROUPS.map(Into::into).into() })
         .await;
+}
+
+async fn streams(client: &mut Client, tried: &mut Vec<i16>) {
+    let changelog = TopicInfo { name: "app-changelog".into(), ..Default::default() };
+    let part = Subtopology {
+        source_topics: vec!["t".into()],
+        state_changelog_topics: vec![changelog],
+        ..Default::default()
+    };
+    for group in ["app", ""] {
+        all_versions(client, tried, |_| StreamsGroupHeartbeatRequest {
+            group_id: group.into(),
+            member_id: "m".into(),
+            rebalance_timeout_ms: 1_000,
+            topology: Some(Topology { epoch: 0, subtopologies: vec![part.clone()] }),
+            active_tasks: Some(Vec::new()),
+            standby_tasks: Some(Vec::new()),
+            warmup_tasks: Some(Vec::new()),
+            ..Default::default()
+        })
+        .await;
+        all_versions(client, tried, |version| StreamsGroupDescribeRequest {
+            group_ids: vec![group.into(), "other".into()],
+            include_authorized_operations: true,
+            include_topology_description: version >= 1,
+        })
+        .await;
+    }
 }
 
 async fn offsets(client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {

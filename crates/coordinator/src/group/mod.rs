@@ -1,8 +1,8 @@
 //! Groups and their offsets: what one partition of `__consumer_offsets` says.
 //!
 //! A group is classic (the members' leader assigns; also Connect, schema registries and consumers
-//! that only commit), a consumer group (KIP-848: the coordinator assigns), or of a kind that only its
-//! name is known of here. Offsets are kept beside the groups, because a group may be gone or
+//! that only commit), a consumer group (KIP-848: the coordinator assigns), a share group (KIP-932) or a
+//! streams group (KIP-1071). Offsets are kept beside the groups, because a group may be gone or
 //! have another kind while its offsets stay.
 //!
 //! What it deliberately does not do: choose the partition of a group (the host hashes its id), look
@@ -19,9 +19,9 @@ pub mod record;
 mod refusal;
 pub mod settings;
 pub mod share;
+pub mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
 use std::sync::Arc;
 
 use klamm_cluster::image::MetadataDelta;
@@ -50,6 +50,8 @@ use klamm_protocol::messages::share_group_describe;
 use klamm_protocol::messages::share_group_heartbeat::{
     ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
 };
+use klamm_protocol::messages::streams_group_describe;
+use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use klamm_protocol::wire::WireStr;
@@ -62,6 +64,7 @@ use offsets::Offsets;
 use record::{GroupRecord, Subject};
 use settings::GroupSettings;
 use share::{Admin, ShareGroup, ShareStateOutcome, ShareTimer, Ticket};
+use streams::{StreamsGroup, StreamsHeartbeat, StreamsTimer};
 
 /// What a group coordinator sees of the world.
 pub type GroupCtx<'a> = Ctx<'a, GroupSettings>;
@@ -180,6 +183,24 @@ pub enum GroupCommand {
     DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest),
     /// What came of an effect.
     ShareStateChanged(ShareStateOutcome),
+    /// StreamsGroupHeartbeat.
+    StreamsGroupHeartbeat {
+        /// As it came.
+        request: Box<StreamsGroupHeartbeatRequest>,
+        /// Of the request.
+        version: i16,
+        /// Who sent it.
+        client: Client,
+    },
+    /// One group of StreamsGroupDescribe.
+    StreamsGroupDescribe(WireStr),
+    /// A streams group's missing topics could not be created.
+    StreamsTopicsRefused {
+        /// Its id.
+        group_id: WireStr,
+        /// What its members are told.
+        reason: String,
+    },
     /// ListGroups.
     ListGroups {
         /// Only those in one of these states; all if empty. In lower case.
@@ -228,6 +249,12 @@ pub enum GroupReply {
     DeleteShareGroupOffsets(DeleteShareGroupOffsetsResponse),
     /// To [`GroupCommand::ShareStateChanged`].
     ShareStateChanged,
+    /// To [`GroupCommand::StreamsGroupHeartbeat`].
+    StreamsGroupHeartbeat(Box<StreamsHeartbeat>),
+    /// To [`GroupCommand::StreamsGroupDescribe`].
+    StreamsGroupDescribe(Box<streams_group_describe::DescribedGroup>),
+    /// To [`GroupCommand::StreamsTopicsRefused`].
+    StreamsTopicsRefused,
     /// To [`GroupCommand::ListGroups`].
     ListGroups(Vec<ListedGroup>),
     /// To [`GroupCommand::DeleteGroup`].
@@ -271,6 +298,8 @@ pub enum GroupTimer {
     Consumer(Arc<str>, ConsumerTimer),
     /// Of a share group.
     Share(Arc<str>, ShareTimer),
+    /// Of a streams group.
+    Streams(Arc<str>, StreamsTimer),
 }
 
 /// A group by its kind.
@@ -282,8 +311,8 @@ pub enum Group {
     Consumer(Box<ConsumerGroup>),
     /// Its members share partitions (KIP-932).
     Share(Box<ShareGroup>),
-    /// A streams group (KIP-1071): only its id is known here.
-    Streams,
+    /// The coordinator assigns the tasks of a Streams application (KIP-1071).
+    Streams(Box<StreamsGroup>),
 }
 
 /// The groups of one partition.
@@ -293,6 +322,7 @@ pub struct GroupCoordinator {
     offsets: Offsets,
     topics: Topics,
     share_work: BTreeMap<Arc<str>, share::Work>,
+    streams_soft: BTreeMap<Arc<str>, streams::Soft>,
 }
 
 impl Coordinator for GroupCoordinator {
@@ -366,6 +396,17 @@ impl Coordinator for GroupCoordinator {
             GroupCommand::DeleteGroup(id) if matches!(self.groups.get(&*id), Some(Group::Share(_))) => {
                 self.administer_share(cx, key, Admin::DeleteGroup(id), out);
             }
+            GroupCommand::StreamsGroupHeartbeat { request, version, client } => {
+                let reply = self.streams_group_heartbeat(cx, &request, version, &client, out);
+                out.reply(key, GroupReply::StreamsGroupHeartbeat(Box::new(reply)));
+            }
+            GroupCommand::StreamsGroupDescribe(id) => {
+                out.reply(key, GroupReply::StreamsGroupDescribe(Box::new(self.describe_streams(cx, &id))));
+            }
+            GroupCommand::StreamsTopicsRefused { group_id, reason } => {
+                self.note_creation_failure(cx, &group_id, reason);
+                out.reply(key, GroupReply::StreamsTopicsRefused);
+            }
             GroupCommand::ListGroups { states, types } => {
                 out.reply(key, GroupReply::ListGroups(self.list(&states, &types)));
             }
@@ -386,6 +427,7 @@ impl Coordinator for GroupCoordinator {
             GroupTimer::Classic(group, timer) => self.expire_classic(cx, &group, timer, out),
             GroupTimer::Consumer(group, timer) => self.expire_consumer(cx, &group, timer, out),
             GroupTimer::Share(group, timer) => self.expire_share(cx, &group, timer, out),
+            GroupTimer::Streams(group, timer) => self.expire_streams(cx, &group, timer, out),
         }
     }
 
@@ -404,7 +446,8 @@ impl Coordinator for GroupCoordinator {
                 Some(Group::Classic(group)) => group.loaded(cx, &id, out),
                 Some(Group::Consumer(group)) => group.loaded(cx, &id, out),
                 Some(Group::Share(group)) => group.loaded(cx, &id, out),
-                Some(Group::Streams) | None => {}
+                Some(Group::Streams(group)) => group.loaded(cx, &id, out),
+                None => {}
             }
         }
     }
@@ -420,12 +463,13 @@ impl Coordinator for GroupCoordinator {
         for ((subject, id), records) in by_group {
             match subject {
                 // Offsets have nothing beside their records, and what was to be deleted stays.
-                Subject::Offset | Subject::Classic | Subject::Streams => {}
+                Subject::Offset | Subject::Classic => {}
                 Subject::Consumer => {
                     let members: BTreeSet<_> = records.into_iter().filter_map(consumer::member_of).collect();
                     self.refused_consumer(cx, id, members, out);
                 }
                 Subject::Share => self.refused_share(cx, id, &records, out),
+                Subject::Streams => self.refused_streams(cx, id, &records, out),
             }
         }
     }
@@ -435,7 +479,7 @@ impl Coordinator for GroupCoordinator {
             (GroupRecord::OffsetCommit(key, value), _) => self.apply_offset_commit(at, key, value.as_ref()),
             (GroupRecord::GroupMetadata(key, value), _) => self.apply_classic(&key.group, value.as_ref()),
             (_, (Subject::Share, id)) => self.apply_share(id, record),
-            (_, (Subject::Streams, id)) => self.apply_unserved(id, !record.is_tombstone(), Group::Streams),
+            (_, (Subject::Streams, id)) => self.apply_streams(id, record),
             _ => self.apply_consumer(record),
         }
     }
@@ -451,7 +495,7 @@ impl Group {
             Self::Classic(group) => group.is_empty(),
             Self::Consumer(group) => group.is_empty(),
             Self::Share(group) => group.is_empty(),
-            Self::Streams => false,
+            Self::Streams(group) => group.is_empty(),
         }
     }
 
@@ -459,7 +503,18 @@ impl Group {
         match self {
             Self::Classic(group) => group.is_subscribed_to(topic),
             Self::Consumer(group) => group.is_subscribed_to(topic),
-            Self::Share(_) | Self::Streams => false,
+            Self::Streams(group) => group.is_subscribed_to(topic),
+            Self::Share(_) => false,
+        }
+    }
+
+    fn write_tombstones(&self, id: &str, out: &mut GroupOutcome) {
+        match self {
+            Self::Classic(group) => group.write_tombstones(id, out),
+            Self::Consumer(group) => group.write_tombstones(id, out),
+            Self::Streams(group) => group.write_tombstones(id, out),
+            // It goes only after its state.
+            Self::Share(_) => {}
         }
     }
 }
@@ -468,15 +523,6 @@ impl GroupCoordinator {
     fn set_expiration_timer(&self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
         let at = cx.mono.plus_ms(cx.settings.offsets_retention_check_interval_ms);
         out.set_timer(GroupTimer::OffsetExpiration, at);
-    }
-
-    fn apply_unserved(&mut self, id: &str, is_there: bool, group: Group) {
-        if is_there {
-            self.groups.insert(id.into(), group);
-        } else if self.groups.get(id).is_some_and(|known| discriminant(known) == discriminant(&group)) {
-            // Another kind of group may have taken the id since.
-            self.groups.remove(id);
-        }
     }
 
     fn list(&self, states: &[String], types: &[String]) -> Vec<ListedGroup> {
@@ -490,8 +536,7 @@ impl GroupCoordinator {
                     Group::Classic(group) => ("classic", group.protocol_type(), group.state_name()),
                     Group::Consumer(group) => ("consumer", "consumer", group.state_name()),
                     Group::Share(group) => ("share", "share", group.state_name()),
-                    // Its members are not known.
-                    Group::Streams => return None,
+                    Group::Streams(group) => ("streams", "streams", group.state_name()),
                 };
                 (is_wanted(states, state) && is_wanted(types, group_type)).then(|| ListedGroup {
                     group_id: WireStr::from(id.to_string()),
@@ -506,7 +551,8 @@ impl GroupCoordinator {
     /// Deletes a group without members, and its offsets.
     fn delete(&mut self, id: &str, out: &mut GroupOutcome) -> DeletableGroupResult {
         let result = match self.groups.get(id) {
-            None | Some(Group::Share(_) | Group::Streams) => Err(ErrorCode::GroupIdNotFound),
+            None | Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
+            Some(Group::Streams(group)) => group.validate_delete(),
             Some(Group::Classic(group)) => group.validate_delete(),
             Some(Group::Consumer(group)) => group.validate_delete(),
         };
@@ -514,11 +560,7 @@ impl GroupCoordinator {
             // A crash in between leaves a group with fewer offsets, to be deleted again.
             out.is_divisible = true;
             self.offsets.write_tombstones(id, out);
-            match self.groups.get(id) {
-                Some(Group::Classic(group)) => group.write_tombstones(id, out),
-                Some(Group::Consumer(group)) => group.write_tombstones(id, out),
-                _ => {}
-            }
+            self.groups[id].write_tombstones(id, out);
         }
         DeletableGroupResult {
             group_id: WireStr::from(id.to_owned()),
@@ -530,15 +572,21 @@ impl GroupCoordinator {
 
 #[cfg(test)]
 mod tests {
+    use klamm_protocol::ids::Offset;
+    use klamm_protocol::messages::share_group_records::ShareGroupMetadataKey;
+    use klamm_protocol::messages::streams_group_records::StreamsGroupMetadataKey;
+
     use super::*;
 
     #[test]
     fn a_late_tombstone_of_another_kind_takes_no_group() {
         let mut machine = GroupCoordinator::default();
-        machine.apply_unserved("g", true, Group::Share(Box::default()));
-        machine.apply_unserved("g", false, Group::Streams);
+        let at = At { offset: Offset(0), transaction: None };
+        let share = ShareGroupMetadataKey { group_id: "g".into() };
+        machine.apply(at, &GroupRecord::ShareGroupMetadata(share.clone(), Some(Default::default())));
+        machine.apply(at, &(StreamsGroupMetadataKey { group_id: "g".into() }, None).into());
         assert!(machine.groups.contains_key("g"));
-        machine.apply_unserved("g", false, Group::Share(Box::default()));
+        machine.apply(at, &(share, None).into());
         assert!(machine.groups.is_empty());
     }
 }

@@ -24,12 +24,15 @@ use klamm_protocol::messages::share_group_describe;
 use klamm_protocol::messages::share_group_heartbeat::{
     ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
 };
+use klamm_protocol::messages::streams_group_describe;
+use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use klamm_protocol::wire::WireStr;
 
 use super::assignor::Assignment;
 use super::share::ShareStateOutcome;
+use super::streams::StreamsHeartbeat;
 use super::{Client, GroupCommand, GroupCoordinator, GroupReply};
 use crate::contract;
 
@@ -124,6 +127,21 @@ questions! {
     share_state_changed(outcome: ShareStateOutcome) -> () {
         GroupCommand::ShareStateChanged(outcome);
         GroupReply::ShareStateChanged => ()
+    }
+    /// StreamsGroupHeartbeat.
+    streams_group_heartbeat(request: StreamsGroupHeartbeatRequest, version: i16, client: Client) -> StreamsHeartbeat {
+        GroupCommand::StreamsGroupHeartbeat { request: Box::new(request), version, client };
+        GroupReply::StreamsGroupHeartbeat(answer) => *answer
+    }
+    /// One group of StreamsGroupDescribe.
+    streams_group_describe(group_id: WireStr) -> streams_group_describe::DescribedGroup {
+        GroupCommand::StreamsGroupDescribe(group_id);
+        GroupReply::StreamsGroupDescribe(group) => *group
+    }
+    /// A streams group's missing topics could not be created.
+    streams_topics_refused(group_id: WireStr, reason: String) -> () {
+        GroupCommand::StreamsTopicsRefused { group_id, reason };
+        GroupReply::StreamsTopicsRefused => ()
     }
     /// ListGroups.
     list_groups(states: Vec<String>, types: Vec<String>) -> Vec<ListedGroup> {

@@ -1,8 +1,7 @@
 //! The records of `__consumer_offsets`, as Kafka 4.3 writes and reads them.
 //!
 //! A key's version is the kind of record. Kinds 0 and 1 are both an offset commit (0 is what Kafka
-//! 0.8 wrote). Of streams groups only the group's own record is told apart: its id is
-//! taken. All others of theirs stay in the log and say nothing here.
+//! 0.8 wrote).
 
 use bytes::{Buf, Bytes};
 use klamm_protocol::messages::group_records::{
@@ -21,7 +20,13 @@ use klamm_protocol::messages::share_group_records::{
     ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMemberValue,
     ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue,
 };
-use klamm_protocol::messages::streams_group_records::{StreamsGroupMetadataKey, StreamsGroupMetadataValue};
+use klamm_protocol::messages::streams_group_records::{
+    StreamsGroupCurrentMemberAssignmentKey, StreamsGroupCurrentMemberAssignmentValue,
+    StreamsGroupMemberMetadataKey, StreamsGroupMemberMetadataValue, StreamsGroupMetadataKey,
+    StreamsGroupMetadataValue, StreamsGroupTargetAssignmentMemberKey,
+    StreamsGroupTargetAssignmentMemberValue, StreamsGroupTargetAssignmentMetadataKey,
+    StreamsGroupTargetAssignmentMetadataValue, StreamsGroupTopologyKey, StreamsGroupTopologyValue,
+};
 use klamm_protocol::wire::{self, DecodeError, EncodeError, Message, WireStr};
 
 use crate::record::{Codec, RecordError};
@@ -138,8 +143,28 @@ group_records! {
     ShareGroupStatePartitionMetadata(
         ShareGroupStatePartitionMetadataKey, ShareGroupStatePartitionMetadataValue, newest
     ),
-    /// A streams group; this version does not serve them.
+    /// A streams group (KIP-1071): its epoch.
     StreamsGroupMetadata(StreamsGroupMetadataKey, StreamsGroupMetadataValue, newest),
+    /// A streams group's topology.
+    StreamsGroupTopology(
+        StreamsGroupTopologyKey, StreamsGroupTopologyValue, newest
+    ),
+    /// A member of a streams group.
+    StreamsGroupMemberMetadata(
+        StreamsGroupMemberMetadataKey, StreamsGroupMemberMetadataValue, newest
+    ),
+    /// The epoch of a streams group's target assignment.
+    StreamsGroupTargetAssignmentMetadata(
+        StreamsGroupTargetAssignmentMetadataKey, StreamsGroupTargetAssignmentMetadataValue, newest
+    ),
+    /// The tasks that one member shall have.
+    StreamsGroupTargetAssignmentMember(
+        StreamsGroupTargetAssignmentMemberKey, StreamsGroupTargetAssignmentMemberValue, newest
+    ),
+    /// The tasks that one member has.
+    StreamsGroupCurrentMemberAssignment(
+        StreamsGroupCurrentMemberAssignmentKey, StreamsGroupCurrentMemberAssignmentValue, newest
+    ),
 }
 
 /// What a record is about.
@@ -172,6 +197,11 @@ impl GroupRecord {
             Self::ShareGroupCurrentMemberAssignment(key, _) => (Subject::Share, &key.group_id),
             Self::ShareGroupStatePartitionMetadata(key, _) => (Subject::Share, &key.group_id),
             Self::StreamsGroupMetadata(key, _) => (Subject::Streams, &key.group_id),
+            Self::StreamsGroupTopology(key, _) => (Subject::Streams, &key.group_id),
+            Self::StreamsGroupMemberMetadata(key, _) => (Subject::Streams, &key.group_id),
+            Self::StreamsGroupTargetAssignmentMetadata(key, _) => (Subject::Streams, &key.group_id),
+            Self::StreamsGroupTargetAssignmentMember(key, _) => (Subject::Streams, &key.group_id),
+            Self::StreamsGroupCurrentMemberAssignment(key, _) => (Subject::Streams, &key.group_id),
         }
     }
 }

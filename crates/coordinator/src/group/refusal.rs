@@ -2,6 +2,9 @@
 
 use klamm_protocol::error_code::ErrorCode;
 
+/// What a string of the protocol holds; a message may quote several.
+const MESSAGE_BYTES_MAX: usize = 32_767;
+
 /// Why a request is refused, in Kafka's words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
@@ -11,7 +14,9 @@ pub(super) struct Refusal {
 
 impl Refusal {
     pub fn new(error: ErrorCode, message: impl Into<String>) -> Self {
-        Self { error, message: message.into() }
+        let mut message: String = message.into();
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        Self { error, message }
     }
 
     pub fn group_not_found(id: &str) -> Self {
@@ -35,6 +40,14 @@ impl Refusal {
         let message =
             format!("Static member {member_id} with instance id {instance_id} was fenced by member {owner}.");
         Self::new(ErrorCode::FencedInstanceId, message)
+    }
+
+    pub fn unreleased_instance(member_id: &str, instance_id: &str, owner: &str) -> Self {
+        let message = format!(
+            "Static member {member_id} with instance id {instance_id} cannot join the group because the instance id \
+             is owned by {owner} member."
+        );
+        Self::new(ErrorCode::UnreleasedInstanceId, message)
     }
 
     pub fn fenced_epoch(kind: &str, received: i32, known: i32) -> Self {

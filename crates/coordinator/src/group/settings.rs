@@ -31,6 +31,10 @@ pub struct GroupSettings {
     pub consumer: ConsumerGroupSettings,
     /// Of share groups.
     pub share: ShareGroupSettings,
+    /// `group.coordinator.rebalance.protocols` contains `streams`.
+    pub serves_streams_groups: bool,
+    /// Of streams groups.
+    pub streams: StreamsGroupSettings,
     /// The layers that a group's own configuration is put on.
     pub layers: ConfigLayers,
 }
@@ -63,6 +67,25 @@ pub struct ShareGroupSettings {
     pub max_size: usize,
     /// `….initialize.retry.interval.ms`.
     pub initialize_retry_interval_ms: i32,
+}
+
+/// `group.streams.*`; all but the size are defaults for a group's own configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamsGroupSettings {
+    /// Sessions, heartbeats and assignments.
+    pub timing: Timing,
+    /// `….max.size`.
+    pub max_size: usize,
+    /// `….initial.rebalance.delay.ms`.
+    pub initial_rebalance_delay_ms: i32,
+    /// `….num.standby.replicas`.
+    pub standby_count: usize,
+    /// `….rack.aware.assignment.tags`.
+    pub rack_tags: Vec<String>,
+    /// `….task.offset.interval.ms`; members are told it.
+    pub task_offset_interval_ms: i32,
+    /// `….acceptable.recovery.lag`, in offsets; members are told it.
+    pub acceptable_recovery_lag: i64,
 }
 
 /// The pace of a group that the coordinator assigns for.
@@ -136,6 +159,8 @@ impl From<&ConfigLayers> for GroupSettings {
             Some(ConfigValue::List(items)) => items,
             _ => Vec::<String>::new(),
         };
+        let protocols = list("group.coordinator.rebalance.protocols");
+        let serves = |wanted| protocols.iter().any(|protocol| protocol.eq_ignore_ascii_case(wanted));
         let policy = layers.text("group.consumer.migration.policy").unwrap_or("bidirectional");
         Self {
             min_session_timeout_ms: int("group.min.session.timeout.ms"),
@@ -146,9 +171,8 @@ impl From<&ConfigLayers> for GroupSettings {
             offsets_retention_ms: long("offsets.retention.minutes").saturating_mul(60_000),
             offsets_retention_check_interval_ms: u64::try_from(long("offsets.retention.check.interval.ms"))
                 .unwrap_or(0),
-            serves_consumer_groups: list("group.coordinator.rebalance.protocols")
-                .iter()
-                .any(|protocol| protocol.eq_ignore_ascii_case("consumer")),
+            serves_consumer_groups: serves("consumer"),
+            serves_streams_groups: serves("streams"),
             consumer: ConsumerGroupSettings {
                 session_timeout_ms: int("group.consumer.session.timeout.ms"),
                 heartbeat_interval_ms: int("group.consumer.heartbeat.interval.ms"),
@@ -172,6 +196,19 @@ impl From<&ConfigLayers> for GroupSettings {
                 },
                 max_size: count("group.share.max.size"),
                 initialize_retry_interval_ms: int("group.share.initialize.retry.interval.ms"),
+            },
+            streams: StreamsGroupSettings {
+                timing: Timing {
+                    session_timeout_ms: int("group.streams.session.timeout.ms"),
+                    heartbeat_interval_ms: int("group.streams.heartbeat.interval.ms"),
+                    assignment_interval_ms: int("group.streams.assignment.interval.ms"),
+                },
+                max_size: count("group.streams.max.size"),
+                initial_rebalance_delay_ms: int("group.streams.initial.rebalance.delay.ms"),
+                standby_count: count("group.streams.num.standby.replicas"),
+                rack_tags: list("group.streams.rack.aware.assignment.tags"),
+                task_offset_interval_ms: int("group.streams.task.offset.interval.ms"),
+                acceptable_recovery_lag: long("group.streams.acceptable.recovery.lag"),
             },
             layers: layers.clone(),
         }

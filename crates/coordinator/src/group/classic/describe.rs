@@ -18,7 +18,7 @@ impl GroupCoordinator {
     pub(in crate::group) fn describe_classic(&self, id: &str, version: i16) -> DescribedGroup {
         let reason = match self.groups.get(id) {
             Some(Group::Classic(group)) => return group.describe(id),
-            Some(Group::Consumer(_) | Group::Share(_) | Group::Streams) => {
+            Some(Group::Consumer(_) | Group::Share(_) | Group::Streams(_)) => {
                 format!("Group {id} is not a classic group.")
             }
             None => format!("Group {id} not found."),

@@ -86,15 +86,18 @@ impl GroupCoordinator {
             Some(Group::Consumer(group)) if !group.is_empty() => {
                 return self.join_consumer_group(cx, key, request, version, client, out);
             }
-            Some(Group::Share(_) | Group::Streams) => {
+            Some(Group::Streams(group)) if !group.is_empty() => {
+                return refuse("", ErrorCode::InconsistentGroupProtocol);
+            }
+            Some(Group::Share(_)) => {
                 return refuse("", ErrorCode::InconsistentGroupProtocol);
             }
             // Whoever has an id got it from a group that is not there any more.
-            None | Some(Group::Consumer(_)) if !request.member_id.is_empty() => {
+            None | Some(Group::Consumer(_) | Group::Streams(_)) if !request.member_id.is_empty() => {
                 return refuse(&request.member_id, ErrorCode::UnknownMemberId);
             }
             empty => {
-                if let Some(Group::Consumer(group)) = empty {
+                if let Some(group) = empty {
                     group.write_tombstones(id, out);
                 }
                 out.write(group_record(id, empty_value("", 0, cx.wall)));

@@ -238,11 +238,7 @@ impl Visit<'_, '_> {
             }
             Some((owner_id, owner)) => {
                 if !owner.is_classic() && owner.member_epoch != STATIC_LEAVE_EPOCH {
-                    let message = format!(
-                        "Static member {member_id} with instance id {instance_id} cannot join the group \
-                         because the instance id is owned by {owner_id} member."
-                    );
-                    return Err(Refusal::new(ErrorCode::UnreleasedInstanceId, message));
+                    return Err(Refusal::unreleased_instance(member_id, instance_id, owner_id));
                 }
                 Ok((self.replace(group, owner_id, owner, member_id), false))
             }

@@ -46,7 +46,7 @@ impl GroupCoordinator {
                 group.write_tombstones(&id, out);
                 Ok(Some(self.upgrade(cx, &id, members, out)))
             }
-            Some((_, Group::Share(_) | Group::Streams)) => Err(Refusal::not_a_consumer_group(id)),
+            Some((_, Group::Share(_) | Group::Streams(_))) => Err(Refusal::not_a_consumer_group(id)),
         }
     }
 

@@ -37,13 +37,10 @@ pub use self::group::ConsumerGroup;
 pub(super) use self::records::member_of;
 pub(super) use self::topics::Topics;
 
-use super::offsets::{Committer, Expiration};
+use super::offsets::{Committer, EPOCH_COMMIT_VERSION_MIN, Expiration};
 use super::refusal::Refusal;
 use super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use member::{Member, MemberState};
-
-/// The first version of OffsetCommit that knows member epochs.
-const EPOCH_COMMIT_VERSION_MIN: i16 = 9;
 
 /// A timer of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,11 +106,7 @@ impl ConsumerGroup {
         committer: &Committer<'_>,
         mut partitions: impl Iterator<Item = (TopicId, i32)>,
     ) -> Result<(), ErrorCode> {
-        if committer.generation < 0 && self.is_empty() {
-            return Ok(());
-        }
-        let is_anonymous = committer.member_id.is_empty() && committer.instance_id.is_none();
-        if committer.is_transactional && committer.generation == -1 && is_anonymous {
+        if committer.needs_no_member(self.is_empty()) {
             return Ok(());
         }
         let member = self.member(committer.member_id).ok_or(ErrorCode::UnknownMemberId)?;

@@ -57,7 +57,10 @@ impl GroupCoordinator {
             version,
         };
         let partitions = request.topics.iter().flat_map(|topic| {
-            topic.partitions.iter().map(|partition| (TopicId(topic.topic_id), partition.partition_index))
+            topic
+                .partitions
+                .iter()
+                .map(|partition| (&*topic.name, TopicId(topic.topic_id), partition.partition_index))
         });
         let refused = self.validate_commit(&request.group_id, &committer, partitions).err();
         if refused.is_none()
@@ -121,7 +124,7 @@ impl GroupCoordinator {
         let topic_id = |name: &str| cx.image.topic_by_name(name).map_or(TopicId::default(), |topic| topic.id);
         let partitions = request.topics.iter().flat_map(|topic| {
             let id = topic_id(&topic.name);
-            topic.partitions.iter().map(move |partition| (id, partition.partition_index))
+            topic.partitions.iter().map(move |partition| (&*topic.name, id, partition.partition_index))
         });
         let refused = match self.validate_commit(&request.group_id, &committer, partitions) {
             Ok(()) => None,
@@ -168,11 +171,11 @@ impl GroupCoordinator {
         TxnOffsetCommitResponse { topics, ..Default::default() }
     }
 
-    fn validate_commit(
+    fn validate_commit<'a>(
         &self,
         group_id: &str,
         committer: &Committer<'_>,
-        partitions: impl Iterator<Item = (TopicId, i32)>,
+        partitions: impl Iterator<Item = (&'a str, TopicId, i32)>,
     ) -> Result<(), ErrorCode> {
         match self.groups.get(group_id) {
             // Whoever only commits needs no group.
@@ -182,8 +185,13 @@ impl GroupCoordinator {
             }
             None => Err(ErrorCode::IllegalGeneration),
             Some(Group::Classic(group)) => group.validate_commit(committer),
-            Some(Group::Consumer(group)) => group.validate_commit(committer, partitions),
-            Some(Group::Share(_) | Group::Streams) => Err(ErrorCode::GroupIdNotFound),
+            Some(Group::Consumer(group)) => {
+                group.validate_commit(committer, partitions.map(|(_, id, index)| (id, index)))
+            }
+            Some(Group::Streams(group)) => {
+                group.validate_commit(committer, partitions.map(|(name, _, index)| (name, index)))
+            }
+            Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
         }
     }
 }

@@ -24,14 +24,11 @@ impl GroupCoordinator {
             let expiration = match group {
                 Group::Classic(group) => group.expiration(),
                 Group::Consumer(group) => group.expiration(),
-                Group::Share(_) | Group::Streams => continue,
+                Group::Streams(group) => Some(group.expiration()),
+                Group::Share(_) => continue,
             };
             if self.expire_offsets_of(cx, id, group, expiration, out) && group.is_empty() {
-                match group {
-                    Group::Classic(group) => group.write_tombstones(id, out),
-                    Group::Consumer(group) => group.write_tombstones(id, out),
-                    Group::Share(_) | Group::Streams => {}
-                }
+                group.write_tombstones(id, out);
             }
         }
     }
@@ -137,7 +134,7 @@ impl GroupCoordinator {
             |error: ErrorCode| OffsetDeleteResponse { error_code: error.code(), ..Default::default() };
         let group = match self.groups.get(id) {
             _ if id.is_empty() => return failed(ErrorCode::InvalidGroupId),
-            None | Some(Group::Share(_) | Group::Streams) => return failed(ErrorCode::GroupIdNotFound),
+            None | Some(Group::Share(_)) => return failed(ErrorCode::GroupIdNotFound),
             // What such members read is not known.
             Some(Group::Classic(group)) if !group.is_empty() && group.protocol_type() != "consumer" => {
                 return failed(ErrorCode::NonEmptyGroup);

@@ -39,6 +39,17 @@ pub struct Committer<'a> {
     pub version: i16,
 }
 
+/// The first version of OffsetCommit that knows member epochs.
+pub(super) const EPOCH_COMMIT_VERSION_MIN: i16 = 9;
+
+impl Committer<'_> {
+    /// Where members have epochs: an administrator of an empty group, or a producer that names no consumer.
+    pub(super) fn needs_no_member(&self, is_group_empty: bool) -> bool {
+        let is_anonymous = self.generation == -1 && self.member_id.is_empty() && self.instance_id.is_none();
+        self.generation < 0 && is_group_empty || self.is_transactional && is_anonymous
+    }
+}
+
 /// From when on offsets that nobody renews grow old.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiration {

@@ -1,0 +1,53 @@
+//! StreamsGroupDescribe, versions 0 and 1: streams groups (KIP-1071) with their members.
+//!
+//! - 1: the assignor's name, and a description of the processors, which only a plug-in of Kafka's stores.
+//!
+//! UNSUPPORTED_VERSION where streams groups are switched off, INVALID_GROUP_ID for an empty id.
+
+use klamm_coordinator::group::questions;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_describe::{
+    DescribedGroup, StreamsGroupDescribeRequest, StreamsGroupDescribeResponse,
+};
+
+use super::authorized;
+use super::context::Context;
+use super::coordinated::serves_streams_groups;
+use super::distinct::distinct_groups;
+use klamm_host::Host;
+
+/// There is no description of the topology.
+const NOT_STORED: i8 = 1;
+
+pub(super) async fn handle<H: Host>(
+    cx: Context<H>,
+    request: StreamsGroupDescribeRequest,
+) -> StreamsGroupDescribeResponse {
+    let is_served = serves_streams_groups(&cx.broker);
+    let group_ids = distinct_groups(request.group_ids);
+    let mut groups = Vec::with_capacity(group_ids.len());
+    for group_id in group_ids {
+        let answer = if !is_served {
+            Err(ErrorCode::UnsupportedVersion)
+        } else if group_id.is_empty() {
+            Err(ErrorCode::InvalidGroupId)
+        } else {
+            let question = questions::streams_group_describe(group_id.clone());
+            cx.broker.coordinators.groups.ask(&group_id, question).await
+        };
+        groups.push(answer.unwrap_or_else(|error| DescribedGroup {
+            error_code: error.code(),
+            group_id,
+            ..Default::default()
+        }));
+    }
+    for group in groups.iter_mut().filter(|group| group.error_code == ErrorCode::None.code()) {
+        if request.include_authorized_operations {
+            group.authorized_operations = authorized::GROUP;
+        }
+        if request.include_topology_description {
+            group.topology_description_status = NOT_STORED;
+        }
+    }
+    StreamsGroupDescribeResponse { groups, ..Default::default() }
+}

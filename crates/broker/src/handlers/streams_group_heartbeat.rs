@@ -1,0 +1,79 @@
+//! StreamsGroupHeartbeat, versions 0 and 1 (KIP-1071): a thread of a Streams application joins, lives, reports and
+//! leaves. Internal topics that its group lacks are created if it has the right to; its status says why not.
+//!
+//! - 1: the acceptable recovery lag, and a status for missing client tags.
+//!
+//! UNSUPPORTED_VERSION where streams groups are switched off; else the errors of the group
+//! (`klamm_coordinator::group::streams`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+
+use klamm_cluster::acl::Operation;
+use klamm_cluster::controller::{CreateTopics, NewTopic};
+use klamm_coordinator::group::questions;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse,
+};
+use klamm_protocol::wire::WireStr;
+
+use super::context::Context;
+use super::coordinated::{client, serves_streams_groups};
+use super::create_topics;
+use klamm_host::Host;
+
+/// Failures that a status names.
+const NAMED_MAX: usize = 3;
+
+pub(super) async fn handle<H: Host>(
+    cx: Context<H>,
+    request: StreamsGroupHeartbeatRequest,
+) -> StreamsGroupHeartbeatResponse {
+    let failed =
+        |error: ErrorCode| StreamsGroupHeartbeatResponse { error_code: error.code(), ..Default::default() };
+    if !serves_streams_groups(&cx.broker) {
+        return failed(ErrorCode::UnsupportedVersion);
+    }
+    let group_id = request.group_id.clone();
+    let question = questions::streams_group_heartbeat(request, cx.version, client(&cx));
+    let mut answer = match cx.broker.coordinators.groups.ask(&group_id, question).await {
+        Ok(answer) => answer,
+        Err(error) => return failed(error),
+    };
+    let topics = std::mem::take(&mut answer.missing_topics);
+    if !topics.is_empty()
+        && let Err(reason) = create(&cx, &group_id, topics).await
+    {
+        answer.explain_missing_topics(&reason);
+    }
+    answer.response
+}
+
+/// A lack of rights is the member's own matter; what the controller refuses the whole group is told.
+async fn create<H: Host>(cx: &Context<H>, group_id: &WireStr, topics: Vec<NewTopic>) -> Result<(), String> {
+    if let Some(access) = &cx.access {
+        let names = topics.iter().map(|topic| topic.name.as_str());
+        let denied: Vec<_> =
+            names.filter(|name| access.cluster_or_topic(Operation::Create, name).is_err()).collect();
+        if !denied.is_empty() {
+            return Err(format!("Unauthorized to CREATE on topics {}.", denied.join(", ")));
+        }
+    }
+    let results =
+        create_topics::create(&cx.broker.controller, CreateTopics { topics, validate_only: false }).await;
+    let failures = results.into_iter().filter_map(|(name, result)| {
+        // Another member may have been faster: that is as good.
+        let error = result.err().filter(|error| error.code != ErrorCode::TopicAlreadyExists)?;
+        Some(format!("{name} ({})", error.message.as_deref().unwrap_or(error.code.name())))
+    });
+    let failures: Vec<_> = failures.collect();
+    let reason = match failures.len() {
+        0 => return Ok(()),
+        1..=NAMED_MAX => format!("Creation failed: {}.", failures.join(", ")),
+        count => {
+            format!("Creation failed: {} and {} more.", failures[..NAMED_MAX].join(", "), count - NAMED_MAX)
+        }
+    };
+    // A coordinator that has not heard of it only lets the next member try sooner.
+    let question = questions::streams_topics_refused(group_id.clone(), reason.clone());
+    let _ = cx.broker.coordinators.groups.ask(group_id, question).await;
+    Err(reason)
+}

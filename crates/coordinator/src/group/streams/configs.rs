@@ -1,0 +1,43 @@
+//! What a streams group's configuration says: its own, else the broker's.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_cluster::image::{ConfigResource, ConfigResourceType};
+
+use super::super::GroupCtx;
+use super::super::settings::{StreamsGroupSettings, own_number};
+
+/// Of the group `id`.
+pub(super) fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
+    let broker = &cx.settings.streams;
+    let Some(own) = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone())) else {
+        return broker.clone();
+    };
+    let keys =
+        ["streams.session.timeout.ms", "streams.heartbeat.interval.ms", "streams.assignment.interval.ms"];
+    let tags = own.get("streams.rack.aware.assignment.tags").map(|text| {
+        text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(str::to_owned).collect()
+    });
+    StreamsGroupSettings {
+        timing: broker.timing.of_group(cx, id, keys),
+        max_size: broker.max_size,
+        initial_rebalance_delay_ms: own_number(cx, id, "streams.initial.rebalance.delay.ms")
+            .unwrap_or(broker.initial_rebalance_delay_ms),
+        standby_count: own_number(cx, id, "streams.num.standby.replicas").unwrap_or(broker.standby_count),
+        rack_tags: tags.unwrap_or_else(|| broker.rack_tags.clone()),
+        task_offset_interval_ms: own_number(cx, id, "streams.task.offset.interval.ms")
+            .unwrap_or(broker.task_offset_interval_ms),
+        acceptable_recovery_lag: own_number(cx, id, "streams.acceptable.recovery.lag")
+            .unwrap_or(broker.acceptable_recovery_lag),
+    }
+}
+
+/// Those that a target depends on, as the group's record has them.
+pub(super) fn of_assignment(configs: &StreamsGroupSettings) -> BTreeMap<String, String> {
+    let mut noted = BTreeMap::from([("num.standby.replicas".to_owned(), configs.standby_count.to_string())]);
+    if !configs.rack_tags.is_empty() {
+        noted.insert("rack.aware.assignment.tags".to_owned(), configs.rack_tags.join(","));
+    }
+    noted
+}

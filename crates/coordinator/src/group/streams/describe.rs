@@ -1,0 +1,123 @@
+//! StreamsGroupDescribe, versions 0 and 1: a group as it is, one answer per group.
+
+use std::collections::BTreeMap;
+
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::messages::streams_group_describe::{
+    self as described, Assignment, DescribedGroup, Endpoint, KeyValue, TaskIds, TaskOffset,
+};
+use klamm_protocol::messages::streams_group_records::TopicInfo;
+use klamm_protocol::wire::WireStr;
+
+use super::super::record::wire;
+use super::super::{GroupCoordinator, GroupCtx};
+use super::group::{Member, Restored};
+use super::layout::partition_count;
+use super::tasks::{Task, Tasks, listed};
+use super::topology::Topology;
+use super::{assignor, existing};
+
+impl GroupCoordinator {
+    pub(in crate::group) fn describe_streams(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
+        let named = DescribedGroup { group_id: wire(id), ..Default::default() };
+        let group = match existing(&self.groups, id) {
+            Ok(group) => group,
+            Err(refusal) => {
+                return DescribedGroup {
+                    error_code: refusal.error.code(),
+                    error_message: Some(refusal.message.into()),
+                    ..named
+                };
+            }
+        };
+        let soft = self.streams_soft.get(id);
+        let members = group.members().iter().map(|(id, member)| {
+            describe_member(id, member, group.targets.get(id), soft.and_then(|soft| soft.restored.get(id)))
+        });
+        let topology = group.topology.as_ref().map(|topology| {
+            let is_ready = topology.epoch() == group.basis.validated_topology_epoch;
+            describe_topology(topology, is_ready.then_some(cx.image))
+        });
+        DescribedGroup {
+            group_state: WireStr::from_static(group.state_name()),
+            group_epoch: group.epoch,
+            assignment_epoch: group.assignment_epoch,
+            topology,
+            members: members.collect(),
+            assignor_name: Some(WireStr::from_static(assignor::NAME)),
+            ..named
+        }
+    }
+}
+
+/// With the partitions that internal topics have in `image`; without one, as the application gave them.
+fn describe_topology(topology: &Topology, image: Option<&MetadataImage>) -> described::Topology {
+    let describe = |topic: &TopicInfo| described::TopicInfo {
+        name: topic.name.clone(),
+        partitions: image.and_then(|image| partition_count(image, &topic.name)).unwrap_or(topic.partitions),
+        replication_factor: topic.replication_factor,
+        topic_configs: topic.topic_configs.iter().map(|one| key_value(&one.key, &one.value)).collect(),
+    };
+    let subtopologies = topology.subtopologies().map(|part| {
+        let mut told = described::Subtopology {
+            subtopology_id: part.subtopology_id.clone(),
+            source_topics: part.source_topics.clone(),
+            repartition_sink_topics: part.repartition_sink_topics.clone(),
+            state_changelog_topics: part.state_changelog_topics.iter().map(describe).collect(),
+            repartition_source_topics: part.repartition_source_topics.iter().map(describe).collect(),
+        };
+        told.source_topics.sort();
+        told.repartition_sink_topics.sort();
+        told.state_changelog_topics.sort_by(|one, other| one.name.cmp(&other.name));
+        told.repartition_source_topics.sort_by(|one, other| one.name.cmp(&other.name));
+        told
+    });
+    described::Topology { epoch: topology.epoch(), subtopologies: Some(subtopologies.collect()) }
+}
+
+fn describe_member(
+    id: &str,
+    member: &Member,
+    target: Option<&Tasks>,
+    restored: Option<&Restored>,
+) -> described::Member {
+    let profile = member.profile.clone();
+    described::Member {
+        member_id: wire(id),
+        member_epoch: member.progress.epoch,
+        instance_id: profile.instance_id,
+        rack_id: profile.rack_id,
+        client_id: profile.client_id,
+        client_host: profile.client_host,
+        topology_epoch: profile.topology_epoch,
+        process_id: profile.process_id,
+        user_endpoint: profile
+            .user_endpoint
+            .map(|endpoint| Endpoint { host: endpoint.host, port: endpoint.port }),
+        client_tags: profile.client_tags.iter().map(|tag| key_value(&tag.key, &tag.value)).collect(),
+        task_offsets: restored.map(|restored| offsets(&restored.offsets)).unwrap_or_default(),
+        task_end_offsets: restored.map(|restored| offsets(&restored.end_offsets)).unwrap_or_default(),
+        assignment: assignment(&member.progress.assigned),
+        target_assignment: target.map(assignment).unwrap_or_default(),
+        is_classic: false,
+    }
+}
+
+fn assignment(tasks: &Tasks) -> Assignment {
+    let [active_tasks, standby_tasks, warmup_tasks] =
+        listed(tasks, |subtopology_id, partitions| TaskIds { subtopology_id, partitions });
+    Assignment { active_tasks, standby_tasks, warmup_tasks }
+}
+
+fn offsets(by_task: &BTreeMap<Task, i64>) -> Vec<TaskOffset> {
+    let told = |(task, offset): (&Task, &i64)| TaskOffset {
+        subtopology_id: wire(&task.subtopology),
+        partition: task.partition,
+        offset: *offset,
+    };
+    by_task.iter().map(told).collect()
+}
+
+fn key_value(key: &WireStr, value: &WireStr) -> KeyValue {
+    KeyValue { key: key.clone(), value: value.clone() }
+}

@@ -1,0 +1,69 @@
+//! Which member's endpoint answers interactive queries for which partitions.
+//!
+//! Members only hand the epoch of this back. Here it is a hash of what they were told and no counter: one that began
+//! anew with a load would meet a member's number again, and leave it with old endpoints.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use klamm_protocol::messages::streams_group_heartbeat::{
+    EndpointToPartitions, ResponseEndpoint, TopicPartition,
+};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::super::record::wire;
+use super::group::Member;
+use super::layout::partition_count;
+use super::target::Plan;
+use super::tasks::Role;
+use super::topology::sources;
+
+impl Plan<'_, '_> {
+    /// `None` for a member without an endpoint.
+    pub fn endpoint_of(&self, member: &Member) -> Option<EndpointToPartitions> {
+        let endpoint = member.profile.user_endpoint.as_ref()?;
+        Some(EndpointToPartitions {
+            user_endpoint: ResponseEndpoint { host: endpoint.host.clone(), port: endpoint.port },
+            active_partitions: self.partitions_of(member, true),
+            standby_partitions: self.partitions_of(member, false),
+        })
+    }
+
+    fn partitions_of(&self, member: &Member, is_active: bool) -> Vec<TopicPartition> {
+        let mut by_topic = BTreeMap::<&str, BTreeSet<i32>>::new();
+        for (task, _) in
+            member.progress.assigned.iter().filter(|(_, role)| (*role == Role::Active) == is_active)
+        {
+            for topic in self.topology.subtopology(&task.subtopology).into_iter().flat_map(sources) {
+                // A source may be narrower than its subtopology.
+                if partition_count(self.cx.image, topic).is_some_and(|count| task.partition < count) {
+                    by_topic.entry(topic).or_default().insert(task.partition);
+                }
+            }
+        }
+        let listed = |(topic, partitions)| TopicPartition {
+            topic: wire(topic),
+            partitions: Vec::from_iter(partitions),
+        };
+        by_topic.into_iter().map(listed).collect()
+    }
+}
+
+/// The same in any order. 0, with which members begin, for none; else positive.
+pub(super) fn epoch_of(endpoints: &[EndpointToPartitions]) -> i32 {
+    let sum = endpoints.iter().map(hash).fold(0, u64::wrapping_add);
+    i32::try_from(sum >> 33).expect("31 bits").max(i32::from(!endpoints.is_empty()))
+}
+
+fn hash(endpoint: &EndpointToPartitions) -> u64 {
+    let mut hasher = Xxh3Default::new();
+    hasher.update(endpoint.user_endpoint.host.as_bytes());
+    hasher.update(&endpoint.user_endpoint.port.to_le_bytes());
+    for (mark, topics) in [(b"+", &endpoint.active_partitions), (b"=", &endpoint.standby_partitions)] {
+        for topic in topics {
+            hasher.update(mark);
+            hasher.update(topic.topic.as_bytes());
+            topic.partitions.iter().for_each(|partition| hasher.update(&partition.to_be_bytes()));
+        }
+    }
+    hasher.digest()
+}

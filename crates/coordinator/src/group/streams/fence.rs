@@ -1,0 +1,146 @@
+//! Members that go: they left, they were silent for too long, or they did not give up their tasks in time.
+//!
+//! Invariant: every member has a timer of its session; a timer of one that is gone does nothing.
+
+use std::sync::Arc;
+
+use klamm_protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse,
+};
+
+use super::super::record::{GroupRecord, wire};
+use super::super::refusal::Refusal;
+use super::super::{GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
+use super::group::{Member, StreamsGroup};
+use super::reconcile::STATIC_LEAVE_EPOCH;
+use super::{StreamsHeartbeat, StreamsTimer, configs, existing, records, request, set_timer};
+
+impl GroupCoordinator {
+    pub(super) fn leave_streams(
+        &mut self,
+        cx: &GroupCtx<'_>,
+        request: &StreamsGroupHeartbeatRequest,
+        out: &mut GroupOutcome,
+    ) -> Result<StreamsHeartbeat, Refusal> {
+        let id = Arc::<str>::from(&*request.group_id);
+        let group = existing(&self.groups, &id)?;
+        let (member_id, member) = request::identify(group, request)?;
+        if request.member_epoch == STATIC_LEAVE_EPOCH {
+            out.write(records::progress(&id, member_id, Some(&member.progress.left_for_a_while())));
+        } else {
+            group.fence(cx, &id, member_id, out);
+        }
+        let soft = self.streams_soft.entry(id).or_default();
+        if request.shutdown_application {
+            soft.shutdown_by.get_or_insert_with(|| member_id.clone());
+        }
+        // Static members stay in the group when they have stopped, and shall be able to start again.
+        let has_stopped =
+            |(id, other): (&Arc<str>, &Member)| id == member_id || other.progress.epoch == STATIC_LEAVE_EPOCH;
+        soft.shutdown_by.take_if(|_| group.members().iter().all(has_stopped));
+        let response = StreamsGroupHeartbeatResponse {
+            member_id: wire(member_id),
+            member_epoch: request.member_epoch,
+            status: Some(Vec::new()),
+            ..Default::default()
+        };
+        Ok(StreamsHeartbeat { response, ..Default::default() })
+    }
+
+    pub(in crate::group) fn expire_streams(
+        &mut self,
+        cx: &GroupCtx<'_>,
+        id: &Arc<str>,
+        timer: StreamsTimer,
+        out: &mut GroupOutcome,
+    ) {
+        let (member_id, is_silent) = match timer {
+            StreamsTimer::InitialDelay => return self.end_initial_delay(cx, id, out),
+            StreamsTimer::Session(member_id) => (member_id, true),
+            StreamsTimer::Rebalance(member_id) => (member_id, false),
+        };
+        if let Ok(group) = existing(&self.groups, id)
+            && group
+                .members()
+                .get(&member_id)
+                .is_some_and(|member| is_silent || !member.progress.revoking.is_empty())
+        {
+            group.fence(cx, id, &member_id, out);
+        }
+    }
+
+    /// These records of the group were not written: their members are watched as after a load.
+    pub(in crate::group) fn refused_streams(
+        &mut self,
+        cx: &GroupCtx<'_>,
+        id: &str,
+        records: &[&GroupRecord],
+        out: &mut GroupOutcome,
+    ) {
+        let id = Arc::<str>::from(id);
+        let Some(group) = existing(&self.groups, &id).ok().filter(|group| !group.is_empty()) else {
+            self.streams_soft.remove(&id);
+            return;
+        };
+        let soft = self.streams_soft.entry(id.clone()).or_default();
+        (soft.survey, soft.endpoint_epoch) = (None, None);
+        for record in records {
+            let GroupRecord::StreamsGroupCurrentMemberAssignment(key, _) = record else { continue };
+            if let Some((member_id, member)) = group.members().get_key_value(&*key.member_id) {
+                watch(cx, &id, member_id, member, out);
+            } else {
+                soft.restored.remove(&*key.member_id);
+            }
+        }
+    }
+}
+
+impl StreamsGroup {
+    pub(in crate::group) fn loaded(&self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
+        self.members().iter().for_each(|(member_id, member)| watch(cx, id, member_id, member, out));
+    }
+
+    fn fence(&self, cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
+        remove(id, member_id, out);
+        out.write(records::epoch(id, self.epoch + 1, &self.basis));
+        if self.members().len() == 1 {
+            // No other record has a time; from this one on the group's offsets grow old.
+            out.write(records::target_epoch(id, self.epoch + 1, cx.wall.0));
+        }
+    }
+}
+
+/// Takes the member's records and timers away.
+pub(super) fn remove(id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
+    out.records.extend(records::member_tombstones(id, member_id));
+    for timer in [StreamsTimer::Session, StreamsTimer::Rebalance] {
+        out.cancel_timer(GroupTimer::Streams(id.clone(), timer(member_id.clone())));
+    }
+}
+
+/// The member has the whole of its timeouts from now on.
+fn watch(cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, member: &Member, out: &mut GroupOutcome) {
+    set_timer(
+        cx,
+        id,
+        StreamsTimer::Session(member_id.clone()),
+        configs::of(cx, id).timing.session_timeout_ms,
+        out,
+    );
+    watch_revocation(cx, id, member_id, member, out);
+}
+
+pub(super) fn watch_revocation(
+    cx: &GroupCtx<'_>,
+    id: &Arc<str>,
+    member_id: &Arc<str>,
+    member: &Member,
+    out: &mut GroupOutcome,
+) {
+    let timer = StreamsTimer::Rebalance(member_id.clone());
+    if member.progress.revoking.is_empty() {
+        out.cancel_timer(GroupTimer::Streams(id.clone(), timer));
+    } else {
+        set_timer(cx, id, timer, member.profile.rebalance_timeout_ms, out);
+    }
+}

@@ -1,0 +1,262 @@
+//! A topology beside the cluster's topics: how many partitions its internal topics need, how many tasks there are, and
+//! what keeps it from running.
+//!
+//! Takes any topology, in time that grows with its size and not with the square of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use klamm_cluster::controller::NewTopic;
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_records::{CopartitionGroup, Subtopology, TopicInfo};
+
+use super::super::refusal::Refusal;
+use super::status::StatusCode;
+use super::tasks::TASKS_MAX;
+use super::topology::{Topology, names, sources};
+
+/// Topics that a status names.
+const NAMED_MAX: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Layout {
+    /// Why nothing can be assigned.
+    pub obstacle: Option<(StatusCode, String)>,
+    /// By subtopology; empty with an obstacle.
+    pub task_counts: BTreeMap<String, i32>,
+    pub missing_topics: Vec<NewTopic>,
+}
+
+impl Layout {
+    /// A topology that can never run is refused also while its sources are missing: the group would keep it for good.
+    pub fn of(topology: &Topology, image: &MetadataImage) -> Result<Self, Refusal> {
+        check_form(topology)?;
+        let parts = in_kafkas_order(topology);
+        let mut counts = Counts { image, decided: BTreeMap::new(), fixed: BTreeSet::new() };
+        counts.decide_repartitions(&parts)?;
+        let external = parts.iter().flat_map(|part| &part.source_topics).map(|name| &**name);
+        let missing: BTreeSet<&str> =
+            external.filter(|name| partition_count(image, name).is_none()).collect();
+        if !missing.is_empty() {
+            let detail = format!("Source topics {} are missing.", summary(missing.into_iter()));
+            return Ok(Self::hindered(StatusCode::MissingSourceTopics, detail));
+        }
+        let missing_topics = match counts.settle(&parts) {
+            Ok(topics) => topics,
+            Err(detail) => return Ok(Self::hindered(StatusCode::IncorrectlyPartitionedTopics, detail)),
+        };
+        if parts.iter().map(|part| i64::from(counts.tasks_of(part))).sum::<i64>() > TASKS_MAX as i64 {
+            return Err(invalid(format!("The topology has more than {TASKS_MAX} tasks.")));
+        }
+        if !missing_topics.is_empty() {
+            let detail = format!(
+                "Internal topics are missing: {}",
+                summary(missing_topics.iter().map(|topic| &*topic.name))
+            );
+            return Ok(Self { missing_topics, ..Self::hindered(StatusCode::MissingInternalTopics, detail) });
+        }
+        let task_counts = parts.iter().map(|part| (part.subtopology_id.to_string(), counts.tasks_of(part)));
+        Ok(Self { task_counts: task_counts.collect(), ..Self::default() })
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.obstacle.is_none()
+    }
+
+    fn hindered(code: StatusCode, detail: String) -> Self {
+        Self { obstacle: Some((code, detail)), ..Self::default() }
+    }
+}
+
+/// `None` if there is no such topic.
+pub(super) fn partition_count(image: &MetadataImage, topic: &str) -> Option<i32> {
+    image.topic_by_name(topic).map(|topic| i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX))
+}
+
+pub(super) fn invalid(message: String) -> Refusal {
+    Refusal::new(ErrorCode::StreamsInvalidTopology, message)
+}
+
+/// Numbers of partitions while they are worked out.
+struct Counts<'a> {
+    image: &'a MetadataImage,
+    /// What repartition topics shall have.
+    decided: BTreeMap<&'a str, i32>,
+    /// Those of them for which the application says so.
+    fixed: BTreeSet<&'a str>,
+}
+
+impl<'a> Counts<'a> {
+    /// What the topic has, or will have.
+    fn of(&self, topic: &str) -> i32 {
+        partition_count(self.image, topic).or_else(|| self.decided.get(topic).copied()).unwrap_or(0)
+    }
+
+    fn tasks_of(&self, part: &Subtopology) -> i32 {
+        sources(part).map(|topic| self.of(topic)).max().unwrap_or(0)
+    }
+
+    /// A repartition topic is as wide as the widest known source of the first subtopology that writes it, in rounds over
+    /// all of them. One is looked at again only when a source of it has become known.
+    fn decide_repartitions(&mut self, parts: &[&'a Subtopology]) -> Result<(), Refusal> {
+        let mut readers = BTreeMap::<&str, Vec<usize>>::new();
+        for (place, part) in parts.iter().enumerate() {
+            for topic in &part.repartition_source_topics {
+                readers.entry(&topic.name).or_default().push(place);
+                if topic.partitions != 0 {
+                    self.decided.insert(&topic.name, topic.partitions);
+                    self.fixed.insert(&topic.name);
+                }
+            }
+        }
+        let mut due: BTreeSet<(usize, usize)> = (0..parts.len()).map(|place| (0, place)).collect();
+        let mut is_done = vec![false; parts.len()];
+        while let Some((round, place)) = due.pop_first() {
+            let part = parts[place];
+            let known =
+                names(&part.repartition_source_topics).filter_map(|name| self.decided.get(name).copied());
+            let Some(widest) = known.chain(part.source_topics.iter().map(|name| self.of(name))).max() else {
+                continue;
+            };
+            is_done[place] = true;
+            for sink in &part.repartition_sink_topics {
+                self.decided.entry(sink).or_insert(widest);
+                let waiting =
+                    readers.remove(&**sink).into_iter().flatten().filter(|reader| !is_done[*reader]);
+                due.extend(waiting.map(|reader| (round + usize::from(reader < place), reader)));
+            }
+        }
+        let is_open = |topic: &str| !self.decided.contains_key(topic);
+        let why = if parts.iter().flat_map(|part| &part.repartition_sink_topics).any(|sink| is_open(sink)) {
+            ". There may be loops in the topology that cannot be resolved."
+        } else if readers.into_keys().any(is_open) {
+            ", because a repartition source topic is never used as a sink topic."
+        } else {
+            return Ok(());
+        };
+        Err(invalid(format!("Failed to compute number of partitions for all repartition topics{why}")))
+    }
+
+    /// The internal topics that are missing, or which topics are wrongly partitioned.
+    fn settle(&mut self, parts: &[&'a Subtopology]) -> Result<Vec<NewTopic>, String> {
+        for part in parts {
+            for group in &part.copartition_groups {
+                self.copartition(&members_of(part, group).unwrap_or_default())?;
+            }
+        }
+        let mut missing = BTreeMap::new();
+        for part in parts {
+            let task_count = self.tasks_of(part);
+            let repartitions = part.repartition_source_topics.iter().map(|topic| {
+                (topic, if topic.partitions == 0 { self.decided[&*topic.name] } else { topic.partitions })
+            });
+            for (topic, expected) in
+                repartitions.chain(part.state_changelog_topics.iter().map(|topic| (topic, task_count)))
+            {
+                let name = &*topic.name;
+                match partition_count(self.image, name) {
+                    None => missing.extend([(name, new_topic(topic, expected))]),
+                    Some(found) if found == expected => {}
+                    Some(found) => {
+                        return Err(format!(
+                            "Existing topic {name} has different number of partitions: expected {expected}, found {found}"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(missing.into_values().collect())
+    }
+
+    /// Makes topics that are joined equally wide: as the external ones, else as the fixed ones, else as the widest.
+    fn copartition(&mut self, topics: &BTreeSet<&'a str>) -> Result<(), String> {
+        let counted = topics.iter().map(|topic| (*topic, self.of(topic)));
+        let (internal, external): (Vec<_>, Vec<_>) =
+            counted.partition(|(topic, _)| self.decided.contains_key(topic));
+        let fixed: Vec<_> =
+            internal.iter().copied().filter(|(topic, _)| self.fixed.contains(topic)).collect();
+        let (deciding, shown) =
+            if external.is_empty() { (&fixed, &internal) } else { (&external, &external) };
+        let widest = internal.iter().max_by_key(|(_, count)| *count);
+        let Some(&(_, agreed)) = deciding.first().or(widest) else { return Ok(()) };
+        if deciding.iter().any(|(_, count)| *count != agreed) {
+            // A status is a string of the protocol: a hundred names fit.
+            let shown: Vec<_> =
+                shown.iter().take(100).map(|(topic, count)| format!("{topic}={count}")).collect();
+            return Err(format!(
+                "Following topics do not have the same number of partitions: [{{{}}}]",
+                shown.join(", ")
+            ));
+        }
+        if let Some((topic, count)) = fixed.iter().find(|(_, count)| *count != agreed) {
+            return Err(format!(
+                "Number of partitions [{count}] of repartition topic [{topic}] doesn't match number of partitions \
+                 [{agreed}] of the source topic."
+            ));
+        }
+        self.decided.extend(internal.iter().map(|(topic, _)| (*topic, agreed)));
+        Ok(())
+    }
+}
+
+fn check_form(topology: &Topology) -> Result<(), Refusal> {
+    if topology.subtopologies().len() < topology.record().subtopologies.len() {
+        return Err(invalid("Two subtopologies have the same id.".to_owned()));
+    }
+    for part in topology.subtopologies() {
+        let fault = if sources(part).next().is_none() {
+            "No source topics found for"
+        } else if part.repartition_source_topics.iter().any(|topic| topic.partitions < 0) {
+            "A negative number of partitions is given in"
+        } else if part.copartition_groups.iter().any(|group| members_of(part, group).is_none()) {
+            "A copartition group names a topic that is not in"
+        } else {
+            continue;
+        };
+        return Err(invalid(format!("{fault} subtopology {}", part.subtopology_id)));
+    }
+    Ok(())
+}
+
+/// The order decides where a topic has several writers, or a writer several sources. Kafka's is that of a Java hash
+/// table of the ids; with another one, topics that it has created would count as wrongly partitioned.
+fn in_kafkas_order(topology: &Topology) -> Vec<&Subtopology> {
+    let mut parts: Vec<_> = topology.record().subtopologies.iter().collect();
+    let bucket_count = (parts.len() * 4).div_ceil(3).next_power_of_two().max(16);
+    parts.sort_by_cached_key(|part| {
+        let units = part.subtopology_id.encode_utf16();
+        let hash = units.fold(0_u32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()));
+        (hash ^ (hash >> 16)) as usize % bucket_count
+    });
+    parts
+}
+
+/// `None` if an index names no topic.
+fn members_of<'a>(part: &'a Subtopology, group: &CopartitionGroup) -> Option<BTreeSet<&'a str>> {
+    let place = |index: &i16| usize::try_from(*index).ok();
+    let external = group.source_topics.iter().map(|index| Some(&**part.source_topics.get(place(index)?)?));
+    let internal = group.repartition_source_topics.iter();
+    external
+        .chain(internal.map(|index| Some(&*part.repartition_source_topics.get(place(index)?)?.name)))
+        .collect()
+}
+
+fn new_topic(topic: &TopicInfo, partition_count: i32) -> NewTopic {
+    NewTopic {
+        name: topic.name.to_string(),
+        partition_count,
+        replication_factor: if topic.replication_factor == 0 { -1 } else { topic.replication_factor },
+        assignments: Vec::new(),
+        configs: topic
+            .topic_configs
+            .iter()
+            .map(|one| (one.key.to_string(), Some(one.value.to_string())))
+            .collect(),
+    }
+}
+
+fn summary<'a>(topics: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let more = topics.len().saturating_sub(NAMED_MAX);
+    let named = topics.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    if more == 0 { named } else { format!("{named} and {more} additional topics") }
+}

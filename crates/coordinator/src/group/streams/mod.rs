@@ -1,0 +1,170 @@
+//! Streams groups (KIP-1071): the coordinator assigns the tasks of a Kafka Streams application.
+//!
+//! The first member brings the application's `topology`. With the cluster's topics that gives a `layout`: how many
+//! tasks there are, and which internal topics they need. Once all are there the `assignor` computes a `target`, and
+//! each member is led to its part by its own `heartbeat`s (`reconcile`).
+//!
+//! What it deliberately does not do: authorize; create topics (it names them to the handler, which knows the member's
+//! rights); warm tasks up before they move, or change a group's topology, neither of which Kafka 4.4 does.
+//!
+//! Invariants: a task is active on one member at most, and no two members of a process have the same task.
+
+mod assignor;
+mod configs;
+mod describe;
+mod endpoints;
+mod fence;
+mod group;
+mod heartbeat;
+mod layout;
+mod reconcile;
+mod records;
+mod replay;
+mod request;
+mod status;
+mod target;
+mod tasks;
+mod topology;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_cluster::controller::NewTopic;
+use klamm_cluster::features::STREAMS_VERSION;
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatResponse;
+
+pub(super) use self::group::Soft;
+pub use self::group::StreamsGroup;
+pub use self::request::topics_named;
+
+use super::offsets::{Committer, EPOCH_COMMIT_VERSION_MIN, Expiration};
+use super::refusal::Refusal;
+use super::settings::GroupSettings;
+use super::{Group, GroupCtx, GroupOutcome, GroupTimer};
+use tasks::Task;
+
+/// What a StreamsGroupHeartbeat is answered with.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StreamsHeartbeat {
+    /// For the member.
+    pub response: StreamsGroupHeartbeatResponse,
+    /// Internal topics to be created, if the member may.
+    pub missing_topics: Vec<NewTopic>,
+}
+
+/// A timer of a streams group.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StreamsTimer {
+    /// The member must have sent a heartbeat by then.
+    Session(Arc<str>),
+    /// The member must have given up the tasks that it was to.
+    Rebalance(Arc<str>),
+    /// A group that was empty has waited long enough for more members.
+    InitialDelay,
+}
+
+/// Whether streams groups are switched on, here and in the cluster.
+#[must_use]
+pub fn is_served(settings: &GroupSettings, image: &MetadataImage) -> bool {
+    settings.serves_streams_groups && image.feature_level(STREAMS_VERSION) >= 1
+}
+
+impl StreamsGroup {
+    pub(super) fn is_empty(&self) -> bool {
+        self.members().is_empty()
+    }
+
+    pub(super) fn state_name(&self) -> &'static str {
+        if self.is_empty() {
+            "Empty"
+        } else if self
+            .topology
+            .as_ref()
+            .is_none_or(|topology| topology.epoch() != self.basis.validated_topology_epoch)
+        {
+            "NotReady"
+        } else if self.epoch > self.assignment_epoch {
+            "Assigning"
+        } else if self.members().values().all(|member| member.progress.is_at(self.assignment_epoch)) {
+            "Stable"
+        } else {
+            "Reconciling"
+        }
+    }
+
+    pub(super) fn validate_delete(&self) -> Result<(), ErrorCode> {
+        if self.is_empty() { Ok(()) } else { Err(ErrorCode::NonEmptyGroup) }
+    }
+
+    /// Of a group without members.
+    pub(super) fn write_tombstones(&self, id: &str, out: &mut GroupOutcome) {
+        out.records.extend(records::group_tombstones(id));
+    }
+
+    /// Whether `committer` may commit offsets of these partitions.
+    pub(super) fn validate_commit<'a>(
+        &self,
+        committer: &Committer<'_>,
+        mut partitions: impl Iterator<Item = (&'a str, i32)>,
+    ) -> Result<(), ErrorCode> {
+        if committer.needs_no_member(self.is_empty()) {
+            return Ok(());
+        }
+        let progress = &self.members().get(committer.member_id).ok_or(ErrorCode::UnknownMemberId)?.progress;
+        if !committer.is_transactional && committer.version < EPOCH_COMMIT_VERSION_MIN {
+            return Err(ErrorCode::UnsupportedVersion);
+        }
+        // A commit that was on its way when the epoch rose is good for the tasks that the member kept.
+        let keeps = |(topic, partition)| {
+            let reader = self.topology.as_ref().and_then(|topology| topology.reader_of(topic));
+            let since =
+                reader.and_then(|id| progress.active_since.get(&Task { subtopology: id.clone(), partition }));
+            since.is_some_and(|epoch| committer.generation >= *epoch)
+        };
+        let is_late = committer.generation < progress.epoch;
+        if committer.generation == progress.epoch || is_late && partitions.all(keeps) {
+            Ok(())
+        } else {
+            Err(ErrorCode::StaleMemberEpoch)
+        }
+    }
+
+    /// Whether a member, if one is named, may fetch offsets.
+    pub(super) fn validate_fetch(&self, member_id: Option<&str>, epoch: i32) -> Result<(), ErrorCode> {
+        if member_id.is_none() && epoch < 0 {
+            return Ok(());
+        }
+        let member = member_id.and_then(|id| self.members().get(id)).ok_or(ErrorCode::UnknownMemberId)?;
+        if member.progress.epoch == epoch { Ok(()) } else { Err(ErrorCode::StaleMemberEpoch) }
+    }
+
+    /// When offsets of topics that nobody reads expire.
+    pub(super) fn expiration(&self) -> Expiration {
+        if self.is_empty() {
+            Expiration::SinceEmpty(self.assignment_timestamp)
+        } else {
+            Expiration::SinceCommit
+        }
+    }
+
+    /// The topology of an empty group keeps no offsets alive (KAFKA-19372).
+    pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
+        !self.is_empty() && self.topology.as_ref().is_some_and(|topology| topology.reader_of(topic).is_some())
+    }
+}
+
+fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a StreamsGroup, Refusal> {
+    match groups.get(id) {
+        Some(Group::Streams(group)) => Ok(group),
+        Some(_) => {
+            Err(Refusal::new(ErrorCode::GroupIdNotFound, format!("Group {id} is not a streams group.")))
+        }
+        None => Err(Refusal::group_not_found(id)),
+    }
+}
+
+fn set_timer(cx: &GroupCtx<'_>, id: &Arc<str>, timer: StreamsTimer, in_ms: i32, out: &mut GroupOutcome) {
+    out.set_timer(GroupTimer::Streams(id.clone(), timer), cx.mono.plus_ms(u64::try_from(in_ms).unwrap_or(0)));
+}

@@ -1,0 +1,97 @@
+//! The records of streams groups, kinds 17 and 19 to 23, as they are written. `None` gives a tombstone.
+
+use klamm_protocol::messages::streams_group_records::{
+    LastAssignmentConfig, StreamsGroupCurrentMemberAssignmentKey, StreamsGroupCurrentMemberAssignmentValue,
+    StreamsGroupCurrentMemberAssignmentValueTaskIds as HeldIds, StreamsGroupMemberMetadataKey,
+    StreamsGroupMetadataKey, StreamsGroupMetadataValue, StreamsGroupTargetAssignmentMemberKey,
+    StreamsGroupTargetAssignmentMemberValue, StreamsGroupTargetAssignmentMemberValueTaskIds as TargetIds,
+    StreamsGroupTargetAssignmentMetadataKey, StreamsGroupTargetAssignmentMetadataValue,
+    StreamsGroupTopologyKey,
+};
+
+use super::super::record::{GroupRecord, wire};
+use super::group::{Basis, Profile};
+use super::reconcile::Progress;
+use super::tasks::{Tasks, listed, of_subtopology};
+use super::topology::Topology;
+
+pub(super) fn epoch(group: &str, epoch: i32, basis: &Basis) -> GroupRecord {
+    let configs =
+        basis.configs.iter().map(|(key, value)| LastAssignmentConfig { key: wire(key), value: wire(value) });
+    let value = StreamsGroupMetadataValue {
+        epoch,
+        metadata_hash: basis.metadata_hash,
+        validated_topology_epoch: basis.validated_topology_epoch,
+        last_assignment_configs: Some(configs.collect()),
+    };
+    (StreamsGroupMetadataKey { group_id: wire(group) }, Some(value)).into()
+}
+
+pub(super) fn topology(group: &str, topology: Option<&Topology>) -> GroupRecord {
+    (StreamsGroupTopologyKey { group_id: wire(group) }, topology.map(Topology::record).cloned()).into()
+}
+
+pub(super) fn profile(group: &str, id: &str, profile: Option<&Profile>) -> GroupRecord {
+    (StreamsGroupMemberMetadataKey { group_id: wire(group), member_id: wire(id) }, profile.cloned()).into()
+}
+
+pub(super) fn target_epoch(group: &str, assignment_epoch: i32, assignment_timestamp: i64) -> GroupRecord {
+    let value = StreamsGroupTargetAssignmentMetadataValue { assignment_epoch, assignment_timestamp };
+    (StreamsGroupTargetAssignmentMetadataKey { group_id: wire(group) }, Some(value)).into()
+}
+
+pub(super) fn target(group: &str, id: &str, target: Option<&Tasks>) -> GroupRecord {
+    let value = target.map(|target| {
+        let [active_tasks, standby_tasks, warmup_tasks] =
+            listed(target, |subtopology_id, partitions| TargetIds { subtopology_id, partitions });
+        StreamsGroupTargetAssignmentMemberValue { active_tasks, standby_tasks, warmup_tasks }
+    });
+    (StreamsGroupTargetAssignmentMemberKey { group_id: wire(group), member_id: wire(id) }, value).into()
+}
+
+pub(super) fn progress(group: &str, id: &str, progress: Option<&Progress>) -> GroupRecord {
+    let value = progress.map(|progress| {
+        let [active_tasks, standby_tasks, warmup_tasks] = dated(&progress.assigned, progress);
+        let [active, standby, warmup] = dated(&progress.revoking, progress);
+        StreamsGroupCurrentMemberAssignmentValue {
+            member_epoch: progress.epoch,
+            previous_member_epoch: progress.previous_epoch,
+            state: progress.state as i8,
+            active_tasks,
+            standby_tasks,
+            warmup_tasks,
+            active_tasks_pending_revocation: active,
+            standby_tasks_pending_revocation: standby,
+            warmup_tasks_pending_revocation: warmup,
+        }
+    });
+    (StreamsGroupCurrentMemberAssignmentKey { group_id: wire(group), member_id: wire(id) }, value).into()
+}
+
+/// In the order in which Kafka can load them.
+pub(super) fn member_tombstones(group: &str, id: &str) -> [GroupRecord; 3] {
+    [progress(group, id, None), target(group, id, None), profile(group, id, None)]
+}
+
+/// Of a group without members.
+pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
+    [
+        (StreamsGroupTargetAssignmentMetadataKey { group_id: wire(group) }, None).into(),
+        (StreamsGroupMetadataKey { group_id: wire(group) }, None).into(),
+        topology(group, None),
+    ]
+}
+
+/// The active ones with the epochs in which the member got them.
+fn dated(tasks: &Tasks, progress: &Progress) -> [Vec<HeldIds>; 3] {
+    let [mut active, standby, warmup] = listed(tasks, |subtopology_id, partitions| HeldIds {
+        subtopology_id,
+        partitions,
+        ..Default::default()
+    });
+    for ids in &mut active {
+        let tasks = of_subtopology(&ids.subtopology_id, ids.partitions.iter().copied());
+        ids.assignment_epochs = tasks.map(|task| progress.active_since.get(&task).copied()).collect();
+    }
+    [active, standby, warmup]
+}

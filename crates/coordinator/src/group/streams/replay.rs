@@ -1,0 +1,130 @@
+//! Records of streams groups become state: live, and from the log, in any order that compaction leaves.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_protocol::messages::streams_group_records::StreamsGroupCurrentMemberAssignmentValue;
+use klamm_protocol::wire::{self, Message};
+
+use super::super::record::GroupRecord;
+use super::super::{Group, GroupCoordinator};
+use super::existing;
+use super::group::{Basis, FIRST_EPOCH, StreamsGroup};
+use super::reconcile::{Progress, State};
+use super::request::in_order;
+use super::tasks::{gathered, of_subtopology};
+use super::topology::Topology;
+
+impl GroupCoordinator {
+    /// Takes in a record of the streams group `id`. Without one a tombstone means nothing, and a value makes it, in the
+    /// place of a group of another kind: after compaction old commits stand first, and have made one (KAFKA-20254).
+    pub(in crate::group) fn apply_streams(&mut self, id: &str, record: &GroupRecord) {
+        match self.groups.get_mut(id) {
+            Some(Group::Streams(_)) if matches!(record, GroupRecord::StreamsGroupMetadata(_, None)) => {
+                self.groups.remove(id);
+            }
+            Some(Group::Streams(group)) => group.apply(record),
+            _ if record.is_tombstone() => {}
+            _ => {
+                let mut group = Box::<StreamsGroup>::default();
+                group.apply(record);
+                self.groups.insert(id.into(), Group::Streams(group));
+            }
+        }
+        let Some(soft) = self.streams_soft.get_mut(id) else { return };
+        soft.endpoint_epoch = None;
+        match record {
+            GroupRecord::StreamsGroupMemberMetadata(key, None) => {
+                soft.restored.remove(&*key.member_id);
+            }
+            // It follows the going of the last member, and not a static member's change of its id.
+            GroupRecord::StreamsGroupMetadata(..)
+                if existing(&self.groups, id).ok().is_none_or(StreamsGroup::is_empty) =>
+            {
+                self.streams_soft.remove(id);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl StreamsGroup {
+    fn apply(&mut self, record: &GroupRecord) {
+        match record {
+            GroupRecord::StreamsGroupMetadata(_, Some(value)) => {
+                let configs = value.last_assignment_configs.iter().flatten();
+                self.epoch = value.epoch;
+                self.basis = Basis {
+                    metadata_hash: value.metadata_hash,
+                    validated_topology_epoch: value.validated_topology_epoch,
+                    configs: configs.map(|one| (one.key.to_string(), one.value.to_string())).collect(),
+                };
+            }
+            GroupRecord::StreamsGroupTopology(_, value) => {
+                self.topology = value.as_ref().map(|value| Arc::new(Topology::new(detached(value))));
+            }
+            GroupRecord::StreamsGroupMemberMetadata(key, Some(value)) => {
+                let mut profile = detached(value);
+                profile.client_tags = in_order(profile.client_tags.iter().map(|tag| (&tag.key, &tag.value)));
+                self.change_member(&key.member_id, |member| member.profile = profile);
+            }
+            GroupRecord::StreamsGroupMemberMetadata(key, None) => {
+                self.remove_member(&key.member_id);
+            }
+            GroupRecord::StreamsGroupTargetAssignmentMetadata(_, value) => {
+                (self.assignment_epoch, self.assignment_timestamp) = value
+                    .as_ref()
+                    .map_or((FIRST_EPOCH, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
+            }
+            GroupRecord::StreamsGroupTargetAssignmentMember(key, Some(value)) => {
+                let lists = [&value.active_tasks, &value.standby_tasks, &value.warmup_tasks];
+                let target = gathered(lists, |ids| (&ids.subtopology_id, &ids.partitions));
+                self.targets.insert(Arc::from(&*key.member_id), target);
+            }
+            GroupRecord::StreamsGroupTargetAssignmentMember(key, None) => {
+                self.targets.remove(&*key.member_id);
+            }
+            GroupRecord::StreamsGroupCurrentMemberAssignment(key, value)
+                if value.is_some() || self.members().contains_key(&*key.member_id) =>
+            {
+                let progress = value.as_ref().map(read_progress).unwrap_or_default();
+                self.change_member(&key.member_id, |member| member.progress = Arc::new(progress));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn read_progress(value: &StreamsGroupCurrentMemberAssignmentValue) -> Progress {
+    let assigned = [&value.active_tasks, &value.standby_tasks, &value.warmup_tasks];
+    let revoking = [
+        &value.active_tasks_pending_revocation,
+        &value.standby_tasks_pending_revocation,
+        &value.warmup_tasks_pending_revocation,
+    ];
+    // A member in a state of a later Kafka is looked at anew.
+    let state = [State::Stable, State::UnrevokedTasks].into_iter().find(|state| *state as i8 == value.state);
+    let mut active_since = BTreeMap::new();
+    for ids in assigned[0].iter().chain(revoking[0]) {
+        // Kafka 4.1 wrote no epochs.
+        let epochs =
+            ids.assignment_epochs.iter().flatten().copied().chain(std::iter::repeat(value.member_epoch));
+        active_since.extend(of_subtopology(&ids.subtopology_id, ids.partitions.iter().copied()).zip(epochs));
+    }
+    Progress {
+        epoch: value.member_epoch,
+        previous_epoch: value.previous_member_epoch,
+        state: state.unwrap_or(State::UnreleasedTasks),
+        assigned: gathered(assigned, |ids| (&ids.subtopology_id, &ids.partitions)),
+        revoking: gathered(revoking, |ids| (&ids.subtopology_id, &ids.partitions)),
+        active_since,
+    }
+}
+
+/// With bytes of its own: its texts are slices of a request, or of all that a load has read at once.
+fn detached<M: Message + Clone>(value: &M) -> M {
+    let version = *M::VERSIONS.end();
+    let copy =
+        wire::encode_data(value, version).ok().and_then(|bytes| wire::decode_data(bytes, version).ok());
+    copy.unwrap_or_else(|| value.clone())
+}

@@ -1,0 +1,256 @@
+//! What a StreamsGroupHeartbeat says: whether it makes sense, who sent it, and what the member becomes by it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use klamm_cluster::controller::{check_topic_name, is_internal};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_heartbeat::{
+    self as sent, StreamsGroupHeartbeatRequest as Request, TaskOffset,
+};
+use klamm_protocol::messages::streams_group_records::{Endpoint, KeyValue};
+use klamm_protocol::wire::WireStr;
+
+use super::super::Client;
+use super::super::refusal::Refusal;
+use super::group::{Member, Profile, Restored, StreamsGroup};
+use super::layout::{Layout, invalid};
+use super::reconcile::STATIC_LEAVE_EPOCH;
+use super::tasks::{TASKS_MAX, Task, Tasks, gathered};
+use super::topology::Topology;
+
+const NO_TIMEOUT: i32 = -1;
+
+/// Every topic of a topology, some more than once.
+pub fn topics_named(topology: &sent::Topology) -> impl Iterator<Item = &str> {
+    topology.subtopologies.iter().flat_map(|part| {
+        let internal = part.repartition_source_topics.iter().chain(&part.state_changelog_topics);
+        let names = part.source_topics.iter().chain(&part.repartition_sink_topics);
+        names.chain(internal.map(|topic| &topic.name)).map(|name| &**name)
+    })
+}
+
+/// What can be said without looking at the group.
+pub(super) fn validate(request: &Request) -> Result<(), Refusal> {
+    let refuse = |message: &str| Err(Refusal::new(ErrorCode::InvalidRequest, message));
+    request.topology.iter().try_for_each(validate_topology)?;
+    let ids = [
+        Some(&request.member_id),
+        Some(&request.group_id),
+        request.instance_id.as_ref(),
+        request.rack_id.as_ref(),
+    ];
+    let mut ids = ["MemberId", "GroupId", "InstanceId", "RackId"].into_iter().zip(ids);
+    if let Some((name, _)) = ids.find(|(_, id)| id.is_some_and(|id| id.trim().is_empty())) {
+        return refuse(&format!("{name} can't be empty."));
+    }
+    let lists = [&request.active_tasks, &request.standby_tasks, &request.warmup_tasks];
+    let mut named_lists = ["ActiveTasks", "StandbyTasks", "WarmupTasks"].into_iter().zip(lists);
+    let owned_count: usize = lists.into_iter().flatten().flatten().map(|ids| ids.partitions.len()).sum();
+    match request.member_epoch {
+        0 if request.rebalance_timeout_ms == NO_TIMEOUT => {
+            refuse("RebalanceTimeoutMs must be provided in first request.")
+        }
+        0 => match named_lists.find(|(_, list)| !list.as_ref().is_some_and(Vec::is_empty)) {
+            Some((name, _)) => refuse(&format!("{name} must be empty when (re-)joining.")),
+            None if request.topology.is_none() => refuse("Topology must be non-null when (re-)joining."),
+            None => Ok(()),
+        },
+        STATIC_LEAVE_EPOCH if request.instance_id.is_none() => refuse("InstanceId can't be null."),
+        epoch @ ..STATIC_LEAVE_EPOCH => {
+            refuse(&format!("MemberEpoch is {epoch}, but must be greater than or equal to -2."))
+        }
+        _ if lists.iter().any(|list| list.is_some() != lists[0].is_some()) => {
+            refuse("If one task-type is non-null, all must be non-null.")
+        }
+        _ if request.topology.is_some() => refuse("Topology can only be provided when (re-)joining."),
+        _ if owned_count > TASKS_MAX => refuse("The member names more tasks than a group can have."),
+        _ => Ok(()),
+    }
+}
+
+fn validate_topology(topology: &sent::Topology) -> Result<(), Refusal> {
+    let those = |is_bad: fn(&str) -> bool| {
+        let mut seen = BTreeSet::new();
+        let names: Vec<_> =
+            topics_named(topology).filter(|name| is_bad(name) && seen.insert(*name)).collect();
+        (!names.is_empty()).then(|| names.join(","))
+    };
+    if let Some(names) = those(is_internal) {
+        return Err(invalid(format!(
+            "Use of Kafka internal topics {names} in a Kafka Streams topology is prohibited."
+        )));
+    }
+    if let Some(names) = those(|name| check_topic_name(name).is_err()) {
+        return Err(invalid(format!("Topic names {names} are not valid topic names.")));
+    }
+    let mut changelogs = topology.subtopologies.iter().flat_map(|part| &part.state_changelog_topics);
+    if let Some(sent::TopicInfo { name, partitions, .. }) = changelogs.find(|topic| topic.partitions != 0) {
+        return Err(invalid(format!(
+            "Changelog topic {name} must have an undefined partition count, but it is set to {partitions}."
+        )));
+    }
+    if topology.subtopologies.iter().any(|part| !part.source_topic_regex.is_empty()) {
+        let message = "Regular expressions for source topics are not supported yet.";
+        return Err(Refusal::new(ErrorCode::InvalidRequest, message));
+    }
+    Ok(())
+}
+
+/// Who sent a heartbeat.
+pub(super) struct Sender<'a> {
+    pub id: Arc<str>,
+    /// What the group has of it: under another id, if a static member comes back.
+    pub known: Option<(&'a Arc<str>, &'a Member)>,
+    /// The tasks that it says it has.
+    pub owned: Option<Tasks>,
+}
+
+impl<'a> Sender<'a> {
+    pub fn admit(group: &'a StreamsGroup, request: &Request, max_size: usize) -> Result<Self, Refusal> {
+        let owned = match (&request.active_tasks, &request.standby_tasks, &request.warmup_tasks) {
+            (Some(active), Some(standby), Some(warmup)) => {
+                Some(gathered([active, standby, warmup], |ids| (&ids.subtopology_id, &ids.partitions)))
+            }
+            _ => None,
+        };
+        let (id, received) = (Arc::from(&*request.member_id), request.member_epoch);
+        if received == 0 {
+            return Ok(Self { id, known: joiner(group, request, max_size)?, owned });
+        }
+        let known = identify(group, request)?;
+        let progress = &known.1.progress;
+        // The answer with its new epoch may have been lost; by that one it may have got a task in another role.
+        let is_held = |owned: &Tasks| {
+            let held: BTreeSet<&Task> = progress.held().map(|(task, _)| task).collect();
+            owned.iter().all(|(task, _)| held.contains(task))
+        };
+        let is_previous = received == progress.previous_epoch && received < progress.epoch;
+        if received == progress.epoch || is_previous && owned.as_ref().is_some_and(is_held) {
+            Ok(Self { id, known: Some(known), owned })
+        } else {
+            Err(Refusal::fenced_epoch("streams", received, progress.epoch))
+        }
+    }
+
+    /// Whether the group has, or will have, the sender under this id.
+    pub fn is(&self, id: &Arc<str>) -> bool {
+        *id == self.id || self.known.is_some_and(|(known, _)| known == id)
+    }
+
+    /// It may own tasks that there are, and those that it was given before a topic became narrower.
+    pub fn check_owned(&self, layout: &Layout) -> Result<(), Refusal> {
+        let Some(owned) = self.owned.as_ref().filter(|_| layout.is_ready()) else { return Ok(()) };
+        let given: BTreeSet<&Task> =
+            self.known.iter().flat_map(|(_, member)| member.progress.held()).map(|(task, _)| task).collect();
+        for (Task { subtopology: id, partition }, _) in owned.iter().filter(|(task, _)| !given.contains(task))
+        {
+            let message = match layout.task_counts.get(&**id) {
+                None => format!("Subtopology {id} does not exist in the topology."),
+                Some(count) if (0..*count).contains(partition) => continue,
+                Some(count) => format!(
+                    "Task {partition} for subtopology {id} is invalid. Number of tasks for this subtopology: {count}"
+                ),
+            };
+            return Err(Refusal::new(ErrorCode::InvalidRequest, message));
+        }
+        Ok(())
+    }
+}
+
+/// The member of a request that does not join.
+pub(super) fn identify<'a>(
+    group: &'a StreamsGroup,
+    request: &Request,
+) -> Result<(&'a Arc<str>, &'a Member), Refusal> {
+    let id = &*request.member_id;
+    let Some(instance_id) = request.instance_id.as_deref() else {
+        return group
+            .members()
+            .get_key_value(id)
+            .ok_or_else(|| Refusal::unknown_member(id, &request.group_id));
+    };
+    let owner = group.static_member(instance_id).ok_or_else(|| Refusal::unknown_instance(instance_id))?;
+    if **owner.0 == *id { Ok(owner) } else { Err(Refusal::fenced_instance(id, instance_id, owner.0)) }
+}
+
+fn joiner<'a>(
+    group: &'a StreamsGroup,
+    request: &Request,
+    max_size: usize,
+) -> Result<Option<(&'a Arc<str>, &'a Member)>, Refusal> {
+    let known = group.members().get_key_value(&*request.member_id);
+    if let Some(instance_id) = request.instance_id.as_deref()
+        && let Some((owner_id, owner)) = group.static_member(instance_id)
+    {
+        // The owner itself joins again after it was fenced, or has lost its first answer.
+        let may_take = known.map_or(owner.progress.epoch == STATIC_LEAVE_EPOCH, |(id, _)| id == owner_id);
+        if !may_take {
+            return Err(Refusal::unreleased_instance(&request.member_id, instance_id, owner_id));
+        }
+        return Ok(Some((owner_id, owner)));
+    }
+    if known.is_none() && group.members().len() >= max_size {
+        return Err(Refusal::full("streams", max_size));
+    }
+    Ok(known)
+}
+
+/// The group's topology, which is the request's if it has none.
+pub(super) fn topology(group: &StreamsGroup, request: &Request) -> Result<Arc<Topology>, Refusal> {
+    match (&group.topology, request.topology.as_ref().map(Topology::of_request)) {
+        (Some(known), Some(sent)) if sent.epoch() >= known.epoch() && sent != **known => {
+            Err(Refusal::new(ErrorCode::InvalidRequest, "Topology updates are not supported yet."))
+        }
+        (Some(known), _) => Ok(known.clone()),
+        (None, Some(sent)) => Ok(Arc::new(sent)),
+        // Its record was damaged: who joins again brings it.
+        (None, None) => Err(Refusal::new(ErrorCode::FencedMemberEpoch, "The group has no topology.")),
+    }
+}
+
+/// The member as the request makes it; holds on to the request's bytes.
+pub(super) fn profile(old: Profile, request: &Request, client: &Client) -> Profile {
+    let endpoint =
+        request.user_endpoint.as_ref().map(|sent| Endpoint { host: sent.host.clone(), port: sent.port });
+    let tags =
+        request.client_tags.as_ref().map(|tags| in_order(tags.iter().map(|tag| (&tag.key, &tag.value))));
+    Profile {
+        instance_id: request.instance_id.clone().or(old.instance_id),
+        rack_id: request.rack_id.clone().or(old.rack_id),
+        client_id: client.id.clone(),
+        client_host: client.host.clone(),
+        rebalance_timeout_ms: match request.rebalance_timeout_ms {
+            NO_TIMEOUT => old.rebalance_timeout_ms,
+            timeout_ms => timeout_ms,
+        },
+        topology_epoch: request.topology.as_ref().map_or(old.topology_epoch, |topology| topology.epoch),
+        process_id: request.process_id.clone().unwrap_or(old.process_id),
+        user_endpoint: if request.member_epoch == 0 { endpoint } else { endpoint.or(old.user_endpoint) },
+        client_tags: tags.unwrap_or(old.client_tags),
+    }
+}
+
+/// Tags as a [`Profile`] has them.
+pub(super) fn in_order<'a>(tags: impl Iterator<Item = (&'a WireStr, &'a WireStr)>) -> Vec<KeyValue> {
+    let by_key: BTreeMap<_, _> = tags.collect();
+    by_key.into_iter().map(|(key, value)| KeyValue { key: key.clone(), value: value.clone() }).collect()
+}
+
+impl Restored {
+    /// Takes what the request reports of tasks that there are: nothing else bounds what a member leaves here.
+    pub fn update(&mut self, request: &Request, layout: &Layout) {
+        let read = |one: &TaskOffset| {
+            let count = *layout.task_counts.get(&*one.subtopology_id)?;
+            let task = Task { subtopology: Arc::from(&*one.subtopology_id), partition: one.partition };
+            (0..count).contains(&one.partition).then_some((task, one.offset))
+        };
+        for (known, sent) in
+            [(&mut self.offsets, &request.task_offsets), (&mut self.end_offsets, &request.task_end_offsets)]
+        {
+            if let Some(sent) = sent {
+                *known = sent.iter().filter_map(read).collect();
+            }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Tasks, the roles in which a member has them, and their form in records and messages.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_protocol::wire::WireStr;
+
+use super::super::record::wire;
+
+/// The tasks of one group. More would not fit the batch that holds a target, and a small topology may ask for billions.
+pub(super) const TASKS_MAX: usize = 100_000;
+
+/// The partitions of one number in all sources of a subtopology.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Task {
+    pub subtopology: Arc<str>,
+    pub partition: i32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    /// Processes records.
+    Active,
+    /// Keeps a copy of the state.
+    Standby,
+    /// Restores the state in order to take over. Never in a target of ours.
+    Warmup,
+}
+
+/// In the order in which records and messages list them.
+pub(super) const ROLES: [Role; 3] = [Role::Active, Role::Standby, Role::Warmup];
+
+pub(super) type Tasks = BTreeSet<(Task, Role)>;
+
+/// One list for each of [`ROLES`], with an entry for each subtopology.
+pub(super) fn listed<T>(tasks: &Tasks, entry: impl Fn(WireStr, Vec<i32>) -> T) -> [Vec<T>; 3] {
+    ROLES.map(|role| {
+        let tasks: Vec<&Task> = tasks.iter().filter(|(_, has)| *has == role).map(|(task, _)| task).collect();
+        let runs = tasks.chunk_by(|one, next| one.subtopology == next.subtopology);
+        runs.map(|run| entry(wire(&run[0].subtopology), run.iter().map(|task| task.partition).collect()))
+            .collect()
+    })
+}
+
+/// The reverse of [`listed`].
+pub(super) fn gathered<T>(lists: [&Vec<T>; 3], entry: impl Fn(&T) -> (&str, &[i32])) -> Tasks {
+    let mut tasks = Tasks::new();
+    for (role, list) in ROLES.into_iter().zip(lists) {
+        for (id, partitions) in list.iter().map(&entry) {
+            tasks.extend(of_subtopology(id, partitions.iter().copied()).map(|task| (task, role)));
+        }
+    }
+    tasks
+}
+
+pub(super) fn of_subtopology(id: &str, partitions: impl Iterator<Item = i32>) -> impl Iterator<Item = Task> {
+    let id = Arc::<str>::from(id);
+    partitions.map(move |partition| Task { subtopology: id.clone(), partition })
+}

@@ -1,0 +1,107 @@
+//! An application's topology: its subtopologies, and the topics that each reads, writes and keeps state in.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use klamm_protocol::messages::streams_group_heartbeat as sent;
+use klamm_protocol::messages::streams_group_records::{
+    CopartitionGroup, StreamsGroupTopologyValue, Subtopology, TopicConfig, TopicInfo,
+};
+
+#[derive(Debug)]
+pub(super) struct Topology {
+    record: StreamsGroupTopologyValue,
+    /// Places in the record by id.
+    places: BTreeMap<Arc<str>, usize>,
+    /// Ids by the topics that they read.
+    readers: BTreeMap<Arc<str>, Arc<str>>,
+    /// The topics that must be there.
+    required: BTreeSet<Arc<str>>,
+}
+
+impl Topology {
+    pub fn new(record: StreamsGroupTopologyValue) -> Self {
+        let (mut places, mut readers, mut required) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        for (place, part) in record.subtopologies.iter().enumerate() {
+            let id = Arc::<str>::from(&*part.subtopology_id);
+            readers.extend(sources(part).map(|topic| (Arc::from(topic), id.clone())));
+            required.extend(sources(part).chain(names(&part.state_changelog_topics)).map(Arc::from));
+            places.insert(id, place);
+        }
+        Self { record, places, readers, required }
+    }
+
+    /// Holds on to the request's bytes.
+    pub fn of_request(topology: &sent::Topology) -> Self {
+        let subtopologies = topology.subtopologies.iter().map(|part| Subtopology {
+            subtopology_id: part.subtopology_id.clone(),
+            source_topics: part.source_topics.clone(),
+            source_topic_regex: part.source_topic_regex.clone(),
+            state_changelog_topics: part.state_changelog_topics.iter().map(topic_info).collect(),
+            repartition_sink_topics: part.repartition_sink_topics.clone(),
+            repartition_source_topics: part.repartition_source_topics.iter().map(topic_info).collect(),
+            copartition_groups: part.copartition_groups.iter().map(copartition_group).collect(),
+        });
+        Self::new(StreamsGroupTopologyValue { epoch: topology.epoch, subtopologies: subtopologies.collect() })
+    }
+
+    pub fn record(&self) -> &StreamsGroupTopologyValue {
+        &self.record
+    }
+
+    pub fn epoch(&self) -> i32 {
+        self.record.epoch
+    }
+
+    /// By their ids.
+    pub fn subtopologies(&self) -> impl ExactSizeIterator<Item = &Subtopology> + Clone {
+        self.places.values().map(|place| &self.record.subtopologies[*place])
+    }
+
+    pub fn subtopology(&self, id: &str) -> Option<&Subtopology> {
+        self.places.get(id).map(|place| &self.record.subtopologies[*place])
+    }
+
+    /// The id of the subtopology that reads it.
+    pub fn reader_of(&self, topic: &str) -> Option<&Arc<str>> {
+        self.readers.get(topic)
+    }
+
+    pub fn required(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.required.iter()
+    }
+}
+
+impl PartialEq for Topology {
+    fn eq(&self, other: &Self) -> bool {
+        self.epoch() == other.epoch() && self.subtopologies().eq(other.subtopologies())
+    }
+}
+
+/// All topics that it reads.
+pub(super) fn sources(part: &Subtopology) -> impl Iterator<Item = &str> {
+    part.source_topics.iter().map(|name| &**name).chain(names(&part.repartition_source_topics))
+}
+
+pub(super) fn names(topics: &[TopicInfo]) -> impl Iterator<Item = &str> {
+    topics.iter().map(|topic| &*topic.name)
+}
+
+fn topic_info(topic: &sent::TopicInfo) -> TopicInfo {
+    let configs =
+        topic.topic_configs.iter().map(|one| TopicConfig { key: one.key.clone(), value: one.value.clone() });
+    TopicInfo {
+        name: topic.name.clone(),
+        partitions: topic.partitions,
+        replication_factor: topic.replication_factor,
+        topic_configs: configs.collect(),
+    }
+}
+
+fn copartition_group(group: &sent::CopartitionGroup) -> CopartitionGroup {
+    CopartitionGroup {
+        source_topics: group.source_topics.clone(),
+        source_topic_regex: group.source_topic_regex.clone(),
+        repartition_source_topics: group.repartition_source_topics.clone(),
+    }
+}
