@@ -4,6 +4,8 @@
 
 mod classic_client;
 mod consumer_client;
+mod share_client;
+mod streams_client;
 mod transaction_model;
 mod transaction_world;
 mod world;
@@ -18,5 +20,10 @@ mod driver;
 mod migration;
 mod migration_simulation;
 mod refusals;
+mod share_groups;
+mod share_groups_simulation;
+mod streams;
+mod streams_simulation;
+mod streams_topology;
 mod transaction_simulation;
 mod transactions;

@@ -17,15 +17,17 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 use klamm_cluster::config::ConfigLayers;
-use klamm_cluster::image::{MetadataDelta, MetadataImage};
+use klamm_cluster::image::{ConfigResourceType, MetadataDelta, MetadataImage};
 use klamm_cluster::record::MetadataRecord;
-use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, ReplyKey, TimerOp};
+use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, Question, ReplyKey, TimerOp};
 use klamm_coordinator::group::record::GroupRecord;
 use klamm_coordinator::group::settings::GroupSettings;
-use klamm_coordinator::group::{Client, GroupCommand, GroupCoordinator, GroupReply, GroupTimer};
+use klamm_coordinator::group::{Client, GroupCommand, GroupCoordinator, GroupEffect, GroupReply, GroupTimer};
 use klamm_coordinator::record::Codec;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerId, TopicId, Uuid};
-use klamm_protocol::messages::metadata_records::{PartitionRecord, RemoveTopicRecord, TopicRecord};
+use klamm_protocol::messages::metadata_records::{
+    ConfigRecord, PartitionRecord, RemoveTopicRecord, TopicRecord,
+};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::WireStr;
 
@@ -60,6 +62,8 @@ pub struct World {
     pub timers: BTreeMap<GroupTimer, MonoMs>,
     /// Asked and not answered yet.
     pub parked: BTreeSet<ReplyKey>,
+    /// Asked for, and not taken yet; a crash does not call them back.
+    pub effects: Vec<GroupEffect>,
     /// Answered, and not taken yet.
     replies: BTreeMap<ReplyKey, GroupReply>,
     transcript: String,
@@ -90,6 +94,7 @@ impl World {
             refusals_left: 0,
             timers: BTreeMap::new(),
             parked: BTreeSet::new(),
+            effects: Vec::new(),
             replies: BTreeMap::new(),
             transcript: String::new(),
             given: BTreeMap::new(),
@@ -109,6 +114,21 @@ impl World {
     pub fn set_config(&mut self, name: &str, value: &str) {
         self.given.insert(name.to_owned(), value.to_owned());
         self.settings = GroupSettings::from(&ConfigLayers::new(self.given.clone()));
+    }
+
+    /// Changes one of the keys of group `g`.
+    pub fn set_group_config(&mut self, name: &str, value: &str) {
+        self.change_image(&[MetadataRecord::Config(ConfigRecord {
+            resource_type: ConfigResourceType::Group.code(),
+            resource_name: "g".into(),
+            name: name.to_owned().into(),
+            value: Some(value.to_owned().into()),
+        })]);
+    }
+
+    /// As [`Self::call`], with the answer that belongs to the question.
+    pub fn answer<A>(&mut self, question: Question<GroupCoordinator, A>) -> A {
+        (question.answer)(self.call(question.command))
     }
 
     /// What the wall's clock shows.
@@ -288,6 +308,7 @@ impl World {
             writeln!(self.transcript, "< #{} {}", key.0, shown::debug(&reply)).unwrap();
             self.replies.insert(key, reply);
         }
+        self.effects.append(&mut out.effects);
         for op in out.timers {
             match op {
                 TimerOp::Set(timer, at) => self.timers.insert(timer, at),

@@ -33,6 +33,7 @@ pub fn refuse(
 ) {
     let records = std::mem::take(&mut out.records);
     out.transaction = None;
+    out.effects.clear();
     out.replies.iter_mut().for_each(|(_, reply)| *reply = failed(reply, error.code()));
     machine.refused(cx, &records, out);
     assert!(out.records.is_empty(), "a machine that was refused writes nothing");
@@ -56,6 +57,16 @@ fn failed(reply: &GroupReply, error_code: i16) -> GroupReply {
                 error_code,
                 ..result
             })
+        }
+        GroupReply::ShareGroupHeartbeat(_) => GroupReply::ShareGroupHeartbeat(Of { error_code }.into()),
+        GroupReply::AlterShareGroupOffsets(_) => GroupReply::AlterShareGroupOffsets(Of { error_code }.into()),
+        GroupReply::DeleteShareGroupOffsets(_) => {
+            GroupReply::DeleteShareGroupOffsets(Of { error_code }.into())
+        }
+        GroupReply::ShareStateChanged => GroupReply::ShareStateChanged,
+        GroupReply::StreamsGroupHeartbeat(mut answer) => {
+            (answer.response, answer.missing_topics) = (Of { error_code }.into(), Vec::new());
+            GroupReply::StreamsGroupHeartbeat(answer)
         }
         other => panic!("{other:?} writes nothing"),
     }
@@ -81,5 +92,9 @@ only_an_error!(
     sync_group::SyncGroupResponse,
     heartbeat::HeartbeatResponse,
     leave_group::LeaveGroupResponse,
-    consumer_group_heartbeat::ConsumerGroupHeartbeatResponse
+    consumer_group_heartbeat::ConsumerGroupHeartbeatResponse,
+    share_group_heartbeat::ShareGroupHeartbeatResponse,
+    alter_share_group_offsets::AlterShareGroupOffsetsResponse,
+    delete_share_group_offsets::DeleteShareGroupOffsetsResponse,
+    streams_group_heartbeat::StreamsGroupHeartbeatResponse
 );

@@ -1,0 +1,299 @@
+//! Membership of share groups (rules G1 to G7), and the group's side of altering and deleting offsets.
+
+use klamm_coordinator::contract::ReplyKey;
+use klamm_coordinator::group::{GroupEffect, GroupReply, questions};
+use klamm_protocol::error_code::ErrorCode::{self, *};
+use klamm_protocol::ids::TopicId;
+use klamm_protocol::messages::share_group_heartbeat::{
+    ShareGroupHeartbeatRequest as Request, ShareGroupHeartbeatResponse as Response,
+};
+use klamm_protocol::messages::share_group_records::{
+    ShareGroupStatePartitionMetadataKey, ShareGroupStatePartitionMetadataValue, TopicPartitionsInfo,
+};
+
+use crate::share_client::*;
+use crate::world::World;
+
+const OK: ErrorCode = ErrorCode::None;
+
+fn heard(world: &mut World, key: ReplyKey) -> Response {
+    match world.take_reply(key) {
+        Some(GroupReply::ShareGroupHeartbeat(response)) => response,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Whatever it asks of the state succeeds.
+fn say(world: &mut World, request: Request) -> Response {
+    let key = send(world, request);
+    if !world.effects.is_empty() {
+        perform(world, &[]);
+    }
+    heard(world, key)
+}
+
+fn error(world: &mut World, request: Request) -> ErrorCode {
+    ErrorCode::of(say(world, request).error_code)
+}
+
+/// The one effect that there is: its state epoch and start offsets, or -1 and the partitions that are deleted.
+fn perform(world: &mut World, failed: &[(TopicId, i32)]) -> (i32, Vec<i64>) {
+    assert_eq!(world.effects.len(), 1);
+    let effect = world.effects.remove(0);
+    report(world, &effect, failed);
+    match effect {
+        GroupEffect::InitializeShareState { state_epoch, start_offsets, .. } => {
+            (state_epoch, start_offsets.into_values().collect())
+        }
+        GroupEffect::DeleteShareState { partitions, .. } => {
+            (-1, partitions.iter().map(|one| one.1.into()).collect())
+        }
+    }
+}
+
+fn partitions(response: Response) -> Vec<i32> {
+    response
+        .assignment
+        .expect("told")
+        .topic_partitions
+        .into_iter()
+        .flat_map(|topic| topic.partitions)
+        .collect()
+}
+
+/// That of the whole answer, then those of its parts.
+fn errors(world: &mut World, key: ReplyKey) -> Vec<ErrorCode> {
+    let (whole, parts) = match world.take_reply(key) {
+        Some(GroupReply::AlterShareGroupOffsets(it)) => (
+            it.error_code,
+            it.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code).collect(),
+        ),
+        Some(GroupReply::DeleteShareGroupOffsets(it)) => {
+            (it.error_code, it.responses.iter().map(|it| it.error_code).collect())
+        }
+        Some(GroupReply::DeleteGroup(it)) => (it.error_code, Vec::new()),
+        other => panic!("{other:?}"),
+    };
+    [whole].into_iter().chain(parts).map(ErrorCode::of).collect()
+}
+
+fn emptied() -> (World, TopicId) {
+    let (mut world, topic) = world();
+    say(&mut world, join("a", &["t"]));
+    say(&mut world, beat("a", -1));
+    (world, topic)
+}
+
+#[test]
+fn g1_what_makes_no_sense_is_refused_and_writes_nothing() {
+    let world = &mut world().0;
+    for request in [
+        join("", &["t"]),
+        join(&"m".repeat(37), &["t"]),
+        join("a", &[]),
+        beat("a", 0),
+        beat("a", -2),
+        Request { group_id: " ".into(), ..join("a", &["t"]) },
+        Request { rack_id: Some("".into()), ..join("a", &["t"]) },
+    ] {
+        assert_eq!(error(world, request), InvalidRequest);
+    }
+    assert!(world.log.is_empty());
+    assert_eq!(error(world, join(&"m".repeat(36), &["t"])), OK);
+}
+
+#[test]
+fn g1_share_version_0_serves_nothing() {
+    let world = &mut World::new();
+    assert_eq!(error(world, join("a", &["t"])), UnsupportedVersion);
+    assert_eq!(describe(world).error_code, UnsupportedVersion.code());
+    for key in [alter(world, "t", &[]), delete_offsets(world, "t")] {
+        assert_eq!(errors(world, key), [UnsupportedVersion]);
+    }
+}
+
+#[test]
+fn g2_strangers_and_stale_epochs_are_refused() {
+    let world = &mut world().0;
+    assert_eq!(error(world, beat("a", 1)), GroupIdNotFound);
+    assert_eq!(say(world, join("a", &["t"])).member_epoch, 3);
+    assert_eq!([3, -1].map(|epoch| error(world, beat("b", epoch))), [UnknownMemberId; 2]);
+    assert_eq!(
+        [1, 2, 3, 4].map(|epoch| error(world, beat("a", epoch))),
+        [FencedMemberEpoch, OK, OK, FencedMemberEpoch]
+    );
+    assert_eq!(world.commit("", -1, 5), GroupIdNotFound);
+
+    let world = &mut crate::share_client::world().0;
+    world.commit("", -1, 5);
+    assert_eq!(error(world, join("a", &["t"])), GroupIdNotFound);
+}
+
+#[test]
+fn g2_of_ten_thousand_that_join_and_vanish_nothing_stays() {
+    let world = &mut world().0;
+    world.set_config("group.share.assignment.interval.ms", "1000");
+    for number in 0..10_000 {
+        assert_eq!(
+            error(world, join(&number.to_string(), &["t"])),
+            if number < 200 { OK } else { GroupMaxSizeReached }
+        );
+    }
+    assert_eq!(error(world, join("7", &["t"])), OK);
+    world.advance(45_000);
+    world.compact();
+    assert_eq!((world.log.len(), world.timers.len()), (3, 1));
+}
+
+#[test]
+fn g3_members_go_to_their_targets_at_once_and_are_told_only_news() {
+    let world = &mut world().0;
+    say(world, join("a", &["t"]));
+    assert_eq!(partitions(say(world, join("b", &["t"]))), [1]);
+    assert_eq!(partitions(say(world, beat("a", 3))), [0]);
+    world.crash();
+    let written = world.log.len();
+    assert_eq!(partitions(say(world, beat("a", 3))), [0], "the answer was lost");
+    assert!(say(world, beat("a", 4)).assignment.is_none());
+    assert_eq!(partitions(say(world, Request { member_epoch: 4, ..join("a", &["t"]) })), [0]);
+    assert_eq!(world.log.len(), written);
+}
+
+#[test]
+fn g5_added_partitions_begin_at_0_and_a_failed_topic_is_tried_again_as_a_whole() {
+    let (ref mut world, topic) = world();
+    let key = send(world, join("a", &["t"]));
+    assert_eq!(perform(world, &[(topic, 1)]), (2, vec![-1, -1]));
+    assert!(partitions(heard(world, key)).is_empty());
+    world.advance(29_999);
+    assert!(world.effects.is_empty());
+    world.advance(1);
+    assert_eq!(perform(world, &[]), (3, vec![-1, -1]));
+    world.create_topic("t", 3);
+    let key = send(world, beat("a", 2));
+    assert_eq!(partitions(heard(world, key)), [0, 1]);
+    assert_eq!(perform(world, &[]), (5, vec![0]));
+    assert_eq!(partitions(say(world, beat("a", 5))), [0, 1, 2]);
+    world.delete_topic("t");
+    assert!(partitions(say(world, beat("a", 6))).is_empty());
+}
+
+#[test]
+fn g5_a_load_asks_again_and_does_not_believe_the_old_outcome() {
+    let world = &mut world().0;
+    send(world, join("a", &["t"]));
+    let old = world.effects.remove(0);
+    world.crash();
+    world.advance(0);
+    report(world, &old, &[]);
+    assert!(world.answer(questions::share_group_partitions("g".into())).is_empty());
+    assert_eq!(perform(world, &[]), (3, vec![-1, -1]));
+}
+
+#[test]
+fn g5_what_kafka_has_initialized_and_not_assigned_yet_is_assigned() {
+    let (ref mut world, topic) = world();
+    send(world, join("a", &["t"]));
+    world.effects.clear();
+    let initialized_topics =
+        vec![TopicPartitionsInfo { topic_id: topic.0, topic_name: "t".into(), partitions: vec![0, 1] }];
+    let value = ShareGroupStatePartitionMetadataValue { initialized_topics, ..Default::default() };
+    world.append((ShareGroupStatePartitionMetadataKey { group_id: "g".into() }, Some(value)).into());
+    world.crash();
+    assert_eq!(partitions(say(world, beat("a", 2))), [0, 1]);
+}
+
+#[test]
+fn g6_first_answers_wait_for_the_state_but_no_longer_than_a_second() {
+    let world = &mut world().0;
+    world.set_group_config("share.assignment.interval.ms", "1000");
+    let first = send(world, join("a", &["t"]));
+    world.advance(999);
+    assert!(world.is_parked(first));
+    world.advance(1);
+    assert!(partitions(heard(world, first)).is_empty());
+    let second = send(world, join("b", &["t"]));
+    perform(world, &[]);
+    assert_eq!(partitions(heard(world, second)).len(), 1);
+
+    world.advance(300);
+    let third = say(world, join("c", &["t"]));
+    assert_eq!(third.heartbeat_interval_ms, 700);
+    world.advance(700);
+    assert!(!partitions(say(world, beat("c", third.member_epoch))).is_empty());
+}
+
+#[test]
+fn g7_a_group_is_stable_or_empty_and_stays() {
+    let world = &mut world().0;
+    world.set_group_config("share.session.timeout.ms", "50000");
+    world.set_group_config("share.heartbeat.interval.ms", "6000");
+    assert_eq!(say(world, join("a", &["t"])).heartbeat_interval_ms, 6_000);
+    for (ms, state) in [(49_999, "Stable"), (1, "Empty"), (8 * 24 * 3_600_000, "Empty")] {
+        world.advance(ms);
+        assert_eq!(
+            &*world.answer(questions::list_groups(Vec::new(), vec!["share".into()]))[0].group_state,
+            state
+        );
+    }
+    let group = describe(world);
+    assert_eq!((group.group_epoch, group.assignment_epoch, &*group.assignor_name), (4, 4, "simple"));
+}
+
+#[test]
+fn altering_makes_the_group_and_waits_for_its_turn() {
+    let (ref mut world, topic) = world();
+    let [first, second] =
+        [alter(world, "t", &[(0, 7), (1, 8), (2, 9)]), alter(world, "t", &[(0, 3), (1, 4)])];
+    assert_eq!(perform(world, &[(topic, 1)]), (2, vec![7, 8]));
+    assert_eq!(errors(world, first), [OK, OK, CoordinatorNotAvailable, UnknownTopicOrPartition]);
+    assert_eq!(perform(world, &[]), (3, vec![3, 4]));
+    assert_eq!(errors(world, second), [OK; 3]);
+    send(world, join("a", &["t"]));
+    assert!(world.effects.is_empty(), "the start offsets stay");
+    for key in [alter(world, "t", &[(0, 1)]), delete_offsets(world, "t"), delete_group(world)] {
+        assert_eq!(errors(world, key), [NonEmptyGroup]);
+    }
+}
+
+#[test]
+fn an_alteration_without_an_outcome_times_out_and_resets_nothing() {
+    let world = &mut emptied().0;
+    let key = alter(world, "t", &[(0, 7)]);
+    world.effects.clear();
+    world.advance(90_000);
+    assert_eq!(errors(world, key), [OK, RequestTimedOut]);
+    assert!(world.effects.is_empty());
+}
+
+#[test]
+fn deleting_offsets_is_finished_by_a_second_call_or_a_load() {
+    let (ref mut world, topic) = emptied();
+    let key = delete_offsets(world, "t");
+    perform(world, &[(topic, 1)]);
+    assert_eq!(errors(world, key), [OK, CoordinatorNotAvailable]);
+    delete_offsets(world, "t");
+    world.effects.remove(0);
+    world.crash();
+    world.advance(0);
+    assert_eq!(perform(world, &[]), (-1, vec![0, 1]));
+    let key = delete_offsets(world, "t");
+    assert_eq!(errors(world, key), [OK, UnknownTopicOrPartition]);
+}
+
+#[test]
+fn a_group_goes_after_its_state_unless_somebody_joins() {
+    let (ref mut world, topic) = emptied();
+    let keys = [delete_group(world), delete_group(world)];
+    perform(world, &[(topic, 0)]);
+    send(world, join("a", &["t"]));
+    perform(world, &[]);
+    assert_eq!(keys.map(|key| errors(world, key)[0]), [CoordinatorNotAvailable, NonEmptyGroup]);
+    assert_eq!(partitions(say(world, join("a", &["t"]))), [0, 1]);
+    say(world, beat("a", -1));
+    let keys = [delete_group(world), delete_group(world)];
+    perform(world, &[]);
+    assert_eq!(keys.map(|key| errors(world, key)[0]), [OK, GroupIdNotFound]);
+    world.compact();
+    assert!(world.log.is_empty());
+}

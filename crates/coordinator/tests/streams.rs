@@ -1,0 +1,303 @@
+//! Members of streams groups, their tasks and offsets: rules K1, K3 and K6 to K10.
+
+use klamm_coordinator::group::questions;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use klamm_protocol::messages::offset_fetch::OffsetFetchRequestGroup;
+use klamm_protocol::messages::streams_group_heartbeat::{KeyValue, RequestEndpoint, TaskOffset};
+use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitRequestTopic};
+
+use crate::classic_client;
+use crate::streams_client::*;
+use crate::world::{World, client};
+
+const WEEK_MS: u64 = 7 * 24 * 3_600_000;
+
+/// `a` has task 0 and `b` task 1, in epoch 3.
+fn pair() -> World {
+    let mut world = world();
+    for request in [join("a"), join("b"), owning("a", 2, &[0], &[]), beat("b", 3)] {
+        say(&mut world, request);
+    }
+    world
+}
+
+fn of_instance(request: Request) -> Request {
+    Request { instance_id: Some("i".into()), ..request }
+}
+
+fn commit(world: &mut World, member_id: &str, epoch: i32, partition_index: i32, version: i16) -> ErrorCode {
+    let partitions =
+        vec![OffsetCommitRequestPartition { partition_index, committed_offset: 7, ..Default::default() }];
+    let request = OffsetCommitRequest {
+        group_id: "g".into(),
+        member_id: member_id.to_owned().into(),
+        generation_id_or_member_epoch: epoch,
+        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions, ..Default::default() }],
+        ..Default::default()
+    };
+    ErrorCode::of(world.answer(questions::offset_commit(request, version)).topics[0].partitions[0].error_code)
+}
+
+fn has_offsets(world: &mut World) -> bool {
+    let all = OffsetFetchRequestGroup { group_id: "g".into(), topics: None, ..Default::default() };
+    !world.answer(questions::offset_fetch(all, false)).topics.is_empty()
+}
+
+#[test]
+fn k1_what_makes_no_sense_is_refused() {
+    let world = &mut pair();
+    for request in [
+        join(" "),
+        Request { group_id: "".into(), ..join("c") },
+        Request { instance_id: Some("".into()), ..join("c") },
+        Request { rack_id: Some("".into()), ..join("c") },
+        Request { rebalance_timeout_ms: -1, ..join("c") },
+        Request { topology: None, ..join("c") },
+        Request { standby_tasks: None, ..join("c") },
+        Request { active_tasks: owning("c", 0, &[0], &[]).active_tasks, ..join("c") },
+        Request { member_epoch: 3, ..join("a") },
+        Request { warmup_tasks: None, ..owning("a", 3, &[0], &[]) },
+        owning("a", 3, &[2], &[]),
+        owning("a", 3, &[], &[-1]),
+        beat("a", -2),
+        beat("a", -3),
+    ] {
+        assert_eq!(refusal(world, request), ErrorCode::InvalidRequest);
+    }
+    assert_eq!(refusal(world, beat("c", 3)), ErrorCode::UnknownMemberId);
+    assert_eq!(refusal(world, Request { group_id: "h".into(), ..beat("a", 3) }), ErrorCode::GroupIdNotFound);
+    for request in [beat("a", 4), beat("a", 2), owning("a", 2, &[0, 1], &[])] {
+        assert_eq!(refusal(world, request), ErrorCode::FencedMemberEpoch);
+    }
+    assert_eq!(told(world, owning("a", 2, &[0], &[])), "3");
+    world.set_config("group.streams.max.size", "2");
+    assert_eq!(refusal(world, join("c")), ErrorCode::GroupMaxSizeReached);
+    assert_eq!(told(world, join("b")), "3 [1] []");
+}
+
+#[test]
+fn k1_a_static_member_comes_back_without_a_rebalance() {
+    let world = &mut world();
+    world.set_config("group.streams.max.size", "1");
+    say(world, of_instance(join("a1")));
+    assert_eq!(refusal(world, of_instance(join("a2"))), ErrorCode::UnreleasedInstanceId);
+    assert_eq!(told(world, Request { shutdown_application: true, ..of_instance(beat("a1", -2)) }), "-2");
+    world.advance(44_000);
+    assert_eq!(told(world, of_instance(join("a2"))), "2 [0, 1] []");
+    assert_eq!(refusal(world, of_instance(beat("a1", 2))), ErrorCode::FencedInstanceId);
+    world.advance(44_000);
+    say(world, of_instance(beat("a2", -2)));
+    world.advance(1_000);
+    assert_eq!(state(world), "Empty");
+}
+
+#[test]
+fn k1_of_ten_thousand_that_join_and_vanish_nothing_stays() {
+    let world = &mut world();
+    world.set_config("group.streams.initial.rebalance.delay.ms", "3000");
+    for number in 0..10_000 {
+        say(world, join(&number.to_string()));
+    }
+    world.advance(3_000);
+    assert_eq!(state(world), "Reconciling");
+    world.advance(600_000);
+    world.compact();
+    assert_eq!((world.log.len(), world.timers.len()), (0, 1));
+}
+
+#[test]
+fn k3_a_shutdown_is_told_until_all_have_gone() {
+    let world = &mut pair();
+    say(world, Request { shutdown_application: true, ..beat("a", -1) });
+    assert_eq!(told(world, beat("b", 3)), "4 [0, 1] [] !4");
+    world.advance(45_000);
+    assert_eq!(told(world, join("a")), "6 [0, 1] []");
+}
+
+#[test]
+fn k3_missing_tags_are_told_from_version_1() {
+    let world = &mut world();
+    world.set_group_config("streams.rack.aware.assignment.tags", "zone");
+    assert_eq!(told(world, join("a")), "2 [0, 1] [] !6");
+    let old = world.answer(questions::streams_group_heartbeat(beat("a", 2), 0, client("c")));
+    assert_eq!(old.response.status, Some(Vec::new()));
+    let client_tags = Some(vec![KeyValue { key: "zone".into(), value: "east".into() }]);
+    assert_eq!(told(world, Request { client_tags, ..beat("a", 2) }), "3");
+}
+
+#[test]
+fn k6_an_empty_group_waits_for_more_and_gives_tasks_to_their_state() {
+    let world = &mut world();
+    world.set_group_config("streams.initial.rebalance.delay.ms", "3000");
+    world.set_group_config("streams.assignment.interval.ms", "1000");
+    let task_offsets = Some(vec![TaskOffset { subtopology_id: "0".into(), partition: 1, offset: 9 }]);
+    assert_eq!(told(world, Request { task_offsets, ..join("a") }), "1 [] [] !5");
+    world.advance(2_999);
+    assert_eq!(told(world, join("b")), "1 [] [] !5");
+    assert_eq!(state(world), "Assigning");
+    world.advance(1);
+    assert_eq!(told(world, beat("a", 1)), "3 [1] []");
+    say(world, beat("b", -1));
+    assert_eq!(told(world, beat("a", 3)), "3 !5");
+    world.advance(1_000);
+    assert_eq!(told(world, beat("a", 3)), "4 [0, 1] []");
+}
+
+#[test]
+fn k6_settings_of_a_group_count_from_the_next_heartbeat() {
+    let world = &mut pair();
+    world.set_group_config("streams.num.standby.replicas", "2");
+    world.set_group_config("streams.heartbeat.interval.ms", "6000");
+    world.set_group_config("streams.session.timeout.ms", "50000");
+    world.set_group_config("streams.task.offset.interval.ms", "20000");
+    world.set_group_config("streams.acceptable.recovery.lag", "5");
+    assert_eq!(told(world, beat("a", 3)), "4 [0] [1]");
+    world.advance(49_999);
+    let it = say(world, beat("a", 4));
+    assert_eq!(
+        (it.heartbeat_interval_ms, it.task_offset_interval_ms, it.acceptable_recovery_lag),
+        (6_000, 20_000, 5)
+    );
+}
+
+#[test]
+fn k7_a_task_is_revoked_before_it_is_given_and_changes_its_role_in_place() {
+    let world = &mut world();
+    world.set_config("group.streams.num.standby.replicas", "1");
+    assert_eq!(told(world, join("a")), "2 [0, 1] []");
+    assert_eq!(told(world, join("b")), "3 [] [0]");
+    assert_eq!(told(world, beat("a", 2)), "2 [0] [1]");
+    assert_eq!(told(world, owning("a", 2, &[0, 1], &[])), "2 [0] [1]", "the answer was lost");
+    assert_eq!((told(world, beat("b", 3)), state(world)), ("3".into(), "Reconciling".into()));
+    assert_eq!(told(world, owning("a", 2, &[0], &[1])), "3");
+    assert_eq!((told(world, beat("b", 3)), state(world)), ("3 [1] [0]".into(), "Stable".into()));
+    say(world, beat("a", -1));
+    assert_eq!(told(world, beat("b", 3)), "4 [0, 1] []");
+}
+
+#[test]
+fn k7_who_does_not_revoke_in_time_is_fenced_also_after_a_load() {
+    let world = &mut world();
+    for request in [join("a"), join("b"), beat("a", 2)] {
+        say(world, request);
+    }
+    world.crash();
+    world.advance(REBALANCE_TIMEOUT_MS as u64 - 1);
+    say(world, beat("a", 2));
+    world.advance(1);
+    assert_eq!(refusal(world, beat("a", 2)), ErrorCode::UnknownMemberId);
+}
+
+#[test]
+fn k8_a_late_commit_counts_for_tasks_that_the_member_had_then() {
+    let world = &mut pair();
+    assert_eq!(commit(world, "a", 2, 1, 9), ErrorCode::StaleMemberEpoch);
+    say(world, beat("b", -1));
+    say(world, beat("a", 3));
+    world.crash();
+    for (epoch, partition, counts) in
+        [(4, 1, true), (3, 1, false), (2, 0, true), (1, 0, false), (5, 0, false)]
+    {
+        let expected = if counts { ErrorCode::None } else { ErrorCode::StaleMemberEpoch };
+        assert_eq!(commit(world, "a", epoch, partition, 9), expected, "{partition} in {epoch}");
+    }
+    assert_eq!(commit(world, "a", 4, 0, 8), ErrorCode::UnsupportedVersion);
+    assert_eq!(commit(world, "", -1, 0, 9), ErrorCode::UnknownMemberId);
+    let topics = vec![TxnOffsetCommitRequestTopic {
+        name: "t".into(),
+        partitions: vec![Default::default()],
+        ..Default::default()
+    }];
+    let anonymous = TxnOffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() };
+    assert_eq!(
+        world.answer(questions::txn_offset_commit(anonymous, 5)).topics[0].partitions[0].error_code,
+        0
+    );
+    let stale = OffsetFetchRequestGroup {
+        group_id: "g".into(),
+        member_id: Some("a".into()),
+        member_epoch: 3,
+        ..Default::default()
+    };
+    assert_eq!(
+        world.answer(questions::offset_fetch(stale, false)).error_code,
+        ErrorCode::StaleMemberEpoch.code()
+    );
+}
+
+#[test]
+fn k9_endpoints_are_told_when_they_change_also_across_a_load() {
+    let world = &mut world();
+    world.create_topic("narrow", 1);
+    let at = |id: &str| Request {
+        user_endpoint: Some(RequestEndpoint { host: id.to_owned().into(), port: 80 }),
+        ..join_with(id, &["t narrow"])
+    };
+    let first = say(world, at("a"));
+    let topics = &first.partitions_by_user_endpoint.unwrap()[0].active_partitions;
+    assert_eq!(
+        Vec::from_iter(topics.iter().map(|it| (&*it.topic, it.partitions.len()))),
+        [("narrow", 1), ("t", 2)]
+    );
+    let knowing = Request { endpoint_information_epoch: first.endpoint_information_epoch, ..beat("a", 2) };
+    world.crash();
+    assert_eq!(say(world, knowing.clone()).partitions_by_user_endpoint, None);
+    world.set_config("group.streams.assignment.interval.ms", "1000");
+    say(world, at("b"));
+    let both = say(world, knowing);
+    assert_eq!(both.partitions_by_user_endpoint.unwrap().len(), 2);
+    say(world, beat("b", -1));
+    let knowing = Request { endpoint_information_epoch: both.endpoint_information_epoch, ..beat("a", 2) };
+    assert_eq!(say(world, knowing).partitions_by_user_endpoint.unwrap().len(), 1);
+}
+
+/// With KAFKA-20254: compaction leaves the old commits before the records of the group that took the id.
+#[test]
+fn k10_an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
+    let world = &mut world();
+    world.set_config("group.initial.rebalance.delay.ms", "0");
+    let type_after_load = |world: &mut World| {
+        world.compact();
+        world.crash();
+        assert!(has_offsets(world));
+        world.answer(questions::list_groups(Vec::new(), Vec::new()))[0].group_type.to_string()
+    };
+    let ids = world.stable(&["old"]);
+    assert_eq!(commit(world, &ids[0], 1, 0, 9), ErrorCode::None);
+    assert_eq!(refusal(world, join("a")), ErrorCode::GroupIdNotFound);
+    world.leave(&[(&ids[0], None)]);
+    assert_eq!(refusal(world, join_with("a", &["<x >x"])), ErrorCode::StreamsInvalidTopology);
+    say(world, join("a"));
+    assert_eq!(type_after_load(world), "streams");
+    let key = world.join("old", classic_client::consumer());
+    assert_eq!(world.joined(key).error_code, ErrorCode::InconsistentGroupProtocol.code());
+    say(world, beat("a", -1));
+    world.stable(&["old"]);
+    assert_eq!(type_after_load(world), "classic");
+    assert_eq!(world.log.len(), 2);
+}
+
+/// With KAFKA-19372: the topology keeps no offsets alive.
+#[test]
+fn an_empty_group_expires_or_is_deleted_with_its_offsets() {
+    for is_deleted in [false, true] {
+        let world = &mut pair();
+        commit(world, "a", 3, 0, 9);
+        assert_eq!(
+            world.answer(questions::delete_group("g".into())).error_code,
+            ErrorCode::NonEmptyGroup.code()
+        );
+        world.advance(WEEK_MS);
+        assert!(has_offsets(world));
+        if is_deleted {
+            assert_eq!(world.answer(questions::delete_group("g".into())).error_code, 0);
+        } else {
+            world.advance(600_000);
+        }
+        world.compact();
+        assert!(world.log.is_empty());
+    }
+}

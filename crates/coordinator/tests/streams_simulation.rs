@@ -1,0 +1,181 @@
+//! Drawn histories of a streams group: threads that come, dawdle, miss answers and die, a coordinator that crashes and
+//! whose records are refused, topics and settings that change.
+//!
+//! Always: no task runs on two members, no process has one twice, and a load changes nothing. In the end: the group is
+//! stable, every task runs and has its standbys, and heartbeats write nothing.
+
+use std::collections::BTreeSet;
+
+use klamm_protocol::error_code::ErrorCode;
+use proptest::prelude::*;
+
+use crate::streams_client::*;
+use crate::world::World;
+
+/// The process of each thread. The first two are static members.
+const PROCESSES: [char; 5] = ['a', 'b', 'a', 'b', 'c'];
+
+#[derive(Clone, Debug)]
+enum Op {
+    Beat { thread: usize, reconciles: bool, hears: bool },
+    Stop { thread: usize, says_so: bool },
+    Grow,
+    Standbys(usize),
+    Wait(u64),
+    Refuse,
+    Crash,
+}
+
+fn op() -> impl Strategy<Value = Op> {
+    let (thread, mostly) = (|| 0..PROCESSES.len(), || prop::bool::weighted(0.8));
+    prop_oneof![
+        30 => (thread(), mostly(), mostly()).prop_map(|(thread, reconciles, hears)| Op::Beat { thread, reconciles, hears }),
+        4 => (thread(), mostly()).prop_map(|(thread, says_so)| Op::Stop { thread, says_so }),
+        1 => Just(Op::Grow),
+        2 => (0..3_usize).prop_map(Op::Standbys),
+        3 => prop::sample::select(&[1_000, 1_000, 21_000][..]).prop_map(Op::Wait),
+        1 => Just(Op::Refuse),
+        1 => Just(Op::Crash),
+    ]
+}
+
+#[derive(Default)]
+struct Thread {
+    start_count: u32,
+    epoch: i32,
+    /// Active tasks and standbys.
+    running: [Vec<i32>; 2],
+    told: [Vec<i32>; 2],
+    /// What the coordinator is known to have heard.
+    reported: Option<[Vec<i32>; 2]>,
+}
+
+struct Simulation {
+    world: World,
+    threads: [Thread; 5],
+    task_count: i32,
+    standby_count: usize,
+}
+
+impl Simulation {
+    fn id(&self, index: usize) -> String {
+        format!("{}{index}-{}", PROCESSES[index], self.threads[index].start_count)
+    }
+
+    fn send(&mut self, index: usize, request: Request) -> Response {
+        ask(
+            &mut self.world,
+            Request { instance_id: (index < 2).then(|| index.to_string().into()), ..request },
+        )
+        .response
+    }
+
+    fn step(&mut self, op: &Op) {
+        match *op {
+            Op::Beat { thread, reconciles, hears } => self.beat(thread, reconciles, hears),
+            Op::Stop { thread, says_so } => {
+                if says_so {
+                    self.send(thread, beat(&self.id(thread), if thread < 2 { -2 } else { -1 }));
+                }
+                self.threads[thread] =
+                    Thread { start_count: self.threads[thread].start_count + 1, ..Thread::default() };
+            }
+            Op::Grow => {
+                self.task_count += 1;
+                self.world.create_topic("t", self.task_count);
+                self.world.create_topic("log", self.task_count);
+            }
+            Op::Standbys(count) => {
+                self.standby_count = count;
+                self.world.set_group_config("streams.num.standby.replicas", &count.to_string());
+            }
+            Op::Wait(ms) => self.world.advance(ms),
+            Op::Refuse => self.world.refusals_left = 1,
+            Op::Crash => {
+                let before = describe(&mut self.world);
+                self.world.compact();
+                self.world.crash();
+                assert_eq!(describe(&mut self.world), before);
+            }
+        }
+    }
+
+    fn beat(&mut self, index: usize, reconciles: bool, hears: bool) {
+        let id = self.id(index);
+        let thread = &mut self.threads[index];
+        if reconciles {
+            thread.running = thread.told.clone();
+        }
+        let request = match thread.reported.take() {
+            _ if thread.epoch == 0 => join(&id),
+            Some(reported) if reported == thread.running => beat(&id, thread.epoch),
+            _ => owning(&id, thread.epoch, &thread.running[0], &thread.running[1]),
+        };
+        let response = self.send(index, request);
+        let thread = &mut self.threads[index];
+        match ErrorCode::of(response.error_code) {
+            _ if !hears => {}
+            ErrorCode::None => {
+                thread.epoch = response.member_epoch;
+                // Like Java's, it says what it has after every assignment.
+                match tasks(&response) {
+                    Some(told) => thread.told = told,
+                    None => thread.reported = Some(thread.running.clone()),
+                }
+            }
+            ErrorCode::NotCoordinator | ErrorCode::UnreleasedInstanceId => {}
+            ErrorCode::FencedMemberEpoch | ErrorCode::UnknownMemberId => {
+                *thread = Thread { start_count: thread.start_count, ..Thread::default() };
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The numbers of active tasks and of all that members run. Who is fenced runs on, but can commit nothing.
+    fn check(&mut self) -> (usize, usize) {
+        let members = describe(&mut self.world).members;
+        let (mut active, mut by_process) = (BTreeSet::new(), BTreeSet::new());
+        for (index, thread) in self.threads.iter().enumerate() {
+            if members.iter().any(|member| *member.member_id == self.id(index)) {
+                assert!(thread.running[0].iter().all(|task| active.insert(*task)), "runs twice");
+                let mut all = thread.running.iter().flatten();
+                assert!(all.all(|task| by_process.insert((PROCESSES[index], *task))), "twice in a process");
+            }
+        }
+        (active.len(), by_process.len())
+    }
+
+    fn round(&mut self) {
+        self.world.advance(9_000);
+        (0..PROCESSES.len()).for_each(|thread| self.beat(thread, true, true));
+    }
+}
+
+proptest! {
+    // `PROPTEST_CASES` asks for more.
+    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn k7_no_task_runs_twice_and_in_the_end_all_run(
+        ops in prop::collection::vec(op(), 1..120),
+        delay_ms in prop::sample::select(vec!["0", "0", "1000"]),
+    ) {
+        let mut simulation = Simulation { world: world(), threads: Default::default(), task_count: 2, standby_count: 0 };
+        simulation.world.set_group_config("streams.assignment.interval.ms", delay_ms);
+        simulation.world.set_group_config("streams.initial.rebalance.delay.ms", delay_ms);
+        for op in &ops {
+            simulation.step(op);
+            simulation.check();
+        }
+        simulation.world.refusals_left = 0;
+        for _ in 0..12 {
+            simulation.round();
+            simulation.check();
+        }
+        let (written, task_count) = (simulation.world.log.len(), simulation.task_count as usize);
+        simulation.round();
+        prop_assert_eq!(simulation.world.log.len(), written);
+        prop_assert_eq!(state(&mut simulation.world), "Stable");
+        prop_assert_eq!(simulation.check(), (task_count, task_count * (1 + simulation.standby_count)));
+    }
+}

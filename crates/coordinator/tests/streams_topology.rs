@@ -1,0 +1,137 @@
+//! Topologies of streams groups beside the cluster's topics: rules K2 to K5.
+
+use klamm_coordinator::group::questions;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_heartbeat::{KeyValue, Topology};
+use proptest::prelude::*;
+
+use crate::streams_client::*;
+
+/// The topics that are to be created, or the status; `t` has 2 partitions and `wide` 5.
+fn layout(parts: &[&str]) -> String {
+    let world = &mut world();
+    world.create_topic("wide", 5);
+    let answer = ask(world, join_with("a", parts));
+    let topics =
+        answer.missing_topics.iter().map(|topic| format!("{}:{}", topic.name, topic.partition_count));
+    match answer.response.status.unwrap()[0].status_code {
+        3 => topics.collect::<Vec<_>>().join(" "),
+        code => format!("!{code}"),
+    }
+}
+
+fn changed(parts: &[&str], change: impl FnOnce(&mut Topology)) -> Request {
+    let mut request = join_with("b", parts);
+    change(request.topology.as_mut().unwrap());
+    request
+}
+
+#[test]
+fn k2_the_first_topology_is_the_groups() {
+    let world = &mut world();
+    say(world, join_with("a", &["t", "log"]));
+    assert_eq!(refusal(world, join("b")), ErrorCode::InvalidRequest);
+    assert_eq!(refusal(world, changed(&["t", "log"], |it| it.epoch = 2)), ErrorCode::InvalidRequest);
+    assert_eq!(told(world, changed(&["t", "log"], |it| it.subtopologies.reverse())), "3 [] []");
+    assert_eq!(told(world, changed(&["other"], |it| it.epoch = 0)), "4 [] [] !0");
+}
+
+#[test]
+fn k2_k4_what_can_never_run_is_refused() {
+    let world = &mut world();
+    let topologies: [&[&str]; 10] = [
+        &["t +log:2"],
+        &["__consumer_offsets"],
+        &["t >__transaction_state"],
+        &["t +a/b"],
+        &["<x >y", "<y >x"],
+        &["missing", "<x >x"],
+        &["t <unwritten"],
+        &["+log"],
+        &["t >r", "<r:-1"],
+        &["t >r", "<r:2147483647"],
+    ];
+    let malformed = [
+        changed(&["t", "log"], |it| it.subtopologies[1].subtopology_id = "0".into()),
+        changed(&["t ="], |it| it.subtopologies[0].copartition_groups[0].source_topics.push(1)),
+        changed(&["t ="], |it| it.subtopologies[0].copartition_groups[0].repartition_source_topics.push(-1)),
+    ];
+    for request in topologies.map(|parts| join_with("a", parts)).into_iter().chain(malformed) {
+        assert_eq!(refusal(world, request), ErrorCode::StreamsInvalidTopology);
+    }
+    let by_expression = changed(&["t"], |it| it.subtopologies[0].source_topic_regex.push("t.*".into()));
+    assert_eq!(refusal(world, by_expression), ErrorCode::InvalidRequest);
+}
+
+/// With KAFKA-19661: the state is not NotReady after a load, before any heartbeat has looked at the topics.
+#[test]
+fn k3_k5_tasks_come_and_go_with_their_topics() {
+    let world = &mut world();
+    assert_eq!(told(world, join_with("a", &["in +store"])), "2 [] [] !1");
+    world.create_topic("in", 1);
+    assert_eq!(told(world, beat("a", 2)), "3 !3");
+    assert_eq!(state(world), "NotReady");
+    world.create_topic("store", 1);
+    assert_eq!(told(world, beat("a", 3)), "4 [0] []");
+    world.crash();
+    assert_eq!(state(world), "Stable");
+    world.create_topic("in", 2);
+    assert_eq!(told(world, beat("a", 4)), "4 [] [] !2");
+    world.create_topic("store", 2);
+    assert_eq!(told(world, owning("a", 4, &[], &[])), "6 [0, 1] []");
+}
+
+#[test]
+fn k4_internal_topics_get_their_partitions() {
+    assert_eq!(layout(&["t wide +s >r", "<r +u"]), "r:5 s:5 u:5");
+    assert_eq!(layout(&["<y +s", "<x >y", "wide >x"]), "s:5 x:5 y:5");
+    assert_eq!(layout(&["t >x", "<x:7 >y", "<y"]), "x:7 y:7");
+    assert_eq!(layout(&["t <x >x"]), "x:2");
+    assert_eq!(layout(&["wide >r", "t <r = +s"]), "r:2 s:2");
+    assert_eq!(layout(&["wide >x >y", "<x:3 <y ="]), "x:3 y:3");
+    assert_eq!(layout(&["t >x", "wide >y", "<x <y ="]), "x:5 y:5");
+    let unequal: [&[&str]; 4] =
+        [&["t wide ="], &["wide >r", "t <r:3 ="], &["t >x >y", "<x:3 <y:4 ="], &["wide +log"]];
+    assert_eq!(unequal.map(layout), ["!2"; 4]);
+}
+
+#[test]
+fn k5_a_failed_creation_is_told_for_two_heartbeat_intervals() {
+    let world = &mut world();
+    let config = KeyValue { key: "cleanup.policy".into(), value: "compact".into() };
+    let request =
+        changed(&["t +store"], |it| it.subtopologies[0].state_changelog_topics[0].topic_configs.push(config));
+    let topic = ask(world, request).missing_topics.remove(0);
+    assert_eq!(topic.replication_factor, -1);
+    assert_eq!(Vec::from_iter(topic.configs), [("cleanup.policy".into(), Some("compact".into()))]);
+    world.answer(questions::streams_topics_refused("g".into(), "No room.".into()));
+    for (ms, count, reason) in [(9_999, 0, "; No room."), (1, 1, "")] {
+        world.advance(ms);
+        let answer = ask(world, beat("b", 2));
+        assert_eq!(answer.missing_topics.len(), count);
+        assert_eq!(
+            *answer.response.status.unwrap()[0].status_detail,
+            format!("Internal topics are missing: store{reason}")
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn k4_any_topology_is_refused_or_asks_once_for_topics_with_partitions(
+        parts in prop::collection::vec("(t|wide|<[xy]) ((t|wide|<[xyt](:3)?|>[xy]|\\+[sx]|=) ){0,4}", 1..4),
+    ) {
+        let world = &mut world();
+        world.create_topic("wide", 5);
+        let request = join_with("a", &Vec::from_iter(parts.iter().map(String::as_str)));
+        let answer = ask(world, request.clone());
+        prop_assert_eq!(answer.response.error_code != 0, world.log.is_empty());
+        for topic in answer.missing_topics {
+            prop_assert!([2, 3, 5].contains(&topic.partition_count));
+            world.create_topic(&topic.name, topic.partition_count);
+        }
+        prop_assert!(ask(world, request).missing_topics.is_empty());
+    }
+}
