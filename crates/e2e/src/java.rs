@@ -55,12 +55,23 @@ impl Tools {
     /// # Panics
     /// As [`Tools::need`].
     pub fn class_path_with_avro(&self, name: &str) -> Option<String> {
-        let jar = self.home.join(format!("avro-{AVRO_VERSION}.jar"));
+        self.class_path_with(name, "org.apache.avro", "avro", AVRO_VERSION)
+    }
+
+    /// The same with Kafka Streams, for stores in memory.
+    ///
+    /// # Panics
+    /// As [`Tools::need`].
+    pub fn class_path_with_streams(&self, name: &str) -> Option<String> {
+        self.class_path_with(name, "org.apache.kafka", "kafka-streams", KAFKA_VERSION)
+    }
+
+    fn class_path_with(&self, name: &str, group: &str, artifact: &str, version: &str) -> Option<String> {
+        let jar = self.home.join(format!("{artifact}-{version}.jar"));
         if !jar.exists() {
             let mut mvn = Command::new(skip::need(name, "mvn")?);
             mvn.args(["-q", "-B", "dependency:copy", "-DoutputDirectory=."]).current_dir(&self.home);
-            run(mvn.arg(format!("-Dartifact=org.apache.avro:avro:{AVRO_VERSION}")), b"", FETCH_TIMEOUT)
-                .success();
+            run(mvn.arg(format!("-Dartifact={group}:{artifact}:{version}")), b"", FETCH_TIMEOUT).success();
         }
         Some(format!("{}/libs/*:{}", self.home.display(), jar.display()))
     }

@@ -83,6 +83,13 @@ fn groups(matrix: &mut Matrix) {
         describe_groups::DescribeGroupsRequest {
             groups = vec![c.name()], include_authorized_operations = c.version >= 3
         }
+        streams_group_heartbeat::StreamsGroupHeartbeatRequest {
+            group_id = c.name(), member_id = "m".into(), member_epoch = 7,
+            topology = Some(request!(streams_group_heartbeat::Topology { subtopologies [source_topics = vec![c.name()]] }))
+        }
+        streams_group_describe::StreamsGroupDescribeRequest {
+            group_ids = vec![c.name()], include_authorized_operations = true
+        }
         list_groups::ListGroupsRequest {}
         offset_commit::OffsetCommitRequest {
             group_id = THERE.into(), topics [name = c.name(), topic_id = c.topic_id, partitions []]

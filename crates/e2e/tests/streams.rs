@@ -1,0 +1,229 @@
+//! Streams groups: a Java application through kills and changes of its protocol, and single requests beside Kafka.
+//!
+//! `KLAMM_STREAMS_ON_KAFKA=1` runs the application on Kafka, with the same expectations.
+
+mod beside_kafka;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime};
+
+use klamm_e2e::java::Tools;
+use klamm_e2e::kafka::{Layout, Node};
+use klamm_e2e::process::Lines;
+use klamm_e2e::{broker, clients, raw, wait};
+use klamm_protocol::messages::list_groups::ListGroupsRequest;
+use rdkafka::message::Message;
+use rdkafka::producer::BaseRecord;
+use rdkafka::topic_partition_list::Offset;
+
+/// A virtual machine starts, or a session and a transaction run out, on a busy machine.
+const LIMIT: Duration = Duration::from_secs(180);
+const USER_COUNT: usize = 12;
+const REGIONS: [&str; 4] = ["north", "east", "south", "west"];
+const SETTINGS: [(&str, &str); 9] = [
+    ("group.initial.rebalance.delay.ms", "0"),
+    ("group.streams.initial.rebalance.delay.ms", "500"),
+    ("group.streams.min.heartbeat.interval.ms", "500"),
+    ("group.streams.heartbeat.interval.ms", "500"),
+    ("group.streams.min.session.timeout.ms", "8000"),
+    ("group.streams.session.timeout.ms", "8000"),
+    ("group.streams.num.standby.replicas", "1"),
+    ("transaction.abort.timed.out.transaction.cleanup.interval.ms", "500"),
+    ("auto.create.topics.enable", "false"),
+];
+
+#[test]
+fn k10_an_application_counts_exactly_once_through_kills_and_both_protocols() {
+    const NAME: &str = "k10_an_application_counts_exactly_once_through_kills_and_both_protocols";
+    let Some(tools) = Tools::need(NAME) else { return };
+    let Some(class_path) = tools.class_path_with_streams(NAME) else { return };
+    let folder = broker::folder();
+    let node = formatted(&tools, folder.path(), &SETTINGS);
+    let is_kafka = std::env::var_os("KLAMM_STREAMS_ON_KAFKA").is_some();
+    let start_node = || (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
+    let start = |protocol, number| Instance::start(&class_path, &node, folder.path(), protocol, number);
+    let running = start_node();
+    let mut clicks = Clicks::new(node.bootstrap());
+
+    let classic = start("classic", 1);
+    clicks.send();
+    clicks.await_counts(&classic);
+    classic.stop(&node, "classic");
+
+    let (first, second) = (start("streams", 1), start("streams", 2));
+    clicks.send();
+    // Each has one task of each of three subtopologies, which read four topics; the two with state read three.
+    first.await_line("RUNNING [1:4+3, 2:4+3]");
+    second.await_line("RUNNING [1:4+3, 2:4+3]");
+    let members = groups_tool(&tools, &node, "--describe --members");
+    assert_eq!(
+        (members.matches("ACTIVE:").count(), members.matches("STANDBY:").count()),
+        (2, 2),
+        "{members}"
+    );
+
+    clicks.send();
+    drop(first);
+    clicks.send();
+    second.await_line("RUNNING [2:8+0]");
+    clicks.await_counts(&second);
+    let state = groups_tool(&tools, &node, "--describe --state");
+    assert!(state.contains("Stable"), "{state}");
+
+    clicks.send();
+    drop(running);
+    let _running = start_node();
+    clicks.send();
+    clicks.await_counts(&second);
+    second.stop(&node, "streams");
+
+    let classic = start("classic", 3);
+    clicks.send();
+    clicks.await_counts(&classic);
+    classic.stop(&node, "classic");
+}
+
+fn formatted<'a>(tools: &'a Tools, folder: &Path, settings: &[(&str, &str)]) -> Node<'a> {
+    let data = folder.join("data").display().to_string();
+    let node = Node::new(tools, folder, Layout::Static, 1, &[&[("log.dirs", &*data)], settings].concat());
+    node.format();
+    node
+}
+
+/// `kafka-streams-groups.sh`.
+fn groups_tool(tools: &Tools, node: &Node<'_>, arguments: &str) -> String {
+    let arguments = format!("--bootstrap-server {} --group clicks {arguments}", node.bootstrap());
+    let arguments: Vec<_> = arguments.split(' ').collect();
+    let said = tools.run("org.apache.kafka.tools.streams.StreamsGroupCommand", &arguments, b"").success();
+    println!("{said}");
+    said
+}
+
+/// The application's input, and what it has to make of it.
+struct Clicks {
+    bootstrap: String,
+    first_minute: i64,
+    /// By region and minute.
+    counts: BTreeMap<(&'static str, i64), usize>,
+}
+
+impl Clicks {
+    fn new(bootstrap: String) -> Self {
+        for (topic, partition_count) in [("clicks", 2), ("users", 2), ("counts", 1)] {
+            clients::create_topic(&bootstrap, topic, partition_count, &[]);
+        }
+        let first_minute = SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs() as i64 / 60 - 10;
+        let clicks = Self { bootstrap, first_minute, counts: BTreeMap::new() };
+        clicks.produce(
+            "users",
+            (0..USER_COUNT).map(|user| (user, REGIONS[user % 4].to_owned(), first_minute - 1)),
+        );
+        clicks
+    }
+
+    fn send(&mut self) {
+        let clicks = Vec::from_iter(
+            (0..300).map(|click| (click, click % USER_COUNT, self.first_minute + click as i64 % 5)),
+        );
+        for (_, user, minute) in &clicks {
+            *self.counts.entry((REGIONS[user % 4], *minute)).or_default() += 1;
+        }
+        self.produce(
+            "clicks",
+            clicks.into_iter().map(|(click, user, minute)| (click, user.to_string(), minute)),
+        );
+    }
+
+    fn produce(&self, topic: &str, records: impl Iterator<Item = (usize, String, i64)>) {
+        let producer =
+            clients::producer(&self.bootstrap, &[("partitioner", "murmur2"), ("enable.idempotence", "true")]);
+        for (number, value, minute) in records {
+            let key = number.to_string();
+            let record = BaseRecord::with_opaque_to(topic, Box::new(number)).timestamp(minute * 60_000);
+            clients::send(&producer, record.key(key.as_bytes()).payload(value.as_bytes()));
+        }
+        clients::flush(&producer);
+    }
+
+    /// Every count from 1 up is there once.
+    fn await_counts(&self, instance: &Instance) {
+        let mut expected = Vec::new();
+        for ((region, minute), count) in &self.counts {
+            expected.extend((1..=*count).map(|count| format!("{region} {minute} {count}")));
+        }
+        let mut found = instance.until("all counts", || {
+            let consumer = clients::consumer(&self.bootstrap, &[("isolation.level", "read_committed")]);
+            clients::assign(&consumer, "counts", 0, Offset::Beginning);
+            let mut found = Vec::new();
+            clients::read_to_end(&consumer, |message| {
+                found.push(String::from_utf8_lossy(message.payload().unwrap_or_default()).into_owned());
+            });
+            (found.len() >= expected.len()).then_some(found)
+        });
+        expected.sort();
+        found.sort();
+        assert_eq!(found, expected);
+        println!("{} counts, each once", found.len());
+    }
+}
+
+/// A process of the application. Dropped, it is killed.
+struct Instance {
+    child: Child,
+    stdout: Lines,
+    stderr: Lines,
+}
+
+impl Instance {
+    /// `number` is the port of its endpoint, which is only told: nobody listens or connects there.
+    fn start(class_path: &str, node: &Node<'_>, folder: &Path, protocol: &str, number: u16) -> Self {
+        let mut child = Command::new("java")
+            .args(["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", class_path])
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/streams/Clicks.java"))
+            .arg(format!("bootstrap.servers={}", node.bootstrap()))
+            .arg(format!("group.protocol={protocol}"))
+            .arg(format!("application.server=127.0.0.1:{number}"))
+            .arg(format!("state.dir={}/state-{number}", folder.display()))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("start Java");
+        let stdout = Lines::read(child.stdout.take().expect("piped"));
+        let stderr = Lines::read(child.stderr.take().expect("piped"));
+        Self { child, stdout, stderr }
+    }
+
+    fn until<T>(&self, what: &str, condition: impl FnMut() -> Option<T>) -> T {
+        wait::until_by(Instant::now() + LIMIT, condition)
+            .unwrap_or_else(|| panic!("waited for {what}:\n{}\n{}", self.stdout.text(), self.stderr.text()))
+    }
+
+    fn await_line(&self, line: &str) {
+        self.until(line, || {
+            let text = self.stdout.text();
+            (text.lines().rfind(|told| told.starts_with("RUNNING"))? == line).then_some(())
+        });
+    }
+
+    /// It leaves an empty group of this type.
+    fn stop(mut self, node: &Node<'_>, group_type: &str) {
+        drop(self.child.stdin.take());
+        let stream = &mut raw::connect(node.address());
+        let group = self.until("an empty group", || {
+            let groups = raw::ask(stream, &ListGroupsRequest::default(), 5)?.groups;
+            groups.into_iter().find(|group| &*group.group_id == "clicks" && &*group.group_state == "Empty")
+        });
+        assert_eq!(&*group.group_type, group_type);
+    }
+}
+
+impl Drop for Instance {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
