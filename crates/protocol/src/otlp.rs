@@ -1,0 +1,138 @@
+//! OpenTelemetry's `MetricsData`, as clients push it (KIP-714): the numbers of its gauges and sums.
+//!
+//! Deliberately absent: attributes, and histograms, which no Kafka client sends.
+//!
+//! **Invariant:** nothing is allocated, and the depth is fixed.
+
+/// One data point.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Point<'a> {
+    /// Of its metric, such as `org.apache.kafka.producer.record.send.total`.
+    pub name: &'a str,
+    /// It counts what has happened since the last push; else it says how things stand.
+    pub is_delta: bool,
+    /// Finite.
+    pub value: f64,
+}
+
+/// Bytes that are no such message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no OTLP metrics")]
+pub struct Malformed;
+
+/// Gives each point to `take`, in order.
+///
+/// # Errors
+/// [`Malformed`]; points before the fault were given.
+pub fn read<'a>(data: &'a [u8], mut take: impl FnMut(Point<'a>)) -> Result<(), Malformed> {
+    const RESOURCE_METRICS: u64 = 1;
+    const SCOPE_METRICS: u64 = 2;
+    const METRICS: u64 = 2;
+    each(data, RESOURCE_METRICS, |resource| {
+        each(resource, SCOPE_METRICS, |scope| each(scope, METRICS, |metric| read_metric(metric, &mut take)))
+    })
+}
+
+fn read_metric<'a>(metric: &'a [u8], take: &mut impl FnMut(Point<'a>)) -> Result<(), Malformed> {
+    const NAME: u64 = 1;
+    const GAUGE_AND_SUM: [u64; 2] = [5, 7];
+    const DELTA_TEMPORALITY: (u64, Field<'_>) = (2, Field::Varint(1));
+    const DATA_POINTS: u64 = 1;
+    let mut name = "";
+    each(metric, NAME, |text| std::str::from_utf8(text).map(|text| name = text).map_err(|_| Malformed))?;
+    GAUGE_AND_SUM.into_iter().try_for_each(|kind| {
+        each(metric, kind, |data| {
+            let is_delta = fields(data).any(|field| field == Ok(DELTA_TEMPORALITY));
+            each(data, DATA_POINTS, |point| {
+                number(point)?.into_iter().for_each(|value| take(Point { name, is_delta, value }));
+                Ok(())
+            })
+        })
+    })
+}
+
+/// Java reports the average of nothing as NaN.
+fn number(point: &[u8]) -> Result<Option<f64>, Malformed> {
+    const AS_DOUBLE: u64 = 4;
+    const AS_INT: u64 = 6;
+    fields(point).try_fold(None, |found, field| {
+        Ok(match field? {
+            (AS_DOUBLE, Field::Fixed64(bytes)) => Some(f64::from_le_bytes(bytes)).filter(|it| it.is_finite()),
+            (AS_INT, Field::Fixed64(bytes)) => Some(i64::from_le_bytes(bytes) as f64),
+            _ => found,
+        })
+    })
+}
+
+#[derive(PartialEq)]
+enum Field<'a> {
+    Varint(u64),
+    Fixed64([u8; 8]),
+    Bytes(&'a [u8]),
+    Fixed32,
+}
+
+/// The messages or texts under one field number.
+fn each<'a>(
+    message: &'a [u8],
+    wanted: u64,
+    mut take: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
+) -> Result<(), Malformed> {
+    fields(message).try_for_each(|field| match field? {
+        (number, Field::Bytes(bytes)) if number == wanted => take(bytes),
+        _ => Ok(()),
+    })
+}
+
+fn fields(mut rest: &[u8]) -> impl Iterator<Item = Result<(u64, Field<'_>), Malformed>> {
+    std::iter::from_fn(move || (!rest.is_empty()).then(|| field(&mut rest).ok_or(Malformed)))
+}
+
+fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Field<'a>)> {
+    let tag = varint(rest).filter(|tag| tag >> 3 > 0)?;
+    let field = match tag & 7 {
+        0 => Field::Varint(varint(rest)?),
+        1 => Field::Fixed64(rest.split_off(..8)?.try_into().ok()?),
+        2 => {
+            let length = usize::try_from(varint(rest)?).ok()?;
+            Field::Bytes(rest.split_off(..length)?)
+        }
+        5 => rest.split_off(..4).map(|_| Field::Fixed32)?,
+        _ => return None,
+    };
+    Some((tag >> 3, field))
+}
+
+fn varint(rest: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = *rest.split_off_first()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gauges_and_sums_are_read_in_any_order_of_fields_and_no_cut_passes() {
+        let under = |number: u8, parts: &[&[u8]]| {
+            [&[number << 3 | 2, parts.concat().len() as u8], &parts.concat()[..]].concat()
+        };
+        let double = |value: f64| under(1, &[&[0x21], &value.to_le_bytes()]);
+        let gauge = under(2, &[&under(1, &[b"g"]), &under(5, &[&double(f64::NAN), &double(1.5)])]);
+        let sum = under(
+            2,
+            &[&under(7, &[&under(1, &[&[0x31], &7_i64.to_le_bytes()]), &[0x10, 1]]), &under(1, &[b"s"])],
+        );
+        let (data, mut points) = (under(1, &[&under(2, &[&gauge, &sum])]), Vec::new());
+        read(&data, |point| points.push((point.name, point.is_delta, point.value))).unwrap();
+        assert_eq!(points, [("g", false, 1.5), ("s", true, 7.0)]);
+        assert!((1..data.len()).all(|end| read(&data[..end], drop).is_err()));
+    }
+}
