@@ -195,9 +195,9 @@ impl Structure for AddPartitionsToTxnResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if version >= 4 {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         }
         if version >= 4 {
             s.array(&self.results_by_transaction, flexible, version)?;
@@ -282,7 +282,7 @@ impl Structure for AddPartitionsToTxnPartitionResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.i32(self.partition_index);
-        s.i16(self.partition_error_code);
+        s.error_code(self.partition_error_code);
         if flexible {
             s.tag_count([]);
         }

@@ -67,8 +67,8 @@ impl Structure for AllocateProducerIdsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.i64(self.producer_id_start);
         s.i32(self.producer_id_len);
         s.tag_count([]);

@@ -167,7 +167,7 @@ impl Structure for AlterClientQuotasResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.entries, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -251,7 +251,7 @@ impl Structure for ResponseEntryData {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), flexible)?;
         s.array(&self.entity, flexible, version)?;
         if flexible {

@@ -175,8 +175,8 @@ impl Structure for AlterPartitionResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.array(&self.topics, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -223,7 +223,7 @@ impl Structure for ResponsePartitionData {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
         s.array(&self.isr, true, version)?;

@@ -149,11 +149,11 @@ impl Structure for AlterPartitionReassignmentsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if version >= 1 {
             s.bool(self.allow_replication_factor_change);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.array(&self.responses, true, version)?;
         s.tag_count([]);
@@ -192,7 +192,7 @@ impl Structure for ReassignablePartitionResponse {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())

@@ -121,7 +121,7 @@ impl Structure for AlterUserScramCredentialsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.results, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -159,7 +159,7 @@ impl Structure for AlterUserScramCredentialsResult {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.user, true)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())

@@ -133,10 +133,10 @@ impl Structure for ApiVersionsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.array(&self.api_keys, flexible, version)?;
         if version >= 1 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         if flexible {
             let present = [

@@ -140,8 +140,8 @@ impl Structure for AssignReplicasToDirsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.array(&self.directories, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -170,7 +170,7 @@ impl Structure for ResponsePartitionData {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.tag_count([]);
         Ok(())
     }

@@ -199,7 +199,7 @@ impl Structure for BeginQuorumEpochResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.array(&self.topics, flexible, version)?;
         if version < 1 {
             EncodeError::unless_default(!self.node_endpoints.is_empty(), "NodeEndpoints", version)?;
@@ -250,7 +250,7 @@ impl Structure for ResponsePartitionData {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
         if flexible {

@@ -135,8 +135,8 @@ impl Structure for BrokerHeartbeatResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.bool(self.is_caught_up);
         s.bool(self.is_fenced);
         s.bool(self.should_shut_down);

@@ -128,7 +128,7 @@ impl Structure for CreateAclsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.results, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -168,7 +168,7 @@ impl Structure for AclCreationResult {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), flexible)?;
         if flexible {
             s.tag_count([]);

@@ -180,7 +180,7 @@ impl Structure for CreateDelegationTokenResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.string(&self.principal_type, flexible)?;
         s.string(&self.principal_name, flexible)?;
         if version >= 3 {
@@ -206,7 +206,7 @@ impl Structure for CreateDelegationTokenResponse {
         s.i64(self.max_timestamp_ms);
         s.string(&self.token_id, flexible)?;
         s.bytes(&self.hmac, flexible)?;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if flexible {
             s.tag_count([]);
         }

@@ -190,7 +190,7 @@ impl Structure for CreateTopicsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -323,7 +323,7 @@ impl Structure for CreatableTopicResult {
         if version >= 7 {
             s.uuid(self.topic_id);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), flexible)?;
         if version >= 5 {
             s.i32(self.num_partitions);

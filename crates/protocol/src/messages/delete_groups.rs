@@ -59,7 +59,7 @@ impl Structure for DeleteGroupsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.results, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -100,7 +100,7 @@ impl Structure for DeletableGroupResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.group_id, flexible)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 3 {
             s.nullable_string(self.error_message.as_ref(), flexible)?;
         }

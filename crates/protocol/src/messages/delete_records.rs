@@ -126,7 +126,7 @@ impl Structure for DeleteRecordsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -164,7 +164,7 @@ impl Structure for DeleteRecordsPartitionResult {
         let flexible = version >= 2;
         s.i32(self.partition_index);
         s.i64(self.low_watermark);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if flexible {
             s.tag_count([]);
         }

@@ -102,7 +102,7 @@ impl Structure for DeleteTopicsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.responses, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -159,7 +159,7 @@ impl Structure for DeletableTopicResult {
         if version >= 6 {
             s.uuid(self.topic_id);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 5 {
             s.nullable_string(self.error_message.as_ref(), flexible)?;
         }

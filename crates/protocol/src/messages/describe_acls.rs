@@ -119,8 +119,8 @@ impl Structure for DescribeAclsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), flexible)?;
         s.array(&self.resources, flexible, version)?;
         if flexible {

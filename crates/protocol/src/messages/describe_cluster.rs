@@ -109,8 +109,8 @@ impl Structure for DescribeClusterResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         if version >= 1 {
             s.i8(self.endpoint_type);

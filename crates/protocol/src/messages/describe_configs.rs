@@ -118,7 +118,7 @@ impl Structure for DescribeConfigsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.results, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -295,7 +295,7 @@ impl Structure for DescribeConfigsResult {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), flexible)?;
         s.i8(self.resource_type);
         s.string(&self.resource_name, flexible)?;

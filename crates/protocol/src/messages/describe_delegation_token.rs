@@ -102,9 +102,9 @@ impl Structure for DescribeDelegationTokenResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.array(&self.tokens, flexible, version)?;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if flexible {
             s.tag_count([]);
         }

@@ -79,7 +79,7 @@ impl Structure for DescribeGroupsResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         if version >= 1 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         s.array(&self.groups, flexible, version)?;
         if flexible {
@@ -203,7 +203,7 @@ impl Structure for DescribedGroup {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 6 {
             s.nullable_string(self.error_message.as_ref(), flexible)?;
         } else {

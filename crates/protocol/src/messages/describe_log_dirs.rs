@@ -103,9 +103,9 @@ impl Structure for DescribeLogDirsResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if version >= 3 {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         }
         s.array(&self.results, flexible, version)?;
         if flexible {
@@ -243,7 +243,7 @@ impl Structure for DescribeLogDirsResult {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.string(&self.log_dir, flexible)?;
         s.array(&self.topics, flexible, version)?;
         if version >= 4 {

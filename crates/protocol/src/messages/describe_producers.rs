@@ -75,7 +75,7 @@ impl Structure for DescribeProducersResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -171,7 +171,7 @@ impl Structure for PartitionResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.array(&self.active_producers, true, version)?;
         s.tag_count([]);

@@ -114,7 +114,7 @@ impl Structure for DescribeQuorumResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 2 {
             s.nullable_string(self.error_message.as_ref(), true)?;
         }
@@ -252,7 +252,7 @@ impl Structure for ResponsePartitionData {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 2 {
             s.nullable_string(self.error_message.as_ref(), true)?;
         }

@@ -108,7 +108,7 @@ impl Structure for DescribeShareGroupOffsetsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.groups, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -170,7 +170,7 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
         if version >= 1 {
             s.i64(self.lag);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
@@ -237,7 +237,7 @@ impl Structure for DescribeShareGroupOffsetsResponseGroup {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())

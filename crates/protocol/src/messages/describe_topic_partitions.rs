@@ -121,7 +121,7 @@ impl Structure for DescribeTopicPartitionsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, true, version)?;
         s.nullable_struct(self.next_cursor.as_ref(), version)?;
         s.tag_count([]);
@@ -190,7 +190,7 @@ impl Structure for DescribeTopicPartitionsResponsePartition {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.partition_index);
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
@@ -251,7 +251,7 @@ impl Structure for DescribeTopicPartitionsResponseTopic {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.name.as_ref(), true)?;
         s.uuid(self.topic_id);
         s.bool(self.is_internal);

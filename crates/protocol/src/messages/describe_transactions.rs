@@ -49,7 +49,7 @@ impl Structure for DescribeTransactionsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.transaction_states, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -124,7 +124,7 @@ impl Structure for TransactionState {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.string(&self.transactional_id, true)?;
         s.string(&self.transaction_state, true)?;
         s.i32(self.transaction_timeout_ms);

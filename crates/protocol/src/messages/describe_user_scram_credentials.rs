@@ -98,8 +98,8 @@ impl Structure for DescribeUserScramCredentialsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.array(&self.results, true, version)?;
         s.tag_count([]);
@@ -175,7 +175,7 @@ impl Structure for DescribeUserScramCredentialsResult {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.user, true)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.array(&self.credential_infos, true, version)?;
         s.tag_count([]);

@@ -117,9 +117,9 @@ impl Structure for ElectLeadersResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if version >= 1 {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         } else {
             EncodeError::unless_default(self.error_code != 0, "ErrorCode", version)?;
         }
@@ -169,7 +169,7 @@ impl Structure for PartitionResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i32(self.partition_id);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), flexible)?;
         if flexible {
             s.tag_count([]);

@@ -72,7 +72,7 @@ impl Structure for EnvelopeResponse {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.nullable_bytes(self.response_data.as_ref(), true)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.tag_count([]);
         Ok(())
     }

@@ -66,9 +66,9 @@ impl Structure for ExpireDelegationTokenResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i64(self.expiry_timestamp_ms);
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if flexible {
             s.tag_count([]);
         }

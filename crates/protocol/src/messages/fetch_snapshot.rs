@@ -196,8 +196,8 @@ impl Structure for FetchSnapshotResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.array(&self.topics, true, version)?;
         if version < 1 {
             EncodeError::unless_default(!self.node_endpoints.is_empty(), "NodeEndpoints", version)?;
@@ -309,7 +309,7 @@ impl Structure for ResponsePartitionSnapshot {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         self.snapshot_id.write(s, version)?;
         s.i64(self.size);
         s.i64(self.position);

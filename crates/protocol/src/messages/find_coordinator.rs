@@ -118,10 +118,10 @@ impl Structure for FindCoordinatorResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 1 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         if version <= 3 {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         } else {
             EncodeError::unless_default(self.error_code != 0, "ErrorCode", version)?;
         }
@@ -208,7 +208,7 @@ impl Structure for Coordinator {
         s.i32(self.node_id);
         s.string(&self.host, true)?;
         s.i32(self.port);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())

@@ -74,8 +74,8 @@ impl Structure for GetTelemetrySubscriptionsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.uuid(self.client_instance_id);
         s.i32(self.subscription_id);
         s.array(&self.accepted_compression_types, true, version)?;

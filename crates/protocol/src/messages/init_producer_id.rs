@@ -138,8 +138,8 @@ impl Structure for InitProducerIdResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.i64(self.producer_id);
         s.i16(self.producer_epoch);
         if version >= 6 {

@@ -191,9 +191,9 @@ impl Structure for JoinGroupResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         if version >= 2 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.generation_id);
         if version >= 7 {
             s.nullable_string(self.protocol_type.as_ref(), flexible)?;

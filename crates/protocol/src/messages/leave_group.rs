@@ -125,9 +125,9 @@ impl Structure for LeaveGroupResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 1 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 3 {
             s.array(&self.members, flexible, version)?;
         } else {
@@ -179,7 +179,7 @@ impl Structure for MemberResponse {
         let flexible = version >= 4;
         s.string(&self.member_id, flexible)?;
         s.nullable_string(self.group_instance_id.as_ref(), flexible)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if flexible {
             s.tag_count([]);
         }

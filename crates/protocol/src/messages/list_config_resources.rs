@@ -59,8 +59,8 @@ impl Structure for ListConfigResourcesResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.array(&self.config_resources, true, version)?;
         s.tag_count([]);
         Ok(())

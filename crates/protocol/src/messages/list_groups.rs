@@ -80,9 +80,9 @@ impl Structure for ListGroupsResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 1 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.array(&self.groups, flexible, version)?;
         if flexible {
             s.tag_count([]);

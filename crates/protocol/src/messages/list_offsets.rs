@@ -162,7 +162,7 @@ impl Structure for ListOffsetsResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         if version >= 2 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         s.array(&self.topics, flexible, version)?;
         if flexible {
@@ -216,7 +216,7 @@ impl Structure for ListOffsetsPartitionResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i64(self.timestamp);
         s.i64(self.offset);
         if version >= 4 {

@@ -104,8 +104,8 @@ impl Structure for ListPartitionReassignmentsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.array(&self.topics, true, version)?;
         s.tag_count([]);

@@ -95,8 +95,8 @@ impl Structure for ListTransactionsResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.array(&self.unknown_state_filters, true, version)?;
         s.array(&self.transaction_states, true, version)?;
         s.tag_count([]);

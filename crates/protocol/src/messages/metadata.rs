@@ -197,7 +197,7 @@ impl Structure for MetadataResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         if version >= 3 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         s.array(&self.brokers, flexible, version)?;
         if version >= 2 {
@@ -217,7 +217,7 @@ impl Structure for MetadataResponse {
             )?;
         }
         if version >= 13 {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         }
         if flexible {
             s.tag_count([]);
@@ -328,7 +328,7 @@ impl Structure for MetadataResponsePartition {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.partition_index);
         s.i32(self.leader_id);
         if version >= 7 {
@@ -397,7 +397,7 @@ impl Structure for MetadataResponseTopic {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 12 {
             s.nullable_string(self.name.as_ref(), flexible)?;
         } else {

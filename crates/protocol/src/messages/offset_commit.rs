@@ -204,7 +204,7 @@ impl Structure for OffsetCommitResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         if version >= 3 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         s.array(&self.topics, flexible, version)?;
         if flexible {
@@ -240,7 +240,7 @@ impl Structure for OffsetCommitResponsePartition {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if flexible {
             s.tag_count([]);
         }

@@ -92,8 +92,8 @@ impl Structure for OffsetDeleteResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
-        s.i32(self.throttle_time_ms);
+        s.error_code(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, false, version)?;
         Ok(())
     }
@@ -119,7 +119,7 @@ impl Structure for OffsetDeleteResponsePartition {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         Ok(())
     }
 }

@@ -243,7 +243,7 @@ impl Structure for OffsetFetchResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         if version >= 3 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
         if version <= 7 {
             s.array(&self.topics, flexible, version)?;
@@ -251,7 +251,7 @@ impl Structure for OffsetFetchResponse {
             EncodeError::unless_default(!self.topics.is_empty(), "Topics", version)?;
         }
         if (2..=7).contains(&version) {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         }
         if version >= 8 {
             s.array(&self.groups, flexible, version)?;
@@ -320,7 +320,7 @@ impl Structure for OffsetFetchResponsePartition {
             s.i32(self.committed_leader_epoch);
         }
         s.nullable_string(self.metadata.as_ref(), flexible)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if flexible {
             s.tag_count([]);
         }
@@ -407,7 +407,7 @@ impl Structure for OffsetFetchResponsePartitions {
         s.i64(self.committed_offset);
         s.i32(self.committed_leader_epoch);
         s.nullable_string(self.metadata.as_ref(), true)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.tag_count([]);
         Ok(())
     }
@@ -473,7 +473,7 @@ impl Structure for OffsetFetchResponseGroup {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.tag_count([]);
         Ok(())
     }

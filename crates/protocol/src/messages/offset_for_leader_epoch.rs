@@ -146,7 +146,7 @@ impl Structure for OffsetForLeaderEpochResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -191,7 +191,7 @@ impl Structure for EpochEndOffset {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.partition);
         s.i32(self.leader_epoch);
         s.i64(self.end_offset);

@@ -162,7 +162,7 @@ impl Structure for ProduceResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.array(&self.responses, flexible, version)?;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if version < 10 {
             EncodeError::unless_default(!self.node_endpoints.is_empty(), "NodeEndpoints", version)?;
         }
@@ -309,7 +309,7 @@ impl Structure for PartitionProduceResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.i32(self.index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i64(self.base_offset);
         s.i64(self.log_append_time_ms);
         if version >= 5 {

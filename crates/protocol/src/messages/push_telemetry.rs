@@ -70,8 +70,8 @@ impl Structure for PushTelemetryResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.tag_count([]);
         Ok(())
     }

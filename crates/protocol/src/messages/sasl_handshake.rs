@@ -44,7 +44,7 @@ impl Structure for SaslHandshakeResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.array(&self.mechanisms, false, version)?;
         Ok(())
     }

@@ -247,8 +247,8 @@ impl Structure for ShareFetchResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.i32(self.acquisition_lock_timeout_ms);
         s.array(&self.responses, true, version)?;
@@ -356,9 +356,9 @@ impl Structure for PartitionData {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
-        s.i16(self.acknowledge_error_code);
+        s.error_code(self.acknowledge_error_code);
         s.nullable_string(self.acknowledge_error_message.as_ref(), true)?;
         self.current_leader.write(s, version)?;
         s.records(self.records.as_ref(), true)?;

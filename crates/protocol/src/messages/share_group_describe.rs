@@ -53,7 +53,7 @@ impl Structure for ShareGroupDescribeResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.groups, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -223,7 +223,7 @@ impl Structure for DescribedGroup {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.string(&self.group_id, true)?;
         s.string(&self.group_state, true)?;

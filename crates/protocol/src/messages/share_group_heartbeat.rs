@@ -86,8 +86,8 @@ impl Structure for ShareGroupHeartbeatResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.nullable_string(self.member_id.as_ref(), true)?;
         s.i32(self.member_epoch);

@@ -140,9 +140,9 @@ impl Structure for SyncGroupResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 1 {
-            s.i32(self.throttle_time_ms);
+            s.throttle_time_ms(self.throttle_time_ms);
         }
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if version >= 5 {
             s.nullable_string(self.protocol_type.as_ref(), flexible)?;
         }

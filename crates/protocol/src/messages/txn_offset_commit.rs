@@ -216,7 +216,7 @@ impl Structure for TxnOffsetCommitResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, flexible, version)?;
         if flexible {
             s.tag_count([]);
@@ -251,7 +251,7 @@ impl Structure for TxnOffsetCommitResponsePartition {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         if flexible {
             s.tag_count([]);
         }

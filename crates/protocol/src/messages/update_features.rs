@@ -140,8 +140,8 @@ impl Structure for UpdateFeaturesResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         if version <= 1 {
             s.array(&self.results, true, version)?;
@@ -182,7 +182,7 @@ impl Structure for UpdatableFeatureResult {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.feature, true)?;
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.nullable_string(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())

@@ -152,8 +152,8 @@ impl Structure for UpdateRaftVoterResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i32(self.throttle_time_ms);
-        s.i16(self.error_code);
+        s.throttle_time_ms(self.throttle_time_ms);
+        s.error_code(self.error_code);
         let present = [self.current_leader != CurrentLeader::default()];
         s.tag_count(present);
         if present[0] {

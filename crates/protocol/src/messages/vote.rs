@@ -164,7 +164,7 @@ impl Structure for VoteResponse {
     }
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.array(&self.topics, true, version)?;
         if version < 1 {
             EncodeError::unless_default(!self.node_endpoints.is_empty(), "NodeEndpoints", version)?;
@@ -212,7 +212,7 @@ impl Structure for ResponsePartitionData {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
         s.bool(self.vote_granted);

@@ -148,7 +148,7 @@ impl Structure for WritableTxnMarkerPartitionResult {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.tag_count([]);
         Ok(())
     }

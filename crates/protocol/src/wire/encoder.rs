@@ -40,6 +40,15 @@ pub(super) fn goes_beside(records: &Records) -> bool {
     }
 }
 
+/// What responses of all APIs have in common, noted while one is written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// The first that is not 0, of the whole or of any part.
+    pub error_code: i16,
+    /// How long the client is to wait (KIP-219).
+    pub throttle_time_ms: i32,
+}
+
 /// The sink that writes.
 #[derive(Debug)]
 pub struct Encoder {
@@ -47,6 +56,7 @@ pub struct Encoder {
     /// Where in the buffer a part goes between.
     beside: Vec<(usize, Part)>,
     splits: bool,
+    pub(super) outcome: Outcome,
 }
 
 impl Encoder {
@@ -54,7 +64,12 @@ impl Encoder {
     #[must_use]
     pub fn with_parts(header_bytes: usize, size: MessageSize) -> Self {
         let buffer = Vec::with_capacity(header_bytes + size.inline_bytes);
-        Self { buffer, beside: Vec::with_capacity(size.beside_count), splits: true }
+        Self {
+            buffer,
+            beside: Vec::with_capacity(size.beside_count),
+            splits: true,
+            outcome: Outcome::default(),
+        }
     }
 
     /// Everything goes into one buffer; see [`Encoder::into_bytes`].
@@ -66,7 +81,7 @@ impl Encoder {
             return Err(EncodeError::ExternalRecords);
         }
         let buffer = Vec::with_capacity(header_bytes + size.total_bytes());
-        Ok(Self { buffer, beside: Vec::new(), splits: false })
+        Ok(Self { buffer, beside: Vec::new(), splits: false, outcome: Outcome::default() })
     }
 
     /// What was written, in order, none of it empty.
@@ -100,6 +115,21 @@ impl Encoder {
 }
 
 impl Sink for Encoder {
+    #[inline]
+    fn error_code(&mut self, value: i16) {
+        if self.outcome.error_code == 0 {
+            self.outcome.error_code = value;
+        }
+        self.i16(value);
+    }
+
+    #[inline]
+    fn throttle_time_ms(&mut self, value: i32) {
+        let least = self.outcome.throttle_time_ms;
+        self.outcome.throttle_time_ms = if least > 0 { least.max(value) } else { value };
+        self.i32(self.outcome.throttle_time_ms);
+    }
+
     #[inline]
     fn fixed<const N: usize>(&mut self, bytes: [u8; N]) {
         self.buffer.extend_from_slice(&bytes);

@@ -3,7 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    DecodeError, Decoder, EncodeError, Encoder, Message, MessageSize, Part, Request, Sink, Source, WireStr,
+    DecodeError, Decoder, EncodeError, Encoder, Message, MessageSize, Outcome, Part, Request, Sink, Source,
+    WireStr,
 };
 use crate::api_key::ApiKey;
 
@@ -62,6 +63,20 @@ pub fn encode_response<M: Message>(
     version: i16,
     correlation_id: i32,
 ) -> Result<Vec<Part>, EncodeError> {
+    encode_throttled_response(body, api, version, correlation_id, 0).map(|(parts, _)| parts)
+}
+
+/// As [`encode_response`], with a throttle time of at least `throttle_time_ms`; also gives what the response says.
+///
+/// # Errors
+/// When `version` cannot carry `body`.
+pub fn encode_throttled_response<M: Message>(
+    body: &M,
+    api: ApiKey,
+    version: i16,
+    correlation_id: i32,
+    throttle_time_ms: i32,
+) -> Result<(Vec<Part>, Outcome), EncodeError> {
     let is_tagged = api.response_header_version(version) >= 1;
     let header_bytes = 4 + usize::from(is_tagged);
     let size = body.size(version)?;
@@ -71,8 +86,10 @@ pub fn encode_response<M: Message>(
     if is_tagged {
         e.tag_count([]);
     }
+    e.outcome.throttle_time_ms = throttle_time_ms;
     body.encode(&mut e, version);
-    Ok(e.into_parts())
+    let outcome = e.outcome;
+    Ok((e.into_parts(), outcome))
 }
 
 /// A whole frame with its length, in one piece.

@@ -27,10 +27,11 @@ mod frame_tests;
 mod tests;
 
 pub use decoder::{DecodeError, Decoder};
-pub use encoder::{Encoder, INLINE_RECORDS_BYTES_MAX, Part};
+pub use encoder::{Encoder, INLINE_RECORDS_BYTES_MAX, Outcome, Part};
 pub use frame::{
     RequestHeader, decode_data, decode_request_body, decode_response, decode_versioned, embedded_request,
-    encode_data, encode_request, encode_request_parts, encode_response, encode_versioned,
+    encode_data, encode_request, encode_request_parts, encode_response, encode_throttled_response,
+    encode_versioned,
 };
 pub use sizer::{EncodeError, MessageSize, Sizer};
 pub use text::WireStr;

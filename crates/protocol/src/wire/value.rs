@@ -191,6 +191,16 @@ pub trait Sink: Sized {
     fn tagged<T: Value>(&mut self, tag: u32, value: &T, version: i16) -> Result<(), EncodeError>;
 
     #[inline]
+    fn error_code(&mut self, value: i16) {
+        self.i16(value);
+    }
+
+    #[inline]
+    fn throttle_time_ms(&mut self, value: i32) {
+        self.i32(value);
+    }
+
+    #[inline]
     fn bool(&mut self, value: bool) {
         self.fixed([u8::from(value)]);
     }

@@ -46,9 +46,9 @@ impl Structure for FetchResponse {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
-        s.i32(self.throttle_time_ms);
+        s.throttle_time_ms(self.throttle_time_ms);
         if version >= 7 {
-            s.i16(self.error_code);
+            s.error_code(self.error_code);
         }
         if version >= 7 {
             s.i32(self.session_id);
@@ -280,7 +280,7 @@ impl Structure for PartitionData {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         s.i32(self.partition_index);
-        s.i16(self.error_code);
+        s.error_code(self.error_code);
         s.i64(self.high_watermark);
         s.i64(self.last_stable_offset);
         if version >= 5 {

@@ -94,6 +94,8 @@ impl MessageCode<'_> {
             Base::Records => format!("s.{nullable}records({value}, {flexible})?;\n"),
             Base::Struct(_) if !nullable.is_empty() => format!("s.nullable_struct({value}, version)?;\n"),
             Base::Struct(_) => format!("{value}.write(s, version)?;\n"),
+            Base::Int32 if field.name == "ThrottleTimeMs" => format!("s.throttle_time_ms({value});\n"),
+            Base::Int16 if field.name.ends_with("ErrorCode") => format!("s.error_code({value});\n"),
             scalar => format!("s.{}({value});\n", scalar_name(scalar)),
         }
     }
