@@ -33,6 +33,10 @@ pub trait Host: Clone + Send + Sync + 'static {
 
     /// Now, on the clock that never goes back.
     fn mono(&self) -> MonoMs;
+    /// The same in microseconds, for measuring.
+    fn mono_us(&self) -> u64 {
+        self.mono().0.saturating_mul(1_000)
+    }
     /// Now, on the wall's clock.
     fn wall(&self) -> WallMs;
     /// 128 random bits; in the simulation they follow from the seed.

@@ -76,6 +76,10 @@ impl Host for RealHost {
         MonoMs(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
+    fn mono_us(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
     fn wall(&self) -> WallMs {
         // A clock set before 1970 reads as 1970: timestamps below 0 have other meanings in Kafka.
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);

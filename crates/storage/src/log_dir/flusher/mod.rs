@@ -96,6 +96,8 @@ pub(crate) struct DirFlusher {
     /// False while copies of an earlier process are needed.
     may_have_journal: AtomicBool,
     round_count: AtomicU64,
+    /// Of the rounds for waiters: how many, and their microseconds together.
+    commits: [AtomicU64; 2],
     is_stopped: AtomicBool,
 }
 
@@ -118,6 +120,7 @@ impl DirFlusher {
             is_writing_back: AtomicBool::new(false),
             may_have_journal: AtomicBool::new(false),
             round_count: AtomicU64::new(0),
+            commits: Default::default(),
             is_stopped: AtomicBool::new(false),
         }
     }
@@ -287,6 +290,11 @@ impl DirState {
             self.commit_round(&host, partitions);
             self.flusher.pressure.note_write(began, host.mono(), Some(true));
         }
+    }
+
+    /// How many flushes somebody has waited for, and their microseconds together.
+    pub fn flushes(&self) -> [u64; 2] {
+        self.flusher.commits.each_ref().map(|it| it.load(Ordering::Relaxed))
     }
 
     /// Ends the task. Whatever is dirty is flushed when the logs are closed.

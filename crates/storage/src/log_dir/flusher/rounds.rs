@@ -32,6 +32,7 @@ impl DirState {
     /// A round of partitions that readers or producers wait for.
     pub(super) fn commit_round<H: Host>(&self, host: &H, partitions: Vec<Arc<dyn Flushable>>) {
         let _guard = RoundGuard(self);
+        let began_us = host.mono_us();
         let mut jobs = self.begin(host, partitions, |one| one.begin_commit());
         let copies = jobs.iter().filter_map(|(_, _, job)| job.copy_bytes());
         // One alone is flushed as quickly as it is copied, unless its turn is taken.
@@ -46,6 +47,9 @@ impl DirState {
         for partition in self.run(host, jobs, self.flusher.file_system.as_deref()) {
             self.add_again(host, partition);
         }
+        let [count, took_us] = &self.flusher.commits;
+        count.fetch_add(1, Ordering::Relaxed);
+        took_us.fetch_add(host.mono_us() - began_us, Ordering::Relaxed);
     }
 
     /// A round that leaves nothing of these partitions unflushed, but for those that come back.
