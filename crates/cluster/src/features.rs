@@ -78,6 +78,12 @@ impl MetadataVersion {
         self.0 >= 11
     }
 
+    /// Delegation tokens (KIP-48).
+    #[must_use]
+    pub fn has_delegation_tokens(self) -> bool {
+        self.0 >= 14
+    }
+
     /// ACLs may name ranges of addresses from 4.4-IV1.
     #[must_use]
     pub fn has_address_ranges(self) -> bool {

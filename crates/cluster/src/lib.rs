@@ -9,6 +9,7 @@ pub mod question;
 pub mod acl;
 pub mod config;
 pub mod features;
+pub mod quota;
 pub mod record;
 
 pub mod image;

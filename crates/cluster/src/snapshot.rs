@@ -8,8 +8,8 @@
 use klamm_protocol::ids::{DirectoryId, NodeId, Offset, Uuid};
 use klamm_protocol::messages::metadata_records::{
     BrokerEndpoint, BrokerFeature, ClientQuotaRecord, ConfigRecord, ControllerEndpoint, ControllerFeature,
-    DelegationTokenRecord, EntityData, FeatureLevelRecord, PartitionRecord, ProducerIdsRecord,
-    RegisterBrokerRecord, RegisterControllerRecord, TopicRecord,
+    EntityData, FeatureLevelRecord, PartitionRecord, ProducerIdsRecord, RegisterBrokerRecord,
+    RegisterControllerRecord, TopicRecord,
 };
 use klamm_protocol::wire::WireStr;
 
@@ -180,20 +180,7 @@ fn principals(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     }
     records.extend(image.acls().iter().map(|(id, acl)| acl.to_record(*id).into()));
     records.extend(image.scram().iter().map(|((mechanism, user), it)| it.to_record(*mechanism, user).into()));
-    for (id, token) in image.tokens() {
-        records.push(
-            DelegationTokenRecord {
-                owner: wire(&token.owner),
-                requester: wire(&token.requester),
-                renewers: token.renewers.iter().map(|renewer| wire(renewer)).collect(),
-                issue_timestamp: token.issue_timestamp_ms,
-                max_timestamp: token.max_timestamp_ms,
-                expiration_timestamp: token.expiration_timestamp_ms,
-                token_id: wire(id),
-            }
-            .into(),
-        );
-    }
+    records.extend(image.tokens().iter().map(|(id, token)| token.to_record(id).into()));
 }
 
 fn wire(text: &str) -> WireStr {

@@ -347,6 +347,8 @@ pub fn without_listener_prefix(name: &str) -> Option<&str> {
     if listener.is_empty() || base.is_empty() {
         return None;
     }
+    let base =
+        base.strip_prefix("oauthbearer.").filter(|key| key.starts_with("sasl.oauthbearer.")).unwrap_or(base);
     Some(OF_A_MECHANISM.into_iter().find(|key| base.ends_with(key)).unwrap_or(base))
 }
 

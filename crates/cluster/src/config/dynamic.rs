@@ -10,12 +10,13 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     definition::{
-        UpdateMode, Visibility, broker_definition, broker_definitions, client_metrics_definitions,
-        group_definitions, topic_definitions, without_listener_prefix,
+        UpdateMode, Visibility, broker_definition, broker_definitions, group_definitions, topic_definitions,
+        without_listener_prefix,
     },
     error::ConfigError,
     group_bounds::validate_group_bounds,
     layers::{ConfigLayers, Values},
+    subscription::Subscription,
     value::{ConfigValue, parse_value, split_list},
 };
 use crate::image::ConfigValues;
@@ -52,6 +53,8 @@ pub fn validate_broker_configs(
             && !name.starts_with("sasl.kerberos.")
             && name != CORDONED
             && !is_security_of_a_listener(name)
+// Who may alter configs does not get to say whose tokens count (S8).
+|| without_listener_prefix(name).is_some_and(|key| key.starts_with("sasl.oauthbearer."))
     };
     fail_on(keys_where(&is_refused), ConfigError::NotDynamic)?;
     let mut next = layers.clone();
@@ -235,38 +238,9 @@ const GROUP_BOUNDS: [(&str, &str, &str); 15] = {
     ]
 };
 
-/// Checks the configs of a client metrics subscription, but not that its patterns are regular expressions.
+/// Checks the configs of a client metrics subscription.
 pub fn validate_client_metrics_configs(configs: &Values) -> Result<(), ConfigError> {
-    const PARAMETERS: [&str; 6] = [
-        "client_instance_id",
-        "client_id",
-        "client_software_name",
-        "client_software_version",
-        "client_source_address",
-        "client_source_port",
-    ];
-    let definitions = client_metrics_definitions();
-    for (name, text) in configs {
-        let Some(definition) = definitions.get(name) else {
-            return Err(ConfigError::UnknownClientMetricsConfig(name.clone()));
-        };
-        match parse_value(definition, text)? {
-            ConfigValue::Integer(interval) if !(100..=3_600_000).contains(&interval) => {
-                return Err(ConfigError::MetricsInterval(interval));
-            }
-            ConfigValue::List(items) if name == "match" => {
-                for item in items {
-                    let named =
-                        item.split_once('=').map(|(parameter, pattern)| (parameter.trim(), pattern.trim()));
-                    if !named.is_some_and(|(key, pattern)| PARAMETERS.contains(&key) && !pattern.is_empty()) {
-                        return Err(ConfigError::MatchPattern(item));
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    Subscription::of(configs.iter().map(|(name, text)| (name.as_str(), text.as_str()))).map(drop)
 }
 
 /// Key and trust stores: dynamic only with a listener's prefix.
@@ -471,6 +445,7 @@ mod tests {
             ("match", "x", "Illegal client matching pattern: x"),
             ("match", "foo=a", "Illegal client matching pattern: foo=a"),
             ("match", "client_id=a.*", "ok"),
+            ("match", "client_id=a)(", "Illegal client matching pattern: client_id=a)("),
             ("metrics", "a,b", "ok"),
             ("metrics", "", "ok"),
         ] {

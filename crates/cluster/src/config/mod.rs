@@ -17,6 +17,7 @@ mod error;
 mod group_bounds;
 mod layers;
 mod scope;
+mod subscription;
 mod topic;
 mod value;
 
@@ -41,6 +42,7 @@ pub use self::{
     group_bounds::validate_group_bounds,
     layers::ConfigLayers,
     scope::ConfigScope,
+    subscription::Subscription,
     topic::{
         CleanupPolicy, CompressionType, Durability, MessageTimestampType, TopicConfig,
         validate_topic_configs, validate_topic_configs_over,

@@ -8,10 +8,11 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{
     BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, PartitionIndex, ProducerId, TopicId, Uuid,
 };
+use klamm_protocol::time::WallMs;
 
-use super::{AclFilter, ScramChange};
+use super::{AclFilter, QuotaChange, ScramChange, TokenChange};
 use crate::config::ConfigChange;
-use crate::image::{AclEntry, ConfigResource, Endpoint, FeatureRange, RecoveryState};
+use crate::image::{AclEntry, ConfigResource, Endpoint, FeatureRange, QuotaEntity, RecoveryState};
 use crate::record::MetadataRecord;
 
 /// An error as clients see it.
@@ -97,6 +98,24 @@ pub enum ControllerCommand {
     DeleteAcls(Vec<AclFilter>),
     /// AlterUserScramCredentials.
     AlterScram(Vec<ScramChange>),
+    /// AlterClientQuotas.
+    AlterQuotas {
+        /// Per entity.
+        changes: Vec<QuotaChange>,
+        /// Only say what would happen.
+        validate_only: bool,
+    },
+    /// CreateDelegationToken, RenewDelegationToken or ExpireDelegationToken.
+    ChangeToken {
+        /// Which.
+        id: String,
+        /// How.
+        change: TokenChange,
+        /// When.
+        now: WallMs,
+    },
+    /// Delegation tokens go that have expired by then.
+    SweepTokens(WallMs),
     /// AllocateProducerIds (KIP-730).
     AllocateProducerIds(BrokerIdentity),
 }
@@ -122,6 +141,10 @@ pub enum ControllerReply {
     DeleteAcls(Vec<Result<Vec<Arc<AclEntry>>, ApiError>>),
     /// Per user.
     AlterScram(Vec<(String, Result<(), ApiError>)>),
+    /// Per entity.
+    AlterQuotas(Vec<(QuotaEntity, Result<(), ApiError>)>),
+    /// When the token ends.
+    ChangeToken(Result<WallMs, ErrorCode>),
     /// The block of ids.
     AllocateProducerIds(Result<ProducerIdBlock, ApiError>),
     /// Per partition, in the order asked, of [`ControllerCommand::ReassignPartitions`] and

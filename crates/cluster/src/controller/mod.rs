@@ -25,9 +25,11 @@ mod nodes;
 mod partitions;
 mod placement;
 pub mod questions;
+mod quotas;
 mod reassignment;
 mod registration;
 mod scram;
+mod tokens;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -51,7 +53,9 @@ pub use decision::{Decision, DecisionContext};
 pub use names::{METADATA_TOPIC, check_topic_name, collision_key, is_internal};
 pub use nodes::with_first_users;
 pub use placement::check_assignment;
+pub use quotas::QuotaChange;
 pub use scram::{SCRAM_ITERATIONS, ScramChange};
+pub use tokens::TokenChange;
 
 /// Records in one batch of the metadata log, and partitions in one request: Kafka's limit.
 pub const RECORDS_PER_BATCH_MAX: usize = 10_000;
@@ -153,6 +157,11 @@ impl Controller {
             ControllerCommand::CreateAcls(acls) => self.create_acls(cx, &acls),
             ControllerCommand::DeleteAcls(filters) => self.delete_acls(&filters),
             ControllerCommand::AlterScram(changes) => self.alter_scram(&changes),
+            ControllerCommand::AlterQuotas { changes, validate_only } => {
+                self.alter_quotas(changes, validate_only)
+            }
+            ControllerCommand::ChangeToken { id, change, now } => self.change_token(&id, change, now),
+            ControllerCommand::SweepTokens(now) => self.sweep_tokens(now),
             ControllerCommand::ElectUncleanLeaders => self.elect_unclean_leaders(),
             ControllerCommand::UpdateFeatures(command) => self.update_features(command),
             ControllerCommand::CreateTopics(command) => self.create_topics(cx, command),

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
+use klamm_protocol::time::WallMs;
 
 use super::command::{
     AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
@@ -10,9 +12,9 @@ use super::command::{
     NodeRegistration, ProducerIdBlock, ReassignPartitions, RegisterBroker, ReplicaPlace, TopicRef,
     UpdateFeatures,
 };
-use super::{AclFilter, ScramChange};
+use super::{AclFilter, QuotaChange, ScramChange, TokenChange};
 use crate::config::ConfigChange;
-use crate::image::{AclEntry, ConfigResource};
+use crate::image::{AclEntry, ConfigResource, QuotaEntity};
 use crate::question::questions;
 use crate::record::MetadataRecord;
 
@@ -147,6 +149,21 @@ questions! {
     alter_scram(changes: Vec<ScramChange>) -> Each<String, ()> {
         ControllerCommand::AlterScram(changes);
         ControllerReply::AlterScram(results) => results
+    }
+    /// AlterClientQuotas.
+    alter_quotas(changes: Vec<QuotaChange>, validate_only: bool) -> Each<QuotaEntity, ()> {
+        ControllerCommand::AlterQuotas { changes, validate_only };
+        ControllerReply::AlterQuotas(results) => results
+    }
+    /// Creates, renews or expires a delegation token; gives its end.
+    change_token(id: String, change: TokenChange, now: WallMs) -> Result<WallMs, ErrorCode> {
+        ControllerCommand::ChangeToken { id, change, now };
+        ControllerReply::ChangeToken(result) => result
+    }
+    /// Removes the delegation tokens that have expired.
+    sweep_tokens(now: WallMs) -> Result<(), ApiError> {
+        ControllerCommand::SweepTokens(now);
+        ControllerReply::Done(result) => result
     }
     /// AllocateProducerIds.
     allocate_producer_ids(broker: BrokerIdentity) -> Result<ProducerIdBlock, ApiError> {

@@ -9,6 +9,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::metadata_records::{
     AccessControlEntryRecord, DelegationTokenRecord, UserScramCredentialRecord,
 };
+use klamm_protocol::time::WallMs;
 
 /// Whom a quota applies to: entity type and name, sorted by type; no name is "the default".
 pub type QuotaEntity = Vec<(Arc<str>, Option<Arc<str>>)>;
@@ -124,6 +125,30 @@ pub struct DelegationToken {
 }
 
 impl DelegationToken {
+    /// Whether nobody logs in by it any more.
+    #[must_use]
+    pub fn has_expired(&self, now: WallMs) -> bool {
+        self.expiration_timestamp_ms.min(self.max_timestamp_ms) < now.0
+    }
+
+    /// Whether `principal` is its owner or one of its renewers.
+    #[must_use]
+    pub fn is_renewed_by(&self, principal: &str) -> bool {
+        self.renewers.iter().chain([&self.owner]).any(|it| **it == *principal)
+    }
+
+    pub(crate) fn to_record(&self, id: &str) -> DelegationTokenRecord {
+        DelegationTokenRecord {
+            owner: self.owner.to_string().into(),
+            requester: self.requester.to_string().into(),
+            renewers: self.renewers.iter().map(|renewer| renewer.to_string().into()).collect(),
+            issue_timestamp: self.issue_timestamp_ms,
+            max_timestamp: self.max_timestamp_ms,
+            expiration_timestamp: self.expiration_timestamp_ms,
+            token_id: id.to_owned().into(),
+        }
+    }
+
     pub(super) fn from_record(record: &DelegationTokenRecord) -> Self {
         Self {
             owner: Arc::from(&*record.owner),

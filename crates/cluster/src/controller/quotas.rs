@@ -1,0 +1,109 @@
+//! AlterClientQuotas (KIP-546): each entity changes as a whole or fails alone, with INVALID_REQUEST (L1).
+
+use core::net::IpAddr;
+use std::collections::BTreeMap;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::metadata_records::{ClientQuotaRecord, EntityData};
+
+use super::command::duplicates;
+use super::decision::Decision;
+use super::{ApiError, Controller, ControllerReply};
+use crate::image::QuotaEntity;
+use crate::quota::{CLIENT_ID, IP, Quota, USER};
+use crate::record::MetadataRecord;
+
+/// What is to change for one entity.
+#[derive(Clone, Debug, PartialEq)]
+pub struct QuotaChange {
+    /// For whom.
+    pub entity: QuotaEntity,
+    /// Values by key; `None` removes one.
+    pub values: Vec<(String, Option<f64>)>,
+}
+
+impl Controller {
+    pub(super) fn alter_quotas(&self, changes: Vec<QuotaChange>, validate_only: bool) -> Decision {
+        let mut planned = BTreeMap::new();
+        for change in changes {
+            let records = match planned.contains_key(&change.entity) {
+                true => Err("Ignoring duplicate entity".to_owned()),
+                false => check(&change).map(|()| self.quota_records(&change)),
+            };
+            planned.insert(change.entity, records);
+        }
+        let mut records = Vec::new();
+        let results = planned.into_iter().map(|(entity, result)| {
+            (
+                entity,
+                result
+                    .map(|more| records.extend(more))
+                    .map_err(|why| ApiError::new(ErrorCode::InvalidRequest, why)),
+            )
+        });
+        let reply = ControllerReply::AlterQuotas(results.collect());
+        if validate_only { Decision::read(reply) } else { self.write(records, reply) }
+    }
+
+    fn quota_records(&self, QuotaChange { entity, values }: &QuotaChange) -> Vec<MetadataRecord> {
+        let in_force = |key: &str| self.image().quotas().get(entity)?.get(key).copied();
+        let parts = entity.iter().map(|(kind, name)| EntityData {
+            entity_type: kind.to_string().into(),
+            entity_name: name.as_ref().map(|name| name.to_string().into()),
+        });
+        let changed = values.iter().filter(|(key, value)| in_force(key) != *value);
+        let records = changed.map(|(key, value)| ClientQuotaRecord {
+            entity: parts.clone().collect(),
+            key: key.clone().into(),
+            value: value.unwrap_or(0.0),
+            remove: value.is_none(),
+        });
+        records.map(Into::into).collect()
+    }
+}
+
+fn check(QuotaChange { entity, values }: &QuotaChange) -> Result<(), String> {
+    if let Some(key) = duplicates(values.iter().map(|(key, _)| key.as_str())).first() {
+        return Err(format!("Duplicate quota key {key:.200}"));
+    }
+    let quotas = quotas_of(entity, values.iter().any(|(_, value)| value.is_some()))?;
+    for (key, value) in values.iter().filter_map(|(key, value)| Some((key, (*value)?))) {
+        let is_whole = (value - value.round()).abs() <= 1e-6;
+        let why = match quotas.iter().find(|quota| quota.key() == key) {
+            None => format!("Invalid configuration key {key:.200}"),
+            _ if value <= 0.0 || value.is_nan() => format!("Quota {key} must be greater than 0"),
+            Some(Quota::Request | Quota::Mutation) => continue,
+            Some(Quota::Connection) if value > f64::from(i32::MAX) => {
+                format!("Proposed value for {key} is too large for an INT.")
+            }
+            _ if value > i64::MAX as f64 => format!("Proposed value for {key} is too large for a LONG."),
+            _ if !is_whole => format!("{key} cannot be a fractional value."),
+            _ => continue,
+        };
+        return Err(why);
+    }
+    Ok(())
+}
+
+/// Those that `entity` can have. A host name that Kafka has stored can lose its quota, and get none.
+fn quotas_of(entity: &QuotaEntity, is_set: bool) -> Result<&'static [Quota], String> {
+    for (kind, name) in entity {
+        if ![USER, CLIENT_ID, IP].contains(&&**kind) {
+            return Err(format!("Unhandled client quota entity type: {kind:.200}"));
+        } else if name.as_deref() == Some("") {
+            return Err(format!("Empty {kind} not supported"));
+        }
+    }
+    match (entity.iter().find(|(kind, _)| &**kind == IP), entity.len()) {
+        (_, 0) => Err("Invalid empty client quota entity".to_owned()),
+        (None, _) => Ok(&Quota::OF_CLIENTS),
+        (Some(_), 2..) => {
+            Err("Invalid quota entity combination, IP entity should not be combined with User or ClientId"
+                .to_owned())
+        }
+        (Some((_, Some(name))), _) if is_set && name.parse::<IpAddr>().is_err() => {
+            Err(format!("{name:.200} is not a valid IP; write an address, not a host name."))
+        }
+        _ => Ok(&[Quota::Connection]),
+    }
+}

@@ -1,0 +1,71 @@
+//! The lives of delegation tokens (KIP-48, D3). Their HMACs are in no record, and not known here.
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::metadata_records::RemoveDelegationTokenRecord;
+use klamm_protocol::time::WallMs;
+
+use super::decision::Decision;
+use super::{Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
+use crate::image::DelegationToken;
+use crate::record::MetadataRecord;
+
+/// What is to become of a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TokenChange {
+    /// It begins.
+    Create(DelegationToken),
+    /// This principal has it live so many milliseconds more.
+    Renew(String, i64),
+    /// The same; with fewer than 0 it goes at once.
+    Expire(String, i64),
+}
+
+impl Controller {
+    pub(super) fn change_token(&self, id: &str, change: TokenChange, now: WallMs) -> Decision {
+        let (record, end) = match self.changed_token(id, change, now) {
+            Ok(Some(token)) => (token.to_record(id).into(), WallMs(token.expiration_timestamp_ms)),
+            Ok(None) => (removal(id), now),
+            Err(error) => return Decision::read(ControllerReply::ChangeToken(Err(error))),
+        };
+        self.write(vec![record], ControllerReply::ChangeToken(Ok(end)))
+    }
+
+    pub(super) fn sweep_tokens(&self, now: WallMs) -> Decision {
+        let expired = self.image().tokens().iter().filter(|(_, token)| token.has_expired(now));
+        self.write(
+            expired.map(|(id, _)| removal(id)).take(RECORDS_PER_BATCH_MAX).collect(),
+            ControllerReply::Done(Ok(())),
+        )
+    }
+
+    fn changed_token(
+        &self,
+        id: &str,
+        change: TokenChange,
+        now: WallMs,
+    ) -> Result<Option<DelegationToken>, ErrorCode> {
+        let (by, period_ms, is_renewal) = match change {
+            _ if !self.image().metadata_version().has_delegation_tokens() => {
+                return Err(ErrorCode::UnsupportedVersion);
+            }
+            TokenChange::Create(token) => return Ok(Some(token)),
+            TokenChange::Renew(by, period_ms) => (by, period_ms, true),
+            TokenChange::Expire(by, period_ms) => (by, period_ms, false),
+        };
+        let token = self.image().tokens().get(id).ok_or(ErrorCode::DelegationTokenNotFound)?;
+        match (token.is_renewed_by(&by), token.has_expired(now)) {
+            (_, true) if is_renewal => Err(ErrorCode::DelegationTokenExpired),
+            (false, _) => Err(ErrorCode::DelegationTokenOwnerMismatch),
+            _ if period_ms < 0 => Ok(None),
+            (_, true) => Err(ErrorCode::DelegationTokenExpired),
+            _ => {
+                let expiration_timestamp_ms = now.0.saturating_add(period_ms).min(token.max_timestamp_ms);
+                Ok(Some(DelegationToken { expiration_timestamp_ms, ..DelegationToken::clone(token) }))
+            }
+        }
+    }
+}
+
+fn removal(id: &str) -> MetadataRecord {
+    RemoveDelegationTokenRecord { token_id: id.to_owned().into() }.into()
+}
