@@ -9,10 +9,13 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::time::MonoMs;
+use klamm_security::quota::Quotas;
 
+use crate::activity::Activity;
 use crate::brokers::Brokers;
 use crate::config::BrokerConfig;
 use crate::coordinator::BrokerCoordinators;
+use crate::exposition::Exposition;
 use crate::fetch_sessions::FetchSessions;
 use crate::limits::connections::{Allowed, ConnectionLimits};
 use crate::limits::ip_overrides::IpOverrides;
@@ -24,6 +27,7 @@ use crate::metadata::follower::FollowerHandle;
 use crate::metrics::{Metrics, TopicLabel};
 use crate::producer_ids::ProducerIds;
 use crate::security::{Authorizing, Security};
+use crate::telemetry::Telemetry;
 use klamm_host::Host;
 use klamm_storage::isr_changes::IsrChanges;
 use klamm_storage::log_dirs::LogDirs;
@@ -62,6 +66,9 @@ pub struct Broker<H: Host> {
     pub(crate) ip_overrides: IpOverrides,
     pub(crate) beginnings: Mutex<Throttle>,
     pub(crate) metrics: Metrics,
+    pub(crate) quotas: Quotas,
+    pub(crate) activity: Activity,
+    pub(crate) telemetry: Telemetry,
     pub(crate) dirs: Arc<LogDirs>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) shared: Arc<SharedPartitions>,
@@ -103,7 +110,23 @@ impl<H: Host> Broker<H> {
             let label = TopicLabel { topic: topic.name.to_string() };
             metrics.log_size_bytes.get_or_create(&label).set(i64::try_from(size_bytes).unwrap_or(i64::MAX));
         }
-        metrics.render()
+        self.render_labelled() + &metrics.render()
+    }
+
+    /// What no registry keeps.
+    fn render_labelled(&self) -> String {
+        let mut out = Exposition::default();
+        self.activity.render(&mut out);
+        self.security.render(&mut out, self.host.wall());
+        out.family("denials", "counter", "Rights that were asked for and refused");
+        out.sample("_total", &[], self.authorizing.as_ref().map_or(0, Authorizing::denial_count));
+        self.telemetry.series().render(&mut out, self.host.mono());
+        out.family("flush_seconds", "summary", "Flushes that somebody has waited for, and their time");
+        for dir in self.dirs.states() {
+            let [count, took_us] = dir.flushes();
+            out.timed(&[("directory", &dir.path.to_string_lossy())], count, took_us);
+        }
+        out.text
     }
 
     /// On a node that is its own controller there is no other replica.

@@ -17,7 +17,8 @@ use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::metadata::observed::Observed;
-use klamm_host::Host;
+use crate::process;
+use klamm_host::{Host, Pool};
 
 /// The media type of Prometheus' OpenMetrics text.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -31,7 +32,7 @@ pub fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
         .route("/", get(move || async move { Html(page(&of_page)) }))
         .route(
             "/metrics",
-            get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], of_metrics.render_metrics()) }),
+            get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(of_metrics).await) }),
         )
         // Answering at all is being alive.
         .route("/livez", get(|| async { "live\n" }))
@@ -45,6 +46,11 @@ pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 's
     Router::new()
         .route("/livez", get(|| async { (CLOSE, "live\n") }))
         .fallback(move || async move { (CLOSE, readiness(Some(&format!("starting: {}", waits_for())))) })
+}
+
+/// With many topics that takes milliseconds, which no network worker has.
+async fn metrics<H: Host>(broker: Arc<Broker<H>>) -> String {
+    broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
 }
 
 fn readiness(not_ready_because: Option<&str>) -> (StatusCode, String) {
@@ -96,7 +102,7 @@ fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
         i64::from(observed.epoch.0),
     );
     gauge("quorum_leads", "1 while this controller decides", i64::from(observed.leader == Some(node)));
-    let mut text = String::new();
+    let mut text = process::metrics();
     // Writing to a String cannot fail.
     let _ = encode(&mut text, &registry);
     text

@@ -4,9 +4,13 @@
 //! it deliberately does not do: bind the HTTP port, read the command line, set up logging;
 //! the binary does.
 
+mod account;
+mod activity;
+mod audit;
 mod boot;
 mod broker;
 mod brokers;
+pub mod bundle;
 pub mod config;
 mod controller;
 mod coordinator;
@@ -16,6 +20,7 @@ mod corruption_tests;
 mod crash_tests;
 mod directories;
 mod doors;
+mod exposition;
 mod fetch_sessions;
 mod framing;
 mod handlers;
@@ -28,6 +33,7 @@ mod metrics;
 mod net;
 mod node;
 mod peer;
+mod process;
 mod producer_ids;
 mod replication;
 mod request;
@@ -36,6 +42,7 @@ mod security;
 #[cfg(test)]
 mod simulation;
 mod slots;
+mod telemetry;
 mod topic_names;
 mod transactions;
 

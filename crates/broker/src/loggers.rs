@@ -1,33 +1,38 @@
-//! What is logged of each part of Klamm, as the subscriber that the process set up decides it.
+//! What is logged of each part of Klamm: what `KLAMM_LOG` says, and what was set since the start.
 //!
 //! A logger is a part by the name that `KLAMM_LOG` gives it. The names are a promise to who has set them, and do not
 //! follow the code: each stands for the modules that do its part's work. Finer names than these count where they stand, and
-//! are not listed. What it deliberately does not do: change a level.
+//! are not listed. Logging is the process's, so this state is, too.
 
-use tracing::{Level, enabled};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
 
-macro_rules! level {
-    ($module:expr) => {
-        if enabled!(target: $module, Level::TRACE) {
-            "TRACE"
-        } else if enabled!(target: $module, Level::DEBUG) {
-            "DEBUG"
-        } else if enabled!(target: $module, Level::INFO) {
-            "INFO"
-        } else if enabled!(target: $module, Level::WARN) {
-            "WARN"
-        } else if enabled!(target: $module, Level::ERROR) {
-            "ERROR"
-        } else {
-            // Nothing here is ever as bad, so nothing is logged.
-            "FATAL"
-        }
-    };
+use tracing::level_filters::LevelFilter;
+
+/// What decides wherever no directive names a part.
+pub(crate) const ROOT: &str = "root";
+/// Kafka's words. Nothing here is ever fatal, so that logs nothing.
+const LEVELS: [(&str, LevelFilter); 6] = [
+    ("FATAL", LevelFilter::OFF),
+    ("ERROR", LevelFilter::ERROR),
+    ("WARN", LevelFilter::WARN),
+    ("INFO", LevelFilter::INFO),
+    ("DEBUG", LevelFilter::DEBUG),
+    ("TRACE", LevelFilter::TRACE),
+];
+
+/// `None` within a program that does its own logging.
+static IN_FORCE: Mutex<Option<InForce>> = Mutex::new(None);
+
+struct InForce {
+    given: String,
+    set: BTreeMap<&'static str, LevelFilter>,
+    apply: Box<dyn Fn(&str) + Send>,
 }
 
 macro_rules! loggers {
     ($($name:literal: [$first:literal $(, $other:literal)*]),* $(,)?) => {
-        &[$(Logger { name: $name, modules: &[$first $(, $other)*], level: || level!($first) }),*]
+        &[$(Logger { name: $name, modules: &[$first $(, $other)*] }),*]
     };
 }
 
@@ -35,11 +40,11 @@ struct Logger {
     name: &'static str,
     /// The first tells the level.
     modules: &'static [&'static str],
-    level: fn() -> &'static str,
 }
 
 const LOGGERS: &[Logger] = loggers![
     "klamm": ["klamm"],
+    "klamm::audit": ["klamm::audit", "klamm_broker::audit"],
     "klamm_broker": ["klamm_broker", "klamm_storage", "klamm_host"],
     "klamm_broker::broker": ["klamm_broker::broker", "klamm_broker::node", "klamm_broker::boot", "klamm_broker::membership"],
     "klamm_broker::cleaner": ["klamm_storage::cleaner"],
@@ -58,13 +63,75 @@ const LOGGERS: &[Logger] = loggers![
     "klamm_broker::replication": ["klamm_broker::replication", "klamm_broker::brokers"],
     "klamm_broker::security": ["klamm_broker::security"],
     "klamm_broker::transactions": ["klamm_broker::transactions"],
-    // What decides wherever no directive names a part.
     "root": ["root"],
 ];
 
+/// Lets levels be changed while the process runs. `given` is what `KLAMM_LOG` says; `apply` gets all [`directives`] anew.
+pub fn install(given: String, apply: impl Fn(&str) + Send + 'static) {
+    *in_force() = Some(InForce { given, set: BTreeMap::new(), apply: Box::new(apply) });
+}
+
 /// Each logger with its level, in Kafka's words, by name.
 pub(crate) fn levels() -> impl Iterator<Item = (&'static str, &'static str)> {
-    LOGGERS.iter().map(|logger| (logger.name, (logger.level)()))
+    levels_by(in_force().as_ref().map_or_else(|| LevelFilter::current().to_string(), InForce::directives))
+}
+
+/// Sets levels, or without one goes back to `KLAMM_LOG`'s; all or none.
+pub(crate) fn change(changes: &[(&str, Option<&str>)], validate_only: bool) -> Result<(), String> {
+    let mut in_force = in_force();
+    let in_force = in_force.as_mut().ok_or("The program that this broker runs in decides what is logged")?;
+    let mut set = in_force.set.clone();
+    for (name, level) in changes {
+        let logger = LOGGERS
+            .iter()
+            .find(|logger| logger.name == *name)
+            .ok_or_else(|| format!("Logger {name:.200} does not exist!"))?;
+        match level.map(|level| LEVELS.iter().find(|(word, _)| word.eq_ignore_ascii_case(level))) {
+            Some(Some((_, level))) => set.insert(logger.name, *level),
+            Some(None) => {
+                return Err(format!(
+                    "The level of {name} must be one of {}",
+                    LEVELS.map(|(word, _)| word).join(", ")
+                ));
+            }
+            None => set.remove(logger.name),
+        };
+    }
+    if !validate_only {
+        in_force.set = set;
+        (in_force.apply)(&in_force.directives());
+    }
+    Ok(())
+}
+
+impl InForce {
+    fn directives(&self) -> String {
+        let set =
+            self.set.iter().map(
+                |(name, level)| if *name == ROOT { format!(",{level}") } else { format!(",{name}={level}") },
+            );
+        directives(&format!("{}{}", self.given, set.collect::<String>()))
+    }
+}
+
+fn in_force() -> MutexGuard<'static, Option<InForce>> {
+    IN_FORCE.lock().expect("nothing panics in here")
+}
+
+/// The longest name counts that a module begins with, and of equal ones the last.
+fn levels_by(directives: String) -> impl Iterator<Item = (&'static str, &'static str)> {
+    LOGGERS.iter().map(move |logger| {
+        let all = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| {
+            match it.split_once('=') {
+                Some((name, level)) => (name, level.parse().unwrap_or(LevelFilter::TRACE)),
+                None => it.parse().map_or((it, LevelFilter::TRACE), |level| ("", level)),
+            }
+        });
+        let nearest =
+            all.filter(|(name, _)| logger.modules[0].starts_with(name)).max_by_key(|(name, _)| name.len());
+        let known = nearest.and_then(|(_, level)| LEVELS.iter().find(|(_, it)| *it == level));
+        (logger.name, known.unwrap_or(&LEVELS[0]).0)
+    })
 }
 
 /// What `KLAMM_LOG` says, with a directive of its own for each module that a logger in it stands for.
@@ -96,9 +163,8 @@ mod tests {
     use super::*;
 
     fn levels_with(filter: &str) -> Vec<(&'static str, &'static str)> {
-        let filter = EnvFilter::builder().parse(directives(filter)).expect("a filter");
-        let subscriber = tracing_subscriber::fmt().with_env_filter(filter).finish();
-        tracing::subscriber::with_default(subscriber, || levels().collect())
+        EnvFilter::builder().parse(directives(filter)).expect("a filter");
+        levels_by(directives(filter)).collect()
     }
 
     #[test]

@@ -28,6 +28,7 @@ pub(crate) struct Metrics {
     pub(crate) scrape: Mutex<()>,
     pub(crate) connections_accepted: Counter,
     pub(crate) connections_refused: Counter,
+    pub(crate) connections_throttled: Counter,
     pub(crate) connections: Gauge,
     pub(crate) bytes_in: Counter,
     pub(crate) bytes_out: Counter,
@@ -80,6 +81,10 @@ impl Metrics {
             scrape: Mutex::default(),
             connections_accepted: metric!("connections_accepted", "Connections accepted since the start"),
             connections_refused: metric!("connections_refused", "Connections closed at once by a limit"),
+            connections_throttled: metric!(
+                "connections_throttled",
+                "Connections closed by the quota of their address"
+            ),
             connections: metric!("connections", "Connections now open"),
             bytes_in: metric!("received_bytes", "Bytes read from clients"),
             bytes_out: metric!("sent_bytes", "Bytes sent to clients"),

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
 use klamm_cluster::controller::{BrokerIdentity, questions};
 use klamm_protocol::ids::NodeId;
+use klamm_security::quota::Quotas;
 use tokio::sync::watch;
 
 use crate::boot::{self, Booted, Progress, StartError};
@@ -22,6 +23,7 @@ use crate::directories::moving;
 use crate::directories::watching;
 use crate::doors::{MonitorDoor, RegistryDoor, VisitorDoor};
 use crate::fetch_sessions::FetchSessions;
+use crate::handlers::delegation_tokens;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
 use crate::metadata::applier::Published;
@@ -118,6 +120,9 @@ impl<H: Host> Broker<H> {
             ip_overrides: IpOverrides::default(),
             beginnings: Mutex::default(),
             metrics: Metrics::new(&security.failed_logins, &security.failed_reloads),
+            quotas: Quotas::new(&config.layers),
+            activity: Default::default(),
+            telemetry: Default::default(),
             authorizing: Authorizing::of(&config),
             security,
             dirs,
@@ -145,6 +150,13 @@ impl<H: Host> Broker<H> {
         for (name, socket, _) in sockets {
             let accepting = accept_loop(broker.clone(), socket, name, stopped.clone());
             broker.host.spawn("listener", accepting);
+        }
+        if let Some(interval_ms) =
+            broker.security.token_sweep_ms.filter(|_| broker.controller.remote().is_none())
+        {
+            broker
+                .host
+                .spawn("tokens", delegation_tokens::sweep(broker.clone(), interval_ms, stopped.clone()));
         }
         let moving = moving::run(broker.clone(), stopped.clone());
         broker.host.spawn("moves", moving);

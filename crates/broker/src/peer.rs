@@ -8,12 +8,14 @@ use std::io;
 use std::sync::Mutex;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use klamm_host::{Host, OutPart, OutQueue, Pool, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
-use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{DecodeError, EncodeError, Request, decode_response, encode_request};
 use klamm_security::sasl::{Login, Mechanism};
 
@@ -110,6 +112,30 @@ pub(crate) struct Peer<T> {
     features: BTreeMap<String, i16>,
     correlation_id: i32,
     input: BytesMut,
+    /// Where the login ends: when to log in again (KIP-368), and by what.
+    renewal: Option<(MonoMs, Box<dyn Prover>)>,
+}
+
+/// What a login needs of a host and a caller, for a connection that does not know its host's type.
+trait Prover: Send + Sync {
+    fn now(&self) -> MonoMs;
+    /// The login in force, with its first token.
+    fn first(&self) -> Option<(Login, String)>;
+    fn second(&self, login: Login, first: String, answer: Bytes) -> BoxFuture<'_, Option<(String, String)>>;
+}
+
+impl<H: Host> Prover for (H, Caller) {
+    fn now(&self) -> MonoMs {
+        self.0.mono()
+    }
+
+    fn first(&self) -> Option<(Login, String)> {
+        self.1.security().login.as_ref().map(|login| (login.clone(), login.first(self.0.random())))
+    }
+
+    fn second(&self, login: Login, first: String, answer: Bytes) -> BoxFuture<'_, Option<(String, String)>> {
+        Box::pin(self.0.offload(Pool::Cpu, move || login.second(&first, &answer)))
+    }
 }
 
 /// What `work` with another node gives, unless it takes longer than `ms_max`.
@@ -146,6 +172,7 @@ impl<T: Transport> Peer<T> {
             features: BTreeMap::new(),
             correlation_id: 0,
             input: BytesMut::new(),
+            renewal: None,
         };
         let request = ApiVersionsRequest {
             client_software_name: "klamm".into(),
@@ -162,13 +189,12 @@ impl<T: Transport> Peer<T> {
         let finalized =
             served.finalized_features.iter().map(|it| (it.name.to_string(), it.max_version_level));
         this.features = supported.chain(finalized).collect();
-        if let Some(login) = &security.login {
-            Box::pin(this.log_in(host, login.clone())).await?;
-        }
+        Box::pin(this.log_in(Box::new((host.clone(), caller.clone())))).await?;
         Ok(this)
     }
 
-    async fn log_in<H: Host>(&mut self, host: &H, login: Login) -> Result<(), PeerError> {
+    async fn log_in(&mut self, prover: Box<dyn Prover>) -> Result<(), PeerError> {
+        let Some((login, first)) = prover.first() else { return Ok(()) };
         let mechanism = login.mechanism;
         let agreed =
             self.ask_in(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, SASL_VERSION).await?;
@@ -179,27 +205,27 @@ impl<T: Transport> Peer<T> {
                 agreed.mechanisms
             )));
         }
-        let first = login.first(host.random());
-        let answer = self.send_token(first.clone()).await?;
-        if mechanism == Mechanism::Plain {
-            return Ok(());
+        let mut answer = self.send_token(first.clone()).await?;
+        if mechanism != Mechanism::Plain {
+            let (token, expected) =
+                prover.second(login, first, answer.auth_bytes).await.ok_or(PeerError::NoAnswer)?;
+            answer = self.send_token(token).await?;
+            if answer.auth_bytes != expected {
+                return Err(PeerError::Login("it does not know the password".to_owned()));
+            }
         }
-        let second = host.offload(Pool::Cpu, move || login.second(&first, &answer)).await;
-        let (token, expected) = second.ok_or(PeerError::NoAnswer)?;
-        if self.send_token(token).await? == expected {
-            Ok(())
-        } else {
-            Err(PeerError::Login("it does not know the password".to_owned()))
-        }
+        let session_ms = u64::try_from(answer.session_lifetime_ms).ok().filter(|ms| *ms > 0);
+        self.renewal = session_ms.map(|ms| (prover.now().plus_ms(ms - ms / 5), prover));
+        Ok(())
     }
 
-    async fn send_token(&mut self, token: String) -> Result<Bytes, PeerError> {
+    async fn send_token(&mut self, token: String) -> Result<SaslAuthenticateResponse, PeerError> {
         let answer = self.ask_in(&SaslAuthenticateRequest { auth_bytes: token.into() }, SASL_VERSION).await?;
         let refused = |error: ErrorCode| {
             PeerError::Login(answer.error_message.as_deref().unwrap_or(error.name()).to_owned())
         };
         ErrorCode::check(answer.error_code).map_err(refused)?;
-        Ok(answer.auth_bytes)
+        Ok(answer)
     }
 
     /// What the other side serves.
@@ -224,6 +250,9 @@ impl<T: Transport> Peer<T> {
         let version = greatest.min(*own.end());
         if version < least.max(*own.start()).max(version_min) {
             return Err(PeerError::NoCommonVersion { api });
+        }
+        if let Some((_, prover)) = self.renewal.take_if(|(due, prover)| prover.now() >= *due) {
+            Box::pin(self.log_in(prover)).await?;
         }
         let response = self.ask_in(request, version).await?;
         Ok((self, response))

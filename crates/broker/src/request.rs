@@ -4,13 +4,13 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use klamm_cluster::controller::ApiError;
 use klamm_host::OutPart;
 use klamm_log::AppendError;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::wire::{self, Decoder, Message, Part, Request, RequestHeader};
+use klamm_protocol::wire::{self, Decoder, Message, Outcome, Part, Request, RequestHeader};
 
 /// What decoding may allocate beside the frame: arrays of structs are larger in memory than on the
 /// wire, about eightfold for the worst message that is honest.
@@ -76,15 +76,17 @@ impl fmt::Display for CloseReason {
 pub(crate) struct Frame {
     pub(crate) api: ApiKey,
     pub(crate) header: RequestHeader,
+    /// When its turn came, by [`klamm_host::Host::mono_us`].
+    pub(crate) begun_us: u64,
+    /// What its answer tells at least.
+    pub(crate) throttle_ms: u32,
     body: Decoder,
 }
 
 impl Frame {
     /// Decodes the header of a request of one of the APIs that are `served`.
     pub(crate) fn parse(bytes: Bytes, served: &[ApiKey]) -> Result<Self, CloseReason> {
-        let len_bytes = bytes.len();
-        let budget_bytes = DECODE_BUDGET_BYTES + DECODE_BUDGET_PER_FRAME_BYTE * len_bytes;
-        let mut body = Decoder::new(bytes, budget_bytes);
+        let mut body = decoder(bytes);
         let header = RequestHeader::decode(&mut body)
             .map_err(|error| CloseReason::Malformed(format!("request header: {error}")))?;
         let api = ApiKey::from_code(header.api_key)
@@ -94,11 +96,24 @@ impl Frame {
         if !is_served {
             return Err(CloseReason::NotServed(format!("{} version {}", api.name(), header.api_version)));
         }
-        Ok(Self { api, header, body })
+        Ok(Self { api, header, begun_us: 0, throttle_ms: 0, body })
     }
 
     pub(crate) fn meta(&self) -> Meta {
-        Meta { api: self.api, version: self.header.api_version, correlation_id: self.header.correlation_id }
+        Meta {
+            api: self.api,
+            version: self.header.api_version,
+            correlation_id: self.header.correlation_id,
+            begun_us: self.begun_us,
+            throttle_ms: self.throttle_ms,
+        }
+    }
+
+    /// The same with another body.
+    pub(crate) fn with<R: Request>(self, request: &R) -> Result<Self, CloseReason> {
+        let bytes = wire::encode_data(request, self.header.api_version)
+            .map_err(|error| CloseReason::Malformed(error.to_string()))?;
+        Ok(Self { body: decoder(bytes), ..self })
     }
 
     /// The request without its length, its body not read, for somebody else to answer.
@@ -118,18 +133,28 @@ impl Frame {
     }
 }
 
+fn decoder(bytes: Bytes) -> Decoder {
+    let budget_bytes = DECODE_BUDGET_BYTES + DECODE_BUDGET_PER_FRAME_BYTE * bytes.len();
+    Decoder::new(bytes, budget_bytes)
+}
+
 /// What an answer needs of its request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Meta {
     pub(crate) api: ApiKey,
     pub(crate) version: i16,
     pub(crate) correlation_id: i32,
+    pub(crate) begun_us: u64,
+    pub(crate) throttle_ms: u32,
 }
 
 /// An encoded response, ready to send.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) parts: Vec<OutPart>,
+    /// Of its request.
+    pub(crate) meta: Meta,
+    pub(crate) outcome: Outcome,
 }
 
 /// What becomes of a request that is a barrier.
@@ -140,10 +165,15 @@ pub(crate) enum Handled {
 }
 
 impl Response {
-    /// `data` behind its length.
-    pub(crate) fn framed(data: Bytes) -> Self {
-        let length = i32::try_from(data.len()).unwrap_or(i32::MAX).to_be_bytes();
-        Self { parts: vec![OutPart::Bytes(Bytes::copy_from_slice(&length)), OutPart::Bytes(data)] }
+    /// Header and body, of one that has no file regions.
+    pub(crate) fn without_length(self) -> Bytes {
+        let mut bytes = BytesMut::new();
+        for part in self.parts {
+            if let OutPart::Bytes(part) = part {
+                bytes.extend_from_slice(&part);
+            }
+        }
+        bytes.split_off(4.min(bytes.len())).freeze()
     }
 }
 
@@ -166,6 +196,12 @@ pub(crate) fn told(result: Result<(), ApiError>) -> (i16, Option<wire::WireStr>)
 }
 
 impl Meta {
+    /// Reads what somebody else has answered, without its length.
+    pub(crate) fn decode<M: Message>(self, answer: Bytes) -> Result<M, CloseReason> {
+        let decoded = wire::decode_response(answer, self.api, self.version);
+        decoded.map(|(_, body)| body).map_err(|error| CloseReason::NoController(error.to_string()))
+    }
+
     /// Encodes a body without file regions.
     pub(crate) fn reply<M: Message>(self, body: &M) -> Handled {
         match self.encode(body) {
@@ -184,8 +220,14 @@ impl Meta {
         body: &M,
         mut region: impl FnMut(u32) -> Option<OutPart>,
     ) -> Result<Response, CloseReason> {
-        let encoded = wire::encode_response(body, self.api, self.version, self.correlation_id);
-        let parts = encoded.map_err(|error| {
+        let encoded = wire::encode_throttled_response(
+            body,
+            self.api,
+            self.version,
+            self.correlation_id,
+            self.throttle_ms.cast_signed(),
+        );
+        let (parts, outcome) = encoded.map_err(|error| {
             // Only a handler's mistake leads here; the client must not wait for ever.
             tracing::error!(api = self.api.name(), version = self.version, %error, "cannot encode a response");
             CloseReason::Malformed(format!("response: {error}"))
@@ -194,7 +236,7 @@ impl Meta {
             Part::Bytes(bytes) => OutPart::Bytes(bytes),
             Part::External { tag, .. } => region(tag).expect("a handler tags only regions that it has"),
         };
-        Ok(Response { parts: parts.into_iter().map(to_out).collect() })
+        Ok(Response { parts: parts.into_iter().map(to_out).collect(), meta: self, outcome })
     }
 }
 

@@ -53,7 +53,7 @@ pub struct ConsoleArgs {
 
 /// Watches until a signal says otherwise.
 pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
-    crate::serve::init_logging(crate::serve::LogFormat::Text)?;
+    crate::logging::init(crate::logging::LogFormat::Text)?;
     let (settings, rules, listener) = args.settings()?;
     let names = settings.clusters().collect::<Vec<_>>().join(", ");
     anyhow::ensure!(!names.is_empty(), "say what to watch: --bootstrap-server, --context, or klamm.clusters");

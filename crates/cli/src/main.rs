@@ -3,9 +3,11 @@
 mod banner;
 mod configuration;
 mod console;
+mod debug;
 mod dev_cluster;
 mod host_name;
 mod http_port;
+mod logging;
 mod manual;
 mod memory;
 mod notify;
@@ -40,6 +42,9 @@ enum Command {
     Console(console::ConsoleArgs),
     /// Serve the schema registry for any Kafka, without a broker of ours.
     Registry(registry::RegistryArgs),
+    /// Collect what somebody needs who is asked for help.
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
     /// Make links in a directory by which this binary is kafka-topics.sh and Kafka's other tools.
     Links { directory: PathBuf },
     /// Print the script that completes these commands: source <(klamm completion bash)
@@ -69,6 +74,7 @@ fn main() -> ExitCode {
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),
         Command::Registry(args) => registry::run(args),
+        Command::Debug(command) => debug::run(command),
         Command::Links { directory } => klamm_commands::kafka::links(&directory).map(|()| ExitCode::SUCCESS),
         Command::Client(command) => Ok(command.run()),
         Command::Completion { shell } => Ok(manual::completion(Cli::command(), shell)),

@@ -67,7 +67,7 @@ struct Listener {
 
 /// Serves until a signal says otherwise.
 pub fn run(args: RegistryArgs) -> Result<ExitCode> {
-    crate::serve::init_logging(crate::serve::LogFormat::Text)?;
+    crate::logging::init(crate::logging::LogFormat::Text)?;
     crate::serve::raise_open_files_limit();
     let (given, cluster) = (args.given()?, args.cluster()?);
     let settings = Settings::of(&given).map_err(|why| anyhow!(why))?;

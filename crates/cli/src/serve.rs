@@ -1,25 +1,29 @@
 //! `klamm serve`: configuration, logging, the broker, the HTTP port, signals.
 #![allow(clippy::disallowed_methods, reason = "outside the simulated world: it starts the real host")]
 
-use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use clap::{Args, ValueEnum};
-use klamm_broker::config::{self, BrokerConfig, HostPort, Listener, SecurityProtocol};
+use clap::Args;
+use klamm_broker::config::{self, BrokerConfig, HostPort, KeyFetcher, Listener, SecurityProtocol};
 use klamm_broker::host::{Host as _, RealHost};
-use klamm_broker::{Broker, Progress, RunningController, StartError, http, loggers};
+use klamm_broker::{Broker, Progress, RunningController, StartError, http};
+use klamm_client::Properties;
+use klamm_client::wire::{Http, Tokio};
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::banner::Banner;
 use crate::http_port::HttpPort;
+use crate::logging::{self, LogFormat};
 use crate::secure::Secure;
 use crate::visitors::Visitors;
-use crate::{configuration, console, dev_cluster, notify, registry};
+use crate::{configuration, console, debug, dev_cluster, notify, registry};
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -48,18 +52,10 @@ pub struct ServeArgs {
     log: LogFormat,
 }
 
-#[derive(Clone, Copy, ValueEnum)]
-pub enum LogFormat {
-    /// One line an event, for people.
-    Text,
-    /// One JSON object an event, for machines.
-    Json,
-}
-
 /// Serves until a signal says otherwise.
 pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
-    init_logging(args.log)?;
+    logging::init(args.log)?;
     let (mut config, mut secure) = load_config(&args)?;
     if let Some(secure) = &mut secure {
         secure.prepare(&mut config)?;
@@ -119,7 +115,12 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         None => None,
         Some(mut port) => {
             match port
-                .serve(console.router().fallback_service(http::router(Arc::clone(running.broker()))))
+                .serve(
+                    console
+                        .router()
+                        .merge(debug::router(&running, port.port(), visitors.door(&running)))
+                        .fallback_service(http::router(Arc::clone(running.broker()))),
+                )
                 .await
             {
                 Ok(_) => Some(port.port()),
@@ -242,6 +243,7 @@ fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<Secure>
     let secure = args.secure.as_deref().map(|dir| Secure::configure(dir, &mut sources)).transpose()?;
     let config::Loaded { mut config, warnings } = configuration::load(&sources)?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    config.key_fetcher = Some(KeyFetcher(|url, ssl, bytes_max| Box::pin(fetch_keys(url, ssl, bytes_max))));
     config.cluster_id = args.cluster_id.clone().or(config.cluster_id);
     for given in &args.add_scram {
         let users = given
@@ -254,6 +256,26 @@ fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<Secure>
         }
     }
     Ok((config, secure))
+}
+
+async fn fetch_keys(
+    url: String,
+    ssl: BTreeMap<String, String>,
+    bytes_max: usize,
+) -> Result<(u16, Vec<u8>), String> {
+    let ssl = ssl.into_iter().fold(Properties::new(), |all, (key, value)| all.set_verbatim(&key, value));
+    let http = tokio::task::block_in_place(|| Http::new(&url, &ssl));
+    let answer = async {
+        http?
+            .call(
+                &Tokio::current(),
+                &[("accept", "application/json"), ("user-agent", "klamm")],
+                None,
+                bytes_max,
+            )
+            .await
+    };
+    answer.await.map(|(status, body)| (status, body.into())).map_err(|error| error.to_string())
 }
 
 fn cluster_id(text: &str) -> Result<String, String> {
@@ -317,28 +339,6 @@ fn other_arguments(arguments: Vec<String>) -> Vec<String> {
 
 fn absolute(dir: &Path) -> String {
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string()
-}
-
-pub fn init_logging(format: LogFormat) -> anyhow::Result<()> {
-    let wanted = match std::env::var("KLAMM_LOG") {
-        Err(std::env::VarError::NotPresent) => "warn".to_owned(),
-        given => given.context("KLAMM_LOG")?,
-    };
-    let filter = tracing_subscriber::EnvFilter::builder().parse(loggers::directives(&wanted)).with_context(|| {
-        format!("KLAMM_LOG: \"{wanted}\" is not allowed; allowed: a level, or levels by module, such as warn,klamm_broker=debug")
-    })?;
-    // Colours are for people: a file or a journal would keep them as control characters. NO_COLOR counts as ever.
-    let is_colourful =
-        std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(is_colourful)
-        .with_writer(std::io::stderr);
-    match format {
-        LogFormat::Text => subscriber.with_target(false).init(),
-        LogFormat::Json => subscriber.json().init(),
-    }
-    Ok(())
 }
 
 /// A broker holds a file a segment and a socket a client: the soft limit is for shells.

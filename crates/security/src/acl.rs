@@ -24,6 +24,8 @@ type Bucket = OrdMap<Arc<str>, Vec<Arc<AclEntry>>>;
 pub struct Asker {
     /// `TYPE:NAME`.
     pub principal: String,
+    /// It has logged in by a delegation token.
+    pub is_delegate: bool,
     ip: IpAddr,
     host: String,
 }
@@ -44,7 +46,13 @@ impl Asker {
             IpAddr::V4(ip) => ip.to_string(),
             IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join(":"),
         };
-        Self { principal, ip, host }
+        Self { principal, is_delegate: false, ip, host }
+    }
+
+    /// The principal without its type.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.principal.split_once(':').map_or("", |(_, name)| name)
     }
 
     /// The address.

@@ -48,6 +48,12 @@ impl Certificate {
         })
     }
 
+    /// Its last moment.
+    #[must_use]
+    pub fn end(&self) -> WallMs {
+        WallMs(self.not_after.timestamp().saturating_mul(1_000))
+    }
+
     /// Whether it counts at `now`.
     ///
     /// # Errors

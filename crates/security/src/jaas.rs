@@ -11,6 +11,8 @@ use regex::Regex;
 pub const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";
 /// See [`PLAIN_MODULE`].
 pub const SCRAM_MODULE: &str = "org.apache.kafka.common.security.scram.ScramLoginModule";
+/// See [`PLAIN_MODULE`].
+pub const OAUTHBEARER_MODULE: &str = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule";
 
 /// `MODULE required key="value" …;`
 #[derive(Clone, PartialEq, Eq)]

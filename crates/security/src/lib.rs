@@ -1,4 +1,4 @@
-//! Who is at the other end, and what they may do: key stores, TLS, SASL, ACLs.
+//! Who is at the other end, and what they may do: key stores, TLS, SASL, ACLs, quotas.
 //!
 //! No I/O: files come as bytes, nonces and the time as arguments. Each exchange has both halves here, since nodes log in to
 //! each other. Nothing is ever loaded by a class name. Rules by number are those of the tests that name them.
@@ -9,9 +9,15 @@ pub mod acl;
 #[cfg(feature = "server")]
 pub mod authority;
 pub mod certificate;
+#[cfg(feature = "server")]
+pub mod delegation;
 pub mod jaas;
 #[cfg(feature = "server")]
+pub mod jwt;
+#[cfg(feature = "server")]
 pub mod mapping;
+#[cfg(feature = "server")]
+pub mod quota;
 pub mod sasl;
 pub mod scram;
 pub mod stores;

@@ -1,4 +1,4 @@
-//! A login, token by token, for the server and for the client: PLAIN (RFC 4616) and SCRAM.
+//! A login, token by token, for the server and for the client: PLAIN (RFC 4616), SCRAM and OAUTHBEARER (RFC 7628).
 //!
 //! Deliberately absent: how tokens travel, and how long anybody waits.
 
@@ -6,7 +6,7 @@
 mod server;
 
 #[cfg(feature = "server")]
-pub use self::server::{Server, Step, Users};
+pub use self::server::{Server, Step, Tokens, Users};
 use crate::scram::{self, Hash};
 
 /// A way to log in.
@@ -16,13 +16,19 @@ pub enum Mechanism {
     Plain,
     /// A proof of it is.
     Scram(Hash),
+    /// A token is sent that somebody else has signed.
+    OAuthBearer,
 }
 
 impl Mechanism {
     /// The one of this name, if it is served.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Hash::ALL.into_iter().map(Self::Scram).chain([Self::Plain]).find(|mechanism| mechanism.name() == name)
+        Hash::ALL
+            .into_iter()
+            .map(Self::Scram)
+            .chain([Self::Plain, Self::OAuthBearer])
+            .find(|mechanism| mechanism.name() == name)
     }
 
     /// Its name.
@@ -30,6 +36,7 @@ impl Mechanism {
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "PLAIN",
+            Self::OAuthBearer => "OAUTHBEARER",
             Self::Scram(hash) => hash.name(),
         }
     }
@@ -39,6 +46,7 @@ impl Mechanism {
     pub fn failure(self) -> String {
         match self {
             Self::Plain => "Authentication failed: Invalid username or password".to_owned(),
+            Self::OAuthBearer => r#"{"status":"invalid_token"}"#.to_owned(),
             Self::Scram(hash) => format!(
                 "Authentication failed during authentication due to invalid credentials with SASL mechanism {}",
                 hash.name()
@@ -54,7 +62,7 @@ pub struct Login {
     pub mechanism: Mechanism,
     /// The name.
     pub user: String,
-    /// The password.
+    /// The password, or the token.
     pub password: String,
 }
 
@@ -64,6 +72,7 @@ impl Login {
     pub fn first(&self, random: u128) -> String {
         match self.mechanism {
             Mechanism::Plain => format!("\0{}\0{}", self.user, self.password),
+            Mechanism::OAuthBearer => format!("n,,\x01auth=Bearer {}\x01\x01", self.password),
             Mechanism::Scram(_) => scram::first_message(&self.user, random),
         }
     }

@@ -105,7 +105,8 @@ pub(crate) fn final_message(
     let mut next = |name| fields.next()?.strip_prefix(name);
     let (nonce, salt, iterations) =
         (next("r=")?, BASE64.decode(next("s=")?).ok()?, next("i=")?.parse().ok()?);
-    if !nonce.starts_with(first.rsplit_once(",r=")?.1) || !ITERATIONS.contains(&iterations) {
+    if !nonce.starts_with(first.rsplit_once(",r=")?.1.split(',').next()?) || !ITERATIONS.contains(&iterations)
+    {
         return None;
     }
     let salted = hash.salted(password, &salt, iterations);

@@ -15,6 +15,7 @@ use super::{
         inter_broker_listener_name, node_id, queued_bytes,
     },
     joining::{ControllerQuorum, Place, add_cluster_defaults, place_of},
+    key_fetcher::KeyFetcher,
     listeners::{self, HostPort, Listener, ListenerKeys, SecurityProtocol, resolve_listeners},
     problem::Problem,
     reader::Reader,
@@ -48,6 +49,8 @@ pub struct BrokerConfig {
     pub has_authorizer: bool,
     /// The JAAS file that the environment names.
     pub jaas_file: Option<PathBuf>,
+    /// Without one the keys for OAUTHBEARER come from a file only.
+    pub key_fetcher: Option<KeyFetcher>,
     /// Users that the start brings.
     pub first_users: FirstUsers,
     /// `inter.broker.listener.name`, or the one that stands for it.
@@ -183,6 +186,7 @@ impl BrokerConfig {
                 .or_else(|| Some(read.list("controller.listener.names")?.first()?.to_uppercase())),
             has_authorizer: has_authorizer(&read)?,
             jaas_file: None,
+            key_fetcher: None,
             first_users: FirstUsers::default(),
             is_broker: place != Place::Controller,
             listeners,

@@ -131,9 +131,10 @@ fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
     parse_value(definition, &given.value).map_err(|error| about_value(definition, &given.value, &error))?;
     Ok(match definition.support {
         Support::Honoured
-            if without_listener_prefix(key)
-                .is_some_and(|key| !["max.connections", "max.connection.creation.rate"].contains(&key))
-                && !is_security_of_a_listener(key) =>
+            if without_listener_prefix(key).is_some_and(|key| {
+                !["max.connections", "max.connection.creation.rate", "connections.max.reauth.ms"]
+                    .contains(&key)
+            }) && !is_security_of_a_listener(key) =>
         {
             Some("is not honoured yet for a single listener; it has no effect".to_owned())
         }

@@ -7,6 +7,7 @@
 mod broker;
 mod consistency;
 mod joining;
+mod key_fetcher;
 mod listeners;
 mod load;
 mod problem;
@@ -22,6 +23,7 @@ pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, par
 pub use self::{
     broker::{BrokerConfig, FetchCheckCrcs, FirstUsers, InternalTopicConfig},
     joining::{ControllerQuorum, VoterConfig},
+    key_fetcher::KeyFetcher,
     listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, Loaded, load},
     sources::{Given, Origin, SourceError, Sources, is_cluster_id, key_of_variable},

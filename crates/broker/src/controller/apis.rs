@@ -8,6 +8,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, SupportedFeatureKey,
 };
+use klamm_security::acl::Asker;
 
 use super::{ControllerNode, deciding, envelope, quorum, voters};
 use crate::handlers::api_versions::features;
@@ -21,7 +22,7 @@ macro_rules! serve {
     ($($api:ident => $handler:path;)*) => {
         const OWN: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
 
-        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, access: Option<Access>, frame: Frame) -> Handled {
+        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, asker: &Arc<Asker>, access: Option<Access>, frame: Frame) -> Handled {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
                 ApiKey::Envelope => envelope::handle(node, access, frame),
@@ -30,7 +31,7 @@ macro_rules! serve {
                     answer(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
                 }
                 $(ApiKey::$api => answer(node.clone(), access, frame, $handler),)*
-                api if ADMINISTERED.contains(&api) => match envelope::administer(node, access, frame) {
+                api if ADMINISTERED.contains(&api) => match envelope::administer(node, asker, access, frame, false) {
                     Some(handled) => handled,
                     None => Handled::Close(CloseReason::NoController("another one leads".to_owned())),
                 },

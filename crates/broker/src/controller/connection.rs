@@ -10,6 +10,7 @@ use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::broker_heartbeat::BrokerHeartbeatRequest;
 
 use super::{ACCEPT_RETRY_MS, CONNECTIONS_MAX, ControllerNode, PeerAddress, apis};
+use crate::audit;
 use crate::framing::{read_frame, send_all};
 use crate::request::{CloseReason, Frame};
 use crate::security::Entrance;
@@ -76,25 +77,28 @@ async fn answer_all<H: Host>(
     socket: H::Transport,
     heard: &mut Option<NodeId>,
 ) -> Result<(), CloseReason> {
-    let (mut channel, session) = entrance.enter(socket).await?;
+    let (mut channel, session, mut lease) = entrance.enter(socket).await?;
     let bytes_max = usize::try_from(node.config.socket_request_max_bytes).unwrap_or(0);
     let mut input = BytesMut::new();
     while let Some(frame) = read_frame(&mut channel, &mut input, bytes_max).await? {
         let frame = Frame::parse(frame.freeze(), apis::served())?;
-        session.check(|user| (entrance.image)().is_none_or(|image| image.scram().contains_key(user)))?;
+        if let Some(lease) = &lease {
+            lease.check(&node.host, frame.api, (entrance.image)().as_deref())?;
+        }
         let access = node.access(&session.asker, &frame)?;
         let is_nodes =
             access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction));
         if frame.api == ApiKey::BrokerHeartbeat && is_nodes {
             *heard = Some(NodeId(frame.clone().decode::<BrokerHeartbeatRequest>()?.broker_id));
         }
+        let handled = match lease.as_mut().filter(|lease| lease.is_renewed_by(&node.host, frame.api)) {
+            Some(lease) => lease.renew(&node.host, frame, (entrance.image)())?,
+            None => audit::around(&session.asker, frame, |frame| {
+                apis::handle(node, &session.asker, access, frame)
+            }),
+        };
         let mut output = OutQueue::default();
-        apis::handle(node, access, frame)
-            .finish()
-            .await?
-            .parts
-            .into_iter()
-            .for_each(|part| output.push(part));
+        handled.finish().await?.parts.into_iter().for_each(|part| output.push(part));
         send_all(&mut channel, output).await?;
     }
     Ok(())

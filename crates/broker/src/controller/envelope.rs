@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
 use klamm_cluster::acl::Operation;
 use klamm_cluster::image::ConfigResource;
 use klamm_protocol::error_code::ErrorCode;
@@ -16,13 +15,14 @@ use klamm_protocol::wire::decode_versioned;
 use klamm_security::acl::Asker;
 
 use super::{ControllerNode, apis};
+use crate::account::Account;
 use crate::handlers::context::AdminContext;
 use crate::handlers::{ADMINISTERED, FORWARDED, administer as answer};
 use crate::metadata::applier::values;
 use crate::metadata::client::ControllerClient;
-use crate::request::{Frame, Handled, Response};
+use crate::request::{Frame, Handled};
 use crate::security::Access;
-use klamm_host::{Host, OutPart};
+use klamm_host::Host;
 
 pub(super) fn handle<H: Host>(
     node: &Arc<ControllerNode<H>>,
@@ -41,7 +41,9 @@ pub(super) fn handle<H: Host>(
     if let Some(Err(error)) = access.map(|access| access.cluster(Operation::ClusterAction)) {
         return refused(error);
     }
-    let Some(asker) = asker_of(&request) else { return refused(ErrorCode::PrincipalDeserializationFailure) };
+    let Some(asker) = asker_of(&request).map(Arc::new) else {
+        return refused(ErrorCode::PrincipalDeserializationFailure);
+    };
     let Ok(embedded) = Frame::parse(request.request_data, apis::served()) else {
         return refused(ErrorCode::UnsupportedVersion);
     };
@@ -51,22 +53,22 @@ pub(super) fn handle<H: Host>(
     // The quorum's own answers hold whoever leads: a leader that is removed ends with its answer.
     let is_decided = ADMINISTERED.contains(&embedded.api);
     let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
-    let Ok(access) = node.access(&Arc::new(asker), &embedded) else {
+    let Ok(access) = node.access(&asker, &embedded) else {
         return refused(ErrorCode::NotController);
     };
     let handled = match is_decided {
-        true => match administer(node, access, embedded) {
+        true => match administer(node, &asker, access, embedded, true) {
             Some(handled) => handled,
             None => return refused(ErrorCode::NotController),
         },
-        false => apis::handle(node, access, embedded),
+        false => apis::handle(node, &asker, access, embedded),
     };
     Handled::Later(Box::pin(async move {
         let Ok(response) = handled.finish().await else { return refused(ErrorCode::UnknownServerError) };
         if is_decided && active.has_ended() {
             return refused(ErrorCode::NotController);
         }
-        let response_data = Some(without_length(response));
+        let response_data = Some(response.without_length());
         meta.reply(&EnvelopeResponse { response_data, ..Default::default() })
     }))
 }
@@ -74,21 +76,36 @@ pub(super) fn handle<H: Host>(
 /// Answers what a controller decides for clients; `None` if another one does.
 pub(super) fn administer<H: Host>(
     node: &ControllerNode<H>,
+    asker: &Arc<Asker>,
     access: Option<Access>,
     frame: Frame,
+    is_forwarded: bool,
 ) -> Option<Handled> {
     let image = node.observed.borrow().image.clone();
     let mut layers = node.config.layers.clone();
     layers.cluster = Arc::new(values(&image, &ConfigResource::broker_default()));
     layers.broker = Arc::new(values(&image, &ConfigResource::broker(node.config.node_id)));
+    let client_id = frame.header.client_id.as_deref().unwrap_or_default();
+    let account = Account::open(&node.quotas, &image, asker, client_id, Arc::default(), node.host.mono());
+    if !is_forwarded
+        && access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
+    {
+        // A broker that creates a topic has charged whoever needed it.
+        account.exempt();
+    }
     let cx = AdminContext::<H> {
+        host: node.host.clone(),
+        security: node.security.clone(),
+        asker: asker.clone(),
+        access,
+        account: Arc::new(account),
         controller: ControllerClient::Active(node.active()?),
         config: node.config.clone(),
         layers: Arc::new(layers),
         image: Arc::new(image),
         version: frame.header.api_version,
     };
-    Some(answer(cx, access, frame))
+    Some(answer(cx, frame))
 }
 
 fn asker_of(request: &EnvelopeRequest) -> Option<Asker> {
@@ -98,17 +115,7 @@ fn asker_of(request: &EnvelopeRequest) -> Option<Asker> {
     let ip = <[u8; 4]>::try_from(address)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from));
-    Some(Asker::new(format!("{}:{}", principal.r#type, principal.name), ip.ok()?))
-}
-
-fn without_length(response: Response) -> Bytes {
-    let mut bytes = BytesMut::new();
-    for part in response.parts {
-        if let OutPart::Bytes(part) = part {
-            bytes.extend_from_slice(&part);
-        }
-    }
-    let mut bytes = bytes.freeze();
-    drop(bytes.split_to(4.min(bytes.len())));
-    bytes
+    let mut asker = Asker::new(format!("{}:{}", principal.r#type, principal.name), ip.ok()?);
+    asker.is_delegate = principal.token_authenticated;
+    Some(asker)
 }

@@ -22,6 +22,7 @@ use klamm_cluster::controller::{NodeRegistration, questions};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
 use klamm_security::acl::Asker;
+use klamm_security::quota::Quotas;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::BrokerConfig;
@@ -57,6 +58,8 @@ pub(crate) struct ControllerNode<H: Host> {
     config: Arc<BrokerConfig>,
     security: Arc<Security>,
     authorizing: Option<Authorizing>,
+    /// Partitions are counted here for the whole cluster.
+    quotas: Quotas,
     asked: mpsc::Sender<Asked>,
     active: watch::Receiver<Option<ActiveController>>,
     observed: watch::Receiver<Observed>,
@@ -82,6 +85,7 @@ impl<H: Host> ControllerNode<H> {
             cluster_id,
             security,
             authorizing: Authorizing::of(&config),
+            quotas: Quotas::new(&config.layers),
             config,
             asked: member.asked(),
             active: member.active(),
@@ -97,6 +101,13 @@ impl<H: Host> ControllerNode<H> {
         }
         let interval_ms = node.config.unclean_leader_election_interval_ms;
         host.spawn("unclean elections", node.clone().every(interval_ms, questions::elect_unclean_leaders));
+        if let Some(interval_ms) = node.security.token_sweep_ms {
+            let clock = host.clone();
+            host.spawn(
+                "tokens",
+                node.clone().every(interval_ms, move || questions::sweep_tokens(clock.wall())),
+            );
+        }
         host.spawn("controller listener", connection::accept(node, listener));
     }
 
@@ -152,7 +163,7 @@ impl<H: Host> ControllerNode<H> {
     }
 
     /// Has the controller decide the same again and again, while it is this one (C6).
-    async fn every<A>(self: Arc<Self>, interval_ms: u64, question: fn() -> questions::Question<A>) {
+    async fn every<A>(self: Arc<Self>, interval_ms: u64, question: impl Fn() -> questions::Question<A>) {
         loop {
             let next = self.host.mono().plus_ms(interval_ms);
             tokio::select! { biased;

@@ -2,22 +2,21 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, questions};
+use klamm_cluster::controller::{ApiError, UpdateFeatures, questions};
 use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
 use klamm_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use klamm_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
-use klamm_protocol::messages::update_features::{
-    UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
-};
+use klamm_protocol::messages::update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
 use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
 use klamm_protocol::wire::WireStr;
 use klamm_quorum::member::{ReplicaKey, VoterChange};
 use tokio::sync::oneshot;
 
 use super::ControllerNode;
+use crate::handlers::update_features;
 use crate::metadata::member::Asked;
 use crate::peer::{Peer, within};
 use crate::request::told;
@@ -25,8 +24,6 @@ use klamm_host::Host;
 
 /// So long who is to vote may take to answer.
 const REACH_MS_MAX: u64 = 2_000;
-/// The types of an update that allow a lower level: safe and unsafe.
-const DOWNGRADES: [i8; 2] = [2, 3];
 
 impl<H: Host> ControllerNode<H> {
     /// Answered at the latest when this leader resigns for want of a majority.
@@ -132,18 +129,6 @@ pub(super) async fn update_features<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: UpdateFeaturesRequest,
 ) -> UpdateFeaturesResponse {
-    let updates = request.feature_updates.iter().map(|update| FeatureUpdate {
-        name: update.feature.to_string(),
-        level: update.max_version_level,
-        may_downgrade: update.allow_downgrade || DOWNGRADES.contains(&update.upgrade_type),
-    });
-    let command = UpdateFeatures { updates: updates.collect(), validate_only: request.validate_only };
-    let (error_code, error_message) = told(node.update_features(command).await);
-    let results = request.feature_updates.into_iter().filter(|_| error_code == 0);
-    let results = results.map(|update| UpdatableFeatureResult {
-        feature: update.feature,
-        error_code,
-        error_message: None,
-    });
-    UpdateFeaturesResponse { error_code, error_message, results: results.collect(), ..Default::default() }
+    let result = node.update_features(update_features::command(&request)).await;
+    update_features::response(request, result)
 }

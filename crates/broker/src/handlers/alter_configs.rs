@@ -1,7 +1,6 @@
 //! IncrementalAlterConfigs, versions 0 to 1 (KIP-339), and AlterConfigs, versions 0 to 2. The controller decides.
 //!
-//! A resource that is named twice is refused as a whole, as in Kafka; so is the type
-//! "broker logger", which does not exist here.
+//! A resource that is named twice is refused as a whole, as in Kafka. Loggers are [`super::logger_changes`]'.
 
 use std::collections::BTreeMap;
 

@@ -18,8 +18,9 @@ use klamm_protocol::messages::api_versions::{
 };
 
 use super::context::Context;
-use super::{is_forwarded, served};
+use super::{FORWARDED, served};
 use crate::broker::Broker;
+use crate::exposition::label;
 use crate::request::{Frame, Handled, Meta};
 use klamm_host::Host;
 
@@ -40,6 +41,10 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let is_named = meta.version < 3
         || is_software_name(&request.client_software_name)
             && is_software_name(&request.client_software_version);
+    if is_named && meta.version >= 3 {
+        let told = [&request.client_software_name, &request.client_software_version];
+        cx.client_software.get_or_init(|| told.map(|text| label(text).to_owned()));
+    }
     let error = match (request.cluster_id, request.node_id) {
         _ if !is_named => ErrorCode::InvalidRequest,
         (None, NO_NODE) => ErrorCode::None,
@@ -61,7 +66,7 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         let versions = api.advertised_versions();
         let (mut min_version, mut max_version) = (*versions.start(), *versions.end());
         // What is forwarded must be known to both.
-        if !of_controller.is_empty() && is_forwarded(*api, &of_controller) {
+        if !of_controller.is_empty() && FORWARDED.contains(api) {
             let (least, greatest) = of_controller.get(&api.code()).copied().unwrap_or((0, -1));
             (min_version, max_version) = (min_version.max(least), max_version.min(greatest));
         }

@@ -3,18 +3,20 @@
 //! **Invariant:** nothing in here is a slice of the wire: a request may wait for long, and would keep its whole frame.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::questions::Question;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::wire::WireStr;
+use klamm_security::acl::Asker;
 
+use crate::account::Account;
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::metadata::client::ControllerClient;
 use crate::request::{CloseReason, Frame};
-use crate::security::{Access, Session};
+use crate::security::{Access, Security, Session};
 use klamm_host::Host;
 
 /// What the requests of one connection have in common.
@@ -27,12 +29,39 @@ pub(crate) struct ConnectionContext<H: Host> {
     pub(crate) client_host: WireStr,
     /// As the last request had it; empty without one.
     pub(crate) client_id: WireStr,
+    pub(crate) account: Arc<Account>,
+    pub(crate) client_port: u16,
+    /// Its name and version (KIP-511), which are told before a login.
+    pub(crate) client_software: Arc<OnceLock<[String; 2]>>,
 }
 
 impl<H: Host> ConnectionContext<H> {
     pub(crate) fn new(broker: Arc<Broker<H>>, listener_name: Arc<str>, session: Session) -> Self {
         let client_host = format!("/{}", session.asker.host()).into();
-        Self { broker, listener_name, client_host, session, client_id: WireStr::default() }
+        Self {
+            broker,
+            listener_name,
+            client_host,
+            session,
+            client_id: WireStr::default(),
+            account: Arc::default(),
+            client_port: 0,
+            client_software: Arc::default(),
+        }
+    }
+
+    /// Takes the client id of `frame`, and the quotas of `image`.
+    pub(crate) fn follow(self: &mut Arc<Self>, frame: &Frame, image: &MetadataImage) {
+        let client_id = frame.header.client_id.as_deref().unwrap_or_default();
+        // Once, as a rule: clients keep their id.
+        if *self.client_id != *client_id || !self.account.follows(image) {
+            let this = Arc::make_mut(self);
+            let (broker, asker, now) = (&this.broker, &this.session.asker, this.broker.host.mono());
+            let user = asker.principal.strip_prefix("User:").unwrap_or(&asker.principal);
+            let counts = broker.activity.of(user, client_id, now);
+            this.account = Arc::new(Account::open(&broker.quotas, image, asker, client_id, counts, now));
+            this.client_id = client_id.to_owned().into();
+        }
     }
 }
 
@@ -47,12 +76,7 @@ pub(crate) struct Context<H: Host> {
 
 impl<H: Host> Context<H> {
     /// That of `frame`, which came over `connection`.
-    pub(crate) fn of(connection: &mut Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
-        let client_id = frame.header.client_id.as_deref().unwrap_or_default();
-        // Copied once: clients keep their id.
-        if *connection.client_id != *client_id {
-            Arc::make_mut(connection).client_id = client_id.to_owned().into();
-        }
+    pub(crate) fn of(connection: &Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
         let ConnectionContext { broker, session, .. } = &**connection;
         let access = broker
             .authorizing
@@ -73,6 +97,12 @@ impl<H: Host> Deref for Context<H> {
 /// What those handlers are told that answer what a controller decides: on a broker that is its own controller, and on the
 /// controller of a quorum, to which brokers forward.
 pub(crate) struct AdminContext<H: Host> {
+    pub(crate) host: H,
+    pub(crate) security: Arc<Security>,
+    pub(crate) asker: Arc<Asker>,
+    /// `None` where everybody may do everything.
+    pub(crate) access: Option<Access>,
+    pub(crate) account: Arc<Account>,
     pub(crate) controller: ControllerClient<H>,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) layers: Arc<ConfigLayers>,
@@ -92,6 +122,11 @@ impl<H: Host> From<Context<H>> for AdminContext<H> {
     fn from(cx: Context<H>) -> Self {
         let broker = &cx.broker;
         Self {
+            host: broker.host.clone(),
+            security: broker.security.clone(),
+            asker: cx.session.asker.clone(),
+            access: cx.access.clone(),
+            account: cx.account.clone(),
             controller: broker.controller.clone(),
             config: broker.config.clone(),
             layers: broker.layers.load_full(),

@@ -1,5 +1,7 @@
 //! CreatePartitions, versions 0 to 3 (KIP-195). The controller decides.
 
+use std::collections::BTreeMap;
+
 use klamm_cluster::controller::{CreatePartitions, MorePartitions, questions};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
@@ -8,6 +10,7 @@ use klamm_protocol::messages::create_partitions::{
 };
 
 use super::context::AdminContext;
+use super::create_topics::possible;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
@@ -26,13 +29,23 @@ pub(super) async fn handle<H: Host>(
             }),
         })
         .collect();
+    let mut mutations = cx.account.mutations(cx.version >= 3, cx.host.mono());
+    let added = |topic: &MorePartitions| {
+        let known = cx.image.topic_by_name(&topic.name).filter(|_| !request.validate_only);
+        known.map_or(0, |known| possible(i64::from(topic.total_count) - known.partitions.len() as i64))
+    };
+    let (topics, refused): (Vec<_>, _) = topics.into_iter().partition(|topic| mutations.admit(added(topic)));
     let command = CreatePartitions { topics, validate_only: request.validate_only };
-    let names: Vec<_> = command.topics.iter().map(|topic| topic.name.clone()).collect();
+    let counts: BTreeMap<_, _> =
+        command.topics.iter().map(|topic| (topic.name.clone(), added(topic))).collect();
     let results = cx.controller.ask(questions::create_partitions(command)).await.unwrap_or_else(|_| {
-        names.into_iter().map(|name| (name, Err(ErrorCode::KafkaStorageError.into()))).collect()
+        counts.keys().cloned().map(|name| (name, Err(ErrorCode::KafkaStorageError.into()))).collect()
     });
+    let done = results.iter().filter(|(_, result)| result.is_ok());
+    let throttle_time_ms = mutations.settle(done.filter_map(|(name, _)| counts.get(name)).sum());
     let results = results
         .into_iter()
+        .chain(refused.into_iter().map(|topic| (topic.name, Err(ErrorCode::ThrottlingQuotaExceeded.into()))))
         .map(|(name, result)| {
             let mut response = CreatePartitionsTopicResult { name: name.into(), ..Default::default() };
             if let Err(error) = result {
@@ -42,5 +55,5 @@ pub(super) async fn handle<H: Host>(
             response
         })
         .collect();
-    CreatePartitionsResponse { results, ..Default::default() }
+    CreatePartitionsResponse { throttle_time_ms, results }
 }

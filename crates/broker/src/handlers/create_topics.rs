@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, describe_topic};
-use klamm_cluster::controller::{ApiError, CreateTopics, CreatedTopic, NewTopic, questions};
+use klamm_cluster::controller::{
+    ApiError, CreateTopics, CreatedTopic, NewTopic, RECORDS_PER_BATCH_MAX, questions,
+};
+use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::create_topics::{
@@ -23,13 +26,36 @@ pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    let command = CreateTopics {
-        topics: request.topics.iter().map(new_topic).collect(),
-        validate_only: request.validate_only,
-    };
-    let results = create(&cx.controller, command).await;
+    let (validate_only, mut mutations) =
+        (request.validate_only, cx.account.mutations(cx.version >= 6, cx.host.mono()));
+    let (topics, refused): (Vec<_>, _) =
+        request.topics.iter().map(new_topic).partition(|topic| {
+            validate_only || mutations.admit(partition_count(topic, &cx.image, &cx.layers))
+        });
+    let mut results = create(&cx.controller, CreateTopics { topics, validate_only }).await;
+    let created = results.iter().flat_map(|(_, result)| result);
+    let throttle_time_ms = mutations.settle(created.map(|topic| topic.partition_count as u64).sum());
+    results.extend(
+        refused.into_iter().map(|topic| (topic.name, Err(ErrorCode::ThrottlingQuotaExceeded.into()))),
+    );
     let topics = results.into_iter().map(|(name, result)| to_response(&cx.layers, name, result)).collect();
-    CreateTopicsResponse { topics, ..Default::default() }
+    CreateTopicsResponse { throttle_time_ms, topics }
+}
+
+/// How many `topic` would bring.
+pub(super) fn partition_count(topic: &NewTopic, image: &MetadataImage, layers: &ConfigLayers) -> u64 {
+    let count = match (topic.assignments.len(), topic.partition_count) {
+        _ if image.topic_by_name(&topic.name).is_some() => 0,
+        (0, -1) => layers.integer("num.partitions").unwrap_or(1),
+        (0, count) => count.into(),
+        (count, _) => count as i64,
+    };
+    possible(count)
+}
+
+/// A number of new partitions that the controller will refuse costs nothing.
+pub(super) fn possible(count: i64) -> u64 {
+    u64::try_from(count).ok().filter(|count| *count <= RECORDS_PER_BATCH_MAX as u64).unwrap_or(0)
 }
 
 /// Creates topics that somebody only asked for, and who asks again. Why one is not there then, the log says.

@@ -1,12 +1,20 @@
-//! CreateDelegationToken, RenewDelegationToken, ExpireDelegationToken and DescribeDelegationToken (KIP-48):
-//! DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, as Kafka answers whoever has not logged in.
+//! CreateDelegationToken, RenewDelegationToken, ExpireDelegationToken and DescribeDelegationToken (KIP-48; 3: for another
+//! owner, KIP-373). HMACs are made and recognised here; the controller decides the rest.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_cluster::acl::{Operation, ResourceType};
+use klamm_cluster::controller::{TokenChange, questions};
+use klamm_cluster::image::DelegationToken;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::create_delegation_token::{
     CreateDelegationTokenRequest, CreateDelegationTokenResponse,
 };
 use klamm_protocol::messages::describe_delegation_token::{
-    DescribeDelegationTokenRequest, DescribeDelegationTokenResponse,
+    DescribeDelegationTokenRequest, DescribeDelegationTokenResponse, DescribedDelegationToken,
+    DescribedDelegationTokenRenewer,
 };
 use klamm_protocol::messages::expire_delegation_token::{
     ExpireDelegationTokenRequest, ExpireDelegationTokenResponse,
@@ -14,51 +22,218 @@ use klamm_protocol::messages::expire_delegation_token::{
 use klamm_protocol::messages::renew_delegation_token::{
     RenewDelegationTokenRequest, RenewDelegationTokenResponse,
 };
+use klamm_protocol::wire::WireStr;
+use klamm_security::acl::Asker;
+use klamm_security::delegation::TokenKey;
+use tokio::sync::watch;
 
-use super::context::Context;
+use super::context::AdminContext;
+use crate::broker::Broker;
+use crate::request::CloseReason;
 use klamm_host::Host;
 
-const REFUSED: i16 = ErrorCode::DelegationTokenRequestNotAllowed.code();
 const REQUESTER_VERSION_MIN: i16 = 3;
 /// A time that there is none of.
 const NEVER: i64 = -1;
+/// Of owner and renewers together: any user can have a token written to the metadata log.
+const NAMES_BYTES_MAX: usize = 16 << 10;
+const EXPIRY_MS: &str = "delegation.token.expiry.time.ms";
 
 pub(super) async fn create<H: Host>(
-    cx: Context<H>,
-    _: CreateDelegationTokenRequest,
-) -> CreateDelegationTokenResponse {
-    // Who asked: nobody in particular. Earlier answers do not say for whom.
-    let requester = if cx.version < REQUESTER_VERSION_MIN { ("", "") } else { ("User", "ANONYMOUS") };
-    CreateDelegationTokenResponse {
-        error_code: REFUSED,
-        principal_type: "User".into(),
-        principal_name: "ANONYMOUS".into(),
-        token_requester_principal_type: requester.0.into(),
-        token_requester_principal_name: requester.1.into(),
+    cx: AdminContext<H>,
+    request: CreateDelegationTokenRequest,
+) -> Result<CreateDelegationTokenResponse, CloseReason> {
+    let owner = match request.owner_principal_name.as_deref() {
+        None | Some("") => cx.asker.principal.clone(),
+        Some(name) => format!("{}:{name}", request.owner_principal_type.as_deref().unwrap_or_default()),
+    };
+    let now = cx.host.wall();
+    let max_timestamp_ms =
+        now.0.saturating_add(within(&cx, "delegation.token.max.lifetime.ms", request.max_lifetime_ms));
+    let token = DelegationToken {
+        owner: owner.into(),
+        requester: cx.asker.principal.as_str().into(),
+        renewers: request
+            .renewers
+            .iter()
+            .map(|it| format!("{}:{}", it.principal_type, it.principal_name).into())
+            .collect(),
+        issue_timestamp_ms: now.0,
+        max_timestamp_ms,
+        expiration_timestamp_ms: now.0.saturating_add(within(&cx, EXPIRY_MS, NEVER)).min(max_timestamp_ms),
+    };
+    let mut response = CreateDelegationTokenResponse {
         issue_timestamp_ms: NEVER,
         expiry_timestamp_ms: NEVER,
         max_timestamp_ms: NEVER,
         ..Default::default()
+    };
+    (response.principal_type, response.principal_name) = parts(&token.owner);
+    if cx.version >= REQUESTER_VERSION_MIN {
+        (response.token_requester_principal_type, response.token_requester_principal_name) =
+            parts(&token.requester);
     }
+    // Not beginning with a dash, which tools take for an option.
+    let id = Uuid::from_random(cx.host.random() >> 1).to_string();
+    let created = match check_new(&cx, &token).and_then(|()| key(&cx)) {
+        Ok(key) => cx
+            .decide(questions::change_token(id.clone(), TokenChange::Create(token), now))
+            .await?
+            .map(|end| (key.hmac(&id), end)),
+        Err(error) => Err(error),
+    };
+    Ok(match created {
+        Ok((hmac, end)) => CreateDelegationTokenResponse {
+            issue_timestamp_ms: now.0,
+            expiry_timestamp_ms: end.0,
+            max_timestamp_ms,
+            token_id: id.into(),
+            hmac: hmac.into(),
+            ..response
+        },
+        Err(error) => CreateDelegationTokenResponse { error_code: error.code(), ..response },
+    })
 }
 
 pub(super) async fn renew<H: Host>(
-    _: Context<H>,
-    _: RenewDelegationTokenRequest,
-) -> RenewDelegationTokenResponse {
-    RenewDelegationTokenResponse { error_code: REFUSED, expiry_timestamp_ms: NEVER, ..Default::default() }
+    cx: AdminContext<H>,
+    request: RenewDelegationTokenRequest,
+) -> Result<RenewDelegationTokenResponse, CloseReason> {
+    let renewal =
+        TokenChange::Renew(cx.asker.principal.clone(), within(&cx, EXPIRY_MS, request.renew_period_ms));
+    let (error_code, expiry_timestamp_ms) = change(&cx, &request.hmac, renewal).await?;
+    Ok(RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
 pub(super) async fn expire<H: Host>(
-    _: Context<H>,
-    _: ExpireDelegationTokenRequest,
-) -> ExpireDelegationTokenResponse {
-    ExpireDelegationTokenResponse { error_code: REFUSED, expiry_timestamp_ms: NEVER, ..Default::default() }
+    cx: AdminContext<H>,
+    request: ExpireDelegationTokenRequest,
+) -> Result<ExpireDelegationTokenResponse, CloseReason> {
+    let expiry = TokenChange::Expire(cx.asker.principal.clone(), request.expiry_time_period_ms);
+    let (error_code, expiry_timestamp_ms) = change(&cx, &request.hmac, expiry).await?;
+    Ok(ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
 pub(super) async fn describe<H: Host>(
-    _: Context<H>,
-    _: DescribeDelegationTokenRequest,
+    cx: AdminContext<H>,
+    request: DescribeDelegationTokenRequest,
 ) -> DescribeDelegationTokenResponse {
-    DescribeDelegationTokenResponse { error_code: REFUSED, ..Default::default() }
+    let key = match key(&cx) {
+        Ok(key) => key,
+        Err(error) => {
+            return DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() };
+        }
+    };
+    let owners: Option<BTreeSet<_>> = request
+        .owners
+        .map(|all| all.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)).collect());
+    let shown = cx.image.tokens().iter().filter(|(id, token)| {
+        let named = || token.renewers.iter().chain([&token.owner, &token.requester]);
+        let has_right = cx.access.as_ref().is_none_or(|access| {
+            access.allows(Operation::Describe, ResourceType::DelegationToken, id)
+                || access.allows(Operation::DescribeTokens, ResourceType::User, &token.owner)
+        });
+        owners.as_ref().is_none_or(|owners| named().any(|it| owners.contains(&**it)))
+            && (has_right || named().any(|it| **it == cx.asker.principal))
+    });
+    DescribeDelegationTokenResponse {
+        tokens: shown.map(|(id, token)| described(id, token, key, cx.version)).collect(),
+        ..Default::default()
+    }
+}
+
+/// Removes expired tokens on a node that is its own controller, until it stops.
+pub(crate) async fn sweep<H: Host>(
+    broker: Arc<Broker<H>>,
+    interval_ms: u64,
+    mut stop: watch::Receiver<bool>,
+) {
+    loop {
+        tokio::select! { biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = broker.host.sleep_until(broker.host.mono().plus_ms(interval_ms)) => {}
+        }
+        // Nobody logs in by what stays until next time.
+        let _ = broker.controller.ask(questions::sweep_tokens(broker.host.wall())).await;
+    }
+}
+
+/// A token that could make or renew tokens would never end (D1).
+fn check_asker(asker: &Asker) -> Result<(), ErrorCode> {
+    if asker.is_delegate || asker.principal == Asker::ANONYMOUS {
+        Err(ErrorCode::DelegationTokenRequestNotAllowed)
+    } else {
+        Ok(())
+    }
+}
+
+fn key<H: Host>(cx: &AdminContext<H>) -> Result<&TokenKey, ErrorCode> {
+    check_asker(&cx.asker)?;
+    cx.security.token_key.as_deref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
+}
+
+fn check_new<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(), ErrorCode> {
+    check_asker(&cx.asker)?;
+    if let Some(access) = cx.access.as_ref().filter(|_| token.owner != token.requester) {
+        access.check(Operation::CreateTokens, ResourceType::User, &token.owner)?;
+    }
+    let named = || token.renewers.iter().chain([&token.owner]);
+    if !named().all(|principal| principal.starts_with("User:")) {
+        return Err(ErrorCode::InvalidPrincipalType);
+    }
+    if named().map(|principal| principal.len()).sum::<usize>() > NAMES_BYTES_MAX {
+        Err(ErrorCode::InvalidRequest)
+    } else {
+        Ok(())
+    }
+}
+
+/// What `key` allows, or less if that is wanted.
+fn within<H: Host>(cx: &AdminContext<H>, key: &str, wanted_ms: i64) -> i64 {
+    let allowed_ms = cx.layers.integer(key).unwrap_or(0);
+    if wanted_ms > 0 { wanted_ms.min(allowed_ms) } else { allowed_ms }
+}
+
+/// Gives the error code, and the token's end.
+async fn change<H: Host>(
+    cx: &AdminContext<H>,
+    hmac: &[u8],
+    change: TokenChange,
+) -> Result<(i16, i64), CloseReason> {
+    let find = |key: &TokenKey| {
+        cx.image.tokens().keys().find(|id| key.is_hmac_of(id, hmac)).ok_or(ErrorCode::DelegationTokenNotFound)
+    };
+    let end = match key(cx).and_then(find) {
+        Ok(id) => cx.decide(questions::change_token(id.to_string(), change, cx.host.wall())).await?,
+        Err(error) => Err(error),
+    };
+    Ok(match end {
+        Ok(end) => (0, end.0),
+        Err(error @ ErrorCode::DelegationTokenRequestNotAllowed) => (error.code(), NEVER),
+        Err(error) => (error.code(), 0),
+    })
+}
+
+fn described(id: &str, token: &DelegationToken, key: &TokenKey, version: i16) -> DescribedDelegationToken {
+    let (principal_type, principal_name) = parts(&token.owner);
+    let requester = parts(if version < REQUESTER_VERSION_MIN { "" } else { &token.requester });
+    let renewer =
+        |(principal_type, principal_name)| DescribedDelegationTokenRenewer { principal_type, principal_name };
+    DescribedDelegationToken {
+        principal_type,
+        principal_name,
+        token_requester_principal_type: requester.0,
+        token_requester_principal_name: requester.1,
+        issue_timestamp: token.issue_timestamp_ms,
+        expiry_timestamp: token.expiration_timestamp_ms,
+        max_timestamp: token.max_timestamp_ms,
+        token_id: id.to_owned().into(),
+        hmac: key.hmac(id).into(),
+        renewers: token.renewers.iter().map(|it| renewer(parts(it))).collect(),
+    }
+}
+
+fn parts(principal: &str) -> (WireStr, WireStr) {
+    let (kind, name) = principal.split_once(':').unwrap_or_default();
+    (kind.to_owned().into(), name.to_owned().into())
 }

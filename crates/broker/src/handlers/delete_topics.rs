@@ -29,9 +29,18 @@ pub(super) async fn handle<H: Host>(
     }
     let mut responses = Vec::with_capacity(asked.len());
     let mut topics = Vec::with_capacity(asked.len());
+    let mut mutations = cx.account.mutations(cx.version >= 5, cx.host.mono());
+    let partition_count = |topic: &TopicRef| {
+        let known = match topic {
+            TopicRef::Name(name) => cx.image.topic_by_name(name),
+            TopicRef::Id(id) => cx.image.topic(*id),
+        };
+        known.map_or(0, |known| known.partitions.len() as u64)
+    };
     for topic in asked {
         match topic {
-            Ok(topic) => topics.push(topic),
+            Ok(topic) if mutations.admit(partition_count(&topic)) => topics.push(topic),
+            Ok(topic) => responses.push(failed(&topic, ErrorCode::ThrottlingQuotaExceeded)),
             Err(bad) => responses.push(bad),
         }
     }
@@ -41,7 +50,11 @@ pub(super) async fn handle<H: Host>(
             responses.extend(topics.iter().map(|topic| failed(topic, ErrorCode::KafkaStorageError)));
         }
     }
-    DeleteTopicsResponse { responses, ..Default::default() }
+    let done = responses.iter().filter(|it| it.error_code == 0).map(|it| TopicRef::Id(TopicId(it.topic_id)));
+    DeleteTopicsResponse {
+        throttle_time_ms: mutations.settle(done.map(|topic| partition_count(&topic)).sum()),
+        responses,
+    }
 }
 
 /// A topic is named by name or by id; both or neither is an error of its own.

@@ -1,8 +1,9 @@
-//! DescribeClientQuotas, versions 0 and 1 (KIP-546): what the metadata holds, such as that of a directory from Kafka.
+//! DescribeClientQuotas, versions 0 and 1 (KIP-546).
 
 use std::collections::BTreeMap;
 
 use klamm_cluster::image::QuotaEntity;
+use klamm_cluster::quota::{CLIENT_ID, IP, USER};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_client_quotas::{
     ComponentData, DescribeClientQuotasRequest, DescribeClientQuotasResponse, EntityData, EntryData,
@@ -12,8 +13,7 @@ use klamm_protocol::messages::describe_client_quotas::{
 use super::context::Context;
 use klamm_host::Host;
 
-const IP: &str = "ip";
-const ENTITY_TYPES: [&str; 3] = ["user", "client-id", IP];
+const ENTITY_TYPES: [&str; 3] = [USER, CLIENT_ID, IP];
 
 /// What the name of an entity must be.
 #[derive(Clone, Debug, PartialEq, Eq)]

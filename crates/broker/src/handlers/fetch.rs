@@ -10,11 +10,14 @@
 //!   the follower.
 //! - Replicas read to the log's end, and are known by how far they ask (`super::replica_fetch`); so does Kafka's debugging
 //!   consumer, which has the replica id -2.
+//! - A quota makes an answer smaller and the client wait behind it; it never empties one (ADR 0024).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_cluster::acl::Operation;
+use klamm_cluster::quota::Quota;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{
@@ -52,9 +55,17 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
         (_, 1) => Isolation::ReadCommitted,
         _ => Isolation::ReadUncommitted,
     };
+    let is_replica = replica_id >= 0;
+    if is_replica
+        && cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
+    {
+        cx.account.exempt();
+    }
     let limits = ReadLimits {
         isolation,
-        bytes_max: u64::try_from(request.max_bytes.min(broker.config.fetch_max_bytes)).unwrap_or(0),
+        bytes_max: u64::try_from(request.max_bytes.min(broker.config.fetch_max_bytes))
+            .unwrap_or(0)
+            .min(cx.account.fetch_bytes_max(&broker.host)),
         uses_topic_ids: cx.version >= 13,
         checks_always: broker.config.fetch_check_crcs == FetchCheckCrcs::Always,
     };
@@ -74,7 +85,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
             return meta.reply(&FetchResponse { error_code: code.code(), ..Default::default() });
         }
     };
-    let is_replica = replica_id >= 0;
+
     let denied = cx
         .access
         .as_ref()
@@ -87,22 +98,13 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
             replica_fetch::note(broker, NodeId(replica_id), epoch, &wanted, limits.uses_topic_ids)
         }
     };
-    let fetch = Fetch {
-        meta,
-        context,
-        wanted,
-        limits,
-        min_bytes,
-        listener_name: cx.listener_name.clone(),
-        is_replica,
-        refused,
-    };
+    let fetch = Fetch { meta, context, wanted, limits, min_bytes, is_replica, refused };
     let result = fetch.read(broker);
     if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_enough(&result)) {
-        return fetch.answer(broker, result);
+        return fetch.answer(&cx, result);
     }
     let deadline = broker.host.mono().plus_ms(max_wait_ms);
-    Handled::Later(Box::pin(async move { fetch.wait(&cx.broker, result, deadline).await }))
+    Handled::Later(Box::pin(async move { fetch.wait(&cx, result, deadline).await }))
 }
 
 struct Fetch {
@@ -111,7 +113,7 @@ struct Fetch {
     wanted: Vec<(FetchKey, FetchWanted)>,
     limits: ReadLimits,
     min_bytes: u64,
-    listener_name: Arc<str>,
+
     is_replica: bool,
     /// Partitions that this replica gets nothing of, by their place.
     refused: BTreeMap<usize, ErrorCode>,
@@ -140,7 +142,8 @@ impl Fetch {
         broker.host.offload(Pool::ColdRead, move || plan::read_from_disk(&buffers, result, isolation)).await
     }
 
-    async fn wait<H: Host>(self, broker: &Arc<Broker<H>>, result: ReadResult, deadline: MonoMs) -> Handled {
+    async fn wait<H: Host>(self, cx: &Context<H>, result: ReadResult, deadline: MonoMs) -> Handled {
+        let broker = &cx.broker;
         let mut result = self.complete(broker, result).await;
         let unknown_count = result.unknown_count;
         // A topic that is deleted meanwhile is told at once.
@@ -178,10 +181,11 @@ impl Fetch {
             }
             result = self.complete(broker, self.read(broker)).await;
         }
-        self.answer(broker, result)
+        self.answer(cx, result)
     }
 
-    fn answer<H: Host>(&self, broker: &Broker<H>, result: ReadResult) -> Handled {
+    fn answer<H: Host>(&self, cx: &Context<H>, result: ReadResult) -> Handled {
+        let broker = &cx.broker;
         let mut regions: VecDeque<OutPart> = VecDeque::new();
         let mut responses: Vec<FetchableTopicResponse> = Vec::new();
         let mut has_error = false;
@@ -207,10 +211,16 @@ impl Fetch {
             }
         }
         broker.metrics.fetched_bytes.inc_by(result.bytes);
-        let mut body =
-            FetchResponse { session_id: self.context.session_id(), responses, ..Default::default() };
+        let throttle_time_ms =
+            cx.account.charge(Quota::Fetch, result.bytes, || broker.host.mono()).cast_signed();
+        let mut body = FetchResponse {
+            throttle_time_ms,
+            session_id: self.context.session_id(),
+            responses,
+            ..Default::default()
+        };
         if has_error {
-            leader_hints::add_to_fetch(broker, &self.listener_name, self.meta.version, &mut body);
+            leader_hints::add_to_fetch(broker, &cx.listener_name, self.meta.version, &mut body);
         }
         // Regions come up in the order in which they were put in.
         match self.meta.encode_with(&body, |_| regions.pop_front()) {

@@ -6,6 +6,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use klamm_cluster::quota::Quota;
 use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
@@ -15,31 +17,45 @@ use klamm_protocol::wire::encode_versioned;
 
 use super::context::Context;
 use crate::metadata::remote::RemoteController;
-use crate::request::{CloseReason, Frame, Handled, Response};
+use crate::request::{CloseReason, Frame, Handled, Meta, Response};
 
-/// The APIs that are forwarded.
-pub(crate) const FORWARDED: &[ApiKey] = &[
-    ApiKey::CreateTopics,
-    ApiKey::DeleteTopics,
-    ApiKey::CreatePartitions,
-    ApiKey::AlterConfigs,
-    ApiKey::IncrementalAlterConfigs,
-    ApiKey::ElectLeaders,
-    ApiKey::AlterPartitionReassignments,
-    ApiKey::ListPartitionReassignments,
-    ApiKey::DescribeQuorum,
-    ApiKey::CreateAcls,
-    ApiKey::DeleteAcls,
-    ApiKey::CreateDelegationToken,
-    ApiKey::RenewDelegationToken,
-    ApiKey::ExpireDelegationToken,
-    ApiKey::AlterClientQuotas,
-    ApiKey::AlterUserScramCredentials,
-    ApiKey::UpdateFeatures,
-    ApiKey::UnregisterBroker,
-    ApiKey::AddRaftVoter,
-    ApiKey::RemoveRaftVoter,
-];
+macro_rules! forwarded {
+    ($($api:ident => $module:ident::$response:ident;)*) => {
+        /// The APIs that are forwarded.
+        pub(crate) const FORWARDED: &[ApiKey] = &[$(ApiKey::$api),*];
+
+        /// The controller's answer is written anew: so its errors are counted, and the longer throttle time holds.
+        fn pass_on(meta: Meta, answer: Bytes) -> Result<Response, CloseReason> {
+            match meta.api {
+                $(ApiKey::$api => meta.encode(&meta.decode::<klamm_protocol::messages::$module::$response>(answer)?),)*
+                other => Err(CloseReason::NotServed(other.name().to_owned())),
+            }
+        }
+    };
+}
+
+forwarded! {
+    CreateTopics => create_topics::CreateTopicsResponse;
+    DeleteTopics => delete_topics::DeleteTopicsResponse;
+    CreatePartitions => create_partitions::CreatePartitionsResponse;
+    AlterConfigs => alter_configs::AlterConfigsResponse;
+    IncrementalAlterConfigs => incremental_alter_configs::IncrementalAlterConfigsResponse;
+    ElectLeaders => elect_leaders::ElectLeadersResponse;
+    AlterPartitionReassignments => alter_partition_reassignments::AlterPartitionReassignmentsResponse;
+    ListPartitionReassignments => list_partition_reassignments::ListPartitionReassignmentsResponse;
+    DescribeQuorum => describe_quorum::DescribeQuorumResponse;
+    CreateAcls => create_acls::CreateAclsResponse;
+    DeleteAcls => delete_acls::DeleteAclsResponse;
+    CreateDelegationToken => create_delegation_token::CreateDelegationTokenResponse;
+    RenewDelegationToken => renew_delegation_token::RenewDelegationTokenResponse;
+    ExpireDelegationToken => expire_delegation_token::ExpireDelegationTokenResponse;
+    AlterClientQuotas => alter_client_quotas::AlterClientQuotasResponse;
+    AlterUserScramCredentials => alter_user_scram_credentials::AlterUserScramCredentialsResponse;
+    UpdateFeatures => update_features::UpdateFeaturesResponse;
+    UnregisterBroker => unregister_broker::UnregisterBrokerResponse;
+    AddRaftVoter => add_raft_voter::AddRaftVoterResponse;
+    RemoveRaftVoter => remove_raft_voter::RemoveRaftVoterResponse;
+}
 
 /// Has `controller` answer.
 pub(super) fn forward<H: Host>(
@@ -52,7 +68,7 @@ pub(super) fn forward<H: Host>(
     let principal = DefaultPrincipalData {
         r#type: kind.to_owned().into(),
         name: name.to_owned().into(),
-        token_authenticated: false,
+        token_authenticated: asker.is_delegate,
     };
     let envelope = EnvelopeRequest {
         request_data: frame.take_embedded(),
@@ -69,7 +85,13 @@ pub(super) fn forward<H: Host>(
         };
         match answer.response_data {
             Some(data) if answer.error_code == ErrorCode::None.code() => {
-                Handled::Reply(Response::framed(data))
+                let response = pass_on(frame.meta(), data);
+                let throttle_ms =
+                    response.as_ref().map_or(0, |it| it.outcome.throttle_time_ms.max(0).cast_unsigned());
+                if throttle_ms > frame.throttle_ms {
+                    cx.account.counts.note_throttle(Quota::Mutation, throttle_ms);
+                }
+                response.map_or_else(Handled::Close, Handled::Reply)
             }
             _ => {
                 let error = ErrorCode::of(answer.error_code);

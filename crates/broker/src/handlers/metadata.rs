@@ -44,6 +44,15 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
     };
     to_create.retain(|topic| !is_denied(&topic.name));
     if !to_create.is_empty() {
+        // What is over its quota is created when the client has asked often enough.
+        let (mut mutations, layers) =
+            (cx.account.mutations(true, cx.broker.host.mono()), cx.broker.layers.load());
+        to_create.retain(|topic| {
+            is_internal(&topic.name)
+                || mutations.admit(create_topics::partition_count(topic, &image, &layers))
+        });
+    }
+    if !to_create.is_empty() {
         create_topics::auto_create(&cx.broker, to_create).await;
     }
     // By the image from before: what was created is not known yet.

@@ -13,6 +13,7 @@ pub(crate) mod fetch;
 mod acls;
 mod add_offsets_to_txn;
 mod add_partitions_to_txn;
+mod alter_client_quotas;
 mod alter_configs;
 mod alter_replica_log_dirs;
 mod alter_user_scram_credentials;
@@ -23,7 +24,7 @@ mod consumer_group_heartbeat;
 mod coordinated;
 mod create_partitions;
 mod create_topics;
-mod delegation_tokens;
+pub(crate) mod delegation_tokens;
 mod delete_groups;
 mod delete_records;
 mod delete_topics;
@@ -52,6 +53,7 @@ mod list_groups;
 mod list_offsets;
 mod list_transactions;
 mod listener_changes;
+mod logger_changes;
 mod metadata;
 mod offset_commit;
 mod offset_delete;
@@ -61,19 +63,22 @@ mod partition_reassignments;
 mod replica_fetch;
 pub(crate) mod sasl;
 mod sync_group;
+mod telemetry;
 mod txn_offset_commit;
 mod unregister_broker;
+pub(crate) mod update_features;
 mod write_txn_markers;
 
 use std::future::Future;
 use std::sync::LazyLock;
 use std::task::{self, Poll, Waker};
 
+use klamm_cluster::acl::Operation;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::wire::Message;
 
 use crate::broker::Broker;
-use crate::peer::ServedVersions;
+
 use crate::request::{CloseReason, Frame, Handled};
 use crate::rights::Guarded;
 use crate::security::Access;
@@ -83,11 +88,28 @@ use klamm_host::Host;
 
 /// Starts a request that is a barrier: everything but Produce.
 pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
+    if is_between_nodes(&frame)
+        && cx.access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction))
+    {
+        cx.account.exempt();
+    }
     match frame.api {
-        ApiKey::IncrementalAlterConfigs if cx.broker.security.can_reload() => {
-            listener_changes::around(cx, frame, dispatch)
+        ApiKey::IncrementalAlterConfigs => {
+            logger_changes::around(cx, frame, |cx, frame| match cx.broker.security.can_reload() {
+                true => listener_changes::around(cx, frame, dispatch),
+                false => dispatch(cx, frame),
+            })
         }
         _ => dispatch(cx, frame),
+    }
+}
+
+/// A replica's Fetch shows in its body.
+fn is_between_nodes(frame: &Frame) -> bool {
+    match frame.api {
+        ApiKey::AddPartitionsToTxn => frame.header.api_version >= 4,
+        ApiKey::WriteTxnMarkers => true,
+        api => (ApiKey::InitializeShareGroupState..=ApiKey::ReadShareGroupStateSummary).contains(&api),
     }
 }
 
@@ -100,7 +122,6 @@ macro_rules! serve {
         fn dispatch<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
             if let Some(controller) = cx.broker.controller.remote()
                 && FORWARDED.contains(&frame.api)
-                && is_forwarded(frame.api, &controller.served())
             {
                 let controller = controller.clone();
                 return forwarding::forward(cx, controller, frame);
@@ -163,15 +184,20 @@ serve! {
     ListPartitionReassignments => partition_reassignments::list;
     OffsetDelete => offset_delete::handle;
     DescribeClientQuotas => describe_client_quotas::handle;
+    AlterClientQuotas => alter_client_quotas::handle;
     DescribeUserScramCredentials => describe_user_scram_credentials::handle;
     AlterUserScramCredentials => alter_user_scram_credentials::handle;
     DescribeQuorum => describe_quorum::handle;
+    UpdateFeatures => update_features::alone;
     DescribeCluster => describe_cluster::handle;
     DescribeProducers => describe_producers::handle;
+    UnregisterBroker => unregister_broker::handle;
     DescribeTransactions => describe_transactions::handle;
     ListTransactions => list_transactions::handle;
     ConsumerGroupHeartbeat => consumer_group_heartbeat::handle;
     ConsumerGroupDescribe => consumer_group_describe::handle;
+    GetTelemetrySubscriptions => telemetry::subscriptions;
+    PushTelemetry => telemetry::push;
     ListConfigResources => list_config_resources::handle;
     DescribeTopicPartitions => describe_topic_partitions::handle;
 }
@@ -191,10 +217,15 @@ pub(crate) const ADMINISTERED: &[ApiKey] = &[
     ApiKey::CreateAcls,
     ApiKey::DeleteAcls,
     ApiKey::AlterUserScramCredentials,
+    ApiKey::AlterClientQuotas,
+    ApiKey::CreateDelegationToken,
+    ApiKey::RenewDelegationToken,
+    ApiKey::ExpireDelegationToken,
 ];
 
 /// Starts a request of one of them.
-pub(crate) fn administer<H: Host>(cx: AdminContext<H>, access: Option<Access>, frame: Frame) -> Handled {
+pub(crate) fn administer<H: Host>(cx: AdminContext<H>, frame: Frame) -> Handled {
+    let access = cx.access.clone();
     match frame.api {
         ApiKey::CreateTopics => answer(cx, access, frame, create_topics::handle),
         ApiKey::DeleteTopics => answer(cx, access, frame, delete_topics::handle),
@@ -208,6 +239,10 @@ pub(crate) fn administer<H: Host>(cx: AdminContext<H>, access: Option<Access>, f
         ApiKey::CreateAcls => answer(cx, access, frame, acls::create),
         ApiKey::DeleteAcls => answer(cx, access, frame, acls::delete),
         ApiKey::AlterUserScramCredentials => answer(cx, access, frame, alter_user_scram_credentials::handle),
+        ApiKey::AlterClientQuotas => answer(cx, access, frame, alter_client_quotas::handle),
+        ApiKey::CreateDelegationToken => answer(cx, access, frame, delegation_tokens::create),
+        ApiKey::RenewDelegationToken => answer(cx, access, frame, delegation_tokens::renew),
+        ApiKey::ExpireDelegationToken => answer(cx, access, frame, delegation_tokens::expire),
         ApiKey::UnregisterBroker => answer(cx, access, frame, unregister_broker::handle),
         other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
     }
@@ -220,12 +255,6 @@ pub(crate) fn served<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
         SERVED.iter().chain(others).copied().collect()
     });
     if broker.controller.remote().is_none() { SERVED } else { &IN_A_CLUSTER }
-}
-
-/// Whether a controller that serves `theirs` answers `api`. What it lacks and a node alone refuses in due form, such as
-/// tokens, is refused so in a cluster, too.
-fn is_forwarded(api: ApiKey, theirs: &ServedVersions) -> bool {
-    FORWARDED.contains(&api) && (theirs.contains_key(&api.code()) || !SERVED.contains(&api))
 }
 
 /// What a handler gives back.

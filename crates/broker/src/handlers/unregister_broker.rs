@@ -17,6 +17,12 @@ pub(super) async fn handle<H: Host>(
         error_message: message.map(Into::into),
         ..Default::default()
     };
+    if cx.config.controller_quorum.is_none() && request.broker_id == cx.config.node_id.0 {
+        return refused(
+            ErrorCode::InvalidRequest,
+            Some("The only node of a cluster cannot be unregistered".to_owned()),
+        );
+    }
     match cx.controller.ask(questions::unregister_broker(NodeId(request.broker_id))).await {
         Ok(Ok(())) => UnregisterBrokerResponse { error_message: None, ..Default::default() },
         Ok(Err(error)) => refused(error.code, error.message),

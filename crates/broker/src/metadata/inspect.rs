@@ -68,6 +68,15 @@ impl Inspected {
         own: &Voter,
         has_authorizer: bool,
     ) -> Result<Self, MetadataError> {
+        let this = Self::look(disk, dir)?;
+        if !this.is_new {
+            this.admit(own, has_authorizer)?;
+        }
+        Ok(this)
+    }
+
+    /// The same for who does not mean to lead.
+    pub(crate) fn look(disk: &dyn Disk, dir: PathBuf) -> Result<Self, MetadataError> {
         let (found, unreadable) = newest_checkpoint(disk, &dir)?;
         let has_checkpoint = found.is_some();
         let (id, mut checkpoint) = found.unwrap_or((
@@ -109,9 +118,6 @@ impl Inspected {
             && this.end == Offset(0)
             && this.quorum_state.is_none()
             && this.bootstrap.is_none();
-        if !this.is_new {
-            this.admit(own, has_authorizer)?;
-        }
         Ok(this)
     }
 

@@ -8,7 +8,8 @@
 //!
 //! **Invariants:** a turn handles at most [`TURN_FRAMES_MAX`] frames and sends at most [`TURN_SENT_BYTES_MAX`];
 //! nothing is read while [`SLOTS_MAX`](crate::slots::SLOTS_MAX) requests are under way or responses are queued faster
-//! than the peer takes them; the task ends with a reason.
+//! than the peer takes them; nothing is handled while a quota has the client wait (KIP-219);
+//! the task ends with a reason.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -16,12 +17,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_cluster::quota::Quota;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
 use super::input::Input;
 use super::rare_events::RareEvents;
+use crate::audit;
 use crate::broker::Broker;
 use crate::handlers;
 use crate::handlers::context::{ConnectionContext, Context};
@@ -31,7 +34,7 @@ use crate::limits::memory::MemoryClaim;
 use crate::limits::unfinished::{Dismissal, UnfinishedRequest};
 use crate::request::CloseReason;
 use crate::request::{Frame, Handled, Response};
-use crate::security::{Channel, Entrance, Session};
+use crate::security::{Channel, Entrance, Lease, Session};
 use crate::slots::Slots;
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_storage::log_dir::DirState;
@@ -74,7 +77,12 @@ pub(crate) async fn serve<H: Host>(
     mut stop: watch::Receiver<bool>,
     permits: Option<[ConnectionPermit; 2]>,
 ) {
-    let context = |session| Arc::new(ConnectionContext::new(broker.clone(), listener_name.clone(), session));
+    let client_software = Arc::default();
+    let context = |session| {
+        let mut context = ConnectionContext::new(broker.clone(), listener_name.clone(), session);
+        (context.client_port, context.client_software) = (peer.port(), Arc::clone(&client_software));
+        Arc::new(context)
+    };
     let entrance = Entrance {
         host: &broker.host,
         security: &broker.security,
@@ -84,7 +92,7 @@ pub(crate) async fn serve<H: Host>(
         image: &|| Some(broker.image.load_full()),
         api_versions: &|frame| {
             handlers::api_versions::handle(
-                Context::of(&mut context(Session::anonymous(peer.ip())), &frame),
+                Context::of(&context(Session::anonymous(peer.ip())), &frame),
                 frame,
             )
         },
@@ -94,7 +102,7 @@ pub(crate) async fn serve<H: Host>(
         _ = stop.wait_for(|stop| *stop) => Err(CloseReason::Stopping),
     };
     let reason = match entered {
-        Ok((channel, session)) => connection(channel, context(session), stop).run().await,
+        Ok((channel, session, lease)) => connection(channel, context(session), lease, stop).run().await,
         Err(reason) => reason,
     };
     entrance.tell(&reason);
@@ -111,12 +119,13 @@ pub(crate) async fn serve_within<H: Host>(
     stop: watch::Receiver<bool>,
 ) {
     let context = Arc::new(ConnectionContext::new(broker, listener_name, Session::within(principal)));
-    connection(Channel::plain(transport), context, stop).run().await;
+    connection(Channel::plain(transport), context, None, stop).run().await;
 }
 
 fn connection<H: Host>(
     transport: Channel<H::Transport>,
     context: Arc<ConnectionContext<H>>,
+    lease: Option<Box<Lease>>,
     mut stop: watch::Receiver<bool>,
 ) -> Connection<H> {
     let broker = context.broker.clone();
@@ -141,6 +150,9 @@ fn connection<H: Host>(
         is_polling: false,
         is_peer_gone: false,
         last_activity: now,
+        lease,
+        turn_us: 0,
+        throttled_until: None,
         starved_since: None,
         unfinished: None,
         dismissal: Arc::default(),
@@ -178,6 +190,11 @@ struct Connection<H: Host> {
     /// The peer sends no more.
     is_peer_gone: bool,
     last_activity: MonoMs,
+    /// Where it has logged in by SASL.
+    lease: Option<Box<Lease>>,
+    /// When this turn began: one look at the clock serves all that is read, handled and sent in it.
+    turn_us: u64,
+    throttled_until: Option<MonoMs>,
     rare_events: RareEvents<Notice>,
     /// Since when the memory budget has had no room.
     starved_since: Option<MonoMs>,
@@ -205,6 +222,7 @@ enum Event {
 
 /// What seldom happens.
 enum Notice {
+    ThrottleOver(MonoMs),
     IdleTimer,
     Dismissed,
     Stop,
@@ -224,10 +242,15 @@ impl<H: Host> Connection<H> {
 
     async fn turns(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         loop {
+            self.turn_us = self.broker.host.mono_us();
             let read_bytes = self.read()?;
             // Behind the read: who asks in the moment when its time is over is not idle.
             while let Some(notice) = self.rare_events.take() {
                 match notice {
+                    Notice::ThrottleOver(at) => {
+                        self.throttled_until.take_if(|until| *until == at);
+                        self.last_activity = self.now();
+                    }
                     Notice::IdleTimer => self.on_timer()?,
                     Notice::Dismissed => self.on_dismissal()?,
                     Notice::Stop => self.is_stopping = true,
@@ -244,6 +267,7 @@ impl<H: Host> Connection<H> {
             self.send_ready();
             handled?;
             let is_full = self.flush()?;
+            self.context.account.note_work(&self.broker.host, self.turn_us);
             // After all appends: one flush for what one read brought.
             while let Some(dir) = self.uncommitted.pop() {
                 dir.commit(&self.broker.host).await;
@@ -252,7 +276,11 @@ impl<H: Host> Connection<H> {
             if self.is_stopping && self.is_quiet() {
                 return Err(CloseReason::Stopping);
             }
-            if self.is_peer_gone && !has_more && self.is_quiet() {
+            if self.is_peer_gone
+                && !has_more
+                && self.is_quiet()
+                && !(self.throttled_until.is_some() && self.input.has_frame())
+            {
                 return Err(CloseReason::PeerClosed);
             }
             if has_more || read_bytes >= TURN_READ_BYTES_MAX || !self.out.is_empty() && !is_full {
@@ -309,7 +337,7 @@ impl<H: Host> Connection<H> {
             }
         }
         if read_bytes > 0 {
-            self.last_activity = self.broker.host.mono();
+            self.last_activity = self.now();
             self.broker.metrics.bytes_in.inc_by(read_bytes as u64);
         }
         Ok(read_bytes)
@@ -331,6 +359,7 @@ impl<H: Host> Connection<H> {
         self.barrier.is_some()
             || self.unpacking.is_some()
             || self.held.is_some()
+            || self.throttled_until.is_some()
             || self.slots.is_full()
             || self.out.bytes() > OUT_BYTES_MAX
             || self.waker.queued_bytes() > QUEUED_BYTES_MAX
@@ -378,7 +407,7 @@ impl<H: Host> Connection<H> {
             let frame = self.parse(bytes)?;
             let barrier = if frame.api == ApiKey::Produce {
                 let slot = self.slots.next();
-                let cx = Context::of(&mut self.context, &frame);
+                let cx = Context::of(&self.context, &frame);
                 let whole = frame.clone();
                 let Some(collected) = handlers::produce::collect(&cx, &mut self.group, frame, slot)? else {
                     // What came before it, first.
@@ -411,7 +440,10 @@ impl<H: Host> Connection<H> {
                 self.slots.push_parked(parked);
                 None
             }
-            Collected::Unanswered => None,
+            Collected::Unanswered => {
+                self.context.account.counts.note_answer(ApiKey::Produce, 0, 0);
+                None
+            }
             Collected::Unverified(produce) => {
                 let claim = claim.take().unwrap_or_else(|| self.input.take_claim());
                 Some(Held::Produce(Box::new(produce), claim))
@@ -429,10 +461,41 @@ impl<H: Host> Connection<H> {
     }
 
     fn parse(&mut self, bytes: Bytes) -> Result<Frame, CloseReason> {
-        let frame = Frame::parse(bytes, handlers::served(&self.broker))?;
-        self.context.session.check(|user| self.broker.image.load().scram().contains_key(user))?;
+        let (len_bytes, now, image) = (bytes.len() as u64, self.now(), self.broker.image.load());
+        let mut frame = Frame::parse(bytes, handlers::served(&self.broker))?;
+        if let Some(lease) = &self.lease {
+            lease.check(&self.broker.host, frame.api, Some(&image))?;
+        }
         self.broker.metrics.requests.inc();
+        self.context.follow(&frame, &image);
+        let charge = |quota, amount| self.context.account.charge(quota, amount, || now);
+        frame.begun_us = self.turn_us;
+        frame.throttle_ms = match frame.api {
+            ApiKey::Produce => charge(Quota::Produce, len_bytes).max(charge(Quota::Request, 0)),
+            ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => 0,
+            _ => charge(Quota::Request, 0),
+        };
+        self.throttle(now, frame.throttle_ms);
         Ok(frame)
+    }
+
+    fn now(&self) -> MonoMs {
+        MonoMs(self.turn_us / 1_000)
+    }
+
+    /// What is under way is answered, and tells the time; what comes behind it waits, mostly in TCP (L4).
+    fn throttle(&mut self, from: MonoMs, ms: u32) {
+        let until = from.plus_ms(ms.into());
+        if ms > 0 && self.throttled_until < Some(until) {
+            self.throttled_until = Some(until);
+            let sleep = self.broker.host.sleep_until(until);
+            self.rare_events.push(async move {
+                sleep.await;
+                Notice::ThrottleOver(until)
+            });
+            // This turn has had its look.
+            self.waker.wake();
+        }
     }
 
     fn append_group(&mut self) -> Result<(), CloseReason> {
@@ -444,7 +507,16 @@ impl<H: Host> Connection<H> {
     fn dispatch(&mut self, barrier: Held) -> Result<(), CloseReason> {
         self.is_polling = matches!(&barrier, Held::Frame(frame) if frame.api == ApiKey::Fetch);
         let handled = match barrier {
-            Held::Frame(frame) => handlers::handle(Context::of(&mut self.context, &frame), frame),
+            Held::Frame(frame) => {
+                match self.lease.as_mut().filter(|lease| lease.is_renewed_by(&self.broker.host, frame.api)) {
+                    Some(lease) => {
+                        lease.renew(&self.broker.host, frame, Some(self.broker.image.load_full()))?
+                    }
+                    None => audit::around(&self.context.session.asker, frame, |frame| {
+                        handlers::handle(Context::of(&self.context, &frame), frame)
+                    }),
+                }
+            }
             Held::Produce(produce, claim) => {
                 let answer = produce.run(self.broker.clone());
                 Handled::Later(Box::pin(async move {
@@ -460,7 +532,7 @@ impl<H: Host> Connection<H> {
     fn take(&mut self, handled: Handled) -> Result<(), CloseReason> {
         match handled {
             Handled::Reply(response) => {
-                self.send(response);
+                self.send(response, self.broker.host.mono_us());
                 Ok(())
             }
             Handled::Later(answer) => {
@@ -482,13 +554,18 @@ impl<H: Host> Connection<H> {
 
     /// Queues the responses that every earlier one has left before.
     fn send_ready(&mut self) {
+        let mut now_us = None;
         while let Some(response) = self.slots.pop_ready() {
-            self.send(response);
+            self.send(response, *now_us.get_or_insert_with(|| self.broker.host.mono_us()));
         }
     }
 
-    fn send(&mut self, response: Response) {
-        for part in response.parts {
+    fn send(&mut self, Response { parts, meta, outcome }: Response, now_us: u64) {
+        self.context.account.counts.note_answer(meta.api, now_us - meta.begun_us, outcome.error_code);
+        if outcome.throttle_time_ms > meta.throttle_ms.cast_signed() {
+            self.throttle(MonoMs(now_us / 1_000), outcome.throttle_time_ms.cast_unsigned());
+        }
+        for part in parts {
             self.out.push(part);
         }
     }
@@ -506,7 +583,7 @@ impl<H: Host> Connection<H> {
             .try_send(&mut self.out, bytes_max)
             .map_err(|error| CloseReason::Io(error.to_string()))?;
         if sent.bytes > 0 {
-            self.last_activity = self.broker.host.mono();
+            self.last_activity = self.now();
             self.broker.metrics.bytes_out.inc_by(sent.bytes as u64);
         }
         Ok(sent.is_full)
@@ -567,7 +644,10 @@ impl<H: Host> Connection<H> {
         let now = self.broker.host.mono();
         let idle_ms_max = self.broker.idle_ms_max();
         // A long poll under way is not idleness.
-        let is_waiting = self.barrier.is_some() || self.unpacking.is_some() || !self.slots.is_empty();
+        let is_waiting = self.barrier.is_some()
+            || self.unpacking.is_some()
+            || !self.slots.is_empty()
+            || self.throttled_until.is_some();
         if !is_waiting && now.since_ms(self.last_activity) >= idle_ms_max {
             return Err(CloseReason::Idle);
         }

@@ -1,7 +1,8 @@
 //! Accepts connections on one listening socket.
 //!
 //! A connection over `max.connections`, the broker's or its listener's, waits, and with it whoever comes next, until
-//! another one ends; one over the limit of its address is closed. A failed accept (out of file descriptors, say) is logged
+//! another one ends; one over the limit of its address is closed, and one over its quota after a pause (L8).
+//! A failed accept (out of file descriptors, say) is logged
 //! and tried again after a pause; it never ends the loop.
 
 use std::net::IpAddr;
@@ -50,6 +51,15 @@ pub(crate) async fn accept_loop<H: Host>(
                     }
                 }
                 match admitted {
+                    Some(permits) if let Some(until) = throttled_until(&broker, peer.ip()) => {
+                        broker.metrics.connections_throttled.inc();
+                        tracing::debug!(%peer, "connection refused: connection_creation_rate");
+                        let pause = broker.host.sleep_until(until);
+                        broker.host.spawn("throttled connection", async move {
+                            pause.await;
+                            drop((transport, permits));
+                        });
+                    }
                     Some(permits) => {
                         broker.metrics.connections_accepted.inc();
                         let task = connection::serve(
@@ -75,6 +85,17 @@ pub(crate) async fn accept_loop<H: Host>(
             }
         }
     }
+}
+
+/// `None` if the quota of `ip` has room for one more. Who is turned away does not count.
+fn throttled_until<H: Host>(broker: &Broker<H>, ip: IpAddr) -> Option<MonoMs> {
+    let now = broker.host.mono();
+    let bucket = broker.quotas.of_ip(&broker.image.load(), ip, now)?;
+    let owed_ms = bucket.spend(1.0, now);
+    (owed_ms > 0).then(|| {
+        bucket.spend(-1.0, now);
+        now.plus_ms(owed_ms.min(broker.quotas.window_ms).into())
+    })
 }
 
 /// What `listener.name.NAME.key` says, which counts beside the plain key.

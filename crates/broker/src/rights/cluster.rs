@@ -6,13 +6,14 @@ use klamm_cluster::acl::ResourceType;
 use klamm_cluster::image::ConfigResourceType;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::{
-    add_raft_voter, allocate_producer_ids, alter_configs, alter_partition, alter_partition_reassignments,
-    alter_replica_log_dirs, alter_user_scram_credentials, assign_replicas_to_dirs, begin_quorum_epoch,
-    broker_heartbeat, broker_registration, controller_registration, create_acls, create_delegation_token,
-    delete_acls, describe_acls, describe_client_quotas, describe_cluster, describe_configs,
-    describe_delegation_token, describe_log_dirs, describe_quorum, describe_user_scram_credentials,
-    elect_leaders, end_quorum_epoch, expire_delegation_token, fetch, fetch_snapshot,
-    incremental_alter_configs, list_config_resources, list_partition_reassignments, remove_raft_voter,
+    add_raft_voter, allocate_producer_ids, alter_client_quotas, alter_configs, alter_partition,
+    alter_partition_reassignments, alter_replica_log_dirs, alter_user_scram_credentials,
+    assign_replicas_to_dirs, begin_quorum_epoch, broker_heartbeat, broker_registration,
+    controller_registration, create_acls, create_delegation_token, delete_acls, describe_acls,
+    describe_client_quotas, describe_cluster, describe_configs, describe_delegation_token, describe_log_dirs,
+    describe_quorum, describe_user_scram_credentials, elect_leaders, end_quorum_epoch,
+    expire_delegation_token, fetch, fetch_snapshot, get_telemetry_subscriptions, incremental_alter_configs,
+    list_config_resources, list_partition_reassignments, push_telemetry, remove_raft_voter,
     renew_delegation_token, sasl_authenticate, sasl_handshake, unregister_broker, update_features,
     update_raft_voter, vote,
 };
@@ -39,8 +40,10 @@ whole! {
         describe_log_dirs::DescribeLogDirsRequest;
     |access, _| access.cluster(DescribeConfigs) =>
         list_config_resources::ListConfigResourcesRequest;
-    // Their handlers refuse everybody.
+    // Open to all. Who may do what with a token follows from the token, which its handlers look at.
     |_access, _| Ok::<_, ErrorCode>(()) =>
+        get_telemetry_subscriptions::GetTelemetrySubscriptionsRequest,
+        push_telemetry::PushTelemetryRequest,
         sasl_handshake::SaslHandshakeRequest,
         sasl_authenticate::SaslAuthenticateRequest,
         create_delegation_token::CreateDelegationTokenRequest,
@@ -188,6 +191,24 @@ impl Guarded for elect_leaders::ElectLeadersRequest {
         // Version 0 has no code of the whole.
         let error_code = if access.version == 0 { 0 } else { error_code };
         Err(Self::Response { error_code, replica_election_results: results.collect(), ..Default::default() })
+    }
+}
+
+impl Guarded for alter_client_quotas::AlterClientQuotasRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let Err(error_code) = access.cluster(AlterConfigs).map_err(ErrorCode::code) else { return Ok(None) };
+        let entries = self.entries.drain(..).map(|entry| {
+            let entity = entry.entity.into_iter().map(|it| alter_client_quotas::ResponseEntityData {
+                entity_type: it.entity_type,
+                entity_name: it.entity_name,
+            });
+            alter_client_quotas::ResponseEntryData {
+                error_code,
+                error_message: message(error_code),
+                entity: entity.collect(),
+            }
+        });
+        Err(Self::Response { entries: entries.collect(), ..Default::default() })
     }
 }
 

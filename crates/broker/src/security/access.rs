@@ -1,6 +1,7 @@
 //! The rights of one request: who asks, under the ACLs of one image.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use klamm_cluster::acl::{CLUSTER_NAME, Operation, ResourceType};
@@ -23,28 +24,42 @@ pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
 }
 
 /// An authorizer that follows the images which it is shown.
-pub(crate) struct Authorizing(ArcSwap<Authorizer>);
+pub(crate) struct Authorizing(ArcSwap<InForce>);
+
+struct InForce {
+    authorizer: Authorizer,
+    denial_count: Arc<AtomicU64>,
+}
 
 impl Authorizing {
     /// `None` where everybody may do everything.
     pub(crate) fn of(config: &BrokerConfig) -> Option<Self> {
-        authorizer_of(config).map(|authorizer| Self(ArcSwap::from_pointee(authorizer)))
+        authorizer_of(config).map(|authorizer| {
+            Self(ArcSwap::from_pointee(InForce { authorizer, denial_count: Arc::default() }))
+        })
+    }
+
+    pub(crate) fn denial_count(&self) -> u64 {
+        self.0.load().denial_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn access(&self, asker: Arc<Asker>, image: Arc<MetadataImage>, frame: &Frame) -> Access {
-        let mut authorizer = self.0.load_full();
-        if !authorizer.follows(image.acls()) {
-            authorizer = Arc::new(authorizer.following(image.acls()));
-            self.0.store(authorizer.clone());
+        let mut in_force = self.0.load_full();
+        if !in_force.authorizer.follows(image.acls()) {
+            in_force = Arc::new(InForce {
+                authorizer: in_force.authorizer.following(image.acls()),
+                denial_count: in_force.denial_count.clone(),
+            });
+            self.0.store(in_force.clone());
         }
-        Access { authorizer, asker, image, api: frame.api, version: frame.header.api_version }
+        Access { in_force, asker, image, api: frame.api, version: frame.header.api_version }
     }
 }
 
 /// See the module.
 #[derive(Clone)]
 pub(crate) struct Access {
-    authorizer: Arc<Authorizer>,
+    in_force: Arc<InForce>,
     asker: Arc<Asker>,
     pub(crate) image: Arc<MetadataImage>,
     api: ApiKey,
@@ -55,7 +70,7 @@ pub(crate) struct Access {
 impl Access {
     /// For what is left out or has another way: nothing is logged.
     pub(crate) fn allows(&self, operation: Operation, kind: ResourceType, name: &str) -> bool {
-        self.authorizer.check(&self.asker, operation, kind, name).is_ok()
+        self.in_force.authorizer.check(&self.asker, operation, kind, name).is_ok()
     }
 
     pub(crate) fn allows_on_cluster(&self, operation: Operation) -> bool {
@@ -69,8 +84,10 @@ impl Access {
 
     /// The same for later, without this image.
     pub(crate) fn sight(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
-        let (authorizer, asker) = (self.authorizer.clone(), self.asker.clone());
-        move |topic| authorizer.check(&asker, Operation::Describe, ResourceType::Topic, topic).is_ok()
+        let (in_force, asker) = (self.in_force.clone(), self.asker.clone());
+        move |topic| {
+            in_force.authorizer.check(&asker, Operation::Describe, ResourceType::Topic, topic).is_ok()
+        }
     }
 
     /// For what was asked for: a denial is logged (A8), and is Kafka's error for such a resource.
@@ -80,7 +97,8 @@ impl Access {
         kind: ResourceType,
         name: &str,
     ) -> Result<(), ErrorCode> {
-        self.authorizer.check(&self.asker, operation, kind, name).map_err(|rule| {
+        self.in_force.authorizer.check(&self.asker, operation, kind, name).map_err(|rule| {
+            self.in_force.denial_count.fetch_add(1, Ordering::Relaxed);
             let (principal, host, api) = (&self.asker.principal, self.asker.host(), self.api.name());
             tracing::info!(target: "klamm::audit", principal, host, ?operation, resource = ?kind, name, api, ?rule, "denied");
             match kind {
@@ -133,7 +151,7 @@ impl Access {
 
     /// What an idempotent producer needs (A6).
     pub(crate) fn idempotent_write(&self) -> Result<(), ErrorCode> {
-        if self.authorizer.may_write_some_topic(&self.asker) {
+        if self.in_force.authorizer.may_write_some_topic(&self.asker) {
             Ok(())
         } else {
             self.cluster(Operation::IdempotentWrite)
@@ -141,7 +159,7 @@ impl Access {
     }
 
     pub(crate) fn is_super_user(&self) -> bool {
-        self.authorizer.is_super_user(&self.asker.principal)
+        self.in_force.authorizer.is_super_user(&self.asker.principal)
     }
 
     /// Leaves of a resource's authorized operations (KIP-430) those that are; a field that was not asked for stays.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use klamm_cluster::config::{ConfigLayers, broker_definitions, split_list};
 use klamm_log::disk::Disk;
+use klamm_security::sasl::Mechanism;
 
 /// A system's whole bundle of authorities has a twentieth.
 const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -68,6 +69,12 @@ impl Keys {
             .or_else(default)
             .map(str::trim)
             .filter(|text| !text.is_empty())
+    }
+
+    /// The key that counts for one mechanism: with its name in front, if the listener has that.
+    pub(super) fn of_mechanism(&self, mechanism: Mechanism, key: &str) -> String {
+        let own = format!("{}.{key}", mechanism.name().to_lowercase());
+        if self.own(&own).is_some() { own } else { key.to_owned() }
     }
 
     pub(super) fn is(&self, key: &str, value: &str) -> bool {

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_cluster::config::broker_definitions;
+use klamm_cluster::config::broker_definition;
 use klamm_cluster::image::ScramCredential;
 use klamm_protocol::time::WallMs;
 use klamm_security::acl::Asker;
-use klamm_security::jaas::{self, Module, PLAIN_MODULE, SCRAM_MODULE};
+use klamm_security::jaas::{self, Module, OAUTHBEARER_MODULE, PLAIN_MODULE, SCRAM_MODULE};
 use klamm_security::mapping::MappingRules;
 use klamm_security::rustls::{ClientConfig, ServerConfig};
 use klamm_security::sasl::{Login, Mechanism};
@@ -23,10 +23,13 @@ const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";
 const KEY_STORE: &str = "ssl.keystore.location";
 const TRUST_STORE: &str = "ssl.truststore.location";
-const SERVED: &str = "served are PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512";
-/// What changes a login, and is not there.
-const UNSERVED_OF_SASL: [&str; 5] = [
-    "connections.max.reauth.ms",
+const SERVED: &str = "served are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
+/// Kafka's own classes that do what Klamm does without them.
+const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
+const OAUTH_CLASSES: [&str; 3] =
+    ["OAuthBearerValidatorCallbackHandler", "OAuthBearerLoginCallbackHandler", "BrokerJwtValidator"];
+/// What would change a login.
+const CLASSES_OF_SASL: [&str; 4] = [
     "sasl.client.callback.handler.class",
     "sasl.login.callback.handler.class",
     "sasl.login.class",
@@ -58,6 +61,8 @@ pub(crate) struct ListenerSecurity {
     /// None where nobody logs in.
     pub(crate) mechanisms: Vec<Mechanism>,
     pub(super) plain_users: BTreeMap<String, String>,
+    /// `connections.max.reauth.ms` by the name of each mechanism that has one.
+    pub(super) session_ms_max: BTreeMap<&'static str, u64>,
     /// As whom this node logs in to others.
     pub(crate) login: Option<Login>,
     /// What a server would keep of that, for SCRAM.
@@ -70,7 +75,7 @@ impl ListenerSecurity {
     pub(super) fn new(keys: &Keys, uses: Uses, now: WallMs, random: u128) -> Result<Self, SecurityError> {
         let mut this = Self::default();
         if uses.protocol != SecurityProtocol::Plaintext || keys.get("authorizer.class.name").is_some() {
-            refuse_unless_default(keys, "", "principal.builder.class")?;
+            refuse_unless_default(keys, "principal.builder.class")?;
         }
         if uses.protocol.has_tls() {
             this.add_tls(keys, uses, now)?;
@@ -109,7 +114,7 @@ impl ListenerSecurity {
     }
 
     fn add_tls(&mut self, keys: &Keys, uses: Uses, now: WallMs) -> Result<(), SecurityError> {
-        refuse_unless_default(keys, "", "ssl.engine.factory.class")?;
+        refuse_unless_default(keys, "ssl.engine.factory.class")?;
         let ciphers = Ciphers::new(&keys.list("ssl.enabled.protocols"), &keys.list("ssl.cipher.suites"));
         let ciphers = ciphers.map_err(|(key, problem)| keys.error(key, problem))?;
         let key_password = keys.get("ssl.key.password").or(keys.get("ssl.keystore.password")).or(Some(""));
@@ -171,12 +176,20 @@ impl ListenerSecurity {
                     self.plain_users = plain_users(keys, options, is_loopback || uses.protocol.has_tls())?;
                 }
                 self.mechanisms.push(mechanism);
+                let session_ms = keys
+                    .get(&keys.of_mechanism(mechanism, "connections.max.reauth.ms"))
+                    .and_then(|text| text.parse().ok());
+                self.session_ms_max
+                    .extend(session_ms.filter(|ms| *ms > 0).map(|ms: u64| (mechanism.name(), ms)));
             }
             self.frame_bytes_max =
                 keys.get("sasl.server.max.receive.size").and_then(|text| text.parse().ok()).unwrap_or(0);
         }
         if let Some(key) = uses.connects {
             let mechanism = named(key, keys.get(key).unwrap_or_default())?;
+            if mechanism == Mechanism::OAuthBearer {
+                return Err(keys.error(key, "nodes fetch no tokens; have them log in by SCRAM or PLAIN, beside OAUTHBEARER for clients"));
+            }
             let mut options = options(keys, mechanism)?;
             let (user, password) =
                 options.remove("username").zip(options.remove("password")).ok_or_else(|| {
@@ -254,9 +267,13 @@ fn plain_users(
 }
 
 /// Of the JAAS text for a mechanism: the listener's, else the file's.
-fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>, SecurityError> {
+pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>, SecurityError> {
     let prefix = format!("{}.", mechanism.name().to_lowercase());
-    UNSERVED_OF_SASL.iter().try_for_each(|key| refuse_unless_default(keys, &prefix, key))?;
+    let validator = (mechanism == Mechanism::OAuthBearer).then_some("sasl.oauthbearer.jwt.validator.class");
+    CLASSES_OF_SASL
+        .into_iter()
+        .chain(validator)
+        .try_for_each(|key| refuse_unless_default(keys, &keys.of_mechanism(mechanism, key)))?;
     let modules: Vec<Module> = match (keys.own(&format!("{prefix}{JAAS}")), &keys.jaas_file) {
         (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(keys, mechanism, error))?,
         (None, Some(path)) => {
@@ -268,19 +285,22 @@ fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>
         }
         (None, None) => Vec::new(),
     };
-    if let Some(other) =
-        modules.iter().find(|module| ![PLAIN_MODULE, SCRAM_MODULE].contains(&module.class.as_str()))
+    let class = match mechanism {
+        Mechanism::Plain => PLAIN_MODULE,
+        Mechanism::Scram(_) => SCRAM_MODULE,
+        Mechanism::OAuthBearer => OAUTHBEARER_MODULE,
+    };
+    if let Some(other) = modules
+        .iter()
+        .find(|module| ![PLAIN_MODULE, SCRAM_MODULE, OAUTHBEARER_MODULE].contains(&module.class.as_str()))
     {
         return Err(jaas_error(
             keys,
             mechanism,
-            format!(
-                "{} is a class that Klamm does not have; write {PLAIN_MODULE} or {SCRAM_MODULE}",
-                other.class
-            ),
+            format!("{} is a class that Klamm does not have; write {class}", other.class),
         ));
     }
-    let class = if mechanism == Mechanism::Plain { PLAIN_MODULE } else { SCRAM_MODULE };
+
     Ok(modules
         .into_iter()
         .find(|module| module.class == class)
@@ -295,13 +315,19 @@ fn jaas_error(keys: &Keys, mechanism: Mechanism, problem: impl ToString) -> Secu
     }
 }
 
-/// `prefix` is that of a mechanism, or none.
-fn refuse_unless_default(keys: &Keys, prefix: &str, key: &str) -> Result<(), SecurityError> {
-    let of_mechanism = format!("{prefix}{key}");
-    let given = if keys.own(&of_mechanism).is_some() { &of_mechanism } else { key };
-    match keys.get(given).filter(|value| Some(*value) != broker_definitions().get(key).and_then(|it| it.default)) {
+/// `key` may begin with a mechanism.
+fn refuse_unless_default(keys: &Keys, key: &str) -> Result<(), SecurityError> {
+    let default = broker_definition(&keys.prefixed(key)).and_then(|it| it.default);
+    let is_built_in = |class: &str| {
+        class
+            .strip_prefix(OAUTH_PACKAGE)
+            .is_some_and(|name| OAUTH_CLASSES.contains(&name.trim_start_matches("secured.")))
+    };
+    match keys.get(key).filter(|class| Some(*class) != default && !is_built_in(class)) {
         None => Ok(()),
-        Some(class) if key.ends_with(".class") => Err(keys.error(given, format!("{class} is a class that Klamm does not have; remove it if the default will do"))),
-        Some(_) => Err(keys.error(given, "is not served yet: a login lasts as long as its connection and its user; remove it if that will do")),
+        Some(class) => Err(keys.error(
+            key,
+            format!("{class} is a class that Klamm does not have; remove it if the default will do"),
+        )),
     }
 }

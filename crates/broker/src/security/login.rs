@@ -12,21 +12,24 @@ use klamm_cluster::image::MetadataImage;
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use klamm_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use klamm_security::acl::Asker;
 use klamm_security::certificate::Certificate;
 use klamm_security::rustls::ServerConnection;
-use klamm_security::sasl::{Mechanism, Server, Step, Users};
+use klamm_security::sasl::Mechanism;
 
 use super::channel::Channel;
+use super::lease::Lease;
 use super::listener::ListenerSecurity;
 use super::node::{Secured, Security};
 use crate::config::SecurityProtocol;
 use crate::framing::send_all;
 use crate::limits::memory::MemoryClaim;
-use crate::request::{CloseReason, Frame, Handled, Response};
+use crate::request::{CloseReason, Frame, Handled};
 
+/// In the place of a mechanism.
+const CERTIFICATE: &str = "certificate";
 const LOGIN_MS_MAX: u64 = 10_000;
 /// What each connection may send whatever others have: enough for a hello, a chain of certificates and any login.
 const GRANTED_BYTES: usize = 12 << 10;
@@ -36,40 +39,25 @@ const PIECE_BYTES: usize = 2 << 10;
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) asker: Arc<Asker>,
-    /// By which it has logged in.
-    user: Option<User>,
 }
 
-#[derive(Clone)]
-enum User {
-    Plain(Arc<Secured>, String),
-    Scram((i8, Arc<str>)),
-}
+/// A connection, who is at its other end, and its login if that is by SASL.
+type Entered<T> = (Channel<T>, Session, Option<Box<Lease>>);
 
 impl Session {
     pub(crate) fn within(principal: &str) -> Self {
-        Self { asker: Arc::new(Asker::new(principal.to_owned(), [127, 0, 0, 1].into())), user: None }
+        Self { asker: Arc::new(Asker::new(principal.to_owned(), [127, 0, 0, 1].into())) }
     }
 
     pub(crate) fn anonymous(ip: IpAddr) -> Self {
-        Self { asker: Arc::new(Asker::new(Asker::ANONYMOUS.to_owned(), ip)), user: None }
-    }
-
-    /// A user who is deleted is let go at the next request; Kafka serves such a connection on.
-    pub(crate) fn check(&self, has_user: impl FnOnce(&(i8, Arc<str>)) -> bool) -> Result<(), CloseReason> {
-        let is_there = match &self.user {
-            None => true,
-            Some(User::Plain(listener, name)) => listener.in_force.load().plain_users.contains_key(name),
-            Some(User::Scram(key)) => has_user(key),
-        };
-        if is_there { Ok(()) } else { Err(CloseReason::Refused("its user is deleted".to_owned())) }
+        Self { asker: Arc::new(Asker::new(Asker::ANONYMOUS.to_owned(), ip)) }
     }
 }
 
 /// A listener, as one who connects meets it.
 pub(crate) struct Entrance<'a, H> {
     pub(crate) host: &'a H,
-    pub(crate) security: &'a Security,
+    pub(crate) security: &'a Arc<Security>,
     pub(crate) listener: &'a str,
     pub(crate) peer: IpAddr,
     /// The connection does not leave this process, and goes without TLS.
@@ -81,13 +69,10 @@ pub(crate) struct Entrance<'a, H> {
 
 impl<H: Host> Entrance<'_, H> {
     /// The connection, and who is at its other end.
-    pub(crate) async fn enter(
-        &self,
-        socket: H::Transport,
-    ) -> Result<(Channel<H::Transport>, Session), CloseReason> {
+    pub(crate) async fn enter(&self, socket: H::Transport) -> Result<Entered<H::Transport>, CloseReason> {
         let listener = &self.security.listeners[self.listener];
         if listener.uses.protocol == SecurityProtocol::Plaintext {
-            return Ok((Channel::plain(socket), Session::anonymous(self.peer)));
+            return Ok((Channel::plain(socket), Session::anonymous(self.peer), None));
         }
         tokio::select! { biased;
             // On the heap: a connection that serves has no use for this room.
@@ -112,7 +97,7 @@ impl<H: Host> Entrance<'_, H> {
         &self,
         listener: &Arc<Secured>,
         socket: H::Transport,
-    ) -> Result<(Channel<H::Transport>, Session), CloseReason> {
+    ) -> Result<Entered<H::Transport>, CloseReason> {
         let settings = listener.in_force.load_full();
         let mut allowance =
             Allowance { claim: MemoryClaim::new(self.security.strangers_memory.clone()), bytes: 0 };
@@ -128,29 +113,28 @@ impl<H: Host> Entrance<'_, H> {
                     .await?
                 }
             };
-        let session = |name: &str, user| Session {
-            asker: Arc::new(Asker::new(format!("User:{name}"), self.peer)),
-            user,
-        };
+        let session = |asker| Session { asker: Arc::new(asker) };
         if listener.uses.protocol.has_sasl() {
             let mut stranger = Stranger { channel, allowance, frame_bytes_max: settings.frame_bytes_max };
-            let (mechanism, name) = self.log_in(&settings, &mut stranger).await?;
-            let user = match mechanism {
-                Mechanism::Plain => User::Plain(listener.clone(), name.clone()),
-                Mechanism::Scram(hash) => User::Scram((hash as i8, name.as_str().into())),
-            };
-            return Ok((stranger.channel, session(&name, Some(user))));
+            let (asker, lease) = self.log_in(listener, &settings, &mut stranger).await?;
+            return Ok((stranger.channel, session(asker), Some(Box::new(lease))));
         }
         let Some((der, rules)) = channel.certificate().zip(settings.rules.as_ref()) else {
-            return Ok((channel, Session::anonymous(self.peer)));
+            return Ok((channel, Session::anonymous(self.peer), None));
         };
         let subject = Certificate::parse(der).map(|certificate| certificate.subject);
         match subject.as_ref().and_then(|subject| rules.name_of(subject)) {
-            Some(name) => Ok((channel, session(&name, None))),
-            None => Err(CloseReason::Refused(format!(
-                "none of ssl.principal.mapping.rules matches {:?}",
-                subject.unwrap_or_default()
-            ))),
+            Some(name) => {
+                let asker = Asker::new(format!("User:{name}"), self.peer);
+                listener.note_login(CERTIFICATE, self.peer, "ok", Ok(&asker.principal));
+                Ok((channel, session(asker), None))
+            }
+            None => {
+                let why =
+                    format!("none of ssl.principal.mapping.rules matches {:?}", subject.unwrap_or_default());
+                listener.note_login(CERTIFICATE, self.peer, "failed", Err(&why));
+                Err(CloseReason::Refused(why))
+            }
         }
     }
 
@@ -184,11 +168,12 @@ impl<H: Host> Entrance<'_, H> {
 
     async fn log_in(
         &self,
+        listener: &Arc<Secured>,
         settings: &ListenerSecurity,
         stranger: &mut Stranger<H::Transport>,
-    ) -> Result<(Mechanism, String), CloseReason> {
+    ) -> Result<(Asker, Lease), CloseReason> {
         let (mechanism, has_requests) = self.agree(settings, stranger).await?;
-        let mut server = Server::new(mechanism);
+        let mut lease = Lease::begin(self.security.clone(), listener.clone(), self.peer, mechanism);
         loop {
             let (meta, token) = if has_requests {
                 let mut frame = stranger.request(&[ApiKey::SaslAuthenticate]).await?;
@@ -196,42 +181,19 @@ impl<H: Host> Entrance<'_, H> {
             } else {
                 (None, stranger.frame().await?)
             };
-            let image = (self.image)();
-            let own = settings.login.as_ref().filter(|login| image.is_none() && login.mechanism == mechanism);
-            let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
-            let users = Users { plain: &settings.plain_users, image: &image.unwrap_or_default(), extra };
-            let (user, token) = match server.step(&token, users, self.host.random()) {
-                Step::More(token) => (None, token),
-                Step::Done(user, token) => (Some(user), token),
-                Step::Failed => {
-                    self.security.failed_logins.inc();
-                    self.host.sleep_until(self.host.mono().plus_ms(self.security.failure_delay_ms)).await;
-                    let (error_code, error_message) =
-                        (ErrorCode::SaslAuthenticationFailed.code(), Some(mechanism.failure().into()));
-                    if let Some(meta) = meta {
-                        stranger
-                            .answer(meta.reply(&SaslAuthenticateResponse {
-                                error_code,
-                                error_message,
-                                ..Default::default()
-                            }))
-                            .await?;
-                    }
-                    return Err(CloseReason::Refused(format!(
-                        "wrong user or password for {}",
-                        mechanism.name()
-                    )));
+            let answer = lease.step(self.host, &token, (self.image)()).await;
+            match meta {
+                Some(meta) => stranger.answer(meta.reply(&answer)).await?,
+                None if answer.error_code == 0 => {
+                    let length = (answer.auth_bytes.len() as u32).to_be_bytes();
+                    stranger
+                        .send(vec![OutPart::Bytes([&length, &answer.auth_bytes[..]].concat().into())])
+                        .await?;
                 }
-            };
-            let answer = match meta {
-                Some(meta) => {
-                    meta.reply(&SaslAuthenticateResponse { auth_bytes: token.into(), ..Default::default() })
-                }
-                None => Handled::Reply(Response::framed(token.into())),
-            };
-            stranger.answer(answer).await?;
-            if let Some(user) = user {
-                return Ok((mechanism, user));
+                None => {}
+            }
+            if let Some(asker) = lease.asker()? {
+                return Ok((asker, lease));
             }
         }
     }
@@ -299,8 +261,12 @@ impl<T: Transport> Stranger<T> {
     }
 
     async fn answer(&mut self, handled: Handled) -> Result<(), CloseReason> {
+        self.send(handled.finish().await?.parts).await
+    }
+
+    async fn send(&mut self, parts: Vec<OutPart>) -> Result<(), CloseReason> {
         let mut output = OutQueue::default();
-        handled.finish().await?.parts.into_iter().for_each(|part: OutPart| output.push(part));
+        parts.into_iter().for_each(|part: OutPart| output.push(part));
         Ok(send_all(&mut self.channel, output).await?)
     }
 }

@@ -3,7 +3,9 @@
 
 mod access;
 mod channel;
+mod issuer;
 mod keys;
+mod lease;
 mod listener;
 mod login;
 mod node;
@@ -12,6 +14,7 @@ mod reloading;
 pub(crate) use access::{Access, Authorizing};
 pub(crate) use channel::Channel;
 pub use keys::SecurityError;
+pub(crate) use lease::Lease;
 pub(crate) use login::{Entrance, Session};
 pub use node::check_security;
 pub(crate) use node::{Caller, Security};

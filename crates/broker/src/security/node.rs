@@ -9,14 +9,18 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use klamm_cluster::config::ConfigLayers;
 use klamm_host::{Host, Pool};
-use klamm_protocol::time::MonoMs;
+use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_security::delegation::TokenKey;
+use klamm_security::sasl::Mechanism;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 
 use super::access::authorizer_of;
+use super::issuer::Issuer;
 use super::keys::{Keys, SecurityError};
 use super::listener::{ListenerSecurity, Uses};
 use crate::config::{BrokerConfig, Listener, SecurityProtocol};
+use crate::exposition::Exposition;
 use crate::limits::memory::MemoryBudget;
 
 /// What all together may take who have not logged in (P3).
@@ -42,15 +46,39 @@ pub(crate) struct Security {
     pub(super) reload_asked: Notify,
     pub(crate) failed_logins: Counter,
     pub(crate) failed_reloads: Counter,
+    /// `None` where there are no delegation tokens.
+    pub(crate) token_key: Option<Arc<TokenKey>>,
+    /// How often expired ones are removed then.
+    pub(crate) token_sweep_ms: Option<u64>,
 }
 
 /// One of them.
 pub(super) struct Secured {
+    pub(super) name: String,
     pub(super) uses: Uses,
+    /// Where OAUTHBEARER is enabled.
+    pub(super) issuer: Option<Arc<Issuer>>,
+    /// By mechanism and outcome.
+    logins: Mutex<BTreeMap<[&'static str; 2], u64>>,
     pub(super) in_force: ArcSwap<ListenerSecurity>,
     /// What was tried last, and how often it has failed.
     pub(super) tried: Mutex<(Keys, u32)>,
     quiet_until_ms: AtomicU64,
+}
+
+impl Secured {
+    /// Counts a login, and tells who it was or why it failed.
+    pub(super) fn note_login(
+        &self,
+        mechanism: &'static str,
+        host: IpAddr,
+        outcome: &'static str,
+        who: Result<&str, &str>,
+    ) {
+        *self.logins.lock().expect("nothing panics in here").entry([mechanism, outcome]).or_default() += 1;
+        let (listener, host) = (&self.name, host.to_canonical().to_string());
+        tracing::info!(target: "klamm::audit", principal = who.ok(), host, listener, mechanism, outcome, why = who.err(), "login");
+    }
 }
 
 /// As whom, and how, this node connects to a listener of others.
@@ -85,7 +113,35 @@ impl Security {
             host.offload(Pool::Flush, move || Self::read(&own, &config)).await?
         };
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        for listener in security.listeners.values() {
+            if let Some(issuer) = &listener.issuer {
+                issuer.start(host, security.failed_reloads.clone()).await?;
+            }
+        }
         Ok(Arc::new(security))
+    }
+
+    pub(crate) fn render(&self, out: &mut Exposition, now: WallMs) {
+        out.family(
+            "logins",
+            "counter",
+            "Logins by SASL or certificate: ok, again on the same connection, or failed",
+        );
+        for (name, listener) in &self.listeners {
+            for ([mechanism, outcome], count) in &*listener.logins.lock().expect("nothing panics in here") {
+                out.sample(
+                    "_total",
+                    &[("listener", name), ("mechanism", mechanism), ("outcome", outcome)],
+                    count,
+                );
+            }
+        }
+        out.family("certificate_remaining_seconds", "gauge", "Until a listener's certificate ends");
+        for (name, listener) in &self.listeners {
+            if let Some(identity) = &listener.in_force.load().identity {
+                out.sample("", &[("listener", name)], (identity.certificate.end().0 - now.0) / 1_000);
+            }
+        }
     }
 
     /// For the listener of other nodes that has this name.
@@ -113,7 +169,13 @@ impl Security {
     }
 
     fn read<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Self, Vec<String>), SecurityError> {
+        let secret =
+            config.layers.text("delegation.token.secret.key").map(str::trim).filter(|text| !text.is_empty());
         let mut this = Self {
+            token_key: secret.map(|secret| Arc::new(TokenKey::new(secret))),
+            token_sweep_ms: secret
+                .and(config.layers.integer("delegation.token.expiry.check.interval.ms"))
+                .map(i64::unsigned_abs),
             listeners: BTreeMap::new(),
             jaas_file: config.jaas_file.clone(),
             strangers_memory: MemoryBudget::new(STRANGERS_BYTES_MAX),
@@ -148,10 +210,20 @@ impl Security {
                     ),
                 ));
             }
+            let issuer = || Issuer::new(&keys, config.key_fetcher, &*host.disk()).map(Arc::new);
+            let issuer = security.mechanisms.contains(&Mechanism::OAuthBearer).then(issuer).transpose()?;
             let (in_force, tried) = (ArcSwap::from_pointee(security), Mutex::new((keys, 0)));
             this.listeners.insert(
                 name.clone(),
-                Arc::new(Secured { uses, in_force, tried, quiet_until_ms: AtomicU64::new(0) }),
+                Arc::new(Secured {
+                    name: name.clone(),
+                    uses,
+                    issuer,
+                    logins: Mutex::default(),
+                    in_force,
+                    tried,
+                    quiet_until_ms: AtomicU64::new(0),
+                }),
             );
         }
         Ok((this, warnings))

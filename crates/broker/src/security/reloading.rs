@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use klamm_cluster::config::ConfigLayers;
 use klamm_host::{Host, Pool};
+use klamm_security::sasl::Mechanism;
 
 use super::keys::{Keys, SecurityError};
 use super::listener::ListenerSecurity;
@@ -95,5 +96,11 @@ impl Security {
 fn successor<H: Host>(host: &H, secured: &Secured, keys: &Keys) -> Result<ListenerSecurity, SecurityError> {
     let next = ListenerSecurity::new(keys, secured.uses, host.wall(), host.random())?;
     secured.in_force.load().check_successor(&next, keys)?;
+    if secured.issuer.is_none() && next.mechanisms.contains(&Mechanism::OAuthBearer) {
+        return Err(keys.error(
+            "sasl.enabled.mechanisms",
+            "OAUTHBEARER is enabled at a start only; name it in server.properties",
+        ));
+    }
     Ok(next)
 }

@@ -1,12 +1,17 @@
 //! The half of a login that knows the users.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{SHA256, digest};
 use klamm_cluster::image::{MetadataImage, ScramCredential};
+use klamm_protocol::time::WallMs;
 
 use super::Mechanism;
+use crate::delegation::TokenKey;
+use crate::jwt::{Expected, KeySet, Rejection};
+use crate::scram::Hash;
 use crate::scram::server::{Challenge, Decoys};
 
 /// Who may log in.
@@ -31,17 +36,43 @@ pub enum Step {
     Failed,
 }
 
+/// Which tokens count beside the users; by default none.
+#[derive(Clone, Default)]
+pub struct Tokens {
+    /// Of OAUTHBEARER.
+    pub signed: Option<(Arc<KeySet>, Arc<Expected>)>,
+    /// Of delegation tokens.
+    pub delegated: Option<Arc<TokenKey>>,
+    /// By which their ends are judged.
+    pub now: WallMs,
+}
+
 /// The server's half.
 pub struct Server {
     mechanism: Mechanism,
     challenge: Option<Challenge>,
+    /// What the next step goes by.
+    pub tokens: Tokens,
+    /// When the token ends by which somebody has logged in.
+    pub end: Option<WallMs>,
+    /// Its id, if it is a delegation token.
+    pub token_id: Option<Arc<str>>,
+    /// What was wrong with a signed one.
+    pub rejection: Option<Rejection>,
 }
 
 impl Server {
     /// Waits for a first token.
     #[must_use]
     pub fn new(mechanism: Mechanism) -> Self {
-        Self { mechanism, challenge: None }
+        Self {
+            mechanism,
+            challenge: None,
+            tokens: Tokens::default(),
+            end: None,
+            token_id: None,
+            rejection: None,
+        }
     }
 
     /// Takes the client's next token. `random` must be unpredictable.
@@ -50,24 +81,57 @@ impl Server {
             (Mechanism::Plain, _) => {
                 plain_user(token, users.plain).map(|user| Step::Done(user, String::new()))
             }
-            (_, Some(challenge)) => challenge.verify(token).map(|last| Step::Done(challenge.user, last)),
-            (Mechanism::Scram(hash), None) => {
-                let all = users.image.scram();
-                let find = |user: &str| match users.extra {
-                    Some((name, credential)) if name == user => Some(credential.clone()),
-                    _ => all
-                        .get(&(hash as i8, user.into()))
-                        .map(|credential| ScramCredential::clone(credential)),
-                };
-                Challenge::new(hash, token, random, find, Decoys::of(hash, users.image)).map(
-                    |(challenge, answer)| {
-                        self.challenge = Some(challenge);
-                        Step::More(answer)
-                    },
-                )
-            }
+            (Mechanism::OAuthBearer, _) => self.bearer(token),
+            (Mechanism::Scram(hash), None) => self.challenge(hash, token, users, random),
+            (Mechanism::Scram(_), Some(challenge)) => self.verify(challenge, token, users.image),
         };
         step.unwrap_or(Step::Failed)
+    }
+
+    fn challenge(&mut self, hash: Hash, first: &[u8], users: Users<'_>, random: u128) -> Option<Step> {
+        let find = |user: &str, token_salt: Option<&[u8]>| match (token_salt, users.extra) {
+            (Some(salt), _) => {
+                let (id, _) = users.image.tokens().get_key_value(user)?;
+                Some(self.tokens.delegated.as_ref()?.credential(hash, id, salt))
+            }
+            (_, Some((name, credential))) if name == user => Some(credential.clone()),
+            _ => users.image.scram().get(&(hash as i8, user.into())).map(|it| ScramCredential::clone(it)),
+        };
+        let (challenge, answer) = Challenge::new(hash, first, random, find, Decoys::of(hash, users.image))?;
+        self.challenge = Some(challenge);
+        Some(Step::More(answer))
+    }
+
+    fn verify(&mut self, challenge: Challenge, proof: &[u8], image: &MetadataImage) -> Option<Step> {
+        let last = challenge.verify(proof)?;
+        if !challenge.is_token {
+            return Some(Step::Done(challenge.user, last));
+        }
+        let token = image.tokens().get(&*challenge.user).filter(|it| !it.has_expired(self.tokens.now))?;
+        (self.end, self.token_id) =
+            (Some(WallMs(token.expiration_timestamp_ms)), Some(challenge.user.into()));
+        Some(Step::Done(token.owner.strip_prefix("User:")?.to_owned(), last))
+    }
+
+    /// A bad token is told without an error first, and fails in the next round: clients hang otherwise (S9).
+    fn bearer(&mut self, message: &[u8]) -> Option<Step> {
+        let (keys, expected) = self.tokens.signed.as_ref().filter(|_| self.rejection.is_none())?;
+        let (acting_as, pairs) =
+            std::str::from_utf8(message).ok()?.strip_prefix("n,")?.split_once(",\x01")?;
+        let (scheme, token) =
+            pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(())?;
+        match expected.check(keys, token.trim(), self.tokens.now) {
+            Ok((user, end)) => {
+                self.end = Some(end);
+                let is_itself = acting_as.is_empty() || acting_as.strip_prefix("a=") == Some(&user);
+                is_itself.then(|| Step::Done(user, String::new()))
+            }
+            Err(rejection) => {
+                self.rejection = Some(rejection);
+                Some(Step::More(self.mechanism.failure()))
+            }
+        }
     }
 }
 
@@ -88,7 +152,6 @@ mod tests {
     use klamm_protocol::messages::metadata_records::RegisterBrokerRecord;
 
     use super::*;
-    use crate::scram::Hash;
 
     #[test]
     fn s4_a_strangers_salt_outlives_a_restart_and_says_nothing_of_any_password() {

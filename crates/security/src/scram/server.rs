@@ -84,6 +84,8 @@ impl Decoys {
 pub(crate) struct Challenge {
     hash: Hash,
     pub(crate) user: String,
+    /// The user is the id of a delegation token.
+    pub(crate) is_token: bool,
     credential: ScramCredential,
     /// How the final message must begin.
     binding: String,
@@ -94,33 +96,32 @@ pub(crate) struct Challenge {
 }
 
 impl Challenge {
-    /// Takes the first message, and gives the answer.
+    /// Takes the first message, and gives the answer. `find` is given the name, and for a token a salt to use.
     pub(crate) fn new(
         hash: Hash,
         first: &[u8],
         random: u128,
-        find: impl FnOnce(&str) -> Option<ScramCredential>,
+        find: impl FnOnce(&str, Option<&[u8]>) -> Option<ScramCredential>,
         decoys: Decoys,
     ) -> Option<(Self, String)> {
         let first = std::str::from_utf8(first).ok().filter(|first| first.len() <= FIRST_BYTES_MAX)?;
         let (acting_as, bare) = first.strip_prefix("n,")?.split_once(',')?;
         let mut fields = bare.split(',');
         let (name, client_nonce) = (fields.next()?.strip_prefix("n=")?, fields.next()?.strip_prefix("r=")?);
-        // Nobody acts as another (CVE-2017-12610), and delegation tokens are no users.
-        if !acting_as.is_empty() && acting_as.strip_prefix("a=") != Some(name)
-            || fields.any(|field| field == "tokenauth=true")
-        {
+        // Nobody acts as another (CVE-2017-12610).
+        if !acting_as.is_empty() && acting_as.strip_prefix("a=") != Some(name) {
             return None;
         }
         let user = name.replace("=2C", ",").replace("=3D", "=");
         // Made for everybody, so that the time says nothing either.
         let decoy = hash.decoy(&user, decoys);
-        let credential = find(&user).unwrap_or(decoy);
+        let is_token = fields.any(|field| field.eq_ignore_ascii_case("tokenauth=true"));
+        let credential = find(&user, is_token.then_some(&decoy.salt.0)).unwrap_or(decoy);
         let nonce = format!("{client_nonce}{}", base_36(0, random));
         let answer = format!("r={nonce},s={},i={}", BASE64.encode(&credential.salt.0), credential.iterations);
         let binding = format!("c={},r=", BASE64.encode(format!("n,{acting_as},")));
         let (client_nonce, said) = (client_nonce.to_owned(), format!("{bare},{answer}"));
-        Some((Self { hash, user, credential, binding, client_nonce, nonce, said }, answer))
+        Some((Self { hash, user, is_token, credential, binding, client_nonce, nonce, said }, answer))
     }
 
     /// The server's last message, if the client's proves the password.
@@ -193,7 +194,7 @@ mod tests {
             HASH,
             first.as_bytes(),
             random,
-            |user| known.clone().filter(|_| user == "a,="),
+            |user, _| known.clone().filter(|_| user == "a,="),
             Decoys { key: 7, iterations: 5_000 },
         )
     }
@@ -237,9 +238,7 @@ mod tests {
     #[test]
     fn s2_cve_2017_12610_nobody_acts_as_another_or_binds_a_channel() {
         assert!(challenge("n,a=b,n=b,r=1", 1).is_some());
-        for first in
-            ["n,a=admin,n=b,r=1", "y,,n=b,r=1", "p=tls-unique,,n=b,r=1", "n,,n=b,r=1,tokenauth=true", ""]
-        {
+        for first in ["n,a=admin,n=b,r=1", "y,,n=b,r=1", "p=tls-unique,,n=b,r=1", ""] {
             assert!(challenge(first, 1).is_none(), "{first}");
         }
     }

@@ -81,7 +81,9 @@ impl UnverifiedProduce {
         match self.is_answered {
             true => self.meta.reply(&self.response),
             false if has_failed => Handled::Close(CloseReason::UnacknowledgedFailure),
-            false => Handled::Reply(Response { parts: Vec::new() }),
+            false => {
+                Handled::Reply(Response { parts: Vec::new(), meta: self.meta, outcome: Default::default() })
+            }
         }
     }
 

@@ -1,0 +1,124 @@
+//! What one client's requests are charged to: its quotas and its counts (ADR 0024).
+//!
+//! **Invariant:** work is done and then paid for by waiting, so nobody waits for good; only partitions are refused.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use imbl::OrdMap;
+use klamm_cluster::image::{MetadataImage, QuotaEntity};
+use klamm_cluster::quota::Quota;
+use klamm_host::Host;
+use klamm_protocol::time::MonoMs;
+use klamm_security::acl::Asker;
+use klamm_security::quota::{Bucket, Quotas};
+
+use crate::activity::ClientCounts;
+
+/// Of one connection under one client id. The default is nobody's, and limits nothing.
+#[derive(Default)]
+pub(crate) struct Account {
+    /// What the buckets were chosen by.
+    settings: Option<OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>>,
+    buckets: [Option<Arc<Bucket>>; 4],
+    window_ms: u32,
+    is_exempt: AtomicBool,
+    pub(crate) counts: Arc<ClientCounts>,
+}
+
+impl Account {
+    pub(crate) fn open(
+        quotas: &Quotas,
+        image: &MetadataImage,
+        asker: &Asker,
+        client_id: &str,
+        counts: Arc<ClientCounts>,
+        now: MonoMs,
+    ) -> Self {
+        Self {
+            settings: Some(image.quotas().clone()),
+            buckets: Quota::OF_CLIENTS
+                .map(|quota| quotas.of_client(image, quota, asker.name(), client_id, now)),
+            window_ms: quotas.window_ms,
+            is_exempt: [Asker::MONITOR, Asker::REGISTRY].contains(&&*asker.principal).into(),
+            counts,
+        }
+    }
+
+    /// Whether it was opened under the quotas of `image`.
+    pub(crate) fn follows(&self, image: &MetadataImage) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.ptr_eq(image.quotas()))
+    }
+
+    /// The other end has done what only nodes may: a default quota must not hold up replicas or transactions.
+    pub(crate) fn exempt(&self) {
+        self.is_exempt.store(true, Ordering::Relaxed);
+    }
+
+    /// Gives the milliseconds that the client has to wait for it.
+    pub(crate) fn charge(&self, quota: Quota, amount: u64, now: impl FnOnce() -> MonoMs) -> u32 {
+        let Some(bucket) = self.bucket(quota) else { return 0 };
+        let owed_ms = bucket.spend(amount as f64, now());
+        // Heartbeats wait for this one, too (L3).
+        let throttle_ms = if quota == Quota::Request { owed_ms.min(self.window_ms) } else { owed_ms };
+        if throttle_ms > 0 {
+            self.counts.note_throttle(quota, throttle_ms);
+        }
+        throttle_ms
+    }
+
+    /// A thread has worked for the client since then; its next request pays (L6).
+    pub(crate) fn note_work(&self, host: &impl Host, began_us: u64) {
+        if let Some(bucket) = self.bucket(Quota::Request) {
+            let now_us = host.mono_us();
+            bucket.spend((now_us - began_us) as f64, MonoMs(now_us / 1_000));
+        }
+    }
+
+    /// What a fetch can take and have paid within a window. At least 1, for which it gets one batch.
+    pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
+        let soon = || host.mono().plus_ms(self.window_ms.into());
+        self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(soon()) as u64).max(1))
+    }
+
+    /// For a request that creates or deletes partitions. One that `may_be_refused` knows THROTTLING_QUOTA_EXCEEDED.
+    pub(crate) fn mutations(&self, may_be_refused: bool, now: MonoMs) -> Mutations<'_> {
+        Mutations { account: self, may_be_refused, now, admitted_count: 0, has_refused: false }
+    }
+
+    fn bucket(&self, quota: Quota) -> Option<&Bucket> {
+        self.buckets[quota as usize].as_deref().filter(|_| !self.is_exempt.load(Ordering::Relaxed))
+    }
+}
+
+/// The partitions of one request (L7). They are paid before the controller is asked, so that many connections get no more
+/// than one, and what it refuses is given back.
+pub(crate) struct Mutations<'a> {
+    account: &'a Account,
+    may_be_refused: bool,
+    now: MonoMs,
+    admitted_count: u64,
+    has_refused: bool,
+}
+
+impl Mutations<'_> {
+    /// Whether a topic's change of so many partitions may go on.
+    pub(crate) fn admit(&mut self, count: u64) -> bool {
+        let Some(bucket) = self.account.bucket(Quota::Mutation).filter(|_| count > 0) else { return true };
+        if self.may_be_refused && bucket.spend(0.0, self.now) > 0 {
+            self.has_refused = true;
+            return false;
+        }
+        bucket.spend(count as f64, self.now);
+        self.admitted_count += count;
+        true
+    }
+
+    /// So many were changed; gives the answer's throttle time.
+    pub(crate) fn settle(self, done_count: u64) -> i32 {
+        let Some(bucket) = self.account.bucket(Quota::Mutation) else { return 0 };
+        bucket.spend(-(self.admitted_count.saturating_sub(done_count) as f64), self.now);
+        let is_told = self.has_refused || !self.may_be_refused;
+        if is_told { self.account.charge(Quota::Mutation, 0, || self.now).cast_signed() } else { 0 }
+    }
+}

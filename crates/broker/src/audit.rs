@@ -1,0 +1,176 @@
+//! Who has asked for which change, and what came of it: lines of the logger `klamm::audit`, beside logins and denials.
+//!
+//! **Invariant:** a line has names, and never a config's value, a credential or an HMAC.
+
+use std::sync::Arc;
+
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages as m;
+use klamm_protocol::wire::WireStr;
+use klamm_security::acl::Asker;
+
+use crate::request::{Frame, Handled};
+
+/// Of more things in one request the number is told.
+const NAMES_MAX: usize = 50;
+
+/// Has `handle` answer, and tells of it if it is a change.
+pub(crate) fn around(asker: &Arc<Asker>, frame: Frame, handle: impl FnOnce(Frame) -> Handled) -> Handled {
+    let Some(what) = change(&frame) else { return handle(frame) };
+    let client_id = format!("{:.200}", frame.header.client_id.as_deref().unwrap_or_default());
+    let mut line = Line { asker: asker.clone(), api: frame.api.name(), client_id, what, error: "unanswered" };
+    let handled = handle(frame);
+    Handled::Later(Box::pin(async move {
+        let answer = handled.finish().await;
+        if let Ok(response) = &answer {
+            line.error = ErrorCode::of(response.outcome.error_code).name();
+        }
+        drop(line);
+        answer.map_or_else(Handled::Close, Handled::Reply)
+    }))
+}
+
+/// Written when it is dropped: who hangs up does not take the change back.
+struct Line {
+    asker: Arc<Asker>,
+    api: &'static str,
+    client_id: String,
+    what: String,
+    error: &'static str,
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        let Self { asker, api, client_id, what, error } = &*self;
+        tracing::info!(target: "klamm::audit", principal = asker.principal, host = asker.host(), client_id, api, what, error, "change");
+    }
+}
+
+/// `None` for what changes nothing, or is clients' daily work.
+fn change(frame: &Frame) -> Option<String> {
+    macro_rules! of {
+        ($module:ident :: $request:ident) => {
+            frame.clone().decode::<m::$module::$request>().ok()?
+        };
+        ($module:ident :: $request:ident, unless_dry) => {
+            Some(of!($module::$request)).filter(|it| !it.validate_only)?
+        };
+    }
+    Some(match frame.api {
+        ApiKey::CreateTopics => {
+            list(of!(create_topics::CreateTopicsRequest, unless_dry).topics, |it| it.name)
+        }
+        ApiKey::CreatePartitions => {
+            list(of!(create_partitions::CreatePartitionsRequest, unless_dry).topics, |it| {
+                format!("{} to {}", it.name, it.count)
+            })
+        }
+        ApiKey::DeleteTopics => {
+            let request = of!(delete_topics::DeleteTopicsRequest);
+            list(request.topic_names, |it| it)
+                + &list(request.topics, |it| it.name.unwrap_or(it.topic_id.to_string().into()))
+        }
+        ApiKey::DeleteRecords => list(of!(delete_records::DeleteRecordsRequest).topics, |it| it.name),
+        ApiKey::DeleteGroups => list(of!(delete_groups::DeleteGroupsRequest).groups_names, |it| it),
+        ApiKey::OffsetDelete => of!(offset_delete::OffsetDeleteRequest).group_id.to_string(),
+        ApiKey::AlterShareGroupOffsets => {
+            of!(alter_share_group_offsets::AlterShareGroupOffsetsRequest).group_id.to_string()
+        }
+        ApiKey::DeleteShareGroupOffsets => {
+            of!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest).group_id.to_string()
+        }
+        ApiKey::AlterConfigs => list(of!(alter_configs::AlterConfigsRequest, unless_dry).resources, |it| {
+            configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
+        }),
+        ApiKey::IncrementalAlterConfigs => {
+            list(of!(incremental_alter_configs::IncrementalAlterConfigsRequest, unless_dry).resources, |it| {
+                configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
+            })
+        }
+        ApiKey::CreateAcls => list(of!(create_acls::CreateAclsRequest).creations, |it| {
+            acl(
+                [it.permission_type, it.operation, it.resource_type, it.resource_pattern_type],
+                [it.principal, it.host, it.resource_name].map(Some),
+            )
+        }),
+        ApiKey::DeleteAcls => list(of!(delete_acls::DeleteAclsRequest).filters, |it| {
+            acl(
+                [it.permission_type, it.operation, it.resource_type_filter, it.pattern_type_filter],
+                [it.principal_filter, it.host_filter, it.resource_name_filter],
+            )
+        }),
+        ApiKey::AlterClientQuotas => {
+            list(of!(alter_client_quotas::AlterClientQuotasRequest, unless_dry).entries, quotas)
+        }
+        ApiKey::AlterUserScramCredentials => {
+            let request = of!(alter_user_scram_credentials::AlterUserScramCredentialsRequest);
+            let set = request.upsertions.iter().map(|it| ("set", &it.name));
+            list(set.chain(request.deletions.iter().map(|it| ("delete", &it.name))), |(verb, name)| {
+                format!("{verb} {name}")
+            })
+        }
+        ApiKey::CreateDelegationToken => {
+            list(of!(create_delegation_token::CreateDelegationTokenRequest).owner_principal_name, |it| it)
+        }
+        ApiKey::UpdateFeatures => {
+            list(of!(update_features::UpdateFeaturesRequest, unless_dry).feature_updates, |it| {
+                format!("{}={}", it.feature, it.max_version_level)
+            })
+        }
+        ApiKey::AlterPartitionReassignments => {
+            list(of!(alter_partition_reassignments::AlterPartitionReassignmentsRequest).topics, |it| it.name)
+        }
+        ApiKey::AlterReplicaLogDirs => {
+            list(of!(alter_replica_log_dirs::AlterReplicaLogDirsRequest).dirs, |it| it.path)
+        }
+        ApiKey::ElectLeaders => {
+            list(of!(elect_leaders::ElectLeadersRequest).topic_partitions.unwrap_or_default(), |it| it.topic)
+        }
+        ApiKey::UnregisterBroker => of!(unregister_broker::UnregisterBrokerRequest).broker_id.to_string(),
+        ApiKey::AddRaftVoter => of!(add_raft_voter::AddRaftVoterRequest).voter_id.to_string(),
+        ApiKey::RemoveRaftVoter => of!(remove_raft_voter::RemoveRaftVoterRequest).voter_id.to_string(),
+        ApiKey::RenewDelegationToken | ApiKey::ExpireDelegationToken => String::new(),
+        _ => return None,
+    })
+}
+
+fn list<T, N: ToString>(all: impl IntoIterator<Item = T>, name: impl Fn(T) -> N) -> String {
+    let mut all = all.into_iter();
+    let names: Vec<_> =
+        all.by_ref().take(NAMES_MAX).map(|one| format!("{:.500}", name(one).to_string())).collect();
+    match all.count() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
+fn configs(kind: i8, name: &str, keys: String) -> String {
+    let kind = word("? topic broker broker-logger client-metrics group", kind.trailing_zeros() as i8);
+    format!("{kind} {name} ({keys})")
+}
+
+fn acl([permission, operation, kind, pattern]: [i8; 4], names: [Option<WireStr>; 3]) -> String {
+    const OPERATIONS: &str = "? any All Read Write Create Delete Alter Describe ClusterAction DescribeConfigs AlterConfigs \
+        IdempotentWrite CreateTokens DescribeTokens TwoPhaseCommit";
+    let [principal, host, name] = names.map(|name| name.unwrap_or("any".into()));
+    let kind = word("? any Topic Group Cluster TransactionalId DelegationToken User", kind);
+    let (permission, pattern) =
+        (word("? any deny allow", permission), word("? any matching literal prefixed", pattern));
+    format!("{permission} {principal} from {host} {} on {pattern} {kind} {name}", word(OPERATIONS, operation))
+}
+
+fn quotas(entry: m::alter_client_quotas::RequestEntryData) -> String {
+    let entity = list(entry.entity, |it| {
+        format!("{} {}", it.entity_type, it.entity_name.as_deref().unwrap_or("<default>"))
+    });
+    let values = list(entry.ops, |it| {
+        if it.remove { format!("no {}", it.key) } else { format!("{}={}", it.key, it.value) }
+    });
+    format!("{entity} ({values})")
+}
+
+/// Of `words`, in the order of Kafka's numbers.
+fn word(words: &str, number: i8) -> &str {
+    words.split(' ').nth(number.cast_unsigned().into()).unwrap_or("?")
+}

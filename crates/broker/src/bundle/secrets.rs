@@ -1,0 +1,113 @@
+//! What of a configuration stays out of a bundle. Pure.
+//!
+//! **Invariant:** a value is shown only if its key is known and of no secret type.
+
+use std::collections::BTreeSet;
+
+use klamm_cluster::config::{
+    broker_definition, client_metrics_definitions, group_definitions, topic_definitions,
+};
+use klamm_cluster::image::ConfigResourceType;
+use klamm_security::jaas;
+
+/// Anything shorter is in most lines by chance.
+const SECRET_BYTES_MIN: usize = 4;
+
+/// `key=value`, as far as that may be told.
+pub(super) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
+    let definition = match of {
+        ConfigResourceType::Topic => topic_definitions().get(key),
+        ConfigResourceType::Group => group_definitions().get(key),
+        ConfigResourceType::ClientMetrics => client_metrics_definitions().get(key),
+        _ => broker_definition(key),
+    };
+    match definition {
+        Some(it) if !it.is_sensitive() && in_url(value).next().is_none() => {
+            format!("{key}={}", value.escape_debug())
+        }
+        // A line of a private key that lacks the backslash before it is read as a key.
+        None if !key.contains('.') => "[hidden]".to_owned(),
+        _ => format!("{key}=[hidden]"),
+    }
+}
+
+/// The texts of all secrets, and of their parts.
+#[derive(Default)]
+pub(super) struct Secrets(BTreeSet<String>);
+
+impl Secrets {
+    pub(super) fn note(&mut self, key: &str, value: &str) {
+        in_url(value).for_each(|part| self.add(part));
+        if key.ends_with("jaas.config") {
+            self.note_jaas(value);
+        } else if broker_definition(key).map_or(is_named_secret(key), |it| it.is_sensitive()) {
+            self.add(value);
+            // Lines of a key, tokens of headers, the password behind a user.
+            value
+                .split(['\n', ' ', ',', ':'])
+                .filter(|part| part.len() >= 12)
+                .for_each(|part| self.add(part));
+        } else if !key.contains('.') && key.len() >= 16 {
+            self.add(key);
+        }
+    }
+
+    /// Of a `sasl.jaas.config` or a file.
+    pub(super) fn note_jaas(&mut self, text: &str) {
+        let sections = jaas::parse_file(text).unwrap_or_default().into_values().chain(jaas::parse(text));
+        let options = sections.flatten().flat_map(|module| module.options);
+        options.filter(|(key, _)| is_named_secret(key)).for_each(|(_, value)| self.add(&value));
+    }
+
+    pub(super) fn are_in(&self, line: &str) -> bool {
+        self.0.iter().any(|secret| line.contains(secret))
+    }
+
+    fn add(&mut self, text: &str) {
+        if text.trim().len() >= SECRET_BYTES_MIN {
+            // Logs write texts in quotes.
+            self.0.extend([text.trim().to_owned(), text.trim().replace('\\', "\\\\").replace('"', "\\\"")]);
+        }
+    }
+}
+
+fn is_named_secret(key: &str) -> bool {
+    let key = key.to_lowercase();
+    key.starts_with("user_")
+        || ["password", "secret", "token", "key", "key.pem", "passphrase", "user.info"]
+            .iter()
+            .any(|end| key.ends_with(end))
+}
+
+/// The password and the query of a URL.
+fn in_url(value: &str) -> impl Iterator<Item = &str> {
+    let rest = value.split_once("://").map_or("", |(_, rest)| rest);
+    let password = rest.rsplit_once('@').and_then(|(login, _)| login.splitn(2, ':').last());
+    password.into_iter().chain(rest.split_once('?').map(|(_, query)| query))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn o5_no_kind_of_secret_is_shown_and_each_is_found_in_a_line() {
+        let secret = "c2VjcmV0IHRleHQ0";
+        for (key, value) in [
+            ("ssl.key.password", "$"),
+            ("listener.name.a.ssl.keystore.key", "-----BEGIN\n$\n-----END"),
+            ("listener.name.a.plain.sasl.jaas.config", "M required username=ann user_ann='$';"),
+            ("klamm.cluster.far.sasl.password", "$"),
+            ("klamm.lag.notify.headers", "Authorization: Bearer $"),
+            ("sasl.oauthbearer.jwks.endpoint.url", "https://ann:$@host/"),
+            ("sasl.oauthbearer.jwks.endpoint.url", "https://host/?$"),
+            (secret, ""),
+        ] {
+            let (value, mut secrets) = (value.replace('$', secret), Secrets::default());
+            secrets.note(key, &value);
+            assert!(!shown(ConfigResourceType::Broker, key, &value).contains(secret), "{key}");
+            assert!(secrets.are_in(&format!("WARN {secret}!")) && !secrets.are_in("User:ann"), "{key}");
+        }
+        assert_eq!(shown(ConfigResourceType::Broker, "listeners", "A://:1"), "listeners=A://:1");
+    }
+}

@@ -1,0 +1,43 @@
+//! AlterClientQuotas, versions 0 and 1 (KIP-546). The controller decides.
+
+use std::collections::BTreeMap;
+
+use klamm_cluster::controller::{QuotaChange, questions};
+use klamm_host::Host;
+use klamm_protocol::messages::alter_client_quotas::{
+    AlterClientQuotasRequest, AlterClientQuotasResponse, ResponseEntityData, ResponseEntryData,
+};
+
+use super::context::AdminContext;
+use crate::request::{CloseReason, told};
+
+pub(super) async fn handle<H: Host>(
+    cx: AdminContext<H>,
+    request: AlterClientQuotasRequest,
+) -> Result<AlterClientQuotasResponse, CloseReason> {
+    let changes = request.entries.iter().map(|entry| {
+        // Of a type that is named twice the last counts, as in Kafka.
+        let parts = entry
+            .entity
+            .iter()
+            .map(|it| ((&*it.entity_type).into(), it.entity_name.as_deref().map(Into::into)));
+        QuotaChange {
+            entity: parts.collect::<BTreeMap<_, _>>().into_iter().collect(),
+            values: entry
+                .ops
+                .iter()
+                .map(|op| (op.key.to_string(), (!op.remove).then_some(op.value)))
+                .collect(),
+        }
+    });
+    let question = questions::alter_quotas(changes.collect(), request.validate_only);
+    let entries = cx.decide(question).await?.into_iter().map(|(entity, result)| {
+        let (error_code, error_message) = told(result);
+        let entity = entity.into_iter().map(|(kind, name)| ResponseEntityData {
+            entity_type: kind.to_string().into(),
+            entity_name: name.map(|name| name.to_string().into()),
+        });
+        ResponseEntryData { error_code, error_message, entity: entity.collect() }
+    });
+    Ok(AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() })
+}

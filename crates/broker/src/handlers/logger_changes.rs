@@ -1,0 +1,77 @@
+//! IncrementalAlterConfigs of this broker's loggers (KIP-412): no controller hears of them, and a restart forgets them.
+
+use klamm_cluster::acl::Operation;
+use klamm_cluster::config::AlterOp;
+use klamm_cluster::controller::ApiError;
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterConfigsResourceResponse, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResponse,
+};
+
+use super::context::Context;
+use super::describe_configs::BROKER_LOGGER;
+use crate::loggers;
+use crate::request::{Frame, Handled, told};
+
+/// Answers for loggers, also while no controller does, and has `alter` answer for other resources.
+pub(super) fn around<H: Host>(
+    cx: Context<H>,
+    frame: Frame,
+    alter: fn(Context<H>, Frame) -> Handled,
+) -> Handled {
+    let Ok(mut request) = frame.clone().decode::<IncrementalAlterConfigsRequest>() else {
+        return alter(cx, frame);
+    };
+    let own = request.resources.extract_if(.., |resource| resource.resource_type == BROKER_LOGGER);
+    let own: Vec<_> = own
+        .map(|resource| {
+            let (error_code, error_message) = told(change(&cx, &resource, request.validate_only));
+            AlterConfigsResourceResponse {
+                error_code,
+                error_message,
+                resource_type: BROKER_LOGGER,
+                resource_name: resource.resource_name,
+            }
+        })
+        .collect();
+    if own.is_empty() {
+        return alter(cx, frame);
+    }
+    let answer = async move {
+        let (meta, mut response) = (frame.meta(), IncrementalAlterConfigsResponse::default());
+        if !request.resources.is_empty() {
+            let others = alter(cx, frame.with(&request)?);
+            response = meta.decode(others.finish().await?.without_length())?;
+        }
+        response.responses.extend(own);
+        meta.encode(&response)
+    };
+    Handled::Later(Box::pin(async { answer.await.map_or_else(Handled::Close, Handled::Reply) }))
+}
+
+fn change<H: Host>(
+    cx: &Context<H>,
+    resource: &AlterConfigsResource,
+    validate_only: bool,
+) -> Result<(), ApiError> {
+    cx.access.iter().try_for_each(|access| access.cluster(Operation::AlterConfigs))?;
+    let invalid = |why: &str| ApiError::new(ErrorCode::InvalidRequest, why);
+    let (own, meant) = (cx.broker.config.node_id, &*resource.resource_name);
+    if meant.parse() != Ok(own.0) {
+        return Err(invalid(&format!("Unexpected broker id, expected {own}, but received {meant:.100}")));
+    }
+    let changes = resource.configs.iter().map(|config| match AlterOp::from_code(config.config_operation) {
+        Some(AlterOp::Set) => {
+            Ok((&*config.name, Some(config.value.as_deref().ok_or(invalid("A level is missing"))?)))
+        }
+        Some(AlterOp::Delete) if *config.name == *loggers::ROOT => {
+            Err(invalid("Removing the log level of the root logger is not allowed"))
+        }
+        Some(AlterOp::Delete) => Ok((&*config.name, None)),
+        _ => Err(invalid("The level of a logger can only be set or deleted")),
+    });
+    loggers::change(&changes.collect::<Result<Vec<_>, _>>()?, validate_only)
+        .map_err(|why| ApiError::new(ErrorCode::InvalidConfig, why))
+}

@@ -1,0 +1,90 @@
+//! GetTelemetrySubscriptions and PushTelemetry, version 0 (KIP-714). Kafka serves them only with a plug-in; here
+//! `/metrics` takes its place.
+
+use std::sync::Arc;
+
+use klamm_host::{Host, Pool};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::get_telemetry_subscriptions::{
+    GetTelemetrySubscriptionsRequest, GetTelemetrySubscriptionsResponse,
+};
+use klamm_protocol::messages::push_telemetry::{PushTelemetryRequest, PushTelemetryResponse};
+use klamm_protocol::records::{Codec, CodecError, Scratch, decompress};
+
+use super::context::Context;
+use crate::telemetry::{Report, Wanted};
+
+/// The best first.
+const CODECS: [Codec; 4] = [Codec::Zstd, Codec::Lz4, Codec::Gzip, Codec::Snappy];
+
+pub(super) async fn subscriptions<H: Host>(
+    cx: Context<H>,
+    request: GetTelemetrySubscriptionsRequest,
+) -> GetTelemetrySubscriptionsResponse {
+    let id = match request.client_instance_id {
+        Uuid::ZERO => Uuid::from_random(cx.broker.host.random()),
+        given => given,
+    };
+    let wanted = wanted(&cx, id);
+    if let Err(error) = cx.broker.telemetry.clients().ask(id, &wanted, cx.broker.host.mono()) {
+        return GetTelemetrySubscriptionsResponse { error_code: error.code(), ..Default::default() };
+    }
+    GetTelemetrySubscriptionsResponse {
+        client_instance_id: id,
+        subscription_id: wanted.id,
+        accepted_compression_types: CODECS.map(|codec| codec as i8).into(),
+        push_interval_ms: wanted.interval_ms.cast_signed(),
+        telemetry_max_bytes: bytes_max(&cx) as i32,
+        // A client pushes to one broker after the other: differences add up over all of them.
+        delta_temporality: true,
+        requested_metrics: wanted.metrics.into_iter().map(Into::into).collect(),
+        ..Default::default()
+    }
+}
+
+pub(super) async fn push<H: Host>(cx: Context<H>, request: PushTelemetryRequest) -> PushTelemetryResponse {
+    PushTelemetryResponse {
+        error_code: take(&cx, request).await.err().map_or(0, ErrorCode::code),
+        ..Default::default()
+    }
+}
+
+async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result<(), ErrorCode> {
+    let (id, broker, bytes_max) = (request.client_instance_id, &cx.broker, bytes_max(cx));
+    let (wanted, now) = (wanted(cx, id), broker.host.mono());
+    let codec = broker.telemetry.clients().push(&request, &wanted, now)?;
+    if request.metrics.len() > bytes_max {
+        return Err(ErrorCode::TelemetryTooLarge);
+    }
+    if request.metrics.is_empty() {
+        return Ok(());
+    }
+    let until = wanted.forgotten_at(now);
+    // Unpacked it may be no larger (CVE-2026-111073).
+    let read = move || match decompress(codec, &request.metrics, bytes_max, &mut Scratch::default()) {
+        Ok(data) => Report::read(&data, |name| wanted.includes(name)).map_err(|_| ErrorCode::InvalidRecord),
+        Err(CodecError::TooLarge { .. }) => Err(ErrorCode::TelemetryTooLarge),
+        Err(_) => Err(ErrorCode::InvalidRecord),
+    };
+    let report = broker.host.offload(Pool::Cpu, read).await?;
+    let connection = Arc::downgrade(&cx.client_software);
+    broker.telemetry.series().take(id, [&cx.client_id, software(cx)[0]], report, connection, now..until);
+    Ok(())
+}
+
+fn wanted<H: Host>(cx: &Context<H>, id: Uuid) -> Wanted {
+    let ([name, version], port) = (software(cx), cx.client_port.to_string());
+    cx.broker.telemetry.wanted(
+        &cx.broker.image.load(),
+        [&id.to_string(), &cx.client_id, name, version, cx.session.asker.host(), &port],
+    )
+}
+
+fn software<H: Host>(cx: &Context<H>) -> [&str; 2] {
+    cx.client_software.get().map_or(["unknown"; 2], |told| told.each_ref().map(String::as_str))
+}
+
+fn bytes_max<H: Host>(cx: &Context<H>) -> usize {
+    cx.broker.config.layers.integer("telemetry.max.bytes").unwrap_or(0) as usize
+}

@@ -1,0 +1,55 @@
+//! UpdateFeatures, versions 0 to 2 (KIP-584, KIP-1022). The controller decides.
+
+use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, questions};
+use klamm_cluster::features::KRAFT_VERSION;
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::update_features::{
+    UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
+};
+
+use super::context::AdminContext;
+use crate::request::{CloseReason, told};
+
+/// The types of an update that allow a lower level: safe and unsafe.
+const DOWNGRADES: [i8; 2] = [2, 3];
+
+/// On a node that is its own controller.
+pub(super) async fn alone<H: Host>(
+    cx: AdminContext<H>,
+    request: UpdateFeaturesRequest,
+) -> Result<UpdateFeaturesResponse, CloseReason> {
+    let command = command(&request);
+    // It is about voters that come and go. An upgrade to a release names it among the others, and is not to fail for that.
+    let result = match &command.updates[..] {
+        [only] if only.name == KRAFT_VERSION && only.level > 0 => {
+            let why = "A node that is its own controller has no voters to change; start it as one of a cluster first.";
+            Err(ApiError::new(ErrorCode::InvalidUpdateVersion, why))
+        }
+        _ => cx.decide(questions::update_features(command)).await?,
+    };
+    Ok(response(request, result))
+}
+
+pub(crate) fn command(request: &UpdateFeaturesRequest) -> UpdateFeatures {
+    let updates = request.feature_updates.iter().map(|update| FeatureUpdate {
+        name: update.feature.to_string(),
+        level: update.max_version_level,
+        may_downgrade: update.allow_downgrade || DOWNGRADES.contains(&update.upgrade_type),
+    });
+    UpdateFeatures { updates: updates.collect(), validate_only: request.validate_only }
+}
+
+pub(crate) fn response(
+    request: UpdateFeaturesRequest,
+    result: Result<(), ApiError>,
+) -> UpdateFeaturesResponse {
+    let (error_code, error_message) = told(result);
+    let results = request.feature_updates.into_iter().filter(|_| error_code == 0);
+    let results = results.map(|update| UpdatableFeatureResult {
+        feature: update.feature,
+        error_code,
+        error_message: None,
+    });
+    UpdateFeaturesResponse { error_code, error_message, results: results.collect(), ..Default::default() }
+}

@@ -1,0 +1,256 @@
+//! A connection's login by SASL: its rounds, how long it lasts, and the next one on the same connection (KIP-368, S10).
+//!
+//! **Invariants:** mechanism and principal never change; between the beginning of a login and its success, and behind its
+//! end, no other request is served.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::BoxFuture;
+use klamm_cluster::image::MetadataImage;
+use klamm_host::Host;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+use klamm_protocol::time::MonoMs;
+use klamm_security::acl::Asker;
+use klamm_security::jwt::Rejection;
+use klamm_security::sasl::{Mechanism, Server, Step, Tokens, Users};
+
+use super::node::{Secured, Security};
+use crate::request::{CloseReason, Frame, Handled};
+
+/// Between two renewals, as in Kafka.
+const RENEWAL_INTERVAL_MS_MIN: u64 = 1_000;
+/// A year.
+const SESSION_MS_MAX: u64 = 365 * 86_400_000;
+
+pub(crate) struct Lease {
+    security: Arc<Security>,
+    listener: Arc<Secured>,
+    peer: IpAddr,
+    mechanism: Mechanism,
+    /// From the first success on.
+    holder: Option<Holder>,
+    phase: Phase,
+    may_renew_at: MonoMs,
+}
+
+struct Holder {
+    /// As the image has the users of SCRAM.
+    user: (i8, Arc<str>),
+    token_id: Option<Arc<str>>,
+}
+
+enum Phase {
+    LoggingIn(Box<Server>),
+    Until(Option<MonoMs>),
+    Failed(String),
+}
+
+impl Lease {
+    pub(super) fn begin(
+        security: Arc<Security>,
+        listener: Arc<Secured>,
+        peer: IpAddr,
+        mechanism: Mechanism,
+    ) -> Self {
+        let phase = Phase::LoggingIn(Box::new(Server::new(mechanism)));
+        Self { security, listener, peer, mechanism, holder: None, phase, may_renew_at: MonoMs(0) }
+    }
+
+    /// Who has logged in, if anybody has yet.
+    pub(super) fn asker(&self) -> Result<Option<Asker>, CloseReason> {
+        if let Phase::Failed(why) = &self.phase {
+            return Err(CloseReason::Refused(why.clone()));
+        }
+        Ok(self.holder.as_ref().map(|holder| {
+            let mut asker = Asker::new(format!("User:{}", holder.user.1), self.peer);
+            asker.is_delegate = holder.token_id.is_some();
+            asker
+        }))
+    }
+
+    /// Whether a request of `api` is served. A deleted user or token is let go; Kafka serves such a connection on.
+    pub(crate) fn check(
+        &self,
+        host: &impl Host,
+        api: ApiKey,
+        image: Option<&MetadataImage>,
+    ) -> Result<(), CloseReason> {
+        let why = match &self.phase {
+            Phase::Failed(why) => why,
+            _ if self.is_renewed_by(host, api) => return Ok(()),
+            Phase::LoggingIn(_) => "it breaks off a login",
+            Phase::Until(Some(end)) if host.mono() >= *end => {
+                "its session is over, and it has not logged in again"
+            }
+            Phase::Until(_) if self.is_revoked(host, image) => {
+                "its user is deleted, or its token has expired"
+            }
+            Phase::Until(_) => return Ok(()),
+        };
+        Err(CloseReason::Refused(why.to_owned()))
+    }
+
+    /// Whether a request of `api` is for [`Lease::renew`].
+    pub(crate) fn is_renewed_by(&self, host: &impl Host, api: ApiKey) -> bool {
+        match (&self.phase, api) {
+            (Phase::Until(Some(_)), ApiKey::SaslHandshake) => host.mono() >= self.may_renew_at,
+            (Phase::LoggingIn(_), ApiKey::SaslAuthenticate) => true,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn renew<H: Host>(
+        &mut self,
+        host: &H,
+        mut frame: Frame,
+        image: Option<Arc<MetadataImage>>,
+    ) -> Result<Handled, CloseReason> {
+        let meta = frame.meta();
+        if frame.api == ApiKey::SaslAuthenticate {
+            let answer = self.step(host, &frame.decode::<SaslAuthenticateRequest>()?.auth_bytes, image);
+            return Ok(Handled::Later(Box::pin(async move { meta.reply(&answer.await) })));
+        }
+        let is_same = *frame.decode::<SaslHandshakeRequest>()?.mechanism == *self.mechanism.name();
+        let error = if is_same && self.listener.in_force.load().mechanisms.contains(&self.mechanism) {
+            self.phase = Phase::LoggingIn(Box::new(Server::new(self.mechanism)));
+            ErrorCode::None
+        } else {
+            self.fail("it logs in again by another mechanism, or one that is not enabled".to_owned());
+            ErrorCode::UnsupportedSaslMechanism
+        };
+        Ok(meta.reply(&SaslHandshakeResponse {
+            error_code: error.code(),
+            mechanisms: vec![self.mechanism.name().into()],
+        }))
+    }
+
+    /// Takes the client's next token. The answer to a wrong one comes late (P5).
+    pub(super) fn step<H: Host>(
+        &mut self,
+        host: &H,
+        token: &[u8],
+        image: Option<Arc<MetadataImage>>,
+    ) -> impl Future<Output = SaslAuthenticateResponse> + use<H> {
+        let answer = self.try_step(host, token, image);
+        let pause =
+            answer.is_none().then(|| host.sleep_until(host.mono().plus_ms(self.security.failure_delay_ms)));
+        let pause = pause.map(|pause| Box::pin(pause) as BoxFuture<'static, ()>);
+        let (error_code, mechanism) = (ErrorCode::SaslAuthenticationFailed.code(), self.mechanism);
+        async move {
+            if let Some(pause) = pause {
+                pause.await;
+            }
+            answer.unwrap_or_else(|| SaslAuthenticateResponse {
+                error_code,
+                error_message: Some(mechanism.failure().into()),
+                ..Default::default()
+            })
+        }
+    }
+
+    fn try_step(
+        &mut self,
+        host: &impl Host,
+        token: &[u8],
+        image: Option<Arc<MetadataImage>>,
+    ) -> Option<SaslAuthenticateResponse> {
+        let Phase::LoggingIn(mut server) = std::mem::replace(&mut self.phase, Phase::Failed(String::new()))
+        else {
+            return None;
+        };
+        let (settings, issuer) = (self.listener.in_force.load_full(), self.listener.issuer.clone());
+        let own =
+            settings.login.as_ref().filter(|login| image.is_none() && login.mechanism == self.mechanism);
+        let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
+        let users = Users { plain: &settings.plain_users, image: &image.unwrap_or_default(), extra };
+        let signed = issuer.as_ref().map(|issuer| (issuer.keys.load_full(), issuer.expected.clone()));
+        server.tokens = Tokens { signed, delegated: self.security.token_key.clone(), now: host.wall() };
+        let step = if token.len() > settings.frame_bytes_max {
+            Step::Failed
+        } else {
+            server.step(token, users, host.random())
+        };
+        let (token, session_ms) = match (step, server.rejection) {
+            (Step::Done(user, token), _) => (token, self.grant(host, &user, &server)?),
+            (Step::More(token), rejection) => {
+                // Told in this round: some clients hang up before the next.
+                rejection.into_iter().for_each(|why| self.fail(why.to_string()));
+                if let (Some(Rejection::UnknownKey), Some(issuer)) = (rejection, issuer) {
+                    issuer.lacks_key.store(true, Ordering::Relaxed);
+                }
+                self.phase = Phase::LoggingIn(server);
+                (token, 0)
+            }
+            (Step::Failed, Some(why)) => {
+                self.phase = Phase::Failed(why.to_string());
+                return None;
+            }
+            (Step::Failed, None) => {
+                self.fail(format!("wrong user or password for {}", self.mechanism.name()));
+                return None;
+            }
+        };
+        Some(SaslAuthenticateResponse {
+            auth_bytes: token.into(),
+            session_lifetime_ms: session_ms.cast_signed(),
+            ..Default::default()
+        })
+    }
+
+    /// Gives the length of the session; 0 has no end.
+    fn grant(&mut self, host: &impl Host, user: &str, server: &Server) -> Option<u64> {
+        if self
+            .holder
+            .as_ref()
+            .is_some_and(|it| *it.user.1 != *user || it.token_id.is_some() != server.token_id.is_some())
+        {
+            self.fail("it logs in again as somebody else".to_owned());
+            return None;
+        }
+        let (name, is_again) = (self.mechanism.name(), self.holder.is_some());
+        let of_token = server.end.map(|end| end.0.saturating_sub(server.tokens.now.0).max(1).cast_unsigned());
+        let session_ms =
+            self.listener.in_force.load().session_ms_max.get(name).copied().into_iter().chain(of_token).min();
+        // Clients count in nanoseconds, which a token "for ever" would overflow.
+        let session_ms = session_ms.map(|ms| ms.min(SESSION_MS_MAX));
+        self.phase = Phase::Until(session_ms.map(|ms| host.mono().plus_ms(ms)));
+        if is_again {
+            // A token about to end gives a short session, within which its client comes again.
+            self.may_renew_at = host.mono().plus_ms(RENEWAL_INTERVAL_MS_MIN.min(session_ms.unwrap_or(0) / 2));
+        }
+        let hash = if let Mechanism::Scram(hash) = self.mechanism { hash as i8 } else { 0 };
+        self.holder = Some(Holder { user: (hash, user.into()), token_id: server.token_id.clone() });
+        let way = if server.token_id.is_some() { "delegation token" } else { name };
+        self.listener.note_login(
+            way,
+            self.peer,
+            if is_again { "again" } else { "ok" },
+            Ok(&format!("User:{user}")),
+        );
+        Some(session_ms.unwrap_or(0))
+    }
+
+    fn fail(&mut self, why: String) {
+        self.security.failed_logins.inc();
+        self.listener.note_login(self.mechanism.name(), self.peer, "failed", Err(&why));
+        self.phase = Phase::Failed(why);
+    }
+
+    /// A controller without metadata knows of no change.
+    fn is_revoked(&self, host: &impl Host, image: Option<&MetadataImage>) -> bool {
+        let Some(Holder { user, token_id }) = &self.holder else { return true };
+        match (self.mechanism, token_id, image) {
+            (Mechanism::Plain, ..) => !self.listener.in_force.load().plain_users.contains_key(&*user.1),
+            (Mechanism::OAuthBearer, ..) | (.., None) => false,
+            (_, Some(id), Some(image)) => {
+                image.tokens().get(id).is_none_or(|token| token.has_expired(host.wall()))
+            }
+            (_, None, Some(image)) => !image.scram().contains_key(user),
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! `klamm debug bundle`, and the route of the HTTP port that it reads.
+#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real runtimes")]
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::IntoResponse as _;
+use axum::{Extension, Router, routing::get};
+use clap::{Args, Subcommand};
+use klamm_broker::host::RealHost;
+use klamm_broker::{Running, bundle};
+use klamm_client::admin::Operation;
+use klamm_client::wire::{Http, Tokio};
+use klamm_client::{Bootstrap, Properties};
+use klamm_gate::{Admission, Credential, Door, Peer, Port, Refusal};
+use klamm_security::jaas;
+
+use crate::{configuration, logging};
+
+const ROUTE: &str = "/debug/bundle";
+const BUNDLE_BYTES_MAX: usize = 256 << 20;
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// What `klamm debug` does.
+#[derive(Subcommand)]
+pub enum DebugCommand {
+    /// Write a node's settings, metadata, files' names, metrics and last log lines into one text file, without secrets.
+    Bundle(BundleArgs),
+}
+
+/// Options of `klamm debug bundle`.
+#[derive(Args)]
+pub struct BundleArgs {
+    /// The broker's HTTP port.
+    #[arg(long, default_value = "http://127.0.0.1:8080")]
+    url: String,
+    /// A client.properties with a user who may alter the cluster, and the authority of an https:// port.
+    #[arg(long, value_name = "FILE")]
+    command_config: Option<PathBuf>,
+    /// Log in by the OAUTHBEARER token in FILE instead.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Ask nobody, and read the files of a stopped broker or of a controller; there are no metrics and no log then.
+    #[arg(long, conflicts_with_all = ["url", "command_config", "token_file"])]
+    offline: bool,
+    /// That node's server.properties.
+    #[arg(long, value_name = "FILE", requires = "offline")]
+    config: Option<PathBuf>,
+    /// One of its properties, as for `klamm serve`; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE", requires = "offline")]
+    set: Vec<String>,
+    /// Where to write it; - is standard output.
+    #[arg(short, long, value_name = "FILE", default_value = "klamm-bundle.txt")]
+    output: PathBuf,
+}
+
+/// Writes a bundle, or nothing.
+pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
+    let text = if args.offline {
+        let config = configuration::load(&configuration::sources(args.config.as_deref(), &args.set)?)?.config;
+        anyhow::ensure!(
+            config.metadata_log_dir.is_dir(),
+            "there is no {}; give --config or --set log.dirs=DIR as at the start",
+            config.metadata_log_dir.display()
+        );
+        bundle::of_files(&RealHost::new(), &config)
+    } else {
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(fetch(&args))?
+    };
+    if args.output == Path::new("-") {
+        std::io::stdout().write_all(text.as_bytes())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (name, file) = (
+        args.output.display(),
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&args.output),
+    );
+    file.and_then(|mut file| file.write_all(text.as_bytes()))
+        .with_context(|| format!("cannot write {name}"))?;
+    println!(
+        "{name}: {} KiB of text; {}",
+        text.len().div_ceil(1024),
+        text.lines().last().unwrap_or_default()
+    );
+    println!("It has no records, passwords or keys. It names topics, groups, users and hosts.");
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn fetch(args: &BundleArgs) -> Result<String> {
+    let given = args.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
+    let properties = Bootstrap::from(&given).common()?;
+    let credential = match &args.token_file {
+        Some(path) => Some(Credential::Token(configuration::read("--token-file", path)?.trim().to_owned())),
+        None => password(&properties),
+    };
+    let authorization = credential.as_ref().map(Credential::authorization);
+    let headers = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
+    let http =
+        Http::new(&format!("{}{ROUTE}", args.url.trim_end_matches('/')), &properties).context("--url")?;
+    let answer =
+        tokio::time::timeout(PATIENCE, http.call(&Tokio::current(), &headers, None, BUNDLE_BYTES_MAX)).await;
+    let advice = "no broker answers; --url names another HTTP port, --offline reads a stopped one's files";
+    let (status, body) = answer.context(advice)?.context(advice)?;
+    let text = String::from_utf8_lossy(&body).into_owned();
+    match status {
+        200 if text.starts_with("== node") => Ok(text),
+        401 => bail!("{}; see --command-config and --token-file", text.trim()),
+        403 | 503 => bail!("{}; --offline reads its files", text.trim()),
+        _ => bail!("status {status} and no bundle: {advice}"),
+    }
+}
+
+fn password(properties: &Properties) -> Option<Credential> {
+    let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).ok()?;
+    let field = |name: &str| {
+        properties
+            .get(&format!("sasl.{name}"))
+            .map(str::to_owned)
+            .or_else(|| modules.first()?.options.get(name).cloned())
+    };
+    Some(Credential::Password(field("username")?, field("password")?))
+}
+
+/// The route, for the users behind `door`.
+pub fn router(running: &Running<RealHost>, port: Port, door: Door) -> Router {
+    let (broker, one_at_a_time) = (running.broker().clone(), Arc::new(tokio::sync::Mutex::new(())));
+    let answer = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
+        if let Err((status, why)) = admit(&port, &door, peer, &headers).await {
+            return (status, [(header::WWW_AUTHENTICATE, "Basic realm=\"klamm\"")], why + "\n")
+                .into_response();
+        }
+        let turn = one_at_a_time.lock_owned().await;
+        let collect = move || {
+            let _turn = turn;
+            bundle::of_running(&broker, &logging::kept())
+        };
+        let text = tokio::task::spawn_blocking(collect).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
+        ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], text)
+            .into_response()
+    };
+    Router::new().route(ROUTE, get(answer))
+}
+
+/// The log tells of everybody, so it takes the right by which one could have all others (O6).
+async fn admit(
+    port: &Port,
+    door: &Door,
+    Peer(ip): Peer,
+    headers: &HeaderMap,
+) -> Result<(), (StatusCode, String)> {
+    let closed = |why: &str| Err((StatusCode::FORBIDDEN, why.to_owned()));
+    if !port.is_own_host(headers) || !port.is_own_origin(headers) {
+        return closed("this port is not known by that name; see klamm.http.hosts");
+    } else if !door.needs_login() && (!port.address.ip().is_loopback() || door.wants().certificate) {
+        return closed(
+            "closed to who cannot log in; klamm.http.login.listener must name a listener with SASL",
+        );
+    } else if let Admission::Closed(why) = port.admission(door) {
+        return closed(why);
+    }
+    let refused = |refusal| match refusal {
+        Refusal::Unreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, refusal.to_string()),
+        _ => (StatusCode::UNAUTHORIZED, refusal.to_string()),
+    };
+    let visitor = door.enter(Credential::of(headers).as_ref(), ip).await.map_err(refused)?;
+    let operations =
+        visitor.admin.cluster_operations().await.map_err(|error| refused(Refusal::Unreachable(error)))?;
+    let is_allowed = operations.contains(&Operation::Alter);
+    tracing::info!(target: "klamm::audit", user = visitor.name, host = %ip, is_allowed, "support bundle");
+    if is_allowed { Ok(()) } else { closed("a bundle needs the right to Alter the cluster") }
+}

@@ -1,0 +1,268 @@
+//! Signed tokens (RFC 7519) and their issuer's public keys (RFC 7517), for OAUTHBEARER (S7).
+//!
+//! **Invariants:** an algorithm counts only with a key of its kind, so neither `none` nor an HMAC ever does; no claim is
+//! read before the signature holds; keys and addresses within a token are never looked at.
+
+use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use klamm_protocol::time::WallMs;
+use serde_json::Value;
+
+/// A header is read before anything is proven; one with a chain of certificates has half of this.
+const HEADER_BYTES_MAX: usize = 16 << 10;
+/// Tried for a token that names no key.
+const CANDIDATES_MAX: usize = 8;
+
+/// Why a token does not count, for the operator; nothing of the token is in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the texts say it")]
+pub enum Rejection {
+    #[error("the token is no signed JWT")]
+    Malformed,
+    #[error("the token's key is not at sasl.oauthbearer.jwks.endpoint.url")]
+    UnknownKey,
+    #[error("the token's signature does not hold")]
+    Signature,
+    #[error("the token lacks exp or iat")]
+    Undated,
+    #[error("the token has expired")]
+    Expired,
+    #[error("the token does not count yet; see sasl.oauthbearer.clock.skew.seconds")]
+    Early,
+    #[error("the token's iss is not sasl.oauthbearer.expected.issuer")]
+    Issuer,
+    #[error("the token's aud is not among sasl.oauthbearer.expected.audience")]
+    Audience,
+    #[error("the token names nobody under sasl.oauthbearer.sub.claim.name")]
+    Subject,
+    #[error("the token has neither text nor texts under sasl.oauthbearer.scope.claim.name")]
+    Scope,
+}
+
+/// The keys that sign.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct KeySet(Vec<Key>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Key {
+    id: Value,
+    algorithm: Value,
+    public: Public,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Public {
+    Rsa { n: Vec<u8>, e: Vec<u8> },
+    OnCurve { curve: String, point: Vec<u8> },
+}
+
+impl KeySet {
+    /// Reads a JWKS. Keys of other kinds or for other uses are passed over.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        let set: Value = serde_json::from_str(text).map_err(|_| "it is no JSON")?;
+        if set["jwks_uri"].is_string() {
+            return Err("it is a discovery document; name the jwks_uri in it");
+        }
+        let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(Key::of).collect();
+        if keys.is_empty() {
+            Err("it has no RSA, EC or Ed25519 key for signatures under \"keys\"")
+        } else {
+            Ok(Self(keys))
+        }
+    }
+
+    fn claims(&self, token: &str) -> Result<Value, Rejection> {
+        let json = |part| serde_json::from_slice::<Value>(&decode(part)?).ok();
+        let split = || {
+            let (signed, signature) = token.rsplit_once('.')?;
+            let (header, claims) =
+                signed.split_once('.').filter(|(header, _)| header.len() <= HEADER_BYTES_MAX)?;
+            // No extension is understood here.
+            Some((
+                signed,
+                json(header).filter(|header| header["crit"].is_null())?,
+                claims,
+                decode(signature)?,
+            ))
+        };
+        let (signed, header, claims, signature) = split().ok_or(Rejection::Malformed)?;
+        let algorithm = header["alg"].as_str().filter(|it| *it != "none").ok_or(Rejection::Malformed)?;
+        let mut keys =
+            self.0.iter().filter(|key| header["kid"].is_null() || key.id == header["kid"]).peekable();
+        keys.peek().ok_or(Rejection::UnknownKey)?;
+        if !keys.take(CANDIDATES_MAX).any(|key| key.has_signed(algorithm, signed.as_bytes(), &signature)) {
+            return Err(Rejection::Signature);
+        }
+        json(claims).ok_or(Rejection::Malformed)
+    }
+}
+
+impl Key {
+    fn of(key: &Value) -> Option<Self> {
+        let part = |name: &str| decode(key[name].as_str()?);
+        // Java writes a sign byte in front.
+        let number = |name| Some(part(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
+        let curve = key["crv"].as_str().unwrap_or_default().to_owned();
+        let public = match key["kty"].as_str().filter(|_| key["use"] != "enc")? {
+            "RSA" => Public::Rsa { n: number("n")?, e: number("e")? },
+            "EC" => Public::OnCurve { curve, point: [vec![4], part("x")?, part("y")?].concat() },
+            "OKP" => Public::OnCurve { curve, point: part("x")? },
+            _ => return None,
+        };
+        Some(Self { id: key["kid"].clone(), algorithm: key["alg"].clone(), public })
+    }
+
+    fn has_signed(&self, algorithm: &str, text: &[u8], given: &[u8]) -> bool {
+        match &self.public {
+            _ if !self.algorithm.is_null() && self.algorithm != algorithm => false,
+            Public::Rsa { n, e } => {
+                let parameters = match algorithm {
+                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                RsaPublicKeyComponents { n, e }.verify(parameters, text, given).is_ok()
+            }
+            Public::OnCurve { curve, point } => {
+                let verifier: &dyn VerificationAlgorithm = match (curve.as_str(), algorithm) {
+                    ("P-256", "ES256") => &signature::ECDSA_P256_SHA256_FIXED,
+                    ("P-384", "ES384") => &signature::ECDSA_P384_SHA384_FIXED,
+                    ("P-521", "ES512") => &signature::ECDSA_P521_SHA512_FIXED,
+                    ("Ed25519", "EdDSA" | "Ed25519") => &signature::ED25519,
+                    _ => return false,
+                };
+                UnparsedPublicKey::new(verifier, point).verify(text, given).is_ok()
+            }
+        }
+    }
+}
+
+/// What a token must say.
+#[derive(Clone, Debug, Default)]
+pub struct Expected {
+    /// `None`: any.
+    pub issuer: Option<String>,
+    /// One of these; if there are none, any.
+    pub audiences: Vec<String>,
+    /// The claim that names the user.
+    pub subject_claim: String,
+    /// The one that has scopes, if any.
+    pub scope_claim: String,
+    /// By which the issuer's clock may differ.
+    pub skew_ms: u64,
+}
+
+impl Expected {
+    /// The user whom `token` names, and until when.
+    ///
+    /// # Errors
+    /// [`Rejection`].
+    pub fn check(&self, keys: &KeySet, token: &str, now: WallMs) -> Result<(String, WallMs), Rejection> {
+        let claims = keys.claims(token)?;
+        let time = |name: &str| claims[name].as_f64().map(|seconds| WallMs((seconds * 1e3) as i64));
+        let each = |name: &str| {
+            claims[name].as_array().map_or(std::slice::from_ref(&claims[name]), Vec::as_slice).iter()
+        };
+        let end = time("iat").and(time("exp")).ok_or(Rejection::Undated)?;
+        // A session that is over when it begins would be of no use.
+        let end = if end > now { end } else { end.plus_ms(self.skew_ms) };
+        let is_meant =
+            self.audiences.is_empty() || each("aud").any(|it| self.audiences.iter().any(|own| it == own));
+        let checks = [
+            (end > now, Rejection::Expired),
+            (time("nbf").is_none_or(|begin| begin <= now.plus_ms(self.skew_ms)), Rejection::Early),
+            (self.issuer.as_ref().is_none_or(|issuer| claims["iss"] == *issuer), Rejection::Issuer),
+            (is_meant, Rejection::Audience),
+            (each(&self.scope_claim).all(|scope| scope.is_null() || scope.is_string()), Rejection::Scope),
+        ];
+        checks.into_iter().try_for_each(|(holds, rejection)| holds.then_some(()).ok_or(rejection))?;
+        let user = claims[&self.subject_claim].as_str().map(str::trim_ascii).filter(|user| !user.is_empty());
+        Ok((user.ok_or(Rejection::Subject)?.to_owned(), end))
+    }
+}
+
+/// Some issuers pad, or take the other alphabet.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::hmac;
+    use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
+    use serde_json::json;
+
+    use super::*;
+
+    fn pair(seed: u8) -> Ed25519KeyPair {
+        Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap()
+    }
+
+    fn signer(seed: u8) -> impl Fn(&[u8]) -> Vec<u8> {
+        move |text| pair(seed).sign(text).as_ref().to_vec()
+    }
+
+    /// Of a good token but for one claim, at second 100.
+    fn verdict(
+        header: Value,
+        (name, value): (&str, Value),
+        sign: impl Fn(&[u8]) -> Vec<u8>,
+    ) -> Result<i64, Rejection> {
+        let key = json!({"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": BASE64_URL_SAFE_NO_PAD.encode(pair(1).public_key())});
+        let keys = KeySet::parse(&json!({"keys": [{"kty": "oct", "kid": "k", "k": "AA"}, key]}).to_string())
+            .unwrap();
+        let mut claims = json!({"sub": "ann", "iss": "us", "aud": "kafka", "iat": 1, "exp": 200});
+        claims[name] = value;
+        let signed = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let token = format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(signed.as_bytes())));
+        let expected = Expected {
+            issuer: Some("us".into()),
+            audiences: vec!["kafka".into()],
+            subject_claim: "sub".into(),
+            scope_claim: "scope".into(),
+            skew_ms: 30_000,
+        };
+        expected.check(&keys, &token, WallMs(100_000)).map(|(_, end)| end.0 / 1_000)
+    }
+
+    #[test]
+    fn s7_cve_2026_110985_cve_2026_110952_each_claim_counts() {
+        for (name, value, expected) in [
+            ("aud", json!(["other", "kafka"]), Ok(200)),
+            ("aud", json!("kafka2"), Err(Rejection::Audience)),
+            ("aud", json!(null), Err(Rejection::Audience)),
+            ("iss", json!(null), Err(Rejection::Issuer)),
+            ("exp", json!(71), Ok(101)),
+            ("exp", json!(70), Err(Rejection::Expired)),
+            ("exp", json!("200"), Err(Rejection::Undated)),
+            ("iat", json!(null), Err(Rejection::Undated)),
+            ("nbf", json!(130), Ok(200)),
+            ("nbf", json!(131), Err(Rejection::Early)),
+            ("sub", json!(" "), Err(Rejection::Subject)),
+            ("scope", json!([1]), Err(Rejection::Scope)),
+        ] {
+            assert_eq!(verdict(json!({"alg": "EdDSA"}), (name, value), signer(1)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn s7_cve_2026_33557_only_the_issuers_private_key_signs() {
+        let by = |header, sign: &dyn Fn(&[u8]) -> Vec<u8>| verdict(header, ("jti", json!(1)), sign);
+        let public = hmac::Key::new(hmac::HMAC_SHA256, pair(1).public_key().as_ref());
+        assert_eq!(
+            by(json!({"alg": "HS256"}), &|text| hmac::sign(&public, text).as_ref().to_vec()),
+            Err(Rejection::Signature)
+        );
+        assert_eq!(by(json!({"alg": "none"}), &|_| Vec::new()), Err(Rejection::Malformed));
+        assert_eq!(by(json!({"alg": "EdDSA", "kid": "k"}), &signer(2)), Err(Rejection::Signature));
+        assert_eq!(by(json!({"alg": "EdDSA", "kid": "l"}), &signer(1)), Err(Rejection::UnknownKey));
+        assert_eq!(by(json!({"alg": "EdDSA", "crit": ["x"]}), &signer(1)), Err(Rejection::Malformed));
+    }
+}
