@@ -47,8 +47,12 @@ pub(super) async fn handle<H: Host>(
     answer.response
 }
 
-/// A lack of rights is the member's own matter; what the controller refuses the whole group is told.
-async fn create<H: Host>(cx: &Context<H>, group_id: &WireStr, topics: Vec<NewTopic>) -> Result<(), String> {
+/// A lack of rights or quota is the member's own matter; what the controller refuses the whole group is told.
+async fn create<H: Host>(
+    cx: &Context<H>,
+    group_id: &WireStr,
+    mut topics: Vec<NewTopic>,
+) -> Result<(), String> {
     if let Some(access) = &cx.access {
         let names = topics.iter().map(|topic| topic.name.as_str());
         let denied: Vec<_> =
@@ -56,6 +60,13 @@ async fn create<H: Host>(cx: &Context<H>, group_id: &WireStr, topics: Vec<NewTop
         if !denied.is_empty() {
             return Err(format!("Unauthorized to CREATE on topics {}.", denied.join(", ")));
         }
+    }
+    // What is over the member's quota is created by a later heartbeat.
+    let (image, layers) = (cx.broker.image.load_full(), cx.broker.layers.load_full());
+    let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
+    topics.retain(|topic| mutations.admit(create_topics::partition_count(topic, &image, &layers)));
+    if topics.is_empty() {
+        return Err("The throttling quota has been exceeded.".to_owned());
     }
     let results =
         create_topics::create(&cx.broker.controller, CreateTopics { topics, validate_only: false }).await;
