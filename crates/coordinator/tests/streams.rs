@@ -103,6 +103,10 @@ fn k1_of_ten_thousand_that_join_and_vanish_nothing_stays() {
     }
     world.advance(3_000);
     assert_eq!(state(world), "Reconciling");
+    // Most say goodbye: the world looks through all timers for each that fires.
+    for number in 2_000..10_000 {
+        say(world, beat(&number.to_string(), -1));
+    }
     world.advance(600_000);
     world.compact();
     assert_eq!((world.log.len(), world.timers.len()), (0, 1));

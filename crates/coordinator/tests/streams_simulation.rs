@@ -153,7 +153,7 @@ impl Simulation {
 
 proptest! {
     // `PROPTEST_CASES` asks for more.
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn k7_no_task_runs_twice_and_in_the_end_all_run(

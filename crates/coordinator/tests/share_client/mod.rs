@@ -22,6 +22,7 @@ use super::world::{World, client};
 /// With topic `t` of two partitions; assignments are computed at once.
 pub fn world() -> (World, TopicId) {
     let mut world = World::with_configs(&[("group.share.assignment.interval.ms", "0")]);
+    world.is_quiet = true;
     let level = FeatureLevelRecord { name: SHARE_VERSION.into(), feature_level: 1 };
     world.change_image(&[MetadataRecord::FeatureLevel(level)]);
     let topic = world.create_topic("t", 2);

@@ -19,6 +19,7 @@ pub fn world() -> World {
         ("group.streams.assignment.interval.ms", "0"),
         ("group.streams.initial.rebalance.delay.ms", "0"),
     ]);
+    world.is_quiet = true;
     world.create_topic("t", 2);
     world.create_topic("log", 2);
     world

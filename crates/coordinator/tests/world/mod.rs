@@ -66,6 +66,8 @@ pub struct World {
     pub effects: Vec<GroupEffect>,
     /// Answered, and not taken yet.
     replies: BTreeMap<ReplyKey, GroupReply>,
+    /// Requests, answers and records are not spelled out, which takes most of the time.
+    pub is_quiet: bool,
     transcript: String,
     given: BTreeMap<String, String>,
     next_key: u64,
@@ -96,6 +98,7 @@ impl World {
             parked: BTreeSet::new(),
             effects: Vec::new(),
             replies: BTreeMap::new(),
+            is_quiet: false,
             transcript: String::new(),
             given: BTreeMap::new(),
             next_key: 1,
@@ -140,7 +143,7 @@ impl World {
     pub fn ask(&mut self, command: GroupCommand) -> ReplyKey {
         let key = ReplyKey(self.next_key);
         self.next_key += 1;
-        writeln!(self.transcript, "> #{} {}", key.0, shown::debug(&command)).unwrap();
+        writeln!(self.transcript, "> #{} {}", key.0, shown(self.is_quiet, &command)).unwrap();
         self.parked.insert(key);
         self.turn(|machine, cx, out| machine.decide(cx, key, command, out));
         key
@@ -177,7 +180,7 @@ impl World {
             self.now = self.now.max(at);
             self.timers.remove(&timer);
             let start = self.transcript.len();
-            writeln!(self.transcript, "@ {} ms: {}", self.now.0, shown::debug(&timer)).unwrap();
+            writeln!(self.transcript, "@ {} ms: {}", self.now.0, shown(self.is_quiet, &timer)).unwrap();
             let heard = self.transcript.len();
             self.turn(|machine, cx, out| machine.expire(cx, timer, out));
             if self.transcript.len() == heard + 1 {
@@ -305,7 +308,7 @@ impl World {
         }
         for (key, reply) in out.replies {
             assert!(self.parked.remove(&key), "#{} is answered twice, or was not asked", key.0);
-            writeln!(self.transcript, "< #{} {}", key.0, shown::debug(&reply)).unwrap();
+            writeln!(self.transcript, "< #{} {}", key.0, shown(self.is_quiet, &reply)).unwrap();
             self.replies.insert(key, reply);
         }
         self.effects.append(&mut out.effects);
@@ -322,7 +325,7 @@ impl World {
 
     fn apply_and_keep(&mut self, record: GroupRecord, transaction: Option<ProducerId>) {
         let at = At { offset: self.take_offset(), transaction };
-        writeln!(self.transcript, "  {}: {}", at.offset.0, shown::debug(&record)).unwrap();
+        writeln!(self.transcript, "  {}: {}", at.offset.0, shown(self.is_quiet, &record)).unwrap();
         let (key, value) = record.encode().expect("a record that its version can say");
         let decoded = GroupRecord::decode(Some(key.clone()), value.clone()).unwrap();
         assert_eq!(decoded.as_ref(), Some(&record), "read back");
@@ -335,6 +338,10 @@ impl World {
         self.next_offset = offset.plus(1);
         offset
     }
+}
+
+fn shown(is_quiet: bool, what: &impl std::fmt::Debug) -> String {
+    if is_quiet { String::new() } else { shown::debug(what) }
 }
 
 /// A client by its id, on this machine.
