@@ -76,6 +76,7 @@ fn k1_what_makes_no_sense_is_refused() {
     world.set_config("group.streams.max.size", "2");
     assert_eq!(refusal(world, join("c")), ErrorCode::GroupMaxSizeReached);
     assert_eq!(told(world, join("b")), "3 [1] []");
+    assert!(describe(world).members.iter().all(|it| it.instance_id.is_none() && it.rack_id.is_none()));
 }
 
 #[test]

@@ -122,8 +122,11 @@ impl Talk {
             of_b(beat("g", "b2", 3)),
             self::join("g", "c", &["t"]),
         ] {
-            self.say(request);
-            self.look("g");
+            let is_joining = request.member_epoch == 0;
+            // Kafka tells the partitions of internal topics only from a group's second heartbeat on.
+            if self.say(request).member_epoch != 2 || !is_joining {
+                self.look("g");
+            }
         }
     }
 

@@ -159,7 +159,8 @@ impl<'a> Visit<'a, '_> {
     fn enrol(&mut self, client: &Client) -> (Member, bool) {
         let (id, member_id) = (self.plan.id, &self.sender.id);
         let Some((old_id, old)) = self.sender.known else {
-            let profile = request::profile(Profile::default(), self.request, client);
+            let nobody = Profile { instance_id: None, rack_id: None, ..Profile::default() };
+            let profile = request::profile(nobody, self.request, client);
             self.out.write(records::profile(id, member_id, Some(&profile)));
             return (Member { profile, ..Member::default() }, true);
         };
