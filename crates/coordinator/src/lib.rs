@@ -12,4 +12,7 @@ pub mod contract;
 pub mod group;
 mod re2;
 pub mod record;
+mod runs;
+pub mod share_partition;
+pub mod share_state;
 pub mod transaction;

@@ -49,4 +49,10 @@ pub trait Codec: Sized + Debug {
     /// # Errors
     /// A field does not fit its version.
     fn encode(&self) -> Result<(Bytes, Option<Bytes>), EncodeError>;
+
+    /// The keys whose earlier records say nothing any more behind a record with `key`.
+    #[must_use]
+    fn replaced_keys(key: &[u8]) -> Vec<Vec<u8>> {
+        vec![key.to_vec()]
+    }
 }

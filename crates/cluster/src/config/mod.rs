@@ -45,5 +45,5 @@ pub use self::{
         CleanupPolicy, CompressionType, Durability, MessageTimestampType, TopicConfig,
         validate_topic_configs, validate_topic_configs_over,
     },
-    value::{ConfigValue, Secret, parse_value, split_list},
+    value::{ConfigValue, Secret, duration_ms, parse_value, split_list},
 };

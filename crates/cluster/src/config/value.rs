@@ -193,7 +193,7 @@ fn check(definition: &Definition, value: &ConfigValue) -> Result<(), ConfigError
         }
         (Check::OffsetReset, ConfigValue::String(text)) => {
             let is_valid = match text.strip_prefix("by_duration:") {
-                Some(duration) => is_duration(duration),
+                Some(duration) => duration_ms(duration).is_some(),
                 None => text == "earliest" || text == "latest",
             };
             if is_valid {
@@ -250,21 +250,24 @@ fn is_address(text: &str) -> bool {
 }
 
 /// ISO-8601 days and time (`P1DT2H3M4.5S`), not negative.
-fn is_duration(text: &str) -> bool {
-    let Some(rest) = text.strip_prefix(['P', 'p']) else { return false };
+/// In milliseconds; `None` for any other text.
+#[must_use]
+pub fn duration_ms(text: &str) -> Option<i64> {
+    let rest = text.strip_prefix(['P', 'p'])?;
     let (days, time) = match rest.split_once(['T', 't']) {
-        Some((_, "")) => return false,
+        Some((_, "")) => return None,
         Some((days, time)) => (days, time),
         None => (rest, ""),
     };
     if days.is_empty() && time.is_empty() {
-        return false;
+        return None;
     }
-    amounts(days, "D").is_some() && amounts(time, "HMS").is_some()
+    Some((amounts_ms(days, "D")? + amounts_ms(time, "HMS")?).round() as i64)
 }
 
 /// Reads `<number><unit>` pairs whose units appear in the order of `units`; only seconds have fractions.
-fn amounts(text: &str, units: &str) -> Option<()> {
+fn amounts_ms(text: &str, units: &str) -> Option<f64> {
+    let mut sum_ms = 0.0;
     let mut units = units;
     let mut rest = text;
     while !rest.is_empty() {
@@ -275,9 +278,16 @@ fn amounts(text: &str, units: &str) -> Option<()> {
             return None;
         }
         units = &units[units.find(unit)? + 1..];
+        let unit_ms = match unit {
+            'D' => 86_400_000.0,
+            'H' => 3_600_000.0,
+            'M' => 60_000.0,
+            _ => 1_000.0,
+        };
+        sum_ms += rest[..at].parse::<f64>().ok()? * unit_ms;
         rest = &rest[at + 1..];
     }
-    Some(())
+    Some(sum_ms)
 }
 
 /// Java's `Double.parseDouble`, without hexadecimal numbers.
@@ -345,11 +355,17 @@ mod tests {
 
     #[test]
     fn durations() {
-        for text in ["PT1H", "P1D", "P1DT2H3M4.5S", "pt0.1s", "PT5M"] {
-            assert!(is_duration(text), "{text}");
+        for (text, ms) in [
+            ("PT1H", 3_600_000),
+            ("P1D", 86_400_000),
+            ("P1DT2H3M4.5S", 93_784_500),
+            ("pt0.1s", 100),
+            ("PT5M", 300_000),
+        ] {
+            assert_eq!(duration_ms(text), Some(ms), "{text}");
         }
         for text in ["", "P", "PT", "x", "-PT1H", "PT-1H", "PT1M1H", "P1H", "PT1.5H", "1H", "PT1"] {
-            assert!(!is_duration(text), "{text}");
+            assert_eq!(duration_ms(text), None, "{text}");
         }
     }
 

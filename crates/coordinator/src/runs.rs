@@ -1,0 +1,151 @@
+//! A value for each offset of a stretch of a log, kept once for neighbours that have the same.
+//!
+//! **Invariants:** the runs cover `start..end` without a hole; none is empty; neighbours differ. Time and memory go by
+//! the number of runs, never by that of offsets.
+
+use std::ops::Range;
+
+use klamm_protocol::ids::Offset;
+
+/// Room for so many runs is kept however few there are.
+const KEPT_CAPACITY: usize = 16;
+
+/// How many offsets these are.
+pub(crate) fn count_of(offsets: &Range<Offset>) -> i64 {
+    offsets.end.0 - offsets.start.0
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Runs<T> {
+    start: Offset,
+    /// Where each ends, and its value.
+    runs: Vec<(Offset, T)>,
+}
+
+impl<T: Copy + PartialEq> Runs<T> {
+    pub(crate) fn new(start: Offset) -> Self {
+        Self { start, runs: Vec::new() }
+    }
+
+    pub(crate) fn start(&self) -> Offset {
+        self.start
+    }
+
+    pub(crate) fn end(&self) -> Offset {
+        self.start_of(self.runs.len())
+    }
+
+    pub(crate) fn covered(&self) -> Range<Offset> {
+        self.start..self.end()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Range<Offset>, T)> {
+        self.within(self.covered())
+    }
+
+    /// The runs, cut to `offsets`.
+    pub(crate) fn within(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Range<Offset>, T)> {
+        (self.index_of(offsets.start)..self.runs.len()).map_while(move |index| {
+            let (end, value) = self.runs[index];
+            let part = self.start_of(index).max(offsets.start)..end.min(offsets.end);
+            (!part.is_empty()).then_some((part, value))
+        })
+    }
+
+    /// Covers the offsets below `end`, too; the new ones have `value`.
+    pub(crate) fn extend_to(&mut self, end: Offset, value: T) {
+        if end > self.end() {
+            push_joined(&mut self.runs, end, value);
+        }
+    }
+
+    /// Gives each covered part of `offsets` the value that `change` makes of its own. The one place where runs are split.
+    pub(crate) fn change(&mut self, offsets: Range<Offset>, mut change: impl FnMut(Range<Offset>, T) -> T) {
+        if offsets.is_empty() {
+            return;
+        }
+        // With a neighbour on each side, which may have to be joined.
+        let touched = self.index_of(offsets.start).saturating_sub(1)
+            ..self.runs.len().min(self.index_of(offsets.end) + 1);
+        let mut changed = Vec::with_capacity(touched.len() + 2);
+        for index in touched.clone() {
+            let (start, (end, value)) = (self.start_of(index), self.runs[index]);
+            let part = offsets.start.clamp(start, end)..offsets.end.clamp(start, end);
+            if start < part.start {
+                push_joined(&mut changed, part.start, value);
+            }
+            if !part.is_empty() {
+                push_joined(&mut changed, part.end, change(part.clone(), value));
+            }
+            if part.end < end {
+                push_joined(&mut changed, end, value);
+            }
+        }
+        self.runs.splice(touched, changed);
+    }
+
+    /// Forgets the offsets below `start`, which may lie behind the end.
+    pub(crate) fn raise_start(&mut self, start: Offset) {
+        if start <= self.start {
+            return;
+        }
+        self.runs.drain(..self.index_of(start));
+        self.start = start;
+        if self.runs.len() < self.runs.capacity() / 4 {
+            self.runs.shrink_to(KEPT_CAPACITY.max(2 * self.runs.len()));
+        }
+    }
+
+    fn index_of(&self, offset: Offset) -> usize {
+        self.runs.partition_point(|(end, _)| *end <= offset)
+    }
+
+    fn start_of(&self, index: usize) -> Offset {
+        index.checked_sub(1).map_or(self.start, |before| self.runs[before].0)
+    }
+}
+
+fn push_joined<T: PartialEq>(runs: &mut Vec<(Offset, T)>, end: Offset, value: T) {
+    match runs.last_mut() {
+        Some(last) if last.1 == value => last.0 = end,
+        _ => runs.push((end, value)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn runs_say_what_a_value_for_each_offset_says(
+            steps in prop::collection::vec((0..8u8, 0..40i64, 0..40i64, 0..3u8), 0..40)
+        ) {
+            let (mut runs, mut start, mut plain) = (Runs::new(Offset(0)), 0, Vec::new());
+            for (kind, from, to, value) in steps {
+                match kind {
+                    0 => {
+                        runs.raise_start(Offset(from / 2));
+                        start = start.max(from / 2);
+                        plain.retain(|(offset, _)| *offset >= start);
+                    }
+                    1 | 2 => {
+                        runs.extend_to(Offset(to), value);
+                        plain.extend((start + plain.len() as i64..to).map(|offset| (offset, value)));
+                    }
+                    _ => {
+                        runs.change(Offset(from)..Offset(to), |_, old| (old + value) % 3);
+                        for (_, old) in plain.iter_mut().filter(|(offset, _)| (from..to).contains(offset)) {
+                            *old = (*old + value) % 3;
+                        }
+                    }
+                }
+                let joined = plain.chunk_by(|one, next| one.1 == next.1);
+                let joined = joined.map(|run| (Offset(run[0].0)..Offset(run[0].0 + run.len() as i64), run[0].1));
+                prop_assert_eq!(runs.iter().collect::<Vec<_>>(), joined.collect::<Vec<_>>());
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! What a member says of the records that it has. Everything is checked before anything changes, so a partition's
+//! acknowledgements count all or none (D6, D7).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Offset;
+use klamm_protocol::time::MonoMs;
+
+use super::{Change, Delivery, Reason, SharePartition, State};
+use crate::runs::count_of;
+
+const GAP: i8 = 0;
+const ACCEPT: i8 = 1;
+const RELEASE: i8 = 2;
+const REJECT: i8 = 3;
+/// KIP-1222.
+const RENEW: i8 = 4;
+
+/// An acknowledgement batch, as it came.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Acknowledgement {
+    /// Its first offset.
+    pub first: Offset,
+    /// Its last one.
+    pub last: Offset,
+    /// One for all offsets, or one for each: 0 gap, 1 accept, 2 release, 3 reject, 4 renew.
+    pub types: Vec<i8>,
+}
+
+/// The batches of one partition, well formed.
+#[derive(Clone, Debug)]
+pub struct Acknowledgements(Vec<Acknowledgement>);
+
+/// Why none of a partition's acknowledgements counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AcknowledgeError {
+    /// See [`Acknowledgements::check`].
+    #[error("The batches are reversed, overlap, or have the wrong acknowledge types.")]
+    Malformed,
+    /// They reach beyond the window.
+    #[error("The offsets lie past the records that were delivered.")]
+    NeverDelivered,
+    /// Some offset is not the member's to acknowledge.
+    #[error("A record is not acquired by this member: its lock has ended, or it is acknowledged already.")]
+    NotAcquired,
+    /// `share.renew.acknowledge.enable` is false.
+    #[error("The group does not allow locks to be renewed.")]
+    RenewalIsOff,
+}
+
+impl AcknowledgeError {
+    /// What a client is told.
+    #[must_use]
+    pub fn error_code(self) -> ErrorCode {
+        match self {
+            Self::Malformed | Self::NeverDelivered => ErrorCode::InvalidRequest,
+            Self::NotAcquired | Self::RenewalIsOff => ErrorCode::InvalidRecordState,
+        }
+    }
+}
+
+impl Acknowledgements {
+    /// Takes batches that rise and have types of which there are; renewals only in a request that `is_renewal`.
+    ///
+    /// # Errors
+    /// [`AcknowledgeError::Malformed`].
+    pub fn check(batches: Vec<Acknowledgement>, is_renewal: bool) -> Result<Self, AcknowledgeError> {
+        let known = GAP..=if is_renewal { RENEW } else { REJECT };
+        let mut previous = Offset(-1);
+        for Acknowledgement { first, last, types } in &batches {
+            let is_well_formed = (previous..=*last).contains(first)
+                && (types.len() == 1 || types.len() as u64 == last.0.abs_diff(first.0) + 1)
+                && types.iter().all(|kind| known.contains(kind));
+            if !is_well_formed {
+                return Err(AcknowledgeError::Malformed);
+            }
+            previous = *last;
+        }
+        Ok(Self(batches))
+    }
+
+    /// Neighbouring offsets of one type, from `start` on.
+    fn runs(&self, start: Offset) -> impl Iterator<Item = (Range<Offset>, i8)> {
+        self.0.iter().filter(move |batch| batch.last >= start).flat_map(
+            move |Acknowledgement { first, last, types }| {
+                let mut next = start.max(*first);
+                let passed = if types.len() == 1 { 0 } else { next.0 - first.0 };
+                types[passed as usize..].chunk_by(PartialEq::eq).map(move |same| {
+                    let end = if types.len() == 1 { last.plus(1) } else { next.plus(same.len() as i64) };
+                    (std::mem::replace(&mut next, end)..end, same[0])
+                })
+            },
+        )
+    }
+}
+
+impl SharePartition {
+    /// Notes what `member` says. True if its answer must wait for the next write; renewals count at once, and what lies below
+    /// the start needs nothing.
+    ///
+    /// # Errors
+    /// Nothing has changed then.
+    pub fn acknowledge(
+        &mut self,
+        now: MonoMs,
+        member: &Arc<str>,
+        said: &Acknowledgements,
+    ) -> Result<bool, AcknowledgeError> {
+        self.check_holder(member, said)?;
+        let start = self.window.start();
+        let renewed =
+            said.runs(start).filter(|(_, kind)| *kind == RENEW).map(|(offsets, _)| count_of(&offsets)).sum();
+        if renewed > 0 && !self.rules.may_renew {
+            return Err(AcknowledgeError::RenewalIsOff);
+        }
+        let lock =
+            (renewed > 0).then(|| self.locks.add(member, now.plus_ms(self.rules.lock_duration_ms), renewed));
+        let mut needs_write = false;
+        for (offsets, kind) in said.runs(start) {
+            needs_write |= kind != RENEW;
+            match kind {
+                GAP => self.note(offsets, State::Acquired, Change::Archive(Reason::Gap)),
+                ACCEPT => self.note(offsets, State::Acquired, Change::Accept),
+                RELEASE => self.note(offsets, State::Acquired, Change::Release),
+                REJECT => self.note(offsets, State::Acquired, Change::Archive(Reason::Rejected)),
+                _ => self.window.change(offsets, |offsets, delivery| {
+                    self.locks.leave(delivery.lock, count_of(&offsets));
+                    Delivery { lock, ..delivery }
+                }),
+            }
+        }
+        Ok(needs_write)
+    }
+
+    fn check_holder(&self, member: &str, said: &Acknowledgements) -> Result<(), AcknowledgeError> {
+        let window = self.window();
+        let is_held =
+            |it: Delivery| it.rests_in(State::Acquired) && self.locks.holder(it.lock) == Some(member);
+        let mut previous = None;
+        for batch in said.0.iter().filter(|batch| batch.last >= window.start) {
+            if batch.last >= window.end {
+                // Kafka tells the two apart in this way.
+                return Err(if window.is_empty() {
+                    AcknowledgeError::NotAcquired
+                } else {
+                    AcknowledgeError::NeverDelivered
+                });
+            }
+            let is_named_twice = previous.replace(batch.last) == Some(batch.first);
+            if is_named_twice
+                || !self.window.within(batch.first..batch.last.plus(1)).all(|(_, it)| is_held(it))
+            {
+                return Err(AcknowledgeError::NotAcquired);
+            }
+        }
+        Ok(())
+    }
+}

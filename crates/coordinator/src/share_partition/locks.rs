@@ -1,0 +1,68 @@
+//! Acquisition locks: one for all the records that a member got or renewed at once.
+//!
+//! **Invariant:** a lock is there for as long as an offset names it.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use klamm_protocol::time::MonoMs;
+
+/// Four bytes in a run, in the place of a member and a deadline.
+pub(super) type LockId = NonZeroU32;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Locks {
+    by_id: BTreeMap<LockId, Lock>,
+    last_id: u32,
+}
+
+#[derive(Clone, Debug)]
+struct Lock {
+    member: Arc<str>,
+    /// `None` once it has ended.
+    deadline: Option<MonoMs>,
+    offset_count: i64,
+}
+
+impl Locks {
+    pub(super) fn add(&mut self, member: &Arc<str>, deadline: MonoMs, offset_count: i64) -> LockId {
+        loop {
+            self.last_id = self.last_id.wrapping_add(1);
+            if let Some(id) = LockId::new(self.last_id).filter(|id| !self.by_id.contains_key(id)) {
+                self.by_id
+                    .insert(id, Lock { member: member.clone(), deadline: Some(deadline), offset_count });
+                return id;
+            }
+        }
+    }
+
+    /// So many offsets name it no more.
+    pub(super) fn leave(&mut self, id: Option<LockId>, offset_count: i64) {
+        let Some(id) = id else { return };
+        let lock = self.by_id.get_mut(&id).expect("offsets name it");
+        lock.offset_count -= offset_count;
+        if lock.offset_count == 0 {
+            self.by_id.remove(&id);
+        }
+    }
+
+    /// Whose it is, while it lives.
+    pub(super) fn holder(&self, id: Option<LockId>) -> Option<&str> {
+        let lock = self.by_id.get(&id?)?;
+        lock.deadline.map(|_| &*lock.member)
+    }
+
+    /// Ends those of whose member and deadline `is_over` says so; true if there were any.
+    pub(super) fn end(&mut self, is_over: impl Fn(&str, MonoMs) -> bool) -> bool {
+        let mut is_any = false;
+        for Lock { member, deadline, .. } in self.by_id.values_mut() {
+            is_any |= deadline.take_if(|deadline| is_over(member, *deadline)).is_some();
+        }
+        is_any
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<MonoMs> {
+        self.by_id.values().filter_map(|lock| lock.deadline).min()
+    }
+}

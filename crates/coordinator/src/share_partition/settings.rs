@@ -1,0 +1,102 @@
+//! What a share group's configuration says about delivery: its own, else the broker's.
+
+use std::sync::Arc;
+
+use klamm_cluster::config::{ConfigLayers, duration_ms, group_number};
+use klamm_cluster::features::SHARE_VERSION;
+use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
+
+/// The level of `share.version` that brings dead letters (KIP-1191).
+const DEAD_LETTERS_LEVEL: i16 = 2;
+
+/// What a share partition goes by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// `share.record.lock.duration.ms`.
+    pub lock_duration_ms: u64,
+    /// `share.delivery.count.limit`.
+    pub delivery_count_limit: u8,
+    /// `share.partition.max.record.locks`: the offsets of a full window.
+    pub record_locks_max: i64,
+    /// `share.renew.acknowledge.enable`.
+    pub may_renew: bool,
+    /// `share.isolation.level` is `read_committed`.
+    pub reads_committed: bool,
+    /// The group names a topic for them, and `share.version` has them (D16).
+    pub has_dead_letters: bool,
+}
+
+/// `share.auto.offset.reset`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OffsetReset {
+    /// At the log's end.
+    Latest,
+    /// At its start.
+    Earliest,
+    /// At the first record of the last so many milliseconds.
+    ByDurationMs(i64),
+}
+
+/// The configuration of one share group in one image.
+#[derive(Clone, Copy, Debug)]
+pub struct ShareConfig<'a> {
+    image: &'a MetadataImage,
+    own: Option<&'a ConfigValues>,
+}
+
+impl<'a> ShareConfig<'a> {
+    /// That of `group`.
+    #[must_use]
+    pub fn of(image: &'a MetadataImage, group: &Arc<str>) -> Self {
+        Self { image, own: image.config(&ConfigResource::new(ConfigResourceType::Group, group.clone())) }
+    }
+
+    /// With the broker's defaults and bounds in `layers`.
+    #[must_use]
+    pub fn rules(self, layers: &ConfigLayers) -> Rules {
+        let number = |of_broker: &str| {
+            let own = self.own.and_then(|own| group_number(own, of_broker.strip_prefix("group.")?, layers));
+            own.or_else(|| layers.integer(of_broker)).unwrap_or(0)
+        };
+        Rules {
+            lock_duration_ms: number("group.share.record.lock.duration.ms").unsigned_abs(),
+            delivery_count_limit: u8::try_from(number("group.share.delivery.count.limit")).unwrap_or(u8::MAX),
+            record_locks_max: number("group.share.partition.max.record.locks"),
+            may_renew: !self.says("share.renew.acknowledge.enable", "false"),
+            reads_committed: self.says("share.isolation.level", "read_committed"),
+            has_dead_letters: self.dead_letter_topic().is_some()
+                && self.image.feature_level(SHARE_VERSION) >= DEAD_LETTERS_LEVEL,
+        }
+    }
+
+    /// Where the group begins with a partition.
+    #[must_use]
+    pub fn offset_reset(self) -> OffsetReset {
+        const KEY: &str = "share.auto.offset.reset";
+        match self.text(KEY).and_then(|text| duration_ms(text.split_once(':')?.1)) {
+            Some(ms) => OffsetReset::ByDurationMs(ms),
+            None if self.says(KEY, "earliest") => OffsetReset::Earliest,
+            None => OffsetReset::Latest,
+        }
+    }
+
+    /// `errors.deadletterqueue.topic.name`.
+    #[must_use]
+    pub fn dead_letter_topic(self) -> Option<&'a str> {
+        self.text("errors.deadletterqueue.topic.name").filter(|name| !name.is_empty())
+    }
+
+    /// `errors.deadletterqueue.copy.record.enable`.
+    #[must_use]
+    pub fn copies_records(self) -> bool {
+        self.says("errors.deadletterqueue.copy.record.enable", "true")
+    }
+
+    fn text(self, name: &str) -> Option<&'a str> {
+        Some(self.own?.get(name)?.trim())
+    }
+
+    fn says(self, name: &str, word: &str) -> bool {
+        self.text(name).is_some_and(|text| text.eq_ignore_ascii_case(word))
+    }
+}

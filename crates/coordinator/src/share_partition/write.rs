@@ -1,0 +1,119 @@
+//! From changes that are noted to changes that have happened: all that has come since the last write is one write.
+
+use klamm_protocol::ids::Offset;
+
+use super::{Change, DeadLetters, Delivery, Reason, Rules, SharePartition, State};
+use crate::runs::count_of;
+use crate::share_state::{Progress, StateBatch};
+
+/// The offsets that one write has taken out of delivery, counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Finished {
+    /// Accepted by members.
+    pub acknowledged: i64,
+    /// Archived or archiving, run by run.
+    pub archived: Vec<(Reason, i64)>,
+}
+
+impl SharePartition {
+    /// True if something waits for the next write.
+    #[must_use]
+    pub fn has_changes(&self) -> bool {
+        self.has_changes
+    }
+
+    /// What to write; `None` if that is nothing, or a write is under way. [`SharePartition::write_succeeded`] or
+    /// [`SharePartition::write_failed`] must follow.
+    pub fn begin_write(&mut self) -> Option<Progress> {
+        if self.is_writing || !self.has_changes {
+            return None;
+        }
+        (self.is_writing, self.has_changes) = (true, false);
+        self.window
+            .change(self.window.covered(), |_, it| Delivery { written_as: it.next_state(&self.rules), ..it });
+
+        let start_offset = self.start_once_written();
+        let (mut complete_count, mut batches) = (0, Vec::new());
+        for (offsets, delivery) in self.window.within(start_offset..self.window.end()) {
+            if delivery.is_terminal_once_written() {
+                complete_count += count_of(&offsets);
+            }
+            if let Some(state) = delivery.written_as {
+                batches.push(StateBatch {
+                    offsets,
+                    delivery_state: state as i8,
+                    delivery_count: delivery.count.into(),
+                });
+            }
+        }
+        let delivery_complete_count = i32::try_from(complete_count).unwrap_or(i32::MAX);
+        Some(Progress { start_offset, delivery_complete_count, batches })
+    }
+
+    /// What was in the write has happened, and the start moves (D2).
+    pub fn write_succeeded(&mut self) -> Finished {
+        self.is_writing = false;
+        let mut finished = Finished::default();
+        self.window.change(self.window.covered(), |offsets, delivery| {
+            let Some(state) = delivery.written_as else { return delivery };
+            let count = count_of(&offsets);
+            self.locks.leave(delivery.lock, count);
+            if state == State::Acknowledged {
+                finished.acknowledged += count;
+            } else if let Some(reason) = delivery.reason() {
+                finished.archived.push((reason, count));
+                if state == State::Archiving {
+                    self.dead_letters.push(DeadLetters { offsets, delivery_count: delivery.count, reason });
+                }
+            }
+            Delivery { state, count: delivery.count, ..Delivery::default() }
+        });
+        self.window.raise_start(self.start_once_written());
+        finished
+    }
+
+    /// What members have acknowledged is theirs again, or released if its lock has ended meanwhile (D8). That and all other
+    /// changes wait for the next write: while nothing can be written, no record loses a second attempt.
+    pub fn write_failed(&mut self) {
+        self.is_writing = false;
+        self.window.change(self.window.covered(), |_, mut delivery| {
+            if delivery.written_as.take().is_some() && delivery.state == State::Acquired {
+                delivery.change = None;
+            }
+            self.has_changes |= delivery.change.is_some();
+            delivery
+        });
+        self.release_unlocked();
+    }
+
+    pub(super) fn start_once_written(&self) -> Offset {
+        let unfinished = self.window.iter().find(|(_, delivery)| !delivery.is_terminal_once_written());
+        unfinished.map_or(self.window.end(), |(offsets, _)| offsets.start)
+    }
+}
+
+impl Delivery {
+    fn next_state(self, rules: &Rules) -> Option<State> {
+        Some(match self.change? {
+            Change::Accept => State::Acknowledged,
+            Change::Release if self.count < rules.delivery_count_limit => State::Available,
+            Change::Release | Change::Archive(Reason::Rejected) if rules.has_dead_letters => State::Archiving,
+            Change::Release | Change::Archive(_) | Change::Copied => State::Archived,
+        })
+    }
+
+    /// Why the write under way archives it, if it does.
+    fn reason(self) -> Option<Reason> {
+        match self.change? {
+            Change::Release if self.written_as != Some(State::Available) => {
+                Some(Reason::DeliveryCountExceeded)
+            }
+            Change::Archive(reason) => Some(reason),
+            Change::Accept | Change::Release | Change::Copied => None,
+        }
+    }
+
+    fn is_terminal_once_written(self) -> bool {
+        self.written_as.unwrap_or(self.state).is_terminal()
+    }
+}
