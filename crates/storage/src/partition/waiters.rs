@@ -37,6 +37,11 @@ impl FetchWait {
         self.subtract(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
+    /// There is reason to look again, whatever is missing.
+    pub fn wake(&self) {
+        self.enough.notify_one();
+    }
+
     fn subtract(&self, bytes: i64) -> bool {
         let is_enough = self.missing_bytes.fetch_sub(bytes, Ordering::AcqRel) <= bytes;
         if is_enough {

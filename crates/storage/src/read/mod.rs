@@ -2,3 +2,4 @@
 
 pub mod buffers;
 pub mod plan;
+pub mod span;

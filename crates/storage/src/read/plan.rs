@@ -152,7 +152,8 @@ impl ReadResult {
 }
 
 impl Isolation {
-    fn limit(self, limits: &Limits) -> LogPosition {
+    /// Up to where that is.
+    pub fn limit(self, limits: &Limits) -> LogPosition {
         match self {
             Self::ReadUncommitted => limits.high_watermark,
             Self::ReadCommitted => limits.last_stable,
