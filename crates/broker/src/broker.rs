@@ -17,6 +17,7 @@ use crate::config::BrokerConfig;
 use crate::coordinator::BrokerCoordinators;
 use crate::exposition::Exposition;
 use crate::fetch_sessions::FetchSessions;
+use crate::in_flight::InFlight;
 use crate::limits::connections::{Allowed, ConnectionLimits};
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
@@ -59,6 +60,7 @@ pub struct Broker<H: Host> {
     pub(crate) follower: FollowerHandle,
     pub(crate) producer_ids: ProducerIds,
     pub(crate) fetch_sessions: FetchSessions,
+    pub(crate) in_flight: Arc<InFlight>,
     pub(crate) read_buffers: Arc<ReadBuffers>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) limits: Arc<ConnectionLimits>,
@@ -117,6 +119,7 @@ impl<H: Host> Broker<H> {
     fn render_labelled(&self) -> String {
         let mut out = Exposition::default();
         self.activity.render(&mut out);
+        self.in_flight.render(&mut out);
         self.security.render(&mut out, self.host.wall());
         out.family("denials", "counter", "Rights that were asked for and refused");
         out.sample("_total", &[], self.authorizing.as_ref().map_or(0, Authorizing::denial_count));

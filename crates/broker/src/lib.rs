@@ -25,6 +25,7 @@ mod fetch_sessions;
 mod framing;
 mod handlers;
 pub mod http;
+mod in_flight;
 mod limits;
 pub mod loggers;
 mod membership;
@@ -39,6 +40,7 @@ mod replication;
 mod request;
 mod rights;
 mod security;
+mod share;
 #[cfg(test)]
 mod simulation;
 mod slots;

@@ -33,6 +33,7 @@ use crate::net::listener::accept_loop;
 use crate::producer_ids::ProducerIds;
 use crate::replication::{fetching, isr};
 use crate::security::{Authorizing, Security};
+use crate::share;
 use crate::transactions;
 use klamm_host::{Host, Listener, Pool, RealHost};
 use klamm_storage::checkpoints;
@@ -113,6 +114,7 @@ impl<H: Host> Broker<H> {
             follower: metadata.follower(),
             producer_ids: ProducerIds::new(identity),
             read_buffers: Arc::default(),
+            in_flight: Arc::default(),
             fetch_sessions: FetchSessions::new(count_of(config.max_incremental_fetch_session_cache_slots)),
             memory: MemoryBudget::new(usize::try_from(config.queued_max_request_bytes).unwrap_or(usize::MAX)),
             limits: Arc::default(),
@@ -164,6 +166,7 @@ impl<H: Host> Broker<H> {
         broker.host.spawn("directories", watching);
         let performing = transactions::performer::run(broker.clone(), stopped.clone());
         broker.host.spawn("transactions", performing);
+        broker.host.spawn("share groups", share::performer::run(broker.clone(), stopped.clone()));
         let storage = Arc::new(Storage {
             host: broker.host.clone(),
             dirs: broker.dirs.clone(),

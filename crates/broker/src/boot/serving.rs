@@ -8,7 +8,9 @@ use klamm_cluster::controller::BrokerIdentity;
 use klamm_cluster::image::{ConfigResource, MetadataImage};
 
 use crate::config::BrokerConfig;
-use crate::coordinator::{BrokerCoordinators, GroupCoordinators, InternalTopic, TransactionCoordinators};
+use crate::coordinator::{
+    BrokerCoordinators, GroupCoordinators, InternalTopic, ShareCoordinators, TransactionCoordinators,
+};
 use crate::membership::Membership;
 use crate::metadata::applier::{Applier, Published, values};
 use crate::metadata::parts::MetadataTasks;
@@ -51,6 +53,7 @@ pub(super) async fn open_partitions<H: Host>(
     let of_image = || published.image.clone();
     let coordinators = BrokerCoordinators {
         groups: GroupCoordinators::new(host.clone(), &InternalTopic::of_groups(layers), of_image(), layers),
+        shares: ShareCoordinators::new(host.clone(), &InternalTopic::of_shares(layers), of_image(), layers),
         transactions: TransactionCoordinators::new(
             host.clone(),
             &InternalTopic::of_transactions(layers),

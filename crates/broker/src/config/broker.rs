@@ -98,7 +98,7 @@ pub struct BrokerConfig {
     pub offsets_topic: InternalTopicConfig,
     /// `transaction.state.log.*`: as the topic is created.
     pub transaction_state_log: InternalTopicConfig,
-    /// `share.coordinator.state.topic.*`; not honoured yet.
+    /// `share.coordinator.state.topic.*`: as the topic is created.
     pub share_coordinator_state_topic: InternalTopicConfig,
     /// What was given, as text; dynamic layers are added while running.
     pub layers: ConfigLayers,

@@ -120,8 +120,10 @@ pub(super) fn place_of(read: &Reader<'_>) -> Result<Place, Problem> {
 /// Kafka's defaults for what a broker asks its cluster for: those of one node would leave one replica of what all groups
 /// and transactions rest on.
 pub(super) fn add_cluster_defaults(texts: &mut BTreeMap<String, String>) {
-    const KEYS: [&str; 3] = [
+    const KEYS: [&str; 5] = [
         "offsets.topic.replication.factor",
+        "share.coordinator.state.topic.min.isr",
+        "share.coordinator.state.topic.replication.factor",
         "transaction.state.log.min.isr",
         "transaction.state.log.replication.factor",
     ];

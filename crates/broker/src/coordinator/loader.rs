@@ -132,7 +132,9 @@ impl<C: Coordinator> Replay<C> {
             };
             let offset = record.offset;
             let key = record.key.unwrap_or_default();
-            self.gaps.iter_mut().for_each(|gap| gap.replace(key, transaction));
+            for gap in &mut self.gaps {
+                C::Record::replaced_keys(key).iter().for_each(|key| gap.replace(key, transaction));
+            }
             let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
             match C::Record::decode(copy(record.key), copy(record.value)) {
                 Ok(Some(decoded)) => self.machine.apply(At { offset, transaction }, &decoded),

@@ -1,8 +1,8 @@
 //! The coordinator host: every partition of an internal topic that this broker leads, with its machine.
 //!
 //! It knows partitions, commits, timers and loads; the machines ([`klamm_coordinator`]) know what the
-//! records mean: groups and transactions. What it deliberately does not do: decode requests (the handlers do),
-//! replicate.
+//! records mean: groups, transactions, share state. What it deliberately does not do: decode requests (the handlers
+//! do), replicate.
 //!
 //! **Invariants:** one shard a partition; a group's shard is the one that its id hashes to, as in
 //! Kafka.
@@ -25,6 +25,7 @@ use klamm_cluster::config::{ConfigLayers, ConfigValue, TopicConfig};
 use klamm_cluster::image::{MetadataDelta, MetadataImage};
 use klamm_coordinator::contract::{Coordinator, Question};
 use klamm_coordinator::group::GroupCoordinator;
+use klamm_coordinator::share_state::ShareCoordinator;
 use klamm_coordinator::transaction::TransactionCoordinator;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex};
@@ -44,6 +45,8 @@ pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 /// The topic of transactional ids and their transactions.
 pub(crate) const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";
+/// The topic of how far share groups are with their partitions.
+pub(crate) const SHARE_STATE_TOPIC: &str = "__share_group_state";
 
 /// The key that names partitions, each as `TOPIC-INDEX`, whose coordinators load without what cannot be read.
 const SKIP_CORRUPT: &str = "klamm.coordinator.load.skip.corrupt";
@@ -52,6 +55,8 @@ const SKIP_CORRUPT: &str = "klamm.coordinator.load.skip.corrupt";
 pub(crate) type GroupCoordinators<H> = Coordinators<H, GroupCoordinator>;
 /// The transaction coordinator of this broker.
 pub(crate) type TransactionCoordinators<H> = Coordinators<H, TransactionCoordinator>;
+/// The share coordinator of this broker.
+pub(crate) type ShareCoordinators<H> = Coordinators<H, ShareCoordinator>;
 
 /// `transaction.partition.verification.enable`, as the log and who asks for it must read alike.
 pub(crate) fn are_transactions_verified(layers: &ConfigLayers) -> bool {
@@ -62,19 +67,22 @@ pub(crate) fn are_transactions_verified(layers: &ConfigLayers) -> bool {
 pub(crate) struct BrokerCoordinators<H: Host> {
     pub(crate) groups: GroupCoordinators<H>,
     pub(crate) transactions: TransactionCoordinators<H>,
+    pub(crate) shares: ShareCoordinators<H>,
 }
 
 impl<H: Host> BrokerCoordinators<H> {
-    /// Both follow to what was just published.
+    /// All follow to what was just published.
     pub(crate) fn follow(&self, topics: &TopicIndex, layers: &ConfigLayers, delta: &Arc<MetadataDelta>) {
         self.groups.follow(topics, layers, delta);
         self.transactions.follow(topics, layers, delta);
+        self.shares.follow(topics, layers, delta);
     }
 
     /// Lets everybody go who waits for a later answer.
     pub(crate) fn stop(&self) {
         self.groups.stop();
         self.transactions.stop();
+        self.shares.stop();
     }
 }
 
@@ -128,10 +136,7 @@ pub(crate) struct InternalTopic {
 
 impl InternalTopic {
     pub(crate) fn of_groups(layers: &ConfigLayers) -> Self {
-        // Numbered as in a batch's attributes.
-        let codec = layers.integer("offsets.topic.compression.codec").unwrap_or(0);
-        let codec = i16::try_from(codec).map(Attributes);
-        let codec = codec.ok().and_then(|numbered| numbered.compression().ok()).unwrap_or_default();
+        let codec = codec(layers, "offsets.topic.compression.codec");
         Self { topic: OFFSETS_TOPIC, codec, load_buffer_bytes: buffer(layers, "offsets.load.buffer.size") }
     }
 
@@ -139,6 +144,20 @@ impl InternalTopic {
         let load_buffer_bytes = buffer(layers, "transaction.state.log.load.buffer.size");
         Self { topic: TRANSACTION_STATE_TOPIC, codec: Codec::None, load_buffer_bytes }
     }
+
+    pub(crate) fn of_shares(layers: &ConfigLayers) -> Self {
+        Self {
+            topic: SHARE_STATE_TOPIC,
+            codec: codec(layers, "share.coordinator.state.topic.compression.codec"),
+            load_buffer_bytes: buffer(layers, "share.coordinator.load.buffer.size"),
+        }
+    }
+}
+
+/// Numbered as in a batch's attributes.
+fn codec(layers: &ConfigLayers, name: &str) -> Codec {
+    let codec = i16::try_from(layers.integer(name).unwrap_or(0)).map(Attributes);
+    codec.ok().and_then(|numbered| numbered.compression().ok()).unwrap_or_default()
 }
 
 fn buffer(layers: &ConfigLayers, name: &str) -> u32 {

@@ -14,6 +14,7 @@ use klamm_security::acl::Asker;
 use crate::account::Account;
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
+use crate::in_flight::SessionOwner;
 use crate::metadata::client::ControllerClient;
 use crate::request::{CloseReason, Frame};
 use crate::security::{Access, Security, Session};
@@ -33,6 +34,7 @@ pub(crate) struct ConnectionContext<H: Host> {
     pub(crate) client_port: u16,
     /// Its name and version (KIP-511), which are told before a login.
     pub(crate) client_software: Arc<OnceLock<[String; 2]>>,
+    pub(crate) share_sessions: Arc<SessionOwner>,
 }
 
 impl<H: Host> ConnectionContext<H> {
@@ -47,6 +49,7 @@ impl<H: Host> ConnectionContext<H> {
             account: Arc::default(),
             client_port: 0,
             client_software: Arc::default(),
+            share_sessions: Arc::default(),
         }
     }
 

@@ -1,6 +1,6 @@
-//! FindCoordinator, versions 0 to 6: which broker a group or a transactional id belongs to.
+//! FindCoordinator, versions 0 to 6: which broker a group, a transactional id or a share partition belongs to.
 //!
-//! - 1: kinds of keys. 4: several keys (KIP-699). 6: share groups (KIP-932), not served yet.
+//! - 1: kinds of keys. 4: several keys (KIP-699). 6: share partitions (KIP-932).
 //!
 //! The internal topic is created when somebody first asks, and the answer waits for it; Kafka
 //! answers COORDINATOR_NOT_AVAILABLE and lets the client ask again.
@@ -8,11 +8,12 @@
 //! | error | when |
 //! |---|---|
 //! | COORDINATOR_NOT_AVAILABLE | the topic cannot be created, or its partition has no leader |
-//! | INVALID_REQUEST | a key of another kind: share groups are not served yet |
+//! | INVALID_REQUEST | a key of another kind; that of a share partition malformed, or before version 6 |
 
 use std::sync::Arc;
 
 use klamm_cluster::controller::NewTopic;
+use klamm_coordinator::share_state::ShareKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::find_coordinator::{
     Coordinator, FindCoordinatorRequest, FindCoordinatorResponse,
@@ -23,7 +24,8 @@ use super::context::Context;
 use super::create_topics;
 use crate::broker::Broker;
 use crate::config::{BrokerConfig, InternalTopicConfig};
-use crate::coordinator::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC};
+use crate::coordinator::{OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC};
+use crate::share::persister::state_topic;
 use klamm_host::Host;
 
 /// From here on a request has several keys.
@@ -32,6 +34,9 @@ const KEYS_VERSION_MIN: i16 = 4;
 const GROUP_KEY: i8 = 0;
 /// A key that is a transactional id.
 const TRANSACTION_KEY: i8 = 1;
+/// A key that names a share partition, and the first version that has such.
+const SHARE_KEY: i8 = 2;
+const SHARE_VERSION_MIN: i16 = 6;
 /// Of no broker.
 const NO_NODE: i32 = -1;
 
@@ -48,9 +53,12 @@ pub(super) async fn handle<H: Host>(
         _ if keys.is_empty() => {}
         GROUP_KEY => create_topic(broker, offsets_topic(&broker.config)).await,
         TRANSACTION_KEY => create_topic(broker, transaction_state_topic(&broker.config)).await,
+        SHARE_KEY if cx.version >= SHARE_VERSION_MIN => {
+            create_topic(broker, state_topic(&broker.config)).await
+        }
         _ => {}
     }
-    let find = |key| find(broker, &cx.listener_name, request.key_type, key);
+    let find = |key| find(&cx, request.key_type, key);
     response(cx.version, keys.into_iter().map(find).collect())
 }
 
@@ -76,7 +84,8 @@ fn response(version: i16, found: Vec<Coordinator>) -> FindCoordinatorResponse {
     }
 }
 
-fn find<H: Host>(broker: &Broker<H>, listener: &str, kind: i8, key: WireStr) -> Coordinator {
+fn find<H: Host>(cx: &Context<H>, kind: i8, key: WireStr) -> Coordinator {
+    let (broker, listener) = (&cx.broker, &cx.listener_name);
     let failed = |error: ErrorCode, message: &'static str| Coordinator {
         key: key.clone(),
         node_id: NO_NODE,
@@ -88,10 +97,11 @@ fn find<H: Host>(broker: &Broker<H>, listener: &str, kind: i8, key: WireStr) -> 
     let (topic, partition) = match kind {
         GROUP_KEY => (OFFSETS_TOPIC, broker.coordinators.groups.partition_of(&key)),
         TRANSACTION_KEY => (TRANSACTION_STATE_TOPIC, broker.coordinators.transactions.partition_of(&key)),
-        _ => {
-            let message = "only the coordinators of groups and transactions are served yet";
-            return failed(ErrorCode::InvalidRequest, message);
-        }
+        SHARE_KEY if cx.version >= SHARE_VERSION_MIN => match ShareKey::parse(&key) {
+            Some(key) => (SHARE_STATE_TOPIC, broker.coordinators.shares.partition_of(&key.to_string())),
+            None => return failed(ErrorCode::InvalidRequest, "the key is not group:topicId:partition"),
+        },
+        _ => return failed(ErrorCode::InvalidRequest, "this version has no such kind of key"),
     };
     let image = broker.image.load();
     let leader = partition.and_then(|partition| {
@@ -123,6 +133,7 @@ pub(super) fn internal_topic_named(config: &BrokerConfig, name: &str) -> Option<
     match name {
         OFFSETS_TOPIC => Some(offsets_topic(config)),
         TRANSACTION_STATE_TOPIC => Some(transaction_state_topic(config)),
+        SHARE_STATE_TOPIC => Some(state_topic(config)),
         _ => None,
     }
 }

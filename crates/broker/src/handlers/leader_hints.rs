@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use klamm_cluster::image::{MetadataImage, TopicImage};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, PartitionIndex, TopicId, Uuid};
-use klamm_protocol::messages::{fetch, produce};
+use klamm_protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
 
 use crate::broker::Broker;
 use klamm_host::Host;
@@ -80,6 +80,31 @@ pub(super) fn add_to_fetch<H: Host>(
         })
         .collect();
 }
+
+/// The same for the answers to members of share groups, by the fields that hold a partition's errors.
+macro_rules! add_to_share {
+    ($name:ident, $api:ident::$response:ident, $($error:ident),+) => {
+        pub(super) fn $name<H: Host>(broker: &Broker<H>, listener: &str, response: &mut $api::$response) {
+            let (mut image, mut leaders) = (None, BTreeSet::new());
+            let error = ErrorCode::NotLeaderOrFollower.code();
+            for topic in &mut response.responses {
+                for partition in topic.partitions.iter_mut().filter(|it| $(it.$error == error)||+) {
+                    let known = topic_of(image.get_or_insert_with(|| newest_image(broker)), "", topic.topic_id);
+                    let (leader, epoch) = leader_of(known, partition.partition_index, error).unwrap_or_default();
+                    partition.current_leader = $api::LeaderIdAndEpoch { leader_id: leader.0, leader_epoch: epoch.0 };
+                    leaders.insert(leader);
+                }
+            }
+            let Some(image) = image else { return };
+            response.node_endpoints = endpoints(&image, listener, leaders)
+                .map(|(node_id, host, port)| $api::NodeEndpoint { node_id, host: host.into(), port, rack: None })
+                .collect();
+        }
+    };
+}
+
+add_to_share!(add_to_share_fetch, share_fetch::ShareFetchResponse, error_code, acknowledge_error_code);
+add_to_share!(add_to_share_acknowledge, share_acknowledge::ShareAcknowledgeResponse, error_code);
 
 fn topic_of<'a>(image: &'a MetadataImage, name: &str, id: Uuid) -> Option<&'a TopicImage> {
     let known = if id == Uuid::ZERO { image.topic_by_name(name) } else { image.topic(TopicId(id)) };

@@ -1,8 +1,8 @@
 //! One file an API: what a request means and how it is answered.
 //!
 //! A handler is a function from its API's request to the response, or to the reason for which the connection ends;
-//! it owns nothing, and may wait. What is the same for all of them stands once, in [`answer`]. Produce and Fetch, the
-//! two hot paths, have a form of their own, and ApiVersions, which answers versions that it cannot read.
+//! it owns nothing, and may wait. What is the same for all of them stands once, in [`answer`]. Produce and the fetches,
+//! the hot paths, have a form of their own, and ApiVersions, which answers versions that it cannot read.
 
 pub(crate) mod context;
 
@@ -35,6 +35,7 @@ mod describe_groups;
 mod describe_log_dirs;
 mod describe_producers;
 mod describe_quorum;
+mod describe_share_group_offsets;
 mod describe_topic_partitions;
 mod describe_transactions;
 mod describe_user_scram_credentials;
@@ -62,6 +63,11 @@ mod offset_for_leader_epoch;
 mod partition_reassignments;
 mod replica_fetch;
 pub(crate) mod sasl;
+mod share_acknowledge;
+mod share_fetch;
+mod share_group_state;
+mod share_groups;
+mod share_requests;
 mod sync_group;
 mod telemetry;
 mod txn_offset_commit;
@@ -200,6 +206,18 @@ serve! {
     PushTelemetry => telemetry::push;
     ListConfigResources => list_config_resources::handle;
     DescribeTopicPartitions => describe_topic_partitions::handle;
+    ShareGroupHeartbeat => share_groups::heartbeat;
+    ShareGroupDescribe => share_groups::describe;
+    ShareFetch => share_fetch::handle, own_form;
+    ShareAcknowledge => share_acknowledge::handle;
+    InitializeShareGroupState => share_group_state::initialize;
+    ReadShareGroupState => share_group_state::read;
+    WriteShareGroupState => share_group_state::write;
+    DeleteShareGroupState => share_group_state::delete;
+    ReadShareGroupStateSummary => share_group_state::summary;
+    DescribeShareGroupOffsets => describe_share_group_offsets::handle;
+    AlterShareGroupOffsets => share_groups::alter_offsets;
+    DeleteShareGroupOffsets => share_groups::delete_offsets;
 }
 
 /// What a controller decides for clients, and answers to whom brokers forward it.

@@ -505,7 +505,8 @@ impl<H: Host> Connection<H> {
 
     /// Starts a request that is a barrier.
     fn dispatch(&mut self, barrier: Held) -> Result<(), CloseReason> {
-        self.is_polling = matches!(&barrier, Held::Frame(frame) if frame.api == ApiKey::Fetch);
+        self.is_polling =
+            matches!(&barrier, Held::Frame(Frame { api: ApiKey::Fetch | ApiKey::ShareFetch, .. }));
         let handled = match barrier {
             Held::Frame(frame) => {
                 match self.lease.as_mut().filter(|lease| lease.is_renewed_by(&self.broker.host, frame.api)) {

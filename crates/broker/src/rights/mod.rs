@@ -19,6 +19,7 @@ macro_rules! whole {
 mod cluster;
 mod groups;
 mod records;
+mod share;
 mod topics;
 mod transactions;
 

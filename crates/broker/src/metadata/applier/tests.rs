@@ -12,7 +12,7 @@ use klamm_cluster::replay::Replay;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, Offset, Uuid};
 
 use super::*;
-use crate::coordinator::{GroupCoordinators, InternalTopic, TransactionCoordinators};
+use crate::coordinator::{GroupCoordinators, InternalTopic, ShareCoordinators, TransactionCoordinators};
 use klamm_host::Pool;
 use klamm_host::sim::{self, SimHost};
 use klamm_storage::partition::registry::LocalReplica;
@@ -140,6 +140,7 @@ async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
     let (groups, transactions) = (InternalTopic::of_groups(&layers), InternalTopic::of_transactions(&layers));
     let coordinators = BrokerCoordinators {
         groups: GroupCoordinators::new(host.clone(), &groups, image(), &layers),
+        shares: ShareCoordinators::new(host.clone(), &InternalTopic::of_shares(&layers), image(), &layers),
         transactions: TransactionCoordinators::new(host.clone(), &transactions, image(), &layers),
     };
     Applier::new(host.clone(), NODE, dirs, published.clone(), Arc::new(coordinators))

@@ -1,0 +1,169 @@
+//! DescribeShareGroupOffsets, versions 0 and 1 (KIP-932): where share groups' windows start.
+//!
+//! - 1: the lag (KIP-1226), for which the partitions' leaders are asked.
+//!
+//! Without topics it tells of all that the group has, which only its coordinator knows. A group, topic or partition that is
+//! not known has the start offset -1, and no error.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use klamm_cluster::image::{MetadataImage, TopicImage};
+use klamm_coordinator::group::questions;
+use klamm_coordinator::group::share::is_served;
+use klamm_coordinator::share_state::{NO_START, Operated, Operation, ShareKey, ShareState};
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{NodeId, Offset, PartitionIndex};
+use klamm_protocol::messages::describe_share_group_offsets::{
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup as AskedGroup,
+    DescribeShareGroupOffsetsResponse, DescribeShareGroupOffsetsResponseGroup as Group,
+    DescribeShareGroupOffsetsResponsePartition as Partition, DescribeShareGroupOffsetsResponseTopic as Topic,
+};
+use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::wire::WireStr;
+
+use super::context::Context;
+use super::distinct::distinct_partitions;
+use crate::broker::Broker;
+use crate::request::told;
+use crate::share::{lookup, persister};
+use crate::transactions::chunks::in_chunks;
+
+/// ListOffsets' timestamp for the high watermark, and its replica id of a consumer.
+const LATEST: i64 = -1;
+const CONSUMER_ID: i32 = -1;
+const UNKNOWN_LAG: i64 = -1;
+
+pub(super) async fn handle<H: Host>(
+    cx: Context<H>,
+    request: DescribeShareGroupOffsetsRequest,
+) -> DescribeShareGroupOffsetsResponse {
+    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    for asked in request.groups {
+        let group_id = asked.group_id.clone();
+        if seen.insert(group_id.clone()) {
+            groups.push(match describe_group(&cx.broker, asked).await {
+                Ok(topics) => Group { group_id, topics, ..Default::default() },
+                Err(error) => Group { group_id, error_code: error.code(), ..Default::default() },
+            });
+        }
+    }
+    DescribeShareGroupOffsetsResponse { groups, ..Default::default() }
+}
+
+async fn describe_group<H: Host>(
+    broker: &Arc<Broker<H>>,
+    asked: AskedGroup,
+) -> Result<Vec<Topic>, ErrorCode> {
+    let (image, group) = (broker.image.load_full(), Arc::from(&*asked.group_id));
+    if !is_served(&image) {
+        return Err(ErrorCode::UnsupportedVersion);
+    }
+    let wanted = match asked.topics {
+        Some(topics) => {
+            distinct_partitions(topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)))
+        }
+        None => {
+            let all = broker
+                .coordinators
+                .groups
+                .ask(&group, questions::share_group_partitions(asked.group_id))
+                .await?;
+            let named = |(id, partitions)| {
+                Some((WireStr::from(image.topic(id)?.name.to_string()), Vec::from_iter(partitions)))
+            };
+            all.into_iter().filter_map(named).collect()
+        }
+    };
+    let mut topics = Vec::new();
+    for (topic_name, indexes) in wanted {
+        let known = image.topic_by_name(&topic_name);
+        let partitions = match known {
+            Some(topic) => describe_topic(broker, &image, &group, topic, indexes).await,
+            None => indexes.into_iter().map(|index| answer(index, Ok(ShareState::default()), None)).collect(),
+        };
+        topics.push(Topic {
+            topic_name,
+            topic_id: known.map(|topic| topic.id.0).unwrap_or_default(),
+            partitions,
+        });
+    }
+    Ok(topics)
+}
+
+async fn describe_topic<H: Host>(
+    broker: &Arc<Broker<H>>,
+    image: &MetadataImage,
+    group: &Arc<str>,
+    topic: &TopicImage,
+    indexes: Vec<i32>,
+) -> Vec<Partition> {
+    let summaries = indexes.clone().into_iter().map(|index| async move {
+        let key = ShareKey { group: group.clone(), topic: topic.id, partition: PartitionIndex(index) };
+        match topic.partitions.contains_key(&key.partition) {
+            true => persister::operate(broker, &key, Operation::Summarize).await,
+            false => Ok(ShareState::default()),
+        }
+    });
+    let states = in_chunks(summaries).await;
+    let ends = log_ends(broker, image, topic, &indexes).await;
+    indexes
+        .into_iter()
+        .zip(states)
+        .map(|(index, state)| answer(index, state, ends.get(&index).copied()))
+        .collect()
+}
+
+fn answer(partition_index: i32, state: Operated, log_end: Option<Offset>) -> Partition {
+    match state {
+        Ok(ShareState { leader_epoch, progress, .. }) => Partition {
+            partition_index,
+            start_offset: progress.start_offset.0,
+            leader_epoch: leader_epoch.0,
+            lag: log_end.and_then(|end| progress.lag(end)).unwrap_or(UNKNOWN_LAG),
+            ..Default::default()
+        },
+        Err(error) => {
+            let (error_code, error_message) = told(Err(error));
+            Partition {
+                partition_index,
+                start_offset: NO_START.0,
+                error_code,
+                error_message,
+                ..Default::default()
+            }
+        }
+    }
+}
+
+/// The high watermarks, as far as their leaders tell them.
+async fn log_ends<H: Host>(
+    broker: &Broker<H>,
+    image: &MetadataImage,
+    topic: &TopicImage,
+    indexes: &[i32],
+) -> BTreeMap<i32, Offset> {
+    let (mut ends, mut elsewhere) = (BTreeMap::new(), BTreeMap::<NodeId, Vec<_>>::new());
+    for &partition_index in indexes {
+        let index = PartitionIndex(partition_index);
+        if let Ok(log) = lookup::led_log(broker, None, (topic.id, index)) {
+            ends.insert(partition_index, log.view.limits().high_watermark.offset);
+        } else if let Some(known) =
+            topic.partitions.get(&index).filter(|it| it.leader != broker.config.node_id)
+        {
+            let asked = ListOffsetsPartition { partition_index, timestamp: LATEST, ..Default::default() };
+            elsewhere.entry(known.leader).or_default().push(asked);
+        }
+    }
+    let asked = elsewhere.into_iter().map(|(leader, partitions)| async move {
+        let topics = vec![ListOffsetsTopic { name: topic.name.to_string().into(), partitions }];
+        let request = ListOffsetsRequest { replica_id: CONSUMER_ID, topics, ..Default::default() };
+        broker.brokers.ask(image, leader, &request, 1).await
+    });
+    let told =
+        join_all(asked).await.into_iter().flatten().flat_map(|it| it.topics).flat_map(|it| it.partitions);
+    ends.extend(told.filter(|it| it.error_code == 0).map(|it| (it.partition_index, Offset(it.offset))));
+    ends
+}

@@ -1,0 +1,185 @@
+//! ShareFetch, versions 1 and 2 (KIP-932): a member acknowledges what it has, and acquires more.
+//!
+//! Acknowledgements are written first, so that they free the window for this very fetch; their errors are those of
+//! [`super::share_acknowledge`]. Records go out as for a Fetch, from the page cache.
+//!
+//! - 2: a strict limit of records (KIP-1206); renewals, with which nothing is fetched (KIP-1222).
+//!
+//! | error of the whole | when |
+//! |---|---|
+//! | UNSUPPORTED_VERSION | `share.version` is 0 |
+//! | INVALID_REQUEST | no group or member; an unknown mode; acknowledgements in a new session; a renewal that wants records |
+//! | SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH | there is no session, or its next epoch is another |
+//! | SHARE_SESSION_LIMIT_REACHED | after MaxWaitMs, or clients would ask in a loop |
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use klamm_cluster::controller::ApiError;
+use klamm_cluster::quota::Quota;
+use klamm_coordinator::share_partition::{Acquired, Demand};
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_protocol::messages::share_fetch::{
+    AcquiredRecords, PartitionData, ShareFetchRequest, ShareFetchResponse, ShareFetchableTopicResponse,
+};
+use klamm_protocol::wire::Records;
+
+use super::context::Context;
+use super::leader_hints;
+use super::share_requests::{by_topic, member, said};
+use crate::in_flight::sessions::{INITIAL_EPOCH, Member, Resolved, SessionRequest, TopicPartition};
+use crate::request::{Frame, Handled, Meta, told};
+use crate::rights::Guarded;
+use crate::share::acknowledge::Said;
+use crate::share::fetch::{Delivered, Fetched, Room, ShareFetch};
+use crate::share::lookup;
+
+const BATCH_OPTIMIZED: i8 = 0;
+const RECORD_LIMIT: i8 = 1;
+/// A session may have so many partitions more than the cluster: this broker may not have heard of them yet.
+const UNKNOWN_PARTITIONS_MAX: usize = 1_000;
+
+pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
+    let mut request: ShareFetchRequest = match frame.decode() {
+        Ok(request) => request,
+        Err(reason) => return Handled::Close(reason),
+    };
+    let meta = frame.meta();
+    if let Some(Err(refusal)) = cx.access.clone().map(|access| request.guard(access)) {
+        return meta.reply(&refusal);
+    }
+    let room = room(&cx, &request);
+    let refuse = move |error: ErrorCode| {
+        meta.reply(&ShareFetchResponse { error_code: error.code(), ..Default::default() })
+    };
+    let (member, session, said) = match enter_session(&cx, request) {
+        Ok(entered) => entered,
+        Err(error @ ErrorCode::ShareSessionLimitReached) => {
+            return Handled::Later(Box::pin(async move {
+                cx.broker.host.sleep_until(room.deadline).await;
+                refuse(error)
+            }));
+        }
+        Err(error) => return refuse(error),
+    };
+    let rules = lookup::rules(&cx.broker, &member.group);
+    // Before anything waits: they count also if the member goes right behind its request.
+    let noted = said.note(&cx.broker, cx.access.as_ref(), &member, rules);
+    Handled::Later(Box::pin(async move {
+        let acknowledged = noted.results().await;
+        let fetch = ShareFetch {
+            broker: &cx.broker,
+            access: cx.access.as_ref(),
+            member: &member,
+            session: &session,
+            room,
+        };
+        let fetched = fetch.run(rules).await;
+        answer(&cx, meta, &session, acknowledged, fetched)
+    }))
+}
+
+/// The one place that says how much may be acquired. The quota is asked here: what is locked is also sent (F9).
+fn room<H: Host>(cx: &Context<H>, request: &ShareFetchRequest) -> Room {
+    let not_negative = |number: i32| u64::try_from(number).unwrap_or(0);
+    let bytes_max = not_negative(request.max_bytes.min(cx.broker.config.fetch_max_bytes))
+        .min(cx.account.fetch_bytes_max(&cx.broker.host));
+    Room {
+        demand: Demand {
+            records_max: request.max_records.into(),
+            is_strict: request.share_acquire_mode == RECORD_LIMIT,
+            batch_size: request.batch_size.into(),
+        },
+        bytes_min: not_negative(request.min_bytes).min(bytes_max),
+        bytes_max,
+        deadline: cx.broker.host.mono().plus_ms(not_negative(request.max_wait_ms)),
+    }
+}
+
+fn enter_session<H: Host>(
+    cx: &Context<H>,
+    mut request: ShareFetchRequest,
+) -> Result<(Member, Resolved, Said), ErrorCode> {
+    let (broker, epoch) = (&cx.broker, request.share_session_epoch);
+    let member = member(broker, request.group_id.as_deref(), request.member_id.as_deref())?;
+    let mut said = said!(request);
+    let named = said.batches.keys().copied().collect();
+    said.batches.retain(|_, batches| !batches.is_empty());
+    let wants_records =
+        [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4];
+    if said.is_renewal && wants_records
+        || epoch == INITIAL_EPOCH && !said.batches.is_empty()
+        || !matches!(request.share_acquire_mode, BATCH_OPTIMIZED | RECORD_LIMIT)
+    {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    let forgotten = request.forgotten_topics_data.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|index| (TopicId(topic.topic_id), PartitionIndex(*index)))
+    });
+    let session_count_max = broker.layers.load().integer("group.share.max.share.sessions").unwrap_or(0);
+    let of_session = SessionRequest {
+        epoch,
+        connection: cx.share_sessions.id(&broker.in_flight),
+        named,
+        forgotten: forgotten.collect(),
+        session_count_max: usize::try_from(session_count_max).unwrap_or(0),
+        partition_count_max: broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX,
+    };
+    let session = broker.in_flight.sessions().fetch(&member, of_session)?;
+    Ok((member, session, said))
+}
+
+/// Tells of partitions that are new in the session, or have acknowledgements, records or an error (F7).
+fn answer<H: Host>(
+    cx: &Context<H>,
+    meta: Meta,
+    session: &Resolved,
+    acknowledged: Vec<(TopicPartition, Result<(), ApiError>)>,
+    mut fetched: Fetched,
+) -> Handled {
+    let empty = |(_, index): &TopicPartition| PartitionData {
+        partition_index: index.0,
+        records: Some(Records::Inline(Bytes::new())),
+        ..Default::default()
+    };
+    let mut answers: BTreeMap<_, _> = session.joined.iter().map(|of| (*of, empty(of))).collect();
+    for (of, result) in acknowledged {
+        let data = answers.entry(of).or_insert_with_key(empty);
+        (data.acknowledge_error_code, data.acknowledge_error_message) = told(result);
+    }
+    for (of, error) in fetched.errors {
+        answers.entry(of).or_insert_with_key(empty).error_code = error.code();
+    }
+    // Regions come up in the order of the answer.
+    fetched.delivered.sort_by_key(|(of, _)| *of);
+    let (mut regions, mut bytes) = (VecDeque::new(), 0);
+    for (of, Delivered { acquired, records, len_bytes }) in fetched.delivered {
+        let data = answers.entry(of).or_insert_with_key(empty);
+        data.acquired_records = acquired.into_iter().map(acquired_records).collect();
+        data.records = Some(Records::External { len_bytes, tag: 0 });
+        regions.push_back(records);
+        bytes += u64::from(len_bytes);
+    }
+    cx.broker.metrics.fetched_bytes.inc_by(bytes);
+    let mut body = ShareFetchResponse {
+        throttle_time_ms: cx.account.charge(Quota::Fetch, bytes, || cx.broker.host.mono()).cast_signed(),
+        acquisition_lock_timeout_ms: i32::try_from(fetched.rules.lock_duration_ms).unwrap_or(i32::MAX),
+        responses: by_topic(answers, |topic_id, partitions| ShareFetchableTopicResponse {
+            topic_id,
+            partitions,
+        }),
+        ..Default::default()
+    };
+    leader_hints::add_to_share_fetch(&cx.broker, &cx.listener_name, &mut body);
+    meta.encode_with(&body, |_| regions.pop_front()).map_or_else(Handled::Close, Handled::Reply)
+}
+
+fn acquired_records(Acquired { offsets, delivery_count }: Acquired) -> AcquiredRecords {
+    AcquiredRecords {
+        first_offset: offsets.start.0,
+        last_offset: offsets.end.0 - 1,
+        delivery_count: delivery_count.into(),
+    }
+}

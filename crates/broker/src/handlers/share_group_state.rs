@@ -1,0 +1,117 @@
+//! What brokers ask a share coordinator (KIP-932): InitializeShareGroupState 0, ReadShareGroupState 0, WriteShareGroupState 0
+//! and 1, DeleteShareGroupState 0, ReadShareGroupStateSummary 0 and 1.
+//!
+//! - 1: the delivery complete count, for the lag (KIP-1226).
+//!
+//! Each partition has the error of its state (`klamm_coordinator::share_state`), or NOT_COORDINATOR,
+//! COORDINATOR_LOAD_IN_PROGRESS or COORDINATOR_NOT_AVAILABLE. As in Kafka a request without a group has no results, and
+//! `share.version` is not looked at.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_coordinator::share_state::{Operated, Operation, Progress, ShareKey, ShareState};
+use klamm_host::Host;
+use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
+use klamm_protocol::messages::{
+    delete_share_group_state as delete, initialize_share_group_state as initialize,
+    read_share_group_state as read, read_share_group_state_summary as summary,
+    write_share_group_state as write,
+};
+use klamm_protocol::wire::Request;
+
+use super::context::Context;
+use super::share_requests::by_topic;
+use crate::in_flight::sessions::TopicPartition;
+use crate::request::told;
+use crate::share::persister;
+use crate::transactions::chunks::in_chunks;
+
+/// A handler for each API: the operation that a partition stands for, and the fields of its result.
+macro_rules! handlers {
+    ($($api:ident::{$request:ident, $topic:ident}: |$asked:pat_param| $operation:expr,
+        |$state:pat_param| { $($field:ident: $value:expr),* };)*) => {$(
+        pub(super) async fn $api<H: Host>(
+            cx: Context<H>,
+            request: $api::$request,
+        ) -> <$api::$request as Request>::Response {
+            let mut operations = Vec::new();
+            for topic in &request.topics {
+                for partition in &topic.partitions {
+                    let $asked = partition;
+                    operations.push(((TopicId(topic.topic_id), PartitionIndex(partition.partition)), $operation));
+                }
+            }
+            let operated = operate_all(&cx, (*request.group_id).into(), operations).await;
+            let results = operated.into_iter().map(|(of @ (_, index), operated)| {
+                let (error_code, error_message) = told(operated.as_ref().map(|_| ()).map_err(Clone::clone));
+                let $state = operated.unwrap_or_default();
+                (of, $api::PartitionResult { partition: index.0, error_code, error_message, $($field: $value),* })
+            });
+            type Response = <$api::$request as Request>::Response;
+            Response { results: by_topic(results, |topic_id, partitions| $api::$topic { topic_id, partitions }) }
+        }
+    )*};
+}
+
+handlers! {
+    initialize::{InitializeShareGroupStateRequest, InitializeStateResult}:
+        |asked| Operation::Initialize { state_epoch: asked.state_epoch, start_offset: Offset(asked.start_offset) },
+        |_| {};
+    read::{ReadShareGroupStateRequest, ReadStateResult}:
+        |asked| Operation::Read(LeaderEpoch(asked.leader_epoch)),
+        |state| {
+            state_epoch: state.state_epoch,
+            start_offset: state.progress.start_offset.0,
+            state_batches: state.progress.batches.into_iter().map(Into::into).collect()
+        };
+    write::{WriteShareGroupStateRequest, WriteStateResult}:
+        |asked| Operation::Write(ShareState {
+            state_epoch: asked.state_epoch,
+            leader_epoch: LeaderEpoch(asked.leader_epoch),
+            progress: Progress {
+                start_offset: Offset(asked.start_offset),
+                delivery_complete_count: asked.delivery_complete_count,
+                batches: asked.state_batches.iter().map(Into::into).collect(),
+            },
+        }),
+        |_| {};
+    delete::{DeleteShareGroupStateRequest, DeleteStateResult}:
+        |_| Operation::Delete,
+        |_| {};
+    summary::{ReadShareGroupStateSummaryRequest, ReadStateSummaryResult}:
+        |_| Operation::Summarize,
+        |state| {
+            state_epoch: state.state_epoch,
+            leader_epoch: state.leader_epoch.0,
+            start_offset: state.progress.start_offset.0,
+            delivery_complete_count: state.progress.delivery_complete_count
+        };
+}
+
+/// Kafka puts several writes of one partition into a request. All are done, and its one result is an error if any has one.
+async fn operate_all<H: Host>(
+    cx: &Context<H>,
+    group: Arc<str>,
+    mut operations: Vec<(TopicPartition, Operation)>,
+) -> BTreeMap<TopicPartition, Operated> {
+    let mut results = BTreeMap::<_, Operated>::new();
+    if group.is_empty() {
+        return results;
+    }
+    // A read that is repeated would take the memory of a state each time: the highest epoch stands for all.
+    let epoch_of =
+        |operation: &Operation| if let Operation::Read(epoch) = operation { Some(*epoch) } else { None };
+    operations.sort_by_key(|(of, operation)| (*of, std::cmp::Reverse(epoch_of(operation))));
+    operations.dedup_by(|next, first| next.0 == first.0 && matches!(next.1, Operation::Read(_)));
+    let operating = operations.into_iter().map(|(of @ (topic, partition), operation)| {
+        let key = ShareKey { group: group.clone(), topic, partition };
+        async move { (of, persister::operate_here(&cx.broker, key, operation).await) }
+    });
+    for (of, operated) in in_chunks(operating).await {
+        if results.get(&of).is_none_or(Result::is_ok) {
+            results.insert(of, operated);
+        }
+    }
+    results
+}

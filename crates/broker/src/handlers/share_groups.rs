@@ -1,0 +1,101 @@
+//! ShareGroupHeartbeat 1, ShareGroupDescribe 1, AlterShareGroupOffsets 0 and DeleteShareGroupOffsets 0 (KIP-932): what a share
+//! group's coordinator decides. It holds an answer back until the state that it needs is initialized or deleted.
+//!
+//! The errors are the group's (`klamm_coordinator::group::share`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+
+use klamm_coordinator::contract::Question;
+use klamm_coordinator::group::share::is_served;
+use klamm_coordinator::group::{GroupCoordinator, questions};
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+};
+use klamm_protocol::messages::delete_share_group_offsets::{
+    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
+};
+use klamm_protocol::messages::share_group_describe::{
+    DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+};
+use klamm_protocol::messages::share_group_heartbeat::{
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+};
+
+use super::authorized;
+use super::context::Context;
+use super::coordinated::client;
+use super::distinct::distinct_groups;
+
+pub(super) async fn heartbeat<H: Host>(
+    cx: Context<H>,
+    request: ShareGroupHeartbeatRequest,
+) -> ShareGroupHeartbeatResponse {
+    let group_id = request.group_id.clone();
+    let question = questions::share_group_heartbeat(request, client(&cx));
+    let answer = ask(&cx, &group_id, ErrorCode::InvalidRequest, question).await;
+    answer.unwrap_or_else(|error| ShareGroupHeartbeatResponse {
+        error_code: error.code(),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn describe<H: Host>(
+    cx: Context<H>,
+    request: ShareGroupDescribeRequest,
+) -> ShareGroupDescribeResponse {
+    let mut groups = Vec::new();
+    for group_id in distinct_groups(request.group_ids) {
+        let question = questions::share_group_describe(group_id.clone());
+        let answer = ask(&cx, &group_id, ErrorCode::InvalidGroupId, question).await;
+        let mut group = answer.unwrap_or_else(|error| DescribedGroup {
+            error_code: error.code(),
+            group_id,
+            ..Default::default()
+        });
+        if request.include_authorized_operations && group.error_code == ErrorCode::None.code() {
+            group.authorized_operations = authorized::GROUP;
+        }
+        groups.push(group);
+    }
+    ShareGroupDescribeResponse { groups, ..Default::default() }
+}
+
+pub(super) async fn alter_offsets<H: Host>(
+    cx: Context<H>,
+    request: AlterShareGroupOffsetsRequest,
+) -> AlterShareGroupOffsetsResponse {
+    let group_id = request.group_id.clone();
+    let answer =
+        ask(&cx, &group_id, ErrorCode::InvalidGroupId, questions::alter_share_group_offsets(request)).await;
+    answer.unwrap_or_else(|error| AlterShareGroupOffsetsResponse {
+        error_code: error.code(),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn delete_offsets<H: Host>(
+    cx: Context<H>,
+    request: DeleteShareGroupOffsetsRequest,
+) -> DeleteShareGroupOffsetsResponse {
+    let group_id = request.group_id.clone();
+    let answer =
+        ask(&cx, &group_id, ErrorCode::InvalidGroupId, questions::delete_share_group_offsets(request)).await;
+    answer.unwrap_or_else(|error| DeleteShareGroupOffsetsResponse {
+        error_code: error.code(),
+        ..Default::default()
+    })
+}
+
+/// What is wrong on every broker is said before that this one is not the coordinator.
+async fn ask<H: Host, A>(
+    cx: &Context<H>,
+    group_id: &str,
+    without_id: ErrorCode,
+    question: Question<GroupCoordinator, A>,
+) -> Result<A, ErrorCode> {
+    cx.broker.coordinators.groups.ask(group_id, question).await.map_err(|error| match group_id {
+        _ if !is_served(&cx.broker.image.load()) => ErrorCode::UnsupportedVersion,
+        "" => without_id,
+        _ => error,
+    })
+}

@@ -1,0 +1,57 @@
+//! Operations on share state that wait for a connection to another broker. Those that wait together leave as one request.
+//!
+//! Bounded by who asks: each waits for its one answer, and what nobody waits for is not sent.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use klamm_coordinator::share_state::{Operated, Operation, ShareKey};
+use klamm_protocol::ids::NodeId;
+use tokio::sync::{Semaphore, oneshot};
+
+/// Requests under way to one broker; each takes a connection.
+const REQUESTS_PER_NODE_MAX: usize = 8;
+
+/// What fits into one request.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Lane {
+    pub(crate) node: NodeId,
+    pub(crate) group: Arc<str>,
+    pub(crate) api_key: i16,
+}
+
+pub(crate) struct Outgoing {
+    pub(crate) key: ShareKey,
+    pub(crate) operation: Operation,
+    pub(crate) asker: oneshot::Sender<Operated>,
+}
+
+#[derive(Default)]
+pub(crate) struct Outbox(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    lanes: BTreeMap<Lane, Vec<Outgoing>>,
+    connections: BTreeMap<NodeId, Arc<Semaphore>>,
+}
+
+impl Outbox {
+    /// The first of a lane gets its node's connections: it sees to it that the lane is taken once one is free.
+    pub(crate) fn push(&self, lane: &Lane, outgoing: Outgoing) -> Option<Arc<Semaphore>> {
+        let Inner { lanes, connections } = &mut *self.locked();
+        let waiting = lanes.entry(lane.clone()).or_default();
+        waiting.push(outgoing);
+        let fresh = || Arc::new(Semaphore::new(REQUESTS_PER_NODE_MAX));
+        (waiting.len() == 1).then(|| connections.entry(lane.node).or_insert_with(fresh).clone())
+    }
+
+    pub(crate) fn take(&self, lane: &Lane) -> Vec<Outgoing> {
+        let mut waiting = self.locked().lanes.remove(lane).unwrap_or_default();
+        waiting.retain(|outgoing| !outgoing.asker.is_closed());
+        waiting
+    }
+
+    fn locked(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().expect("nothing panics in here")
+    }
+}

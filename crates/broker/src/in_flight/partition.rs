@@ -1,0 +1,285 @@
+//! A share partition that is led here: its machine behind a lock, and everybody who waits for it.
+//!
+//! Fetches wait in a line. Only the first listens to the log and is told when records become available; who leaves hands
+//! the turn on. So one new record wakes one member, straight from the thread that committed it (D14).
+//!
+//! **Invariants:** nothing is read, written, woken or answered under the lock; after every change whoever has something to
+//! do by it is woken; one that has ended changes nothing more, and confirms no write that had not succeeded, so that
+//! another may be loaded at once.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use klamm_cluster::controller::ApiError;
+use klamm_coordinator::share_partition::{Acknowledgements, Rules, SharePartition};
+use klamm_coordinator::share_state::{Progress, ShareKey};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::time::MonoMs;
+use klamm_storage::partition::Partition;
+use klamm_storage::partition::waiters::{FetchWait, Waiters};
+use klamm_storage::read::plan::Isolation;
+use tokio::sync::{Notify, oneshot};
+
+/// Hears what became of a write; nothing, if its share partition ends before.
+pub(crate) type Written = oneshot::Receiver<Result<(), ErrorCode>>;
+type Asker = oneshot::Sender<Result<(), ErrorCode>>;
+
+/// See the module.
+pub(crate) struct LivePartition {
+    pub(crate) key: ShareKey,
+    pub(crate) log: Arc<Partition>,
+    pub(crate) leader_epoch: LeaderEpoch,
+    /// Fetches that wait for MinBytes, and so stand in no line.
+    pub(crate) watchers: Waiters,
+    /// Its state is to be written or read.
+    pub(crate) state_due: Notify,
+    /// A lock ends sooner than [`LivePartition::expire`] has said.
+    pub(crate) timer_due: Notify,
+    pub(crate) dead_letters_due: Notify,
+    pub(crate) ended: Notify,
+    /// Set under the lock.
+    has_ended: AtomicBool,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// `None` until it is loaded, and once it has ended.
+    machine: Option<SharePartition>,
+    /// Why it could not be loaded.
+    failure: Option<ErrorCode>,
+    line: VecDeque<Arc<FetchWait>>,
+    /// Who waits for the next write.
+    askers: Vec<Asker>,
+    /// Who waits for the next read; dropped behind it.
+    doubters: Vec<oneshot::Sender<()>>,
+    timer_at: Option<MonoMs>,
+    is_reserved: bool,
+    /// Offsets at the log's end in which a read found no batch.
+    barren: Range<Offset>,
+}
+
+pub(crate) fn isolation(rules: &Rules) -> Isolation {
+    if rules.reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted }
+}
+
+impl LivePartition {
+    pub(super) fn new(key: ShareKey, log: Arc<Partition>) -> Self {
+        Self {
+            key,
+            leader_epoch: log.leader_epoch(),
+            log,
+            watchers: Waiters::default(),
+            state_due: Notify::new(),
+            timer_due: Notify::new(),
+            dead_letters_due: Notify::new(),
+            ended: Notify::new(),
+            has_ended: AtomicBool::new(false),
+            inner: Mutex::default(),
+        }
+    }
+
+    /// False once it has ended, or its log is not led here as it was.
+    pub(crate) fn is_current(&self) -> bool {
+        let log = &self.log;
+        let is_over = self.has_ended.load(Ordering::SeqCst) || log.is_closed() || log.is_offline();
+        !is_over && log.is_led() && log.leader_epoch() == self.leader_epoch
+    }
+
+    /// Why it could not be loaded, if so.
+    pub(crate) fn failure(&self) -> Option<ErrorCode> {
+        self.locked().failure
+    }
+
+    pub(crate) fn loaded(&self, machine: SharePartition) {
+        self.update(|inner| inner.machine = (!self.has_ended.load(Ordering::SeqCst)).then_some(machine));
+    }
+
+    /// Lets everybody go who waits.
+    pub(crate) fn end(&self, failure: Option<ErrorCode>) {
+        self.end_locked(self.locked(), failure);
+    }
+
+    /// Ends it if nothing is lost by that.
+    pub(crate) fn end_if_at_rest(&self) {
+        let inner = self.locked();
+        if inner.machine.as_ref().is_none_or(SharePartition::is_at_rest) {
+            self.end_locked(inner, None);
+        }
+    }
+
+    /// Does `job` with the machine, if there is one.
+    pub(crate) fn change<T>(&self, job: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
+        self.update(|inner| inner.machine.as_mut().map(job))
+    }
+
+    /// As [`LivePartition::change`], for a job that may make locks which begin `now`.
+    pub(crate) fn lock_records<T>(
+        &self,
+        now: MonoMs,
+        job: impl FnOnce(&mut SharePartition) -> T,
+    ) -> Option<T> {
+        self.update_at(now, |inner| inner.machine.as_mut().map(job))
+    }
+
+    /// What to read for up to `records_max` records, if the log has any of it.
+    pub(crate) fn wanted(&self, rules: Rules, records_max: i64) -> Option<Range<Offset>> {
+        let mut inner = self.locked();
+        let machine = inner.machine.as_mut()?;
+        machine.rules = rules;
+        machine.follow_log_start(self.log.view.limits().log_start);
+        let (has_changes, wanted) = (machine.has_changes(), self.readable(&inner, records_max));
+        drop(inner);
+        if has_changes {
+            self.state_due.notify_one();
+        }
+        wanted
+    }
+
+    /// The log has no batch in `offsets`, nor behind them: nobody need look again until it grows.
+    pub(crate) fn found_nothing(&self, offsets: Range<Offset>) {
+        self.locked().barren = offsets;
+    }
+
+    /// Keeps others from reading the same from the disk (D15); `None` if somebody does.
+    pub(crate) fn reserve(&self) -> Option<Reservation<'_>> {
+        let was_reserved = std::mem::replace(&mut self.locked().is_reserved, true);
+        (!was_reserved).then(|| Reservation(self))
+    }
+
+    /// Notes what `member` says; it counts once it is written, if that is needed.
+    pub(crate) fn acknowledge(
+        &self,
+        now: MonoMs,
+        rules: Rules,
+        member: &Arc<str>,
+        said: &Acknowledgements,
+    ) -> Result<Option<Written>, ApiError> {
+        self.update_at(now, |inner| {
+            let machine = inner.machine.as_mut().ok_or(ErrorCode::InvalidRecordState)?;
+            machine.rules = rules;
+            let noted = machine.acknowledge(now, member, said);
+            let needs_write = noted.map_err(|error| ApiError::new(error.error_code(), error.to_string()))?;
+            let (asker, written) = needs_write.then(oneshot::channel).unzip();
+            inner.askers.extend(asker);
+            Ok(written)
+        })
+    }
+
+    /// What to write, and who waits for that.
+    pub(crate) fn begin_write(&self, rules: Rules) -> Option<(Progress, Vec<Asker>)> {
+        let mut inner = self.locked();
+        let machine = inner.machine.as_mut()?;
+        machine.rules = rules;
+        Some((machine.begin_write()?, std::mem::take(&mut inner.askers)))
+    }
+
+    /// Has the state read, and resolves behind that: it may have been altered or deleted through another broker.
+    pub(crate) fn doubt(&self) -> oneshot::Receiver<()> {
+        let (doubter, read) = oneshot::channel();
+        self.update(|inner| inner.doubters.extend(self.is_current().then_some(doubter)));
+        read
+    }
+
+    pub(crate) fn take_doubters(&self) -> Vec<oneshot::Sender<()>> {
+        std::mem::take(&mut self.locked().doubters)
+    }
+
+    /// Ends the locks that have run out. Tells of how many records, and when to come again, which is by `latest`.
+    pub(crate) fn expire(&self, now: MonoMs, latest: MonoMs) -> (i64, MonoMs) {
+        self.update(|inner| {
+            let count = inner.machine.as_mut().map_or(0, |machine| machine.expire(now));
+            let next = inner.machine.as_ref().and_then(SharePartition::next_deadline);
+            (count, *inner.timer_at.insert(next.map_or(latest, |next| next.min(latest))))
+        })
+    }
+
+    /// Puts `wait` at the end of the line.
+    pub(crate) fn line_up(self: &Arc<Self>, wait: &Arc<FetchWait>) -> Place {
+        self.update(|inner| {
+            if inner.line.is_empty() {
+                self.log.waiters.register(wait);
+            }
+            inner.line.push_back(wait.clone());
+        });
+        Place { of: self.clone(), wait: wait.clone() }
+    }
+
+    fn readable(&self, inner: &Inner, records_max: i64) -> Option<Range<Offset>> {
+        let machine = inner.machine.as_ref().filter(|_| !inner.is_reserved)?;
+        let wanted = machine.wanted(records_max)?;
+        let rest = wanted.start..isolation(&machine.rules).limit(&self.log.view.limits()).offset;
+        (!rest.is_empty() && rest != inner.barren).then_some(wanted)
+    }
+
+    fn update<T>(&self, job: impl FnOnce(&mut Inner) -> T) -> T {
+        self.update_at(MonoMs(u64::MAX), job)
+    }
+
+    /// Does `job`, whose locks begin at `locked_at`, then wakes who has something to do.
+    fn update_at<T>(&self, locked_at: MonoMs, job: impl FnOnce(&mut Inner) -> T) -> T {
+        let mut inner = self.locked();
+        let done = job(&mut inner);
+        let machine = inner.machine.as_ref();
+        let deadline = machine.map(|machine| locked_at.plus_ms(machine.rules.lock_duration_ms));
+        let due = [
+            (&self.state_due, !inner.doubters.is_empty() || machine.is_some_and(SharePartition::has_changes)),
+            (&self.dead_letters_due, machine.is_some_and(SharePartition::has_dead_letters)),
+            (&self.timer_due, deadline.is_some() && deadline < inner.timer_at),
+        ];
+        let has_news = self.readable(&inner, 1).is_some() || !self.is_current();
+        let first = inner.line.front().filter(|_| has_news).cloned();
+        drop(inner);
+        due.iter().filter(|(_, is_due)| *is_due).for_each(|(task, _)| task.notify_one());
+        if has_news {
+            first.inspect(|first| first.wake());
+            self.watchers.changed();
+        }
+        done
+    }
+
+    fn end_locked(&self, mut inner: MutexGuard<'_, Inner>, failure: Option<ErrorCode>) {
+        if self.has_ended.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let last = std::mem::replace(&mut *inner, Inner { failure, ..Inner::default() });
+        drop(inner);
+        last.line.iter().for_each(|wait| wait.wake());
+        self.watchers.changed();
+        self.ended.notify_one();
+    }
+
+    fn locked(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("nothing panics in here")
+    }
+}
+
+/// A fetch's place in a line, until it is dropped.
+pub(crate) struct Place {
+    of: Arc<LivePartition>,
+    wait: Arc<FetchWait>,
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.of.update(|Inner { line, .. }| {
+            let Some(index) = line.iter().position(|wait| Arc::ptr_eq(wait, &self.wait)) else { return };
+            line.remove(index);
+            if let Some(next) = line.front().filter(|_| index == 0) {
+                self.of.log.waiters.register(next);
+            }
+        });
+    }
+}
+
+/// See [`LivePartition::reserve`]; given back when it is dropped.
+pub(crate) struct Reservation<'a>(&'a LivePartition);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.update(|inner| inner.is_reserved = false);
+    }
+}

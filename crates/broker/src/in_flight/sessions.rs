@@ -1,0 +1,191 @@
+//! Share sessions (F1 to F4): which partitions a member fetches from this broker, and the number of its next request.
+//!
+//! Pure. What it deliberately does not do: evict, since a session ends with its connection; release records.
+//!
+//! **Invariant:** a request that is refused changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use klamm_coordinator::share_state::ShareKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{PartitionIndex, TopicId};
+
+/// The epoch of a request that opens a session.
+pub(crate) const INITIAL_EPOCH: i32 = 0;
+/// Of one that closes it.
+pub(crate) const FINAL_EPOCH: i32 = -1;
+
+pub(crate) type TopicPartition = (TopicId, PartitionIndex);
+
+/// Whose session it is.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Member {
+    pub(crate) group: Arc<str>,
+    pub(crate) id: Arc<str>,
+}
+
+impl Member {
+    pub(crate) fn key(&self, (topic, partition): TopicPartition) -> ShareKey {
+        ShareKey { group: self.group.clone(), topic, partition }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ConnectionId(u64);
+
+/// What a ShareFetch says about its session, and within which limits.
+pub(crate) struct SessionRequest {
+    pub(crate) epoch: i32,
+    pub(crate) connection: ConnectionId,
+    pub(crate) named: BTreeSet<TopicPartition>,
+    pub(crate) forgotten: BTreeSet<TopicPartition>,
+    pub(crate) session_count_max: usize,
+    pub(crate) partition_count_max: usize,
+}
+
+/// A session, for one fetch.
+#[derive(Default)]
+pub(crate) struct Resolved {
+    /// In the order of this fetch.
+    pub(crate) partitions: Vec<TopicPartition>,
+    /// Those that were not in it before.
+    pub(crate) joined: Vec<TopicPartition>,
+    is_open: Arc<AtomicBool>,
+}
+
+impl Resolved {
+    /// False once it is closed or replaced: what its fetch acquired then would reach nobody.
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::SeqCst)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Sessions {
+    by_member: BTreeMap<Member, Session>,
+    connection_count: u64,
+}
+
+struct Session {
+    next_epoch: i32,
+    connection: ConnectionId,
+    partitions: BTreeSet<TopicPartition>,
+    fetch_count: usize,
+    is_open: Arc<AtomicBool>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.is_open.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Sessions {
+    /// Opens, continues or closes the session of a ShareFetch.
+    pub(crate) fn fetch(&mut self, member: &Member, request: SessionRequest) -> Result<Resolved, ErrorCode> {
+        let SessionRequest { epoch, connection, named, forgotten, .. } = request;
+        if epoch == FINAL_EPOCH {
+            return self.advance(member, epoch).map(|()| Resolved::default());
+        }
+        let none = BTreeSet::new();
+        let had =
+            self.by_member.get(member).filter(|_| epoch != INITIAL_EPOCH).map_or(&none, |it| &it.partitions);
+        let joined: Vec<_> = named.difference(had).filter(|it| !forgotten.contains(it)).copied().collect();
+        if !joined.is_empty()
+            && had.difference(&forgotten).count() + joined.len() > request.partition_count_max
+        {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        if epoch != INITIAL_EPOCH {
+            self.advance(member, epoch)?;
+        } else if self.count() < request.session_count_max || self.by_member.contains_key(member) {
+            let is_open = Arc::new(AtomicBool::new(true));
+            let session = Session { next_epoch: 1, connection, partitions: none, fetch_count: 0, is_open };
+            self.by_member.insert(member.clone(), session);
+        } else {
+            return Err(ErrorCode::ShareSessionLimitReached);
+        }
+        let session = self.by_member.get_mut(member).expect("it was just found or added");
+        session.partitions.retain(|partition| !forgotten.contains(partition));
+        session.partitions.extend(&joined);
+        let mut partitions: Vec<_> = session.partitions.iter().copied().collect();
+        // Not by the epoch: with a ShareAcknowledge behind each fetch, one of two partitions would always be first (F7).
+        partitions.rotate_left(session.fetch_count % session.partitions.len().max(1));
+        session.fetch_count = session.fetch_count.wrapping_add(1);
+        Ok(Resolved { partitions, joined, is_open: session.is_open.clone() })
+    }
+
+    /// Continues or closes a session.
+    pub(crate) fn advance(&mut self, member: &Member, epoch: i32) -> Result<(), ErrorCode> {
+        if epoch == INITIAL_EPOCH {
+            return Err(ErrorCode::InvalidShareSessionEpoch);
+        }
+        let session = self.by_member.get_mut(member).ok_or(ErrorCode::ShareSessionNotFound)?;
+        match epoch {
+            FINAL_EPOCH => drop(self.by_member.remove(member)),
+            _ if epoch == session.next_epoch => session.next_epoch = epoch.checked_add(1).unwrap_or(1),
+            _ => return Err(ErrorCode::InvalidShareSessionEpoch),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_group(&self, group: &Arc<str>) -> bool {
+        let first = Member { group: group.clone(), id: Arc::default() };
+        self.by_member.range(first..).next().is_some_and(|(member, _)| member.group == *group)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.by_member.len()
+    }
+
+    pub(super) fn draw_connection_id(&mut self) -> ConnectionId {
+        self.connection_count += 1;
+        ConnectionId(self.connection_count)
+    }
+
+    /// Tells whose they were.
+    pub(super) fn close_all_of(&mut self, connection: ConnectionId) -> Vec<Member> {
+        self.by_member
+            .extract_if(.., |_, session| session.connection == connection)
+            .map(|(member, _)| member)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(epoch: i32, named: std::ops::Range<i32>) -> SessionRequest {
+        SessionRequest {
+            epoch,
+            connection: ConnectionId(1),
+            named: named.map(|index| (TopicId::default(), PartitionIndex(index))).collect(),
+            forgotten: BTreeSet::new(),
+            session_count_max: 1,
+            partition_count_max: 3,
+        }
+    }
+
+    fn opened() -> (Sessions, Member) {
+        let (mut sessions, member) = (Sessions::default(), Member { group: "g".into(), id: "m".into() });
+        sessions.fetch(&member, request(0, 0..2)).unwrap();
+        (sessions, member)
+    }
+
+    #[test]
+    fn f1_behind_the_largest_epoch_comes_1() {
+        let (mut sessions, member) = opened();
+        sessions.by_member.get_mut(&member).unwrap().next_epoch = i32::MAX;
+        assert_eq!([i32::MAX, 1].map(|epoch| sessions.advance(&member, epoch)), [Ok(()); 2]);
+    }
+
+    #[test]
+    fn a_session_does_not_grow_without_end() {
+        let (mut sessions, member) = opened();
+        assert_eq!(sessions.fetch(&member, request(1, 2..4)).err(), Some(ErrorCode::InvalidRequest));
+        assert_eq!(sessions.fetch(&member, request(1, 0..3)).unwrap().joined.len(), 1);
+    }
+}

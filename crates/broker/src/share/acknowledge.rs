@@ -1,0 +1,73 @@
+//! The acknowledgements of one request: noted at once, partition by partition, and answered when they are written.
+
+use std::collections::BTreeMap;
+
+use klamm_cluster::controller::ApiError;
+use klamm_coordinator::share_partition::{Acknowledgement, Acknowledgements, Rules};
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+
+use super::lookup;
+use crate::broker::Broker;
+use crate::in_flight::partition::Written;
+use crate::in_flight::sessions::{Member, TopicPartition};
+use crate::security::Access;
+
+/// What a member says in a ShareFetch or a ShareAcknowledge.
+pub(crate) struct Said {
+    pub(crate) batches: BTreeMap<TopicPartition, Vec<Acknowledgement>>,
+    /// IsRenewAck.
+    pub(crate) is_renewal: bool,
+    /// It closes the session: all else that the member has is released (F5).
+    pub(crate) is_final: bool,
+}
+
+/// Acknowledgements that take their course, whether anybody waits or not.
+pub(crate) struct Noted(Vec<(TopicPartition, Result<Option<Written>, ApiError>)>);
+
+impl Said {
+    pub(crate) fn note<H: Host>(
+        self,
+        broker: &Broker<H>,
+        access: Option<&Access>,
+        member: &Member,
+        rules: Rules,
+    ) -> Noted {
+        let note = |of, batches: Vec<Acknowledgement>| {
+            let is_empty = batches.is_empty();
+            let said = Acknowledgements::check(batches, self.is_renewal)
+                .map_err(|error| ApiError::new(error.error_code(), error.to_string()))?;
+            lookup::led_log(broker, access, of)?;
+            match broker.in_flight.get(&member.key(of)) {
+                _ if is_empty => Ok(None),
+                Some(live) if live.is_current() => {
+                    live.acknowledge(broker.host.mono(), rules, &member.id, &said)
+                }
+                Some(_) => Err(ErrorCode::NotLeaderOrFollower.into()),
+                None => Err(ErrorCode::UnknownTopicOrPartition.into()),
+            }
+        };
+        let noted = self.batches.into_iter().map(|(of, batches)| (of, note(of, batches))).collect();
+        if self.is_final {
+            broker.in_flight.release_all(member);
+        }
+        Noted(noted)
+    }
+}
+
+impl Noted {
+    /// What became of each partition's, in their order.
+    pub(crate) async fn results(self) -> Vec<(TopicPartition, Result<(), ApiError>)> {
+        let mut results = Vec::with_capacity(self.0.len());
+        for (of, noted) in self.0 {
+            let result = match noted {
+                Ok(Some(written)) => {
+                    written.await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower)).map_err(Into::into)
+                }
+                done => done.map(drop),
+            };
+            results.push((of, result));
+        }
+        results
+    }
+}

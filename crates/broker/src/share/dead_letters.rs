@@ -1,0 +1,236 @@
+//! Copies what a share group has given up to its dead-letter topic (KIP-1191), wherever that is led.
+//!
+//! At least once: a crash between the copy and the next write of the state copies again.
+//!
+//! **Invariant:** whatever comes of a copy, its records are archived in the end (D17).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_cluster::config::ConfigValue;
+use klamm_cluster::image::ConfigResource;
+use klamm_coordinator::share_partition::{DeadLetters, Finished, Reason, Rules, ShareConfig, SharePartition};
+use klamm_host::{Host, Pool};
+use klamm_log::AppendOrigin;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{NodeId, PartitionIndex};
+use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use klamm_protocol::records::{Scratch, validate_produce};
+use klamm_protocol::wire::Records;
+use klamm_storage::partition::AppendFailure;
+use klamm_storage::partition::registry::{Missing, Topic};
+
+use super::letter::Letters;
+use super::persister;
+use crate::broker::Broker;
+use crate::in_flight::partition::LivePartition;
+use crate::request::append_error_code;
+use crate::topic_names;
+
+/// Between Kafka's five attempts.
+const PAUSES_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
+/// So long one attempt may take; the group's window waits for it.
+const ATTEMPT_MS_MAX: u16 = 10_000;
+/// By this key a topic allows brokers to write to it for groups.
+const TOPIC_ENABLE: &str = "errors.deadletterqueue.group.enable";
+
+#[derive(Debug, thiserror::Error)]
+enum CopyError {
+    #[error("{0}")]
+    Setting(&'static str),
+    #[error("the dead-letter topic refuses them: {0}")]
+    Refused(ErrorCode),
+    #[error("the dead-letter topic cannot be written: {0}")]
+    Passing(ErrorCode),
+}
+
+impl From<ErrorCode> for CopyError {
+    fn from(code: ErrorCode) -> Self {
+        match code {
+            ErrorCode::InvalidRecord
+            | ErrorCode::MessageTooLarge
+            | ErrorCode::RecordListTooLarge
+            | ErrorCode::TopicAuthorizationFailed => Self::Refused(code),
+            _ => Self::Passing(code),
+        }
+    }
+}
+
+/// Copies for as long as it is polled.
+pub(super) async fn run<H: Host>(broker: &Broker<H>, live: &Arc<LivePartition>) {
+    loop {
+        live.dead_letters_due.notified().await;
+        let taken = live.change(SharePartition::take_dead_letters).unwrap_or_default();
+        let mut left = VecDeque::from(taken.clone());
+        // Boxed: the task keeps no room for what is rare.
+        if let Err(error) = Box::pin(copy_all(broker, live, &mut left)).await {
+            let count = count_of(&left);
+            broker.in_flight.metrics.failed_dead_letters.inc_by(count);
+            tracing::error!(
+                group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index,
+                offset = left.front().map(|first| first.offsets.start.0), count, %error,
+                "records are archived without their dead letters"
+            );
+        }
+        live.change(|machine| taken.into_iter().for_each(|letters| machine.copied(letters.offsets)));
+    }
+}
+
+/// Who has named a topic expects to find there what `finished` has given up.
+pub(super) fn warn_if_switched_off<H: Host>(
+    broker: &Broker<H>,
+    live: &LivePartition,
+    rules: &Rules,
+    finished: &Finished,
+) {
+    let is_given_up =
+        |(reason, _): &(Reason, _)| matches!(reason, Reason::Rejected | Reason::DeliveryCountExceeded);
+    if !rules.has_dead_letters
+        && finished.archived.iter().any(is_given_up)
+        && ShareConfig::of(&broker.image.load(), &live.key.group).dead_letter_topic().is_some()
+        && broker.in_flight.complaints.refused(broker.host.mono())
+    {
+        tracing::warn!(
+            group = &*live.key.group,
+            "records are archived without dead letters until `kafka-features upgrade --feature share.version=2`"
+        );
+    }
+}
+
+fn count_of(letters: &VecDeque<DeadLetters>) -> u64 {
+    letters.iter().map(|it| it.offsets.end.0.abs_diff(it.offsets.start.0)).sum()
+}
+
+/// Takes out of `left` what is copied.
+async fn copy_all<H: Host>(
+    broker: &Broker<H>,
+    live: &Arc<LivePartition>,
+    left: &mut VecDeque<DeadLetters>,
+) -> Result<(), CopyError> {
+    let after = |ms| broker.host.sleep_until(broker.host.mono().plus_ms(ms));
+    let mut failed_count = 0;
+    while !left.is_empty() {
+        let copied = tokio::select! { biased;
+            copied = copy_batch(broker, live, left.clone()) => copied,
+            () = after(ATTEMPT_MS_MAX.into()) => Err(ErrorCode::RequestTimedOut.into()),
+        };
+        match copied {
+            Ok(rest) => {
+                broker.in_flight.metrics.dead_letters.inc_by(count_of(left) - count_of(&rest));
+                (*left, failed_count) = (rest, 0);
+            }
+            Err(CopyError::Passing(_)) if failed_count < PAUSES_MS.len() => {
+                after(PAUSES_MS[failed_count]).await;
+                failed_count += 1;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Copies as many as one batch takes; gives back the others.
+async fn copy_batch<H: Host>(
+    broker: &Broker<H>,
+    live: &Arc<LivePartition>,
+    left: VecDeque<DeadLetters>,
+) -> Result<VecDeque<DeadLetters>, CopyError> {
+    let topic = destination(broker, &live.key.group).await?;
+    let (image, config) = (broker.image.load_full(), topic.config.load_full());
+    let partitions = &image.topic(topic.id).ok_or(ErrorCode::UnknownTopicOrPartition)?.partitions;
+    let index = PartitionIndex(live.log.index.0.checked_rem(partitions.len() as i32).unwrap_or(0));
+    let leader = partitions.get(&index).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader;
+    let letters = Letters {
+        live: live.clone(),
+        left,
+        copies_records: ShareConfig::of(&image, &live.key.group).copies_records(),
+        batch_bytes_max: usize::try_from(config.max_message_bytes.min(config.segment_bytes)).unwrap_or(0),
+        now: broker.host.wall(),
+    };
+    let (batch, rest) = broker.host.offload(Pool::ColdRead, move || letters.into_batch()).await;
+    if leader == broker.config.node_id {
+        append(broker, &topic, index, batch).await?;
+    } else {
+        produce(broker, leader, &topic, index, batch).await?;
+    }
+    Ok(rest)
+}
+
+/// The group's topic, if brokers may write to it; created if that is allowed.
+async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Arc<Topic>, CopyError> {
+    let (image, layers) = (broker.image.load_full(), broker.layers.load_full());
+    let name = ShareConfig::of(&image, group).dead_letter_topic();
+    let name = name.filter(|name| topic_names::is_valid(name) && !name.starts_with("__"));
+    let name = name.ok_or(CopyError::Setting("errors.deadletterqueue.topic.name is not a topic's name"))?;
+    if let Some(ConfigValue::String(prefix)) = layers.value("errors.deadletterqueue.topic.name.prefix")
+        && !name.starts_with(&prefix)
+    {
+        return Err(CopyError::Setting(
+            "the dead-letter topic's name lacks errors.deadletterqueue.topic.name.prefix",
+        ));
+    }
+    if image.topic_by_name(name).is_none() {
+        if layers.value("errors.deadletterqueue.auto.create.topics.enable")
+            != Some(ConfigValue::Boolean(true))
+        {
+            return Err(CopyError::Setting("the dead-letter topic does not exist"));
+        }
+        let configs = [(TOPIC_ENABLE, "true"), ("message.timestamp.type", "CreateTime")];
+        persister::create_topic(broker, persister::new_topic(name, &configs)).await;
+    }
+    let image = broker.image.load();
+    let topic = image.topic_by_name(name).and_then(|topic| broker.topics.load().by_id(topic.id).cloned());
+    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    match image.config_value(&ConfigResource::topic(name), TOPIC_ENABLE) {
+        Some(text) if text.trim().eq_ignore_ascii_case("true") => Ok(topic),
+        _ => Err(CopyError::Setting("the dead-letter topic lacks errors.deadletterqueue.group.enable=true")),
+    }
+}
+
+/// As a producer's batch with acks=all.
+async fn append<H: Host>(
+    broker: &Broker<H>,
+    topic: &Topic,
+    index: PartitionIndex,
+    batch: Bytes,
+) -> Result<(), ErrorCode> {
+    let partition = topic.partition(index).map_err(Missing::error_code)?;
+    if !partition.has_enough_in_sync() {
+        return Err(ErrorCode::NotEnoughReplicas);
+    }
+    let rules = topic.produce_rules(broker.host.wall(), *ApiKey::Produce.versions().end());
+    // The topic may want it compressed.
+    let validate = move || validate_produce(&batch, &rules, &mut Scratch::new());
+    let batch = broker.host.offload(Pool::Cpu, validate).await.map_err(|reject| reject.error_code())?;
+    match partition.append_one(&broker.host, batch, AppendOrigin::Client, true).await {
+        Ok(_) => Ok(()),
+        Err(AppendFailure::Refused(error)) => Err(append_error_code(&error)),
+        Err(AppendFailure::Closed | AppendFailure::TimedOut) => Err(ErrorCode::NotLeaderOrFollower),
+    }
+}
+
+async fn produce<H: Host>(
+    broker: &Broker<H>,
+    leader: NodeId,
+    topic: &Topic,
+    index: PartitionIndex,
+    batch: Bytes,
+) -> Result<(), ErrorCode> {
+    let partition = PartitionProduceData { index: index.0, records: Some(Records::Inline(batch)) };
+    let topic = TopicProduceData {
+        name: topic.name.to_string().into(),
+        topic_id: topic.id.0,
+        partition_data: vec![partition],
+    };
+    let request = ProduceRequest {
+        acks: -1,
+        timeout_ms: ATTEMPT_MS_MAX.into(),
+        topic_data: vec![topic],
+        ..Default::default()
+    };
+    let response = broker.brokers.ask(&broker.image.load_full(), leader, &request, 0).await?;
+    let answer = response.responses.first().and_then(|topic| topic.partition_responses.first());
+    ErrorCode::check(answer.ok_or(ErrorCode::UnknownServerError)?.error_code)
+}

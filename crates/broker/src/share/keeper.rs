@@ -1,0 +1,217 @@
+//! The task of one share partition: loads it, writes what changes, ends its locks, and lets it go when nobody needs it.
+//!
+//! Requests only note what they want, so none that is given up leaves anything half done.
+//!
+//! **Invariants:** the start offset is written before the first delivery; reads and writes of the state follow one another.
+
+use std::sync::Arc;
+
+use klamm_coordinator::share_partition::{OffsetReset, ShareConfig, SharePartition};
+use klamm_coordinator::share_state::{Operation, Progress, ShareState};
+use klamm_host::{Host, Pool};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Offset;
+
+use super::{dead_letters, lookup, persister};
+use crate::broker::Broker;
+use crate::in_flight::partition::LivePartition;
+
+/// How often it asks whether it is still led here and needed.
+const LOOK_MS: u64 = 5_000;
+/// Behind a read or a write that has failed.
+const PAUSE_MS: u64 = 100;
+
+/// Starts the task of a share partition that is new.
+pub(super) fn start<H: Host>(broker: &Arc<Broker<H>>, live: &Arc<LivePartition>) {
+    let keeper = Keeper {
+        broker: broker.clone(),
+        live: live.clone(),
+        latest: live.log.view.limits().high_watermark.offset,
+    };
+    broker.host.spawn("share partition", async move {
+        let Keeper { broker, live, .. } = &keeper;
+        tokio::select! { biased;
+            () = live.ended.notified() => {}
+            () = keeper.keep_state() => {}
+            () = keeper.keep_time() => {}
+            () = dead_letters::run(broker, live) => {}
+        }
+        broker.in_flight.remove(live);
+    });
+}
+
+struct Keeper<H: Host> {
+    broker: Arc<Broker<H>>,
+    live: Arc<LivePartition>,
+    /// Where the log ended at the first fetch: what comes while the state is read is not skipped.
+    latest: Offset,
+}
+
+/// What the coordinator has, as far as this side knows.
+struct Stored {
+    state_epoch: i32,
+    start_offset: Offset,
+    /// A write that has failed may have happened all the same.
+    start_offset_max: Offset,
+}
+
+impl<H: Host> Keeper<H> {
+    /// Returns when the share partition must be loaded anew.
+    async fn keep_state(&self) {
+        let mut stored = loop {
+            let _doubters = self.live.take_doubters();
+            // Boxed: the task keeps no room for what it does once.
+            match Box::pin(self.load()).await {
+                Ok(stored) => break stored,
+                // Java's consumer would throw on it: fetches just find nothing meanwhile.
+                Err(ErrorCode::CoordinatorNotAvailable) => self.pause().await,
+                Err(ErrorCode::GroupIdNotFound) => return self.live.end(Some(ErrorCode::UnknownServerError)),
+                Err(error) => return self.live.end(Some(error)),
+            }
+        };
+        while self.live.is_current() {
+            self.live.state_due.notified().await;
+            self.write_changes(&mut stored).await;
+            self.settle_doubts(&stored).await;
+        }
+    }
+
+    async fn load(&self) -> Result<Stored, ErrorCode> {
+        let Self { broker, live, .. } = self;
+        persister::create_topic(broker, persister::state_topic(&broker.config)).await;
+        let ShareState { state_epoch, mut progress, .. } =
+            self.operate(Operation::Read(live.leader_epoch)).await?;
+        if progress.start_offset.0 < 0 {
+            progress = Progress::at(self.first_start().await?);
+            self.write(state_epoch, progress.clone()).await?;
+        }
+        live.loaded(SharePartition::load(lookup::rules(broker, &live.key.group), &progress));
+        Ok(Stored {
+            state_epoch,
+            start_offset: progress.start_offset,
+            start_offset_max: progress.start_offset,
+        })
+    }
+
+    /// By `share.auto.offset.reset` (D1).
+    async fn first_start(&self) -> Result<Offset, ErrorCode> {
+        let (host, view) = (&self.broker.host, self.live.log.view.clone());
+        let reset = ShareConfig::of(&self.broker.image.load(), &self.live.key.group).offset_reset();
+        let since = match reset {
+            OffsetReset::Latest => return Ok(self.latest),
+            OffsetReset::Earliest => return Ok(view.limits().log_start),
+            OffsetReset::ByDurationMs(ms) => host.wall().0.saturating_sub(ms).max(0),
+        };
+        let search = move || view.offset_for_timestamp(since, view.limits().high_watermark);
+        let found = host.offload(Pool::ColdRead, search).await.map_err(|error| {
+            self.complain(&error, "cannot find where a share group begins");
+            ErrorCode::KafkaStorageError
+        })?;
+        Ok(found.map_or(self.latest, |found| found.offset))
+    }
+
+    async fn write_changes(&self, stored: &mut Stored) {
+        let Self { broker, live, .. } = self;
+        let rules = lookup::rules(broker, &live.key.group);
+        let Some((progress, askers)) = live.begin_write(rules) else { return };
+        let start_offset = progress.start_offset;
+        stored.start_offset_max = stored.start_offset_max.max(start_offset);
+        let mut result = self.write(stored.state_epoch, progress).await;
+        match result {
+            Ok(()) => match live.change(SharePartition::write_succeeded) {
+                Some(finished) => {
+                    stored.start_offset = start_offset;
+                    broker.in_flight.metrics.note(&finished);
+                    dead_letters::warn_if_switched_off(broker, live, &rules, &finished);
+                }
+                // Its successor may have read the state before this write.
+                None => result = Err(ErrorCode::NotLeaderOrFollower),
+            },
+            Err(ErrorCode::CoordinatorNotAvailable | ErrorCode::UnknownServerError) => {
+                live.change(SharePartition::write_failed);
+            }
+            Err(_) => live.end(None),
+        }
+        for asker in askers {
+            // Whoever asked may have gone.
+            let _ = asker.send(result);
+        }
+        if result.is_err() {
+            broker.in_flight.metrics.failed_writes.inc();
+            self.pause().await;
+        }
+    }
+
+    /// Ends the share partition if its state is another by now. One that has nothing to write would never be fenced.
+    async fn settle_doubts(&self, stored: &Stored) {
+        let doubters = self.live.take_doubters();
+        if doubters.is_empty() {
+            return;
+        }
+        let starts = stored.start_offset..=stored.start_offset_max;
+        match self.operate(Operation::Summarize).await {
+            Ok(state)
+                if state.state_epoch == stored.state_epoch
+                    && starts.contains(&state.progress.start_offset) => {}
+            Err(ErrorCode::CoordinatorNotAvailable) => {
+                drop(self.live.doubt());
+                self.pause().await;
+            }
+            _ => self.live.end(None),
+        }
+    }
+
+    async fn keep_time(&self) {
+        let Self { broker, live, .. } = self;
+        while live.is_current() {
+            let now = broker.host.mono();
+            let (count, next) = live.expire(now, now.plus_ms(LOOK_MS));
+            broker.in_flight.metrics.expired_locks.inc_by(count.unsigned_abs());
+            tokio::select! { biased;
+                () = live.timer_due.notified() => {}
+                () = broker.host.sleep_until(next) => {}
+            }
+            let has_sessions = broker.in_flight.sessions().has_group(&live.key.group);
+            if !has_sessions {
+                live.end_if_at_rest();
+            }
+        }
+    }
+
+    async fn write(&self, state_epoch: i32, progress: Progress) -> Result<(), ErrorCode> {
+        let state = ShareState { state_epoch, leader_epoch: self.live.leader_epoch, progress };
+        self.operate(Operation::Write(state)).await.map(drop)
+    }
+
+    /// With the errors that members are told (D8).
+    async fn operate(&self, operation: Operation) -> Result<ShareState, ErrorCode> {
+        persister::operate(&self.broker, &self.live.key, operation).await.map_err(|error| match error.code {
+            ErrorCode::FencedLeaderEpoch | ErrorCode::FencedStateEpoch => ErrorCode::NotLeaderOrFollower,
+            // It was never initialized, or is deleted.
+            ErrorCode::InvalidRequest | ErrorCode::GroupIdNotFound => ErrorCode::GroupIdNotFound,
+            ErrorCode::UnknownTopicOrPartition => error.code,
+            other => {
+                self.complain(
+                    &other,
+                    "a share partition's state is out of reach: look at __share_group_state",
+                );
+                if other == ErrorCode::CoordinatorNotAvailable {
+                    other
+                } else {
+                    ErrorCode::UnknownServerError
+                }
+            }
+        })
+    }
+
+    fn complain(&self, error: &dyn std::fmt::Display, what: &str) {
+        let Self { broker, live, .. } = self;
+        if !broker.is_stopping() && broker.in_flight.complaints.refused(broker.host.mono()) {
+            tracing::warn!(group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, %error, "{what}");
+        }
+    }
+
+    async fn pause(&self) {
+        self.broker.host.sleep_until(self.broker.host.mono().plus_ms(PAUSE_MS)).await;
+    }
+}

@@ -1,0 +1,94 @@
+//! What a dead letter says (KIP-1191): Kafka's six headers, and the record's key and value if the group wants them.
+//!
+//! A record that is gone, cannot be read or is too large for the topic has a letter of headers alone: they say where it was.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_coordinator::share_partition::{DeadLetters, Reason};
+use klamm_protocol::ids::Offset;
+use klamm_protocol::records::{BatchBuilder, BatchHeader, BatchRewriter, Record};
+use klamm_protocol::time::WallMs;
+
+use crate::in_flight::partition::LivePartition;
+
+/// What one batch may expand to, as when it was produced.
+const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
+
+/// Letters that are to be written.
+pub(super) struct Letters {
+    pub(super) live: Arc<LivePartition>,
+    /// Not empty.
+    pub(super) left: VecDeque<DeadLetters>,
+    pub(super) copies_records: bool,
+    pub(super) batch_bytes_max: usize,
+    pub(super) now: WallMs,
+}
+
+impl Letters {
+    /// A batch of at least the first, and those that did not fit. Blocks.
+    pub(super) fn into_batch(mut self) -> (Bytes, VecDeque<DeadLetters>) {
+        let (mut batch, mut rewriter) = (BatchBuilder::new(), BatchRewriter::new());
+        while let Some(first) = self.next_offset() {
+            let source = self.source(first);
+            let records = source
+                .as_ref()
+                .and_then(|(header, bytes)| rewriter.records(header, bytes, DECOMPRESSED_BYTES_MAX).ok());
+            let mut records = records.into_iter().flatten().map_while(Result::ok).peekable();
+            // The source is unpacked once for all letters that rise within it.
+            let mut within =
+                first..source.as_ref().map_or(first, |(header, _)| header.last_offset().max(first)).plus(1);
+            while let Some(offset) = self.next_offset().filter(|offset| within.contains(offset)) {
+                while records.next_if(|record| record.offset < offset).is_some() {}
+                if !self.push(&mut batch, records.next_if(|record| record.offset == offset)) {
+                    return (batch.build(), self.left);
+                }
+                within.start = offset;
+            }
+        }
+        (batch.build(), self.left)
+    }
+
+    fn next_offset(&self) -> Option<Offset> {
+        self.left.front().map(|letters| letters.offsets.start)
+    }
+
+    /// The batch that holds `offset`.
+    fn source(&self, offset: Offset) -> Option<(BatchHeader, Vec<u8>)> {
+        let view = self.copies_records.then_some(&self.live.log.view)?;
+        let region = view.read_checked(offset, view.limits().high_watermark, 0, true, &mut Vec::new());
+        let bytes = region.ok()??.read().ok()?;
+        Some((BatchHeader::parse(&bytes).ok()?, bytes))
+    }
+
+    /// Moves the next letter into `batch`; false if that is full.
+    fn push(&mut self, batch: &mut BatchBuilder, record: Option<Record<'_>>) -> bool {
+        let DeadLetters { offsets, delivery_count, reason } = &mut self.left[0];
+        // Consumers of dead letters tell the reasons apart by these texts.
+        let message = match reason {
+            Reason::Rejected => "Offset rejected by client.",
+            _ => "Offset delivery count exceeded the threshold.",
+        };
+        let headers = [
+            ("__dlq.errors.topic", &*self.live.log.topic),
+            ("__dlq.errors.partition", &self.live.log.index.to_string()),
+            ("__dlq.errors.offset", &offsets.start.to_string()),
+            ("__dlq.errors.group", &self.live.key.group),
+            ("__dlq.errors.delivery.count", &delivery_count.to_string()),
+            ("__dlq.errors.message", message),
+        ];
+        let headers = headers.map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
+        let (key, value) = record.map_or((None, None), |record| (record.key, record.value));
+        if batch.size_bytes() + BatchBuilder::record_bytes_max(key, value, &headers) <= self.batch_bytes_max {
+            batch.push(self.now.0, key, value, &headers);
+        } else if batch.is_empty() {
+            batch.push(self.now.0, None, None, &headers);
+        } else {
+            return false;
+        }
+        offsets.start = offsets.start.plus(1);
+        self.left.pop_front_if(|letters| letters.offsets.is_empty());
+        true
+    }
+}

@@ -1,0 +1,32 @@
+//! What a share partition rests on: its log, and its group's settings.
+
+use std::sync::Arc;
+
+use klamm_cluster::acl::Operation::Read;
+use klamm_coordinator::share_partition::{Rules, ShareConfig};
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_storage::partition::Partition;
+use klamm_storage::partition::registry::Missing;
+
+use crate::broker::Broker;
+use crate::in_flight::sessions::TopicPartition;
+use crate::security::Access;
+
+/// Those of `group` now.
+pub(crate) fn rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Rules {
+    ShareConfig::of(&broker.image.load(), group).rules(&broker.layers.load())
+}
+
+/// A partition that is led here, for who may read its topic (F8).
+pub(crate) fn led_log<H: Host>(
+    broker: &Broker<H>,
+    access: Option<&Access>,
+    (topic, partition): TopicPartition,
+) -> Result<Arc<Partition>, ErrorCode> {
+    let index = broker.topics.load();
+    let topic = index.by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
+    access.map_or(Ok(()), |access| access.topic(Read, &topic.name))?;
+    let log = topic.partition(partition).map_err(Missing::error_code)?;
+    if log.is_closed() || broker.is_stopping() { Err(ErrorCode::NotLeaderOrFollower) } else { Ok(log) }
+}

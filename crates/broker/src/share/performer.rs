@@ -1,0 +1,109 @@
+//! Does what coordinators want done for share groups: state is initialized and deleted for groups, and the log of each state
+//! shard is cut (T6).
+//!
+//! What it deliberately does not do: remember anything over a restart, since a group that is loaded asks again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_coordinator::group::share::ShareStateOutcome;
+use klamm_coordinator::group::{GroupEffect, questions};
+use klamm_coordinator::share_state::{self, Operation, ShareKey};
+use klamm_host::Host;
+use klamm_log::LogError;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{Offset, PartitionIndex};
+use klamm_storage::partition::Partition;
+use klamm_storage::retention::delete_delay_ms;
+use tokio::sync::watch;
+
+use super::persister;
+use crate::broker::Broker;
+use crate::transactions::chunks::in_chunks;
+
+/// Performs until the broker stops, and ends all share partitions then.
+pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+    let performing = async {
+        loop {
+            let effect = broker.coordinators.groups.effects().take().await;
+            broker.host.spawn("share state", perform(broker.clone(), effect));
+        }
+    };
+    tokio::select! { biased;
+        _ = stop.changed() => {}
+        () = performing => {}
+        () = prune(&broker) => {}
+    }
+    broker.in_flight.all().iter().for_each(|live| live.end(None));
+}
+
+async fn perform<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
+    // The group gives up after the whole of it, and may want the opposite then.
+    let patience_ms = broker.layers.load().integer("group.share.initialize.retry.interval.ms").unwrap_or(0);
+    let last_begin = broker.host.mono().plus_ms(patience_ms.unsigned_abs() / 2);
+    let (group_id, ticket, operations): (_, _, Vec<_>) = match effect {
+        GroupEffect::InitializeShareState { group_id, ticket, state_epoch, start_offsets } => {
+            persister::create_topic(&broker, persister::state_topic(&broker.config)).await;
+            let initialize =
+                |(of, start)| (of, Operation::Initialize { state_epoch, start_offset: Offset(start) });
+            (group_id, ticket, start_offsets.into_iter().map(initialize).collect())
+        }
+        GroupEffect::DeleteShareState { group_id, ticket, partitions } => {
+            (group_id, ticket, partitions.into_iter().map(|of| (of, Operation::Delete)).collect())
+        }
+    };
+    let (broker, group) = (&broker, &group_id);
+    let failures = operations.into_iter().map(|(of, operation)| async move {
+        if broker.host.mono() > last_begin {
+            return Some((of, ErrorCode::CoordinatorNotAvailable));
+        }
+        let key = ShareKey { group: group.clone(), topic: of.0, partition: PartitionIndex(of.1) };
+        let operated = persister::operate(broker, &key, operation).await;
+        // On other brokers it finds out when a session takes it up, or by its next write.
+        broker.in_flight.get(&key).inspect(|live| broker.in_flight.remove(live));
+        Some((of, operated.err()?.code))
+    });
+    let failed = in_chunks(failures).await.into_iter().flatten().collect();
+    let outcome = ShareStateOutcome { group_id: group.clone(), ticket, failed };
+    let _ = broker.coordinators.groups.ask(group, questions::share_state_changed(outcome)).await;
+}
+
+async fn prune<H: Host>(broker: &Broker<H>) {
+    let shards = &broker.coordinators.shares;
+    // By partition and leader epoch: below which offset nothing is needed, once the log is durable up to which.
+    let mut planned = BTreeMap::new();
+    loop {
+        broker.host.sleep_until(broker.host.mono().plus_ms(shards.settings().prune_interval_ms)).await;
+        let earlier = std::mem::take(&mut planned);
+        for shard in shards.all() {
+            let log = shard.partition();
+            let of = (log.topic_id, log.index, log.leader_epoch());
+            let Ok(needed_from) = shard.answer(share_state::needed_from()).await else { continue };
+            let limits = log.view.limits();
+            // A snapshot in the page cache replaces none on the disk: a power cut would take both.
+            for (to, end) in earlier.get(&of).copied().into_iter().chain([(needed_from, limits.end.offset)]) {
+                if end > limits.durable.offset {
+                    planned.entry(of).or_insert((to, end));
+                } else if to > limits.log_start {
+                    cut(broker, log, to).await;
+                }
+            }
+        }
+    }
+}
+
+/// A start that does not know of it replays a little more.
+async fn cut<H: Host>(broker: &Broker<H>, log: &Arc<Partition>, to: Offset) {
+    let delay_ms =
+        broker.topics.load().by_id(log.topic_id).map_or(0, |topic| delete_delay_ms(&topic.config.load()));
+    let (of, removals, now) = (log.clone(), broker.removals.clone(), broker.host.wall());
+    let cut = log.with_log_offloaded(&broker.host, move |log| {
+        let removal = of.dir().reserve.with_room(LogError::is_full, || log.delete_records(to, now))?;
+        removals.leave(of, removal, delay_ms);
+        Ok::<_, LogError>(())
+    });
+    if let Some(Err(error)) = cut.await {
+        log.dir().note(&error);
+        tracing::warn!(topic = %log.topic, partition = %log.index, %error, "cannot delete share groups' older state");
+    }
+}

@@ -1,0 +1,143 @@
+//! Operations on share state as requests to another broker, Klamm's or Kafka's.
+//!
+//! What it deliberately does not do: find the coordinator, try again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_cluster::controller::ApiError;
+use klamm_coordinator::share_state::{Operated, Operation, Progress, ShareKey, ShareState, UNKNOWN_COUNT};
+use klamm_host::Host;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, Uuid};
+use klamm_protocol::messages::{
+    delete_share_group_state as delete, initialize_share_group_state as initialize,
+    read_share_group_state as read, read_share_group_state_summary as summary,
+    write_share_group_state as write,
+};
+use tokio::sync::oneshot;
+
+use crate::broker::Broker;
+use crate::in_flight::outbox::{Lane, Outgoing};
+
+/// By topic and partition.
+type Answers = BTreeMap<(Uuid, i32), Operated>;
+
+/// What `node` answers; NETWORK_EXCEPTION if that is nothing.
+pub(super) async fn operate<H: Host>(
+    broker: &Arc<Broker<H>>,
+    node: NodeId,
+    key: &ShareKey,
+    operation: Operation,
+) -> Operated {
+    let api = match operation {
+        Operation::Initialize { .. } => ApiKey::InitializeShareGroupState,
+        Operation::Read(_) => ApiKey::ReadShareGroupState,
+        Operation::Write(_) => ApiKey::WriteShareGroupState,
+        Operation::Delete => ApiKey::DeleteShareGroupState,
+        Operation::Summarize => ApiKey::ReadShareGroupStateSummary,
+    };
+    let lane = Lane { node, group: key.group.clone(), api_key: api.code() };
+    let (asker, answer) = oneshot::channel();
+    if let Some(connections) =
+        broker.in_flight.outbox.push(&lane, Outgoing { key: key.clone(), operation, asker })
+    {
+        let of_task = broker.clone();
+        broker.host.spawn("share state", async move {
+            let _connection = connections.acquire().await;
+            send(&of_task, &lane).await;
+        });
+    }
+    answer.await.unwrap_or_else(|_| Err(ErrorCode::NetworkException.into()))
+}
+
+async fn send<H: Host>(broker: &Broker<H>, lane: &Lane) {
+    let mut all = broker.in_flight.outbox.take(lane);
+    // An answer names a partition once: a second asker hears nothing, and comes again.
+    all.sort_by(|one, other| one.key.cmp(&other.key));
+    all.dedup_by(|one, other| one.key == other.key);
+    let mut answers = exchange(broker, lane, &all).await.unwrap_or_default();
+    for Outgoing { key, asker, .. } in all {
+        if let Some(answer) = answers.remove(&(key.topic.0, key.partition.0)) {
+            // Whoever asked may have gone.
+            let _ = asker.send(answer);
+        }
+    }
+}
+
+/// The five APIs differ in their names, in the fields of a partition that is asked for, and in those of its result.
+macro_rules! exchange {
+    ($($operation:pat => $api:ident::{$request:ident, $topic:ident} { $($field:ident: $value:expr),* },
+        |$result:pat_param| $state:expr;)*) => {
+        #[allow(unused_variables, reason = "the first operation only tells the API")]
+        async fn exchange<H: Host>(broker: &Broker<H>, lane: &Lane, all: &[Outgoing]) -> Option<Answers> {
+            let mut answers = Answers::new();
+            match &all.first()?.operation {$($operation => {
+                let partition = |outgoing: &Outgoing| {
+                    let $operation = &outgoing.operation else { unreachable!("a lane is of one API") };
+                    let partition = outgoing.key.partition.0;
+                    $api::PartitionData { partition, $($field: $value,)* ..Default::default() }
+                };
+                let topic = |same: &[Outgoing]| $api::$topic {
+                    topic_id: same[0].key.topic.0,
+                    partitions: same.iter().map(partition).collect(),
+                };
+                let topics = all.chunk_by(|one, next| one.key.topic == next.key.topic).map(topic).collect();
+                let request = $api::$request { group_id: lane.group.to_string().into(), topics };
+                let response = broker.brokers.ask(&broker.image.load_full(), lane.node, &request, 0).await;
+                for topic in response.ok()?.results {
+                    for result in topic.partitions {
+                        let $result = &result;
+                        let message = result.error_message.as_ref().map(Into::into);
+                        let answer = ErrorCode::check(result.error_code).map_err(|code| ApiError { code, message });
+                        answers.insert((topic.topic_id, result.partition), answer.map(|()| $state));
+                    }
+                }
+            })*}
+            Some(answers)
+        }
+    };
+}
+
+exchange! {
+    Operation::Initialize { state_epoch, start_offset } =>
+        initialize::{InitializeShareGroupStateRequest, InitializeStateData} {
+            state_epoch: *state_epoch,
+            start_offset: start_offset.0
+        },
+        |_| ShareState::default();
+    Operation::Read(leader_epoch) =>
+        read::{ReadShareGroupStateRequest, ReadStateData} { leader_epoch: leader_epoch.0 },
+        |result| ShareState {
+            state_epoch: result.state_epoch,
+            progress: Progress {
+                start_offset: Offset(result.start_offset),
+                delivery_complete_count: UNKNOWN_COUNT,
+                batches: result.state_batches.iter().map(Into::into).collect(),
+            },
+            ..ShareState::default()
+        };
+    Operation::Write(state) =>
+        write::{WriteShareGroupStateRequest, WriteStateData} {
+            state_epoch: state.state_epoch,
+            leader_epoch: state.leader_epoch.0,
+            start_offset: state.progress.start_offset.0,
+            delivery_complete_count: state.progress.delivery_complete_count,
+            state_batches: state.progress.batches.iter().cloned().map(Into::into).collect()
+        },
+        |_| ShareState::default();
+    Operation::Delete =>
+        delete::{DeleteShareGroupStateRequest, DeleteStateData} {},
+        |_| ShareState::default();
+    Operation::Summarize =>
+        summary::{ReadShareGroupStateSummaryRequest, ReadStateSummaryData} {},
+        |result| ShareState {
+            state_epoch: result.state_epoch,
+            leader_epoch: LeaderEpoch(result.leader_epoch),
+            progress: Progress {
+                delivery_complete_count: result.delivery_complete_count,
+                ..Progress::at(Offset(result.start_offset))
+            },
+        };
+}
