@@ -18,5 +18,8 @@ mod driver;
 mod migration;
 mod migration_simulation;
 mod refusals;
+mod share_model;
+mod share_partition;
+mod share_state;
 mod transaction_simulation;
 mod transactions;

@@ -1,0 +1,325 @@
+//! The runs against a model that keeps one state for each offset, under everything that can happen to a share partition.
+//! What is written goes through a real share coordinator, and a reload comes from there.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use klamm_coordinator::share_partition::*;
+use klamm_coordinator::share_state::Progress;
+use klamm_protocol::ids::Offset;
+use klamm_protocol::time::MonoMs;
+use proptest::prelude::*;
+
+use crate::share_partition::{ACCEPT, GAP, REJECT, RELEASE, RENEW, RULES, checked, offsets};
+use crate::share_state::Store;
+
+const MEMBERS: [&str; 2] = ["a", "b"];
+const AVAILABLE: i8 = 0;
+const ACKNOWLEDGED: i8 = 2;
+const ARCHIVING: i8 = 3;
+const ARCHIVED: i8 = 4;
+const BATCH: usize = 3;
+const WINDOW: usize = 14;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Acquire(usize, i64, bool),
+    /// From the so-manyth offset that the member has, or from so far behind the start.
+    Acknowledge(usize, usize, bool, Vec<i8>),
+    Pass(u64),
+    Close(usize),
+    Retention(usize),
+    /// Begins a write, or ends it: with success, in failure, or in failure though it has happened.
+    Write(u8),
+    Copy,
+    Reload,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let types = prop::collection::vec(prop_oneof![GAP..=RENEW, ACCEPT..=RELEASE], 1..4);
+    prop_oneof![
+        8 => (0..2usize, 1..9i64, any::<bool>()).prop_map(|(who, count, is_strict)| Step::Acquire(who, count, is_strict)),
+        8 => (0..2usize, 0..20usize, prop::bool::weighted(0.8), types)
+            .prop_map(|(who, from, is_own, types)| Step::Acknowledge(who, from, is_own, types)),
+        3 => (0..5u64).prop_map(|quarters| Step::Pass(25 * quarters)),
+        1 => (0..2usize).prop_map(Step::Close),
+        1 => (0..8usize).prop_map(Step::Retention),
+        12 => (0..8u8).prop_map(Step::Write),
+        2 => Just(Step::Copy),
+        1 => Just(Step::Reload),
+    ]
+}
+
+/// One offset.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cell {
+    state: i8,
+    count: u8,
+    /// Whose it is, and until when.
+    lock: Option<(usize, u64)>,
+    next: Option<i8>,
+    is_in_write: bool,
+    /// Count and state as the coordinator has them.
+    stored: Option<(u8, i8)>,
+}
+
+fn is_terminal(state: i8) -> bool {
+    state == ACKNOWLEDGED || state == ARCHIVED
+}
+
+impl Cell {
+    fn is_free(&self) -> bool {
+        self.state == AVAILABLE && self.lock.is_none() && self.next.is_none()
+    }
+
+    fn is_held_by(&self, member: usize) -> bool {
+        self.next.is_none() && self.lock.is_some_and(|(holder, _)| holder == member)
+    }
+
+    fn note(&mut self, kind: i8, rules: &Rules) {
+        self.next = Some(match kind {
+            ACCEPT => ACKNOWLEDGED,
+            RELEASE if self.count < rules.delivery_count_limit => AVAILABLE,
+            RELEASE | REJECT if rules.has_dead_letters => ARCHIVING,
+            _ => ARCHIVED,
+        });
+    }
+}
+
+struct Both {
+    runs: SharePartition,
+    store: Store,
+    under_way: Option<Progress>,
+    /// From offset 0 to the window's end.
+    cells: Vec<Cell>,
+    stored_start: usize,
+    now_ms: u64,
+}
+
+fn each(offsets: &Range<Offset>) -> Range<usize> {
+    offsets.start.0 as usize..offsets.end.0 as usize
+}
+
+/// Up to three batches from `from` on. Of every seven one is compacted away, and one aborted, which is read alone.
+fn read(from: usize) -> Vec<LogBatch> {
+    let first = from / BATCH + usize::from(from / BATCH % 7 == 4);
+    let numbers = (first..first + 3).take_while(|n| *n == first || first % 7 < 4 && n % 7 < 4);
+    let batch = |n: usize| LogBatch {
+        offsets: offsets((n * BATCH) as i64..((n + 1) * BATCH) as i64),
+        passed_over: (n % 7 == 6).then_some(Reason::Aborted),
+    };
+    numbers.map(batch).collect()
+}
+
+impl Both {
+    fn start(&self) -> usize {
+        self.cells.iter().take_while(|cell| is_terminal(cell.state)).count()
+    }
+
+    fn first_free(&self) -> Option<usize> {
+        let behind = Some(self.cells.len()).filter(|end| *end < self.start() + WINDOW);
+        self.cells.iter().position(Cell::is_free).or(behind)
+    }
+
+    fn cells(&mut self, range: Range<usize>) -> &mut [Cell] {
+        self.cells.resize(self.cells.len().max(range.end), Cell::default());
+        &mut self.cells[range]
+    }
+
+    fn pass_over(&mut self, range: Range<usize>) {
+        self.cells(range)
+            .iter_mut()
+            .filter(|cell| cell.is_free())
+            .for_each(|cell| cell.next = Some(ARCHIVED));
+    }
+
+    fn acquire(&mut self, member: usize, records_max: i64, is_strict: bool) {
+        let Some(from) = self.first_free() else { return };
+        let (log, demand) = (read(from), Demand { records_max, is_strict, batch_size: 4 });
+        let acquired = self.runs.acquire(
+            MonoMs(self.now_ms),
+            &MEMBERS[member].into(),
+            demand,
+            Offset(from as i64),
+            &log,
+        );
+        let first = each(&log[0].offsets);
+        self.pass_over(from..if log[0].passed_over.is_some() { first.end } else { first.start.max(from) });
+        assert!(
+            !acquired.is_empty() || self.first_free().is_none_or(|free| free >= first.end),
+            "it is withheld"
+        );
+
+        let slack = if is_strict { 0 } else { BATCH - 1 };
+        assert!(acquired.iter().flat_map(|it| each(&it.offsets)).count() <= records_max as usize + slack);
+        let lock = Some((member, self.now_ms + RULES.lock_duration_ms));
+        for Acquired { offsets, delivery_count } in acquired {
+            for offset in each(&offsets) {
+                assert_eq!(
+                    offset,
+                    self.first_free().unwrap_or(self.cells.len()),
+                    "in order, and only what is free"
+                );
+                assert!(offset < self.cells.len().max(self.start() + WINDOW + slack));
+                let cell = &mut self.cells(offset..offset + 1)[0];
+                (cell.count, cell.lock) = (cell.count + 1, lock);
+                assert_eq!(delivery_count, cell.count);
+                assert!(delivery_count <= self.runs.rules.delivery_count_limit);
+            }
+        }
+    }
+
+    fn acknowledge(&mut self, member: usize, from: usize, is_own: bool, types: &[i8]) {
+        let start = self.start();
+        let own: Vec<_> =
+            (0..self.cells.len()).filter(|at| is_own && self.cells[*at].is_held_by(member)).collect();
+        let first = own.iter().cycle().nth(from).copied().unwrap_or((start + from).saturating_sub(3));
+        let named = first..first + if types.len() == 1 { 1 + from % 4 } else { types.len() };
+        let said = checked(&[(first as i64, named.end as i64 - 1, types)], true).unwrap();
+        let result = self.runs.acknowledge(MonoMs(self.now_ms), &MEMBERS[member].into(), &said);
+
+        let said: Vec<_> = named.zip(types.iter().cycle()).filter(|(offset, _)| *offset >= start).collect();
+        let counts =
+            said.iter().all(|(at, _)| self.cells.get(*at).is_some_and(|cell| cell.is_held_by(member)));
+        assert_eq!(result.ok(), counts.then(|| said.iter().any(|(_, kind)| **kind != RENEW)));
+        for (offset, kind) in said.into_iter().filter(|_| counts) {
+            match *kind {
+                RENEW => self.cells[offset].lock = Some((member, self.now_ms + RULES.lock_duration_ms)),
+                kind => self.cells[offset].note(kind, &self.runs.rules),
+            }
+        }
+    }
+
+    fn begin_write(&mut self) {
+        self.under_way = self.runs.begin_write();
+        self.cells.iter_mut().for_each(|cell| cell.is_in_write = cell.next.is_some());
+        assert_eq!(self.under_way.is_some(), self.cells.iter().any(|cell| cell.is_in_write));
+        let Some(written) = &self.under_way else { return };
+        let is_done = |cell: &&Cell| is_terminal(cell.next.unwrap_or(cell.state));
+        let start = self.cells.iter().take_while(is_done).count();
+        assert_eq!(written.start_offset.0 as usize, start);
+        assert_eq!(
+            written.delivery_complete_count as usize,
+            self.cells[start..].iter().filter(is_done).count()
+        );
+        let told = written
+            .batches
+            .iter()
+            .flat_map(|it| each(&it.offsets).map(|at| (at, it.delivery_state, it.delivery_count as u8)));
+        let changed =
+            self.cells.iter().enumerate().skip(start).filter_map(|(at, it)| Some((at, it.next?, it.count)));
+        assert_eq!(told.collect::<Vec<_>>(), changed.collect::<Vec<_>>());
+    }
+
+    fn end_write(&mut self, written: Progress, has_happened: bool, has_succeeded: bool) {
+        assert_eq!(self.runs.begin_write(), None, "one at a time");
+        if has_happened {
+            self.stored_start = self.stored_start.max(written.start_offset.0 as usize);
+            self.store.write(written);
+        }
+        if has_succeeded {
+            drop(self.runs.write_succeeded())
+        } else {
+            self.runs.write_failed()
+        }
+        for cell in self.cells.iter_mut().filter(|cell| cell.is_in_write) {
+            cell.is_in_write = false;
+            cell.stored = cell.stored.max(cell.next.filter(|_| has_happened).map(|next| (cell.count, next)));
+            if has_succeeded {
+                (cell.state, cell.lock) = (cell.next.take().unwrap(), None);
+            } else if cell.lock.is_some() {
+                cell.next = None;
+            }
+        }
+    }
+
+    fn copy(&mut self) {
+        let letters = self.runs.take_dead_letters();
+        let mut told: BTreeSet<_> = letters.iter().flat_map(|it| each(&it.offsets)).collect();
+        letters.into_iter().for_each(|letters| self.runs.copied(letters.offsets));
+        for (offset, cell) in self.cells.iter_mut().enumerate() {
+            let is_due = cell.state == ARCHIVING && cell.next.is_none();
+            assert_eq!(told.remove(&offset), is_due);
+            cell.next = cell.next.or(is_due.then_some(ARCHIVED));
+        }
+    }
+
+    fn reload(&mut self) {
+        (self.runs, self.under_way) = (SharePartition::load(self.runs.rules, &self.store.read()), None);
+        while self.cells.pop_if(|cell| cell.stored.is_none()).is_some() {}
+        for (offset, cell) in self.cells.iter_mut().enumerate() {
+            let (count, state) =
+                if offset < self.stored_start { (0, ARCHIVED) } else { cell.stored.unwrap_or_default() };
+            assert!(cell.state == AVAILABLE || state != AVAILABLE, "{offset} was done with, and comes again");
+            *cell = Cell { state, count, stored: cell.stored, ..Cell::default() };
+        }
+    }
+
+    fn take(&mut self, step: Step) {
+        match step {
+            Step::Acquire(member, records_max, is_strict) => self.acquire(member, records_max, is_strict),
+            Step::Acknowledge(member, from, is_own, types) => self.acknowledge(member, from, is_own, &types),
+            Step::Pass(ms) => {
+                self.now_ms += ms;
+                self.runs.expire(MonoMs(self.now_ms));
+            }
+            Step::Close(member) => {
+                self.runs.release_all(MEMBERS[member]);
+                let locks = self.cells.iter_mut().filter_map(|cell| cell.lock.as_mut());
+                locks.filter(|lock| lock.0 == member).for_each(|lock| lock.1 = 0);
+            }
+            Step::Retention(count) => {
+                self.runs.follow_log_start(Offset((self.start() + count) as i64));
+                self.pass_over(0..self.start() + count);
+            }
+            Step::Write(luck) => match self.under_way.take() {
+                Some(written) => self.end_write(written, luck > 0, luck > 1),
+                None => self.begin_write(),
+            },
+            Step::Copy => self.copy(),
+            Step::Reload => self.reload(),
+        }
+        for cell in self.cells.iter_mut().filter(|cell| cell.next.is_none()) {
+            if cell.lock.is_some_and(|(_, deadline)| deadline <= self.now_ms) {
+                cell.note(RELEASE, &self.runs.rules);
+            }
+        }
+    }
+
+    fn compare(&self) {
+        let window = &self.cells[self.start()..];
+        assert_eq!(each(&self.runs.window()), self.start()..self.cells.len());
+        let count = |is: fn(&&Cell) -> bool| window.iter().filter(is).count() as i64;
+        let census = Census {
+            available: count(|cell| cell.state == AVAILABLE && cell.lock.is_none()),
+            acquired: count(|cell| cell.lock.is_some()),
+            archiving: count(|cell| cell.state == ARCHIVING),
+            complete: count(|cell| is_terminal(cell.state)),
+        };
+        assert_eq!(self.runs.census(), census);
+        assert_eq!(self.runs.wanted(1).map(|wanted| each(&wanted).start), self.first_free());
+        let deadlines = window.iter().filter_map(|cell| Some(cell.lock?.1)).filter(|at| *at > self.now_ms);
+        assert_eq!(self.runs.next_deadline(), deadlines.min().map(MonoMs));
+        assert_eq!(
+            self.runs.is_at_rest(),
+            window.iter().all(|cell| cell.is_free() || is_terminal(cell.state))
+        );
+    }
+}
+
+proptest! {
+    #[test]
+    fn runs_do_what_one_state_for_each_offset_does(
+        delivery_count_limit in 2..6u8,
+        has_dead_letters: bool,
+        steps in prop::collection::vec(step(), 0..200),
+    ) {
+        let rules = Rules { delivery_count_limit, has_dead_letters, record_locks_max: WINDOW as i64, ..RULES };
+        let runs = SharePartition::load(rules, &Progress::at(Offset(0)));
+        let mut both = Both { runs, store: Store::new(), under_way: None, cells: Vec::new(), stored_start: 0, now_ms: 0 };
+        for step in steps {
+            both.take(step);
+            both.compare();
+        }
+    }
+}

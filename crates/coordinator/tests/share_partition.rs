@@ -1,0 +1,245 @@
+//! What is in flight, rule by rule (D1 to D18). Those that need a log or a connection are in the broker's simulation.
+
+use std::ops::Range;
+
+use klamm_coordinator::share_partition::*;
+use klamm_coordinator::share_state::{Progress, StateBatch};
+use klamm_protocol::ids::Offset;
+use klamm_protocol::time::MonoMs;
+
+use crate::share_state::{batch, progress};
+
+pub const RULES: Rules = Rules {
+    lock_duration_ms: 100,
+    delivery_count_limit: 5,
+    record_locks_max: 40,
+    may_renew: true,
+    reads_committed: false,
+    has_dead_letters: false,
+};
+pub const GAP: i8 = 0;
+pub const ACCEPT: i8 = 1;
+pub const RELEASE: i8 = 2;
+pub const REJECT: i8 = 3;
+pub const RENEW: i8 = 4;
+
+/// First offset, last offset, types.
+pub type Said<'a> = [(i64, i64, &'a [i8])];
+
+pub fn checked(said: &Said<'_>, is_renewal: bool) -> Result<Acknowledgements, AcknowledgeError> {
+    let batches = said.iter().map(|(first, last, types)| Acknowledgement {
+        first: Offset(*first),
+        last: Offset(*last),
+        types: types.to_vec(),
+    });
+    Acknowledgements::check(batches.collect(), is_renewal)
+}
+
+pub fn offsets(range: Range<i64>) -> Range<Offset> {
+    Offset(range.start)..Offset(range.end)
+}
+
+/// A share partition over an endless log with batches of four.
+struct Queue {
+    it: SharePartition,
+    now: MonoMs,
+}
+
+impl Queue {
+    fn new(batches: &[StateBatch]) -> Self {
+        Self { it: SharePartition::load(RULES, &progress(0, 0, batches)), now: MonoMs(0) }
+    }
+
+    fn take_as(&mut self, member: &str, demand: Demand) -> Vec<(Range<i64>, u8)> {
+        let Some(wanted) = self.it.wanted(demand.records_max) else { return Vec::new() };
+        let bases = (wanted.start.0 / 4 * 4..wanted.end.0).step_by(4);
+        let log: Vec<_> =
+            bases.map(|base| LogBatch { offsets: offsets(base..base + 4), passed_over: None }).collect();
+        let acquired = self.it.acquire(self.now, &member.into(), demand, wanted.start, &log);
+        acquired.iter().map(|it| (it.offsets.start.0..it.offsets.end.0, it.delivery_count)).collect()
+    }
+
+    fn take(&mut self, member: &str, records_max: i64) -> Vec<(Range<i64>, u8)> {
+        self.take_as(member, Demand { records_max, is_strict: true, batch_size: 1 })
+    }
+
+    fn say(&mut self, member: &str, said: &Said<'_>) -> Result<bool, AcknowledgeError> {
+        self.it.acknowledge(self.now, &member.into(), &checked(said, true)?)
+    }
+
+    fn write(&mut self) -> Progress {
+        let written = self.it.begin_write().expect("something has changed");
+        self.it.write_succeeded();
+        written
+    }
+}
+
+#[test]
+fn d1_d13_holes_between_written_batches_are_available_and_the_others_keep_their_count() {
+    let mut queue = Queue::new(&[batch(0..1, 2, 1), batch(3..5, 4, 1), batch(5..6, 0, 2)]);
+    assert_eq!(queue.it.window(), offsets(1..6));
+    assert_eq!(queue.take("a", 5), [(1..3, 1), (5..6, 3), (6..8, 1)]);
+}
+
+#[test]
+fn d2_a_full_window_delivers_only_what_is_inside_until_its_start_is_written() {
+    let mut queue = Queue::new(&[]);
+    assert_eq!(queue.take("a", 99), [(0..40, 1)]);
+    queue.say("a", &[(1, 2, &[ACCEPT, RELEASE])]).unwrap();
+    assert_eq!(queue.write(), progress(0, 1, &[batch(1..2, 2, 1), batch(2..3, 0, 1)]));
+    assert_eq!(queue.take("b", 99), [(2..3, 2)]);
+    queue.say("a", &[(0, 0, &[ACCEPT])]).unwrap();
+    assert_eq!(queue.it.begin_write(), Some(progress(2, 0, &[])));
+    assert_eq!(queue.take("b", 99), []);
+    queue.it.write_succeeded();
+    assert_eq!(queue.take("b", 99), [(40..42, 1)]);
+}
+
+#[test]
+fn d3_one_record_that_came_back_is_not_sent_with_all_that_lies_behind_it() {
+    let queue = Queue::new(&[batch(1..30, 2, 1)]);
+    assert_eq!([5, 29].map(|count| queue.it.wanted(count).unwrap()), [offsets(0..1), offsets(0..40)]);
+}
+
+#[test]
+fn d4_the_last_batch_is_whole_unless_the_limit_is_strict() {
+    let mut queue = Queue::new(&[]);
+    let soft = Demand { records_max: 9, is_strict: false, batch_size: 5 };
+    assert_eq!(queue.take_as("a", soft), [(0..8, 1), (8..12, 1)]);
+    assert_eq!(queue.take("a", 9), [(12..21, 1)]);
+    assert_eq!(queue.take_as("a", Demand { records_max: 1, ..soft }), [(21..24, 1)]);
+}
+
+#[test]
+fn d5_records_that_came_back_often_are_delivered_apart_and_in_the_end_alone() {
+    for (count, expected) in [(5, 8), (6, 4), (7, 2), (9, 1)] {
+        let mut queue = Queue::new(&[batch(0..2, 0, 4), batch(2..18, 0, count)]);
+        queue.it.rules.delivery_count_limit = 10;
+        let soft = Demand { records_max: 99, is_strict: false, batch_size: 99 };
+        assert_eq!(queue.take_as("a", soft), [(0..2, 5)]);
+        assert_eq!(queue.take_as("a", soft), [(2..2 + expected, count as u8 + 1)]);
+    }
+}
+
+#[test]
+fn d5_a_record_that_kills_its_members_takes_no_other_with_it() {
+    let (mut queue, mut archived) = (Queue::new(&[]), Vec::new());
+    while queue.it.window().start < Offset(40) {
+        let taken = queue.take("a", 40);
+        if taken.iter().any(|(offsets, _)| offsets.contains(&13)) {
+            queue.it.release_all("a");
+        }
+        for (offsets, _) in taken {
+            let _ = queue.say("a", &[(offsets.start, offsets.end - 1, &[ACCEPT])]);
+        }
+        queue.it.begin_write().unwrap();
+        archived.extend(queue.it.write_succeeded().archived);
+    }
+    assert_eq!(archived, [(Reason::DeliveryCountExceeded, 1)]);
+}
+
+#[test]
+fn d6_malformed_batches_are_refused() {
+    let malformed: [&Said<'_>; 9] = [
+        &[(3, 2, &[ACCEPT])],
+        &[(0, 3, &[ACCEPT]), (2, 5, &[ACCEPT])],
+        &[(4, 5, &[ACCEPT]), (0, 1, &[ACCEPT])],
+        &[(0, 0, &[])],
+        &[(-1, i64::MAX, &[ACCEPT, ACCEPT])],
+        &[(i64::MIN, i64::MAX, &[ACCEPT])],
+        &[(0, 0, &[-1])],
+        &[(0, 0, &[5])],
+        &[(0, 0, &[RENEW])],
+    ];
+    for said in malformed {
+        assert_eq!(checked(said, false).err(), Some(AcknowledgeError::Malformed), "{said:?}");
+    }
+    assert!(checked(&[(0, 1, &[GAP, RENEW]), (1, i64::MAX, &[REJECT])], true).is_ok());
+}
+
+#[test]
+fn d7_all_batches_count_or_none() {
+    let mut queue = Queue::new(&[batch(0..2, 2, 1), batch(5..6, 2, 1)]);
+    assert_eq!([queue.take("a", 2), queue.take("b", 1)], [[(2..4, 1)], [(4..5, 1)]]);
+    queue.say("a", &[(3, 3, &[ACCEPT])]).unwrap();
+    queue.it.begin_write();
+    // Named twice, in a write, another's, done.
+    for offset in 2..6 {
+        assert_eq!(
+            queue.say("a", &[(2, 2, &[ACCEPT]), (offset, offset, &[ACCEPT])]),
+            Err(AcknowledgeError::NotAcquired)
+        );
+    }
+    for last in [6, i64::MAX] {
+        assert_eq!(queue.say("a", &[(0, last, &[ACCEPT])]), Err(AcknowledgeError::NeverDelivered));
+    }
+    assert_eq!(queue.say("c", &[(0, 1, &[REJECT])]), Ok(false), "below the start");
+    assert!(!queue.it.has_changes());
+}
+
+#[test]
+fn d8_a_failed_write_gives_records_back_unless_their_lock_has_ended() {
+    let mut queue = Queue::new(&[]);
+    queue.take("a", 2);
+    for now in [99, 100] {
+        assert_eq!(queue.say("a", &[(0, 1, &[ACCEPT])]), Ok(true));
+        queue.it.begin_write();
+        assert_eq!(queue.it.expire(MonoMs(now)), 0);
+        queue.it.write_failed();
+    }
+    assert_eq!(queue.say("a", &[(0, 1, &[ACCEPT])]), Err(AcknowledgeError::NotAcquired));
+    assert_eq!(queue.write(), progress(0, 0, &[batch(0..2, 0, 1)]));
+}
+
+#[test]
+fn d9_one_deadline_stands_for_all_locks_and_a_renewal_moves_its_own() {
+    let mut queue = Queue::new(&[]);
+    queue.take("a", 3);
+    (queue.now, queue.it.rules.lock_duration_ms) = (MonoMs(50), 200);
+    assert_eq!(queue.say("a", &[(1, 1, &[RENEW])]), Ok(false));
+    assert_eq!(queue.it.next_deadline(), Some(MonoMs(100)));
+    assert_eq!((queue.it.expire(MonoMs(100)), queue.it.next_deadline()), (2, Some(MonoMs(250))));
+    queue.it.rules.may_renew = false;
+    assert_eq!(queue.say("a", &[(1, 1, &[RENEW])]), Err(AcknowledgeError::RenewalIsOff));
+}
+
+#[test]
+fn d10_a_closed_session_costs_an_attempt() {
+    let mut queue = Queue::new(&[]);
+    queue.take("a", 2);
+    queue.take("b", 2);
+    queue.it.release_all("a");
+    assert_eq!(queue.write(), progress(0, 0, &[batch(0..2, 0, 1)]));
+}
+
+#[test]
+fn d12_the_window_follows_the_log_start_however_far() {
+    let mut queue = Queue::new(&[]);
+    queue.take("a", 2);
+    queue.it.follow_log_start(Offset(1 << 62));
+    assert_eq!(queue.write(), progress(0, i32::MAX, &[batch(2..1 << 62, 4, 0)]));
+    queue.say("a", &[(0, 1, &[ACCEPT])]).unwrap();
+    assert_eq!(queue.write(), progress(1 << 62, 0, &[]));
+}
+
+#[test]
+fn d16_d17_what_is_archiving_holds_the_start_until_it_is_copied() {
+    let mut queue = Queue::new(&[]);
+    queue.it.rules.has_dead_letters = true;
+    queue.take("a", 2);
+    queue.say("a", &[(0, 1, &[REJECT, GAP])]).unwrap();
+    assert!(!queue.it.has_dead_letters(), "not before it is written");
+    assert_eq!(queue.write(), progress(0, 1, &[batch(0..1, 3, 1), batch(1..2, 4, 1)]));
+    assert_eq!(
+        queue.it.take_dead_letters(),
+        [DeadLetters { offsets: offsets(0..1), delivery_count: 1, reason: Reason::Rejected }]
+    );
+    queue.it.copied(offsets(0..1));
+    assert_eq!(queue.write(), progress(2, 0, &[]));
+}
+
+#[test]
+fn d18_a_load_takes_up_what_is_archiving_also_without_dead_letters() {
+    let letters = Queue::new(&[batch(0..1, 3, 4), batch(1..2, 3, 5)]).it.take_dead_letters();
+    assert!(letters.iter().map(|it| it.reason).eq([Reason::Rejected, Reason::DeliveryCountExceeded]));
+}

@@ -1,0 +1,230 @@
+//! The share coordinator, rule by rule (T2 to T7). After every operation its log is cut and replayed, and must say the same.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use klamm_cluster::config::ConfigLayers;
+use klamm_cluster::image::{MetadataDelta, MetadataImage};
+use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, Question, ReplyKey};
+use klamm_coordinator::record::Codec;
+use klamm_coordinator::share_state::*;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
+use klamm_protocol::time::{MonoMs, WallMs};
+use proptest::prelude::*;
+
+use crate::world::World;
+
+const COLD_MS: u64 = 300_000;
+
+/// A share coordinator with its log, in a cluster with one topic of two partitions.
+pub struct Store {
+    machine: ShareCoordinator,
+    log: Vec<(Bytes, Option<Bytes>)>,
+    image: MetadataImage,
+    settings: ShareStateSettings,
+    now_ms: u64,
+}
+
+fn key(partition: i32) -> ShareKey {
+    ShareKey { group: "a:b".into(), topic: TopicId(Uuid(1)), partition: PartitionIndex(partition) }
+}
+
+pub fn batch(offsets: Range<i64>, delivery_state: i8, delivery_count: i16) -> StateBatch {
+    StateBatch { offsets: Offset(offsets.start)..Offset(offsets.end), delivery_state, delivery_count }
+}
+
+pub fn progress(start: i64, delivery_complete_count: i32, batches: &[StateBatch]) -> Progress {
+    Progress { start_offset: Offset(start), delivery_complete_count, batches: batches.to_vec() }
+}
+
+fn initialize(state_epoch: i32, start: i64) -> Operation {
+    Operation::Initialize { state_epoch, start_offset: Offset(start) }
+}
+
+impl Store {
+    /// Partition 0 is initialized at offset 0, with state epoch 1; each fourth write is a snapshot.
+    pub fn new() -> Self {
+        let mut world = World::new();
+        world.create_topic("t", 2);
+        let settings = ShareStateSettings { updates_per_snapshot: 3, ..(&ConfigLayers::default()).into() };
+        let mut store =
+            Self { machine: Default::default(), log: Vec::new(), image: world.image, settings, now_ms: 0 };
+        store.operate(0, initialize(1, 0)).unwrap();
+        store
+    }
+
+    pub fn write(&mut self, progress: Progress) {
+        self.operate(0, Operation::Write(ShareState { state_epoch: 1, progress, ..Default::default() }))
+            .unwrap();
+    }
+
+    pub fn read(&mut self) -> Progress {
+        self.operate(0, Operation::Read(LeaderEpoch(0))).unwrap().progress
+    }
+
+    fn operate(&mut self, partition: i32, operation: Operation) -> Result<ShareState, ErrorCode> {
+        let operated = self.ask(operate(key(partition), operation));
+        let from = (self.ask(needed_from()).0 as usize).min(self.log.len() - 1);
+        let mut replayed = ShareCoordinator::default();
+        (from..self.log.len()).for_each(|index| replayed.apply(at(index), &self.record(index)));
+        assert_eq!(replayed, self.machine);
+        operated.map_err(|error| error.code)
+    }
+
+    fn ask<A>(&mut self, question: Question<ShareCoordinator, A>) -> A {
+        let mut out = self.turn(|machine, cx, out| machine.decide(cx, ReplyKey(1), question.command, out));
+        (question.answer)(out.replies.remove(0).1)
+    }
+
+    fn turn(
+        &mut self,
+        job: impl FnOnce(&mut ShareCoordinator, &Ctx<'_, ShareStateSettings>, &mut Outcome<ShareCoordinator>),
+    ) -> Outcome<ShareCoordinator> {
+        let (wall, mut out) = (WallMs(0).plus_ms(self.now_ms), Outcome::default());
+        let cx = Ctx {
+            mono: MonoMs(self.now_ms),
+            wall,
+            unset_wall: wall,
+            leader_epoch: LeaderEpoch(0),
+            image: &self.image,
+            settings: &self.settings,
+            batch_bytes_max: 1 << 20,
+            random: &|| 0,
+        };
+        job(&mut self.machine, &cx, &mut out);
+        for record in &out.records {
+            self.machine.apply(at(self.log.len()), record);
+            self.log.push(record.encode().unwrap());
+        }
+        out
+    }
+
+    fn record(&self, index: usize) -> ShareRecord {
+        let (key, value) = self.log[index].clone();
+        ShareRecord::decode(Some(key), value).unwrap().unwrap()
+    }
+
+    /// How many records the next round of cold snapshots writes.
+    fn cool(&mut self) -> usize {
+        self.now_ms += COLD_MS;
+        let out = self.turn(|machine, cx, out| machine.expire(cx, ColdSnapshots, out));
+        assert_eq!(out.timers.len(), 1);
+        out.records.len()
+    }
+}
+
+fn at(index: usize) -> At {
+    At { offset: Offset(index as i64), transaction: None }
+}
+
+#[test]
+fn t2_a_key_is_read_from_the_right() {
+    assert_eq!(key(7).to_string(), "a:b:AAAAAAAAAAAAAAAAAAAAAQ:7");
+    assert_eq!(ShareKey::parse(&key(7).to_string()), Some(key(7)));
+    for text in ["", "g", "g:x:7", ":AAAAAAAAAAAAAAAAAAAAAQ:7", "g:AAAAAAAAAAAAAAAAAAAAAQ:"] {
+        assert_eq!(ShareKey::parse(text), None, "{text}");
+    }
+}
+
+#[test]
+fn t3_updates_hold_what_changed_and_snapshots_everything() {
+    let mut store = Store::new();
+    (0..5).for_each(|n| store.write(progress(0, 0, &[batch(2 * n..2 * n + 1, 0, 1)])));
+    assert_eq!([store.cool(), store.cool()], [1, 0], "what is cold is written again once");
+    store.operate(0, initialize(1, 9)).unwrap();
+    store.operate(0, Operation::Delete).unwrap();
+    let told = (0..store.log.len()).map(|index| match store.record(index) {
+        ShareRecord::Snapshot(_, Some(it)) => format!("S{}:{}", it.snapshot_epoch, it.state_batches.len()),
+        ShareRecord::Update(_, Some(it)) => format!("u{}:{}", it.snapshot_epoch, it.state_batches.len()),
+        ShareRecord::Snapshot(_, None) => "end".to_owned(),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(told.collect::<Vec<_>>().join(" "), "S0:0 u0:1 u0:1 u0:1 S1:4 u1:1 S2:5 S3:0 end");
+
+    let [snapshot, update] = [0, 1].map(|index| store.log[index].0.to_vec());
+    assert!(ShareRecord::replaced_keys(&update).is_empty(), "no update makes up for a damaged one");
+    assert_eq!(ShareRecord::replaced_keys(&snapshot), [snapshot, update]);
+}
+
+proptest! {
+    #[test]
+    fn t4_the_higher_count_wins_then_the_higher_state_in_any_order(
+        writes in prop::collection::vec((0..8i64, -2..20i64, -2..20i64, 0..5i8, 0..3i16), 1..10)
+    ) {
+        let mut store = Store::new();
+        for &(start, from, to, state, count) in &writes {
+            store.write(progress(start, 0, &[batch(from..to, state, count)]));
+        }
+        let best = |offset| writes.iter().filter(|it| (it.1..it.2).contains(&offset)).map(|it| (it.4, it.3)).max();
+        let start = writes.iter().map(|it| it.0).max().unwrap();
+        let offsets: Vec<_> = (start..20).collect();
+        let batches = offsets.chunk_by(|one, next| best(*one) == best(*next)).filter_map(|run| {
+            best(run[0]).map(|(count, state)| batch(run[0]..run[0] + run.len() as i64, state, count))
+        });
+        prop_assert_eq!(store.read(), progress(start, 0, &batches.collect::<Vec<_>>()));
+    }
+}
+
+#[test]
+fn t5_older_epochs_are_fenced_and_nothing_is_written_to_an_unknown_key() {
+    let read = |epoch| Operation::Read(LeaderEpoch(epoch));
+    let write = |state_epoch, epoch| {
+        Operation::Write(ShareState { state_epoch, leader_epoch: LeaderEpoch(epoch), ..Default::default() })
+    };
+    let mut store = Store::new();
+    for operation in [read(3), write(9, 9), write(1, 3)] {
+        store.operate(0, operation).expect("writes set neither epoch");
+    }
+    let written = store.log.len();
+    for (partition, operation, error) in [
+        (0, read(2), ErrorCode::FencedLeaderEpoch),
+        (0, write(1, 2), ErrorCode::FencedLeaderEpoch),
+        (0, write(0, 3), ErrorCode::FencedStateEpoch),
+        (0, initialize(0, 0), ErrorCode::FencedStateEpoch),
+        (0, read(-1), ErrorCode::InvalidRequest),
+        (0, write(-1, 3), ErrorCode::InvalidRequest),
+        (-1, Operation::Summarize, ErrorCode::InvalidRequest),
+        (1, read(0), ErrorCode::InvalidRequest),
+        (1, write(1, 0), ErrorCode::InvalidRequest),
+        (2, initialize(1, 0), ErrorCode::UnknownTopicOrPartition),
+    ] {
+        assert_eq!(store.operate(partition, operation.clone()), Err(error), "{operation:?}");
+    }
+    assert_eq!(store.operate(1, Operation::Summarize).unwrap().progress, progress(-1, -1, &[]));
+    assert!(store.operate(1, Operation::Delete).is_ok() && store.operate(0, read(3)).is_ok());
+    assert_eq!(store.log.len(), written);
+}
+
+#[test]
+fn t6_neither_an_idle_key_nor_a_deleted_topic_holds_the_log() {
+    for was_running in [true, false] {
+        let mut store = Store::new();
+        store.operate(1, initialize(1, 0)).unwrap();
+        (0..8).for_each(|start| store.write(progress(start, 0, &[])));
+        assert_eq!(store.ask(needed_from()), Offset(1));
+        store.cool();
+        assert_eq!(store.ask(needed_from()), Offset(10));
+        let delta = MetadataDelta::between(&std::mem::take(&mut store.image), &store.image);
+        store.turn(
+            |machine, cx, out| {
+                if was_running { machine.follow_image(cx, &delta, out) } else { machine.loaded(cx, out) }
+            },
+        );
+        assert_eq!((store.ask(needed_from()), store.log.len()), (Offset(14), 14));
+    }
+}
+
+#[test]
+fn t7_a_start_falls_only_by_an_initialization_and_a_count_belongs_to_its_start() {
+    let mut store = Store::new();
+    for ((start, count), kept) in [((5, 3), (5, 3)), ((5, 2), (5, 3)), ((4, 9), (5, 3)), ((6, 1), (6, 1))] {
+        store.write(progress(start, count, &[]));
+        assert_eq!(store.read(), progress(kept.0, kept.1, &[]));
+    }
+    assert_eq!(store.read().lag(Offset(10)), Some(3));
+    for (start, lag) in [(2, Some(8)), (-1, None), (i64::MAX, Some(0))] {
+        store.operate(0, initialize(1, start)).unwrap();
+        assert_eq!(store.read().lag(Offset(10)), lag);
+    }
+}
