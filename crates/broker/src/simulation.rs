@@ -24,6 +24,7 @@ mod moves;
 mod namesakes;
 mod odd_requests;
 mod retention;
+mod share;
 mod transaction_versions;
 mod transactional_client;
 mod transactions;

@@ -10,7 +10,7 @@
 //! What it deliberately does not do: decide (`klamm_coordinator::share_partition` and `share_state` do), or know messages
 //! of clients (the handlers do). Why it has this shape: ADR 0025.
 //!
-//! **Invariants** (`broker/src/simulation/share/histories.rs`): a record whose acknowledgement was answered never comes
+//! **Invariants** (`broker/src/simulation/cluster/share_histories.rs`): a record whose acknowledgement was answered never comes
 //! again; every other one does, until its attempts are spent; none is with two members while its lock lives.
 
 pub(crate) mod acknowledge;

@@ -3,6 +3,7 @@
 mod client;
 mod histories;
 mod replicas;
+mod share_histories;
 mod voters;
 
 use std::pin::Pin;

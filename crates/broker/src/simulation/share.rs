@@ -1,0 +1,270 @@
+//! Share groups on one node, rule by rule: a group `g` on a topic `t` of two partitions, and members that speak the protocol.
+
+/// A message whose fields have their defaults, but for `field = value` and `list [fields of one more element]`.
+macro_rules! message {
+    (@ $it:ident) => { let _ = &mut *$it; };
+    (@ $it:ident $field:ident = $value:expr $(, $($rest:tt)*)?) => {
+        $it.$field = $value;
+        message!(@ $it $($($rest)*)?);
+    };
+    (@ $it:ident $field:ident [$($inner:tt)*] $(, $($rest:tt)*)?) => {
+        let one = $it.$field.push_mut(Default::default());
+        message!(@ one $($inner)*);
+        message!(@ $it $($($rest)*)?);
+    };
+    ($module:ident::$name:ident { $($fields:tt)* }) => {{
+        let mut message = klamm_protocol::messages::$module::$name::default();
+        let it = &mut message;
+        message!(@ it $($fields)*);
+        message
+    }};
+}
+pub(super) use message;
+
+mod administration;
+mod dead_letters;
+mod delivery;
+mod sessions;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::alter_share_group_offsets::AlterShareGroupOffsetsRequest;
+use klamm_protocol::messages::describe_share_group_offsets::DescribeShareGroupOffsetsRequest;
+use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
+use klamm_protocol::messages::share_acknowledge::ShareAcknowledgeRequest;
+use klamm_protocol::messages::share_fetch::{PartitionData, ShareFetchRequest, ShareFetchResponse};
+use klamm_protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
+use klamm_protocol::messages::update_features::UpdateFeaturesRequest;
+
+use super::transactional_client::small_internal_topics;
+use super::*;
+pub(super) use administration::all_their_versions;
+
+pub(super) const ACCEPT: i8 = 1;
+pub(super) const RELEASE: i8 = 2;
+pub(super) const REJECT: i8 = 3;
+const RENEW: i8 = 4;
+/// Types of resources that have a configuration.
+pub(super) const OF_TOPIC: i8 = 2;
+const OF_BROKER: i8 = 4;
+pub(super) const OF_GROUP: i8 = 32;
+const LOCK_MS: u64 = 30_000;
+
+pub(super) fn finding(key_type: i8, key: &str) -> FindCoordinatorRequest {
+    FindCoordinatorRequest { key_type, coordinator_keys: vec![key.to_owned().into()], ..Default::default() }
+}
+
+pub(super) fn heartbeat(member_epoch: i32) -> ShareGroupHeartbeatRequest {
+    message!(share_group_heartbeat::ShareGroupHeartbeatRequest {
+        group_id = "g".into(), member_id = "m".into(), member_epoch = member_epoch,
+        subscribed_topic_names = Some(vec!["t".into()])
+    })
+}
+
+pub(super) fn setting(
+    kind: i8,
+    of: &'static str,
+    key: &'static str,
+    value: &'static str,
+) -> IncrementalAlterConfigsRequest {
+    message!(incremental_alter_configs::IncrementalAlterConfigsRequest {
+        resources [resource_type = kind, resource_name = of.into(), configs [name = key.into(), value = Some(value.into())]]
+    })
+}
+
+pub(super) fn share_version(level: i16) -> UpdateFeaturesRequest {
+    message!(update_features::UpdateFeaturesRequest {
+        feature_updates [feature = "share.version".into(), max_version_level = level, upgrade_type = 2]
+    })
+}
+
+pub(super) fn describing() -> DescribeShareGroupOffsetsRequest {
+    message!(describe_share_group_offsets::DescribeShareGroupOffsetsRequest {
+        groups [group_id = "g".into(), topics = None]
+    })
+}
+
+pub(super) fn altering(start_offset: i64) -> AlterShareGroupOffsetsRequest {
+    message!(alter_share_group_offsets::AlterShareGroupOffsetsRequest {
+        group_id = "g".into(), topics [topic_name = "t".into(), partitions [start_offset = start_offset]]
+    })
+}
+
+/// Makes the requests of one session, about partition 0.
+pub(super) struct Session {
+    pub(super) member: String,
+    pub(super) topic: Uuid,
+    pub(super) epoch: i32,
+}
+
+impl Session {
+    /// With a strict limit.
+    pub(super) fn fetch(&mut self, max_records: i32, max_wait_ms: i32) -> ShareFetchRequest {
+        self.epoch += 1;
+        message!(share_fetch::ShareFetchRequest {
+            group_id = Some("g".into()), member_id = Some(self.member.clone().into()),
+            share_session_epoch = self.epoch - 1, max_records = max_records, max_wait_ms = max_wait_ms,
+            share_acquire_mode = 1, topics [topic_id = self.topic, partitions []]
+        })
+    }
+
+    pub(super) fn acknowledge(&mut self, first: i64, last: i64, kind: i8) -> ShareAcknowledgeRequest {
+        self.epoch += 1;
+        message!(share_acknowledge::ShareAcknowledgeRequest {
+            group_id = Some("g".into()), member_id = Some(self.member.clone().into()),
+            share_session_epoch = self.epoch - 1, is_renew_ack = kind == RENEW,
+            topics [topic_id = self.topic, partitions [
+                acknowledgement_batches [first_offset = first, last_offset = last, acknowledge_types = vec![kind]]
+            ]]
+        })
+    }
+}
+
+pub(super) fn partitions(response: &ShareFetchResponse) -> impl Iterator<Item = &PartitionData> {
+    response.responses.iter().flat_map(|topic| &topic.partitions)
+}
+
+/// First offset, last offset, delivery count.
+pub(super) fn acquired(response: &ShareFetchResponse) -> Vec<(i64, i64, i16)> {
+    let acquired = partitions(response).flat_map(|partition| &partition.acquired_records);
+    acquired.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
+}
+
+/// Each record's offset, and its value followed by those of its headers.
+pub(super) fn contents(records: &Option<Records>) -> Vec<(i64, Vec<String>)> {
+    let mut found = Vec::new();
+    for scanned in scan_batches(records.as_ref().and_then(Records::as_inline).expect("not null")) {
+        let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch") };
+        for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]).map(Result::unwrap) {
+            let values = [record.value].into_iter().chain(record.headers.map(|(_, value)| value));
+            found.push((
+                record.offset.0,
+                values.map(|it| String::from_utf8_lossy(it.unwrap_or(b"-")).into()).collect(),
+            ));
+        }
+    }
+    found
+}
+
+struct Queue {
+    host: SimHost,
+    disk: Arc<MemoryDisk>,
+    running: Running<SimHost>,
+    admin: Client,
+    topic: Uuid,
+}
+
+/// Gives what a power cut behind `scenario` leaves of the disk.
+fn run(settings: &[&str], scenario: impl AsyncFnOnce(&mut Queue)) -> MemoryDisk {
+    run_on(MemoryDisk::default(), settings, scenario)
+}
+
+fn run_on(disk: MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(&mut Queue)) -> MemoryDisk {
+    let (disk, mut all) = (Arc::new(disk), small_internal_topics());
+    all.extend(
+        ["share.coordinator.state.topic.num.partitions=1"].iter().chain(settings).map(|it| (*it).to_owned()),
+    );
+    let life = async |host| {
+        let mut queue = Box::pin(Queue::start(host, disk.clone(), &all)).await;
+        Box::pin(scenario(&mut queue)).await;
+        disk.after_power_cut(1)
+    };
+    sim::run_on(1, disk.clone(), life).0
+}
+
+impl Queue {
+    async fn start(host: SimHost, disk: Arc<MemoryDisk>, settings: &[String]) -> Self {
+        let running = start_with(&host, settings).await.expect("starts");
+        let mut admin = Client::connect(&host, &running);
+        admin.create_topic_unless_there("t", 2).await;
+        admin.call(&finding(0, "g"), 6).await;
+        let topic = running.broker().image.load().topic_by_name("t").unwrap().id.0;
+        let mut queue = Self { host, disk, running, admin, topic };
+        queue.pass(200).await;
+        queue.join_and_leave().await;
+        queue
+    }
+
+    /// Which has the state initialized (G5, G6).
+    async fn join_and_leave(&mut self) {
+        let joined = self.admin.call(&heartbeat(0), 1).await;
+        assert_eq!(joined.error_code, 0);
+        assert_eq!(self.admin.call(&heartbeat(-1), 1).await.error_code, 0);
+    }
+
+    fn connect(&self, member: &str) -> Member {
+        let session = Session { member: member.to_owned(), topic: self.topic, epoch: 0 };
+        Member { client: Client::connect(&self.host, &self.running), session }
+    }
+
+    /// One whose first fetch has found nothing.
+    async fn member(&self, id: &str) -> Member {
+        let mut member = self.connect(id);
+        assert_eq!(member.take(1).await, []);
+        member
+    }
+
+    async fn produce(&mut self, partition: i32, values: &[&str]) {
+        base_offset(&self.admin.call(&produce_request("t", partition, batch(values)), 9).await);
+    }
+
+    async fn configure(&mut self, kind: i8, of: &'static str, key: &'static str, value: &'static str) {
+        let answer = self.admin.call(&setting(kind, of, key, value), 1).await.responses.remove(0);
+        assert_eq!(answer.error_code, 0, "{answer:?}");
+    }
+
+    async fn set(&mut self, key: &'static str, value: &'static str) {
+        self.configure(OF_GROUP, "g", key, value).await;
+    }
+
+    async fn start_and_lag(&mut self) -> (i64, i64) {
+        let described = &self.admin.call(&describing(), 1).await.groups[0].topics[0].partitions[0];
+        (described.start_offset, described.lag)
+    }
+
+    async fn pass(&self, ms: u64) {
+        self.host.sleep_until(self.host.mono().plus_ms(ms)).await;
+    }
+
+    fn metric(&self, series: &str) -> u64 {
+        let (text, series) = (self.running.broker().render_metrics(), format!("klamm_share_{series} "));
+        text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).expect(&series)
+    }
+}
+
+struct Member {
+    client: Client,
+    session: Session,
+}
+
+impl Member {
+    async fn fetch(&mut self, change: impl FnOnce(&mut ShareFetchRequest)) -> ShareFetchResponse {
+        let mut request = self.session.fetch(1_000, 0);
+        change(&mut request);
+        self.client.call(&request, 2).await
+    }
+
+    /// Waits a little, for writes that are under way.
+    async fn take(&mut self, count: i32) -> Vec<(i64, i64, i16)> {
+        let response = self.client.call(&self.session.fetch(count, 100), 2).await;
+        assert!(
+            response.error_code == 0 && partitions(&response).all(|it| it.error_code == 0),
+            "{response:?}"
+        );
+        acquired(&response)
+    }
+
+    async fn begin_to_wait(&mut self, count: i32) {
+        self.client.send(&self.session.fetch(count, 600_000), 2).await;
+    }
+
+    async fn answer(&mut self) -> ShareFetchResponse {
+        wire::decode_response(self.client.receive().await.unwrap(), ShareFetchRequest::API_KEY, 2).unwrap().1
+    }
+
+    /// The error of the partition, or of the whole.
+    async fn say(&mut self, first: i64, last: i64, kind: i8) -> Result<(), ErrorCode> {
+        let response = self.client.call(&self.session.acknowledge(first, last, kind), 2).await;
+        ErrorCode::check(response.error_code)?;
+        ErrorCode::check(response.responses[0].partitions[0].error_code)
+    }
+}

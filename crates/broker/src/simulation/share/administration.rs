@@ -1,0 +1,161 @@
+//! Offsets, deletion, the state's topic, and every version of every API.
+
+use super::super::versions::all_versions;
+use super::*;
+use crate::coordinator::SHARE_STATE_TOPIC;
+
+pub(in crate::simulation) async fn all_their_versions(client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {
+    macro_rules! each {
+        ($($module:ident::$name:ident $fields:tt)*) => {
+            $(all_versions(client, tried, |_| message!($module::$name $fields)).await;)*
+        };
+    }
+    for (group, topic) in [("queue", id), ("queue", Uuid(7)), ("", id)] {
+        each! {
+            alter_share_group_offsets::AlterShareGroupOffsetsRequest {
+                group_id = group.into(), topics [topic_name = "t".into(), partitions []], topics []
+            }
+            share_group_heartbeat::ShareGroupHeartbeatRequest {
+                group_id = group.into(), member_id = "m".into(), subscribed_topic_names = Some(vec!["t".into()])
+            }
+            share_group_describe::ShareGroupDescribeRequest { group_ids = vec![group.into()] }
+            share_fetch::ShareFetchRequest {
+                group_id = Some(group.into()), member_id = Some("m".into()), max_records = 1,
+                topics [topic_id = topic, partitions []]
+            }
+            share_acknowledge::ShareAcknowledgeRequest {
+                group_id = Some(group.into()), member_id = Some("m".into()), share_session_epoch = 1,
+                topics [topic_id = topic, partitions []]
+            }
+            describe_share_group_offsets::DescribeShareGroupOffsetsRequest { groups [group_id = group.into(), topics = None] }
+            delete_share_group_offsets::DeleteShareGroupOffsetsRequest { group_id = group.into(), topics [] }
+        }
+        macro_rules! of_state {
+            ($($module:ident::$name:ident),*) => {
+                each!($($module::$name { group_id = group.into(), topics [topic_id = topic, partitions []] })*)
+            };
+        }
+        of_state!(
+            initialize_share_group_state::InitializeShareGroupStateRequest,
+            read_share_group_state::ReadShareGroupStateRequest,
+            write_share_group_state::WriteShareGroupStateRequest,
+            read_share_group_state_summary::ReadShareGroupStateSummaryRequest,
+            delete_share_group_state::DeleteShareGroupStateRequest
+        );
+    }
+}
+
+#[test]
+fn t1_t2_the_state_has_kafkas_topic_and_its_coordinator_is_found() {
+    run(&[], async |queue| {
+        let topic =
+            queue.running.broker().topics.load().by_name(SHARE_STATE_TOPIC).unwrap().config.load_full();
+        assert_eq!(
+            (topic.cleanup_policy.compact, topic.retention_ms, topic.segment_bytes),
+            (false, -1, 100 << 20)
+        );
+        let key = format!("a:b:{}:0", queue.topic);
+        for (key, version, error) in [
+            (&*key, 6, ErrorCode::None),
+            (&key, 5, ErrorCode::InvalidRequest),
+            ("g", 6, ErrorCode::InvalidRequest),
+        ] {
+            assert_eq!(
+                queue.admin.call(&finding(2, key), version).await.coordinators[0].error_code,
+                error.code()
+            );
+        }
+    });
+}
+
+#[test]
+fn t6_the_log_of_the_state_is_cut_and_says_the_same() {
+    for durability in ["klamm.durability=flushed", "klamm.durability=page_cache"] {
+        let disk = run(&[durability], async |queue| {
+            let mut member = queue.member("a").await;
+            queue.produce(0, &["x"; 20]).await;
+            member.take(20).await;
+            for offset in 1..20 {
+                member.say(offset, offset, ACCEPT).await.unwrap();
+            }
+            queue.pass(21 * 60_000).await;
+            let limits = queue.running.broker().coordinators.shares.all()[0].partition().view.limits();
+            assert_eq!(limits.end.offset.0 - limits.log_start.0, 2, "a snapshot of each partition");
+        });
+        run_on(disk, &[], async |queue| assert_eq!(queue.connect("a").take(20).await, [(0, 0, 2)]));
+    }
+}
+
+#[test]
+fn altered_offsets_count_at_once_and_deleted_ones_begin_anew() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        queue.produce(0, &["x"; 4]).await;
+        queue.set("share.auto.offset.reset", "earliest").await;
+        member.take(9).await;
+        assert_eq!(queue.admin.call(&altering(3), 0).await.error_code, 0);
+        assert_eq!((queue.start_and_lag().await, member.take(9).await), ((3, 1), vec![(3, 3, 1)]));
+
+        let deletion = message!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest {
+            group_id = "g".into(), topics [topic_name = "t".into()]
+        });
+        assert_eq!(queue.admin.call(&deletion, 0).await.responses[0].error_code, 0);
+        assert!(queue.admin.call(&describing(), 1).await.groups[0].topics.is_empty());
+        queue.join_and_leave().await;
+        assert_eq!(member.take(9).await, [(0, 3, 1)]);
+
+        let deletion = message!(delete_groups::DeleteGroupsRequest { groups_names = vec!["g".into()] });
+        assert_eq!(queue.admin.call(&deletion, 2).await.results[0].error_code, 0);
+        queue.join_and_leave().await;
+        assert_eq!(member.take(9).await, [(0, 3, 1)]);
+    });
+}
+
+#[test]
+fn d8_state_that_another_broker_has_changed_is_noticed_by_a_write_or_by_a_new_session() {
+    run(&[], async |queue| {
+        let topic = queue.topic;
+        let initialization = |epoch| {
+            message!(initialize_share_group_state::InitializeShareGroupStateRequest {
+                group_id = "g".into(), topics [topic_id = topic, partitions [state_epoch = epoch]]
+            })
+        };
+        let mut member = queue.member("a").await;
+        queue.produce(0, &["x"]).await;
+        member.take(1).await;
+        queue.admin.call(&initialization(10), 0).await;
+        let fenced = member.client.call(&member.session.acknowledge(0, 0, ACCEPT), 2).await;
+        assert_eq!(fenced.responses[0].partitions[0].error_code, ErrorCode::NotLeaderOrFollower.code());
+        assert_eq!(
+            (fenced.responses[0].partitions[0].current_leader.leader_id, fenced.node_endpoints.len()),
+            (1, 1)
+        );
+        assert_eq!(member.take(1).await, [(0, 0, 1)]);
+        member.say(0, 0, ACCEPT).await.unwrap();
+
+        queue.admin.call(&initialization(11), 0).await;
+        let mut next = queue.connect("b");
+        assert_eq!(next.take(1).await, [(0, 0, 1)]);
+        let deletion = message!(delete_share_group_state::DeleteShareGroupStateRequest {
+            group_id = "g".into(), topics [topic_id = topic, partitions []]
+        });
+        queue.admin.call(&deletion, 0).await;
+        assert_eq!(next.say(0, 0, ACCEPT).await, Err(ErrorCode::GroupIdNotFound));
+    });
+}
+
+#[test]
+fn g1_share_version_0_switches_share_groups_off() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        queue.admin.call(&share_version(0), 1).await;
+        let errors = [
+            member.fetch(|_| ()).await.error_code,
+            member.say(0, 0, ACCEPT).await.unwrap_err().code(),
+            queue.admin.call(&heartbeat(0), 1).await.error_code,
+            queue.admin.call(&altering(0), 0).await.error_code,
+            queue.admin.call(&describing(), 1).await.groups[0].error_code,
+        ];
+        assert_eq!(errors, [ErrorCode::UnsupportedVersion.code(); 5]);
+    });
+}

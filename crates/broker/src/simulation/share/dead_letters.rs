@@ -1,0 +1,102 @@
+//! Dead letters (D16 to D18).
+
+use super::*;
+
+const TOPIC_NAME: &str = "errors.deadletterqueue.topic.name";
+const COPY: &str = "errors.deadletterqueue.copy.record.enable";
+
+impl Queue {
+    /// A member that has `values`, of a group whose dead letters go to `dlq.t`.
+    async fn with_dead_letters(&mut self, values: &[&str]) -> Member {
+        assert_eq!(self.admin.call(&share_version(2), 1).await.error_code, 0);
+        self.admin.create_topic("dlq.t", 1).await;
+        self.configure(OF_TOPIC, "dlq.t", "errors.deadletterqueue.group.enable", "true").await;
+        self.set(TOPIC_NAME, "dlq.t").await;
+        let mut member = self.member("a").await;
+        self.produce(0, values).await;
+        member.take(99).await;
+        member
+    }
+
+    async fn letters(&mut self, topic: &str) -> Vec<String> {
+        self.pass(500).await;
+        let fetched = self.admin.call(&fetch_request(topic, 0, 0, 0), 11).await;
+        contents(&fetched.responses[0].partitions[0].records)
+            .iter()
+            .map(|(_, values)| values.join(" "))
+            .collect()
+    }
+}
+
+#[test]
+fn d16_letters_say_why_and_need_share_version_2() {
+    run(&["group.share.delivery.count.limit=2"], async |queue| {
+        let mut member = queue.with_dead_letters(&["a", "b", "c"]).await;
+        member.say(0, 0, REJECT).await.unwrap();
+        assert_eq!(queue.letters("dlq.t").await, ["- t 0 0 g 1 Offset rejected by client."]);
+        queue.set(COPY, "true").await;
+        for _ in 0..2 {
+            member.say(1, 1, RELEASE).await.unwrap();
+            member.take(1).await;
+        }
+        queue.admin.call(&share_version(1), 1).await;
+        member.say(2, 2, REJECT).await.unwrap();
+        assert_eq!(
+            queue.letters("dlq.t").await[1..],
+            ["b t 0 1 g 2 Offset delivery count exceeded the threshold."]
+        );
+        assert_eq!((queue.start_and_lag().await, queue.metric("dead_letters_total")), ((3, 0), 2));
+    });
+}
+
+#[test]
+fn letters_fill_as_many_batches_as_it_takes_and_one_that_is_too_large_loses_its_value() {
+    run(&[], async |queue| {
+        let (small, large) = ("x".repeat(200), "x".repeat(2_000));
+        let mut member = queue.with_dead_letters(&[&small, &small, &small, &large, &small]).await;
+        queue.configure(OF_TOPIC, "dlq.t", "max.message.bytes", "1000").await;
+        queue.set(COPY, "true").await;
+        member.say(0, 4, REJECT).await.unwrap();
+        let lengths: Vec<_> = queue.letters("dlq.t").await.iter().filter_map(|it| it.find(' ')).collect();
+        assert_eq!(lengths, [200, 200, 200, 1, 200]);
+    });
+}
+
+#[test]
+fn d17_a_wrong_topic_fails_at_once_and_one_is_created_only_where_that_is_allowed() {
+    run(&[], async |queue| {
+        let mut member = queue.with_dead_letters(&["x"; 4]).await;
+        queue.admin.create_topic("dlq.unwilling", 1).await;
+        for (offset, name) in (0..).zip(["dlq.missing", "dlq.unwilling", "no-prefix", "dlq.missing"]) {
+            queue.set(TOPIC_NAME, name).await;
+            member.say(offset, offset, REJECT).await.unwrap();
+            queue.pass(500).await;
+            assert_eq!(queue.start_and_lag().await.0, offset + 1);
+            queue.configure(OF_BROKER, "", "errors.deadletterqueue.auto.create.topics.enable", "true").await;
+        }
+        assert_eq!(queue.letters("dlq.missing").await, ["- t 0 3 g 1 Offset rejected by client."]);
+        assert_eq!(queue.metric("failed_dead_letters_total"), 3);
+    });
+}
+
+#[test]
+fn d17_d18_a_copy_that_fails_blocks_nobody_and_a_restart_takes_it_up() {
+    let disk = run(&[], async |queue| {
+        let mut member = queue.with_dead_letters(&["x"]).await;
+        queue.disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), Some(0));
+        member.say(0, 0, REJECT).await.unwrap();
+        queue.produce(0, &["x"]).await;
+        assert_eq!(member.take(9).await, [(1, 1, 1)]);
+        for (ms, start) in [(14_000, 0), (2_000, 1)] {
+            queue.pass(ms).await;
+            assert_eq!(queue.start_and_lag().await.0, start);
+        }
+        member.say(1, 1, REJECT).await.unwrap();
+    });
+    disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), None);
+    run_on(disk, &[], async |queue| {
+        queue.member("a").await;
+        assert_eq!(queue.letters("dlq.t").await, ["- t 0 1 g 1 Offset rejected by client."]);
+        assert_eq!(queue.start_and_lag().await, (2, 0));
+    });
+}

@@ -1,0 +1,231 @@
+//! The rules of what is in flight that need a log, a disk or a clock.
+
+use super::super::transactional_client::{Level, TransactionalClient};
+use super::*;
+
+#[test]
+fn d1_a_group_begins_where_its_setting_says() {
+    for (reset, start) in [("latest", 2), ("earliest", 0), ("by_duration:PT30S", 1), ("by_duration:PT1S", 2)]
+    {
+        run(&[], async |queue| {
+            queue.set("share.auto.offset.reset", reset).await;
+            for _ in 0..2 {
+                let mut builder = BatchBuilder::new();
+                builder.push(queue.host.wall().0, None, None, &[]);
+                queue.admin.call(&produce_request("t", 0, builder.build()), 9).await;
+                queue.pass(20_000).await;
+            }
+            assert_eq!(queue.start_and_lag().await, (-1, -1));
+            queue.connect("a").take(1).await;
+            assert_eq!(queue.start_and_lag().await, (start, 2 - start), "{reset}");
+        });
+    }
+}
+
+#[test]
+fn d13_a_power_cut_forgets_deliveries_and_skips_nothing_also_with_latest() {
+    let disk = run(&[], async |queue| {
+        queue.produce(0, &["before"]).await;
+        queue.member("a").await;
+        queue.produce(0, &["x"; 3]).await;
+    });
+    let disk = run_on(disk, &[], async |queue| {
+        let mut member = queue.connect("a");
+        assert_eq!(member.take(9).await, [(1, 3, 1)]);
+        member.say(2, 2, ACCEPT).await.unwrap();
+        member.say(3, 3, RELEASE).await.unwrap();
+        assert_eq!(member.take(9).await, [(3, 3, 2)]);
+    });
+    run_on(disk, &[], async |queue| assert_eq!(queue.connect("a").take(9).await, [(1, 1, 1), (3, 3, 2)]));
+}
+
+#[test]
+fn d3_only_the_batches_with_acquired_records_are_sent() {
+    // Copied, read many headers at once, read header by header.
+    for value in [1, 500, 9_000].map(|bytes| "x".repeat(bytes)) {
+        run(&[], async |queue| {
+            let mut member = queue.member("a").await;
+            for _ in 0..60 {
+                queue.produce(0, &[&value, &value]).await;
+            }
+            member.take(3).await;
+            let response = member.fetch(|it| it.max_records = 100).await;
+            assert_eq!(acquired(&response), [(3, 102, 1)]);
+            assert!(contents(&response.responses[0].partitions[0].records).iter().map(|it| it.0).eq(2..104));
+        });
+    }
+}
+
+#[test]
+fn d6_d7_bad_acknowledgements_get_their_errors_and_change_nothing() {
+    run(&[], async |queue| {
+        let (mut one, mut other) = (queue.member("a").await, queue.member("b").await);
+        queue.produce(0, &["x"; 4]).await;
+        one.take(2).await;
+        other.take(1).await;
+        for (first, last, kind) in
+            [(1, 0, ACCEPT), (0, 0, 9), (3, 3, ACCEPT), (0, i64::MAX, REJECT), (i64::MIN, 0, ACCEPT)]
+        {
+            assert_eq!(one.say(first, last, kind).await, Err(ErrorCode::InvalidRequest));
+        }
+        assert_eq!(one.say(0, 2, ACCEPT).await, Err(ErrorCode::InvalidRecordState));
+        assert_eq!(queue.metric(r#"in_flight_records{group="g",topic="t"}"#), 3);
+        assert_eq!(
+            [one.say(1, 1, ACCEPT).await, one.say(1, 1, ACCEPT).await],
+            [Ok(()), Err(ErrorCode::InvalidRecordState)]
+        );
+        assert_eq!((queue.start_and_lag().await, queue.metric(r#"lag{group="g",topic="t"}"#)), ((0, 3), 3));
+    });
+}
+
+#[test]
+fn d8_a_full_disk_refuses_acknowledgements_and_spends_no_attempts() {
+    // Without room that is set aside in segments.
+    run(&["klamm.durability=page_cache"], async |queue| {
+        let mut member = queue.member("a").await;
+        queue.produce(0, &["x"; 2]).await;
+        member.take(2).await;
+        queue.disk.set_capacity_bytes(Some(0));
+        assert_eq!(member.say(0, 0, ACCEPT).await, Err(ErrorCode::CoordinatorNotAvailable));
+        queue.disk.set_capacity_bytes(None);
+        member.say(0, 0, ACCEPT).await.expect("it is the member's still");
+        queue.disk.set_capacity_bytes(Some(0));
+        queue.pass(2 * LOCK_MS).await;
+        assert_eq!(member.take(2).await, []);
+        queue.disk.set_capacity_bytes(None);
+        queue.pass(1_000).await;
+        assert_eq!(member.take(2).await, [(1, 1, 2)]);
+    });
+}
+
+#[test]
+fn d9_who_never_acknowledges_holds_up_nobody_and_loses_its_records_on_time() {
+    run(&["group.share.min.record.lock.duration.ms=1000"], async |queue| {
+        let (mut silent, mut other) = (queue.member("a").await, queue.member("b").await);
+        queue.set("share.record.lock.duration.ms", "1000").await;
+        queue.set("share.delivery.count.limit", "2").await;
+        queue.produce(0, &["x"; 2]).await;
+        let began = queue.host.mono();
+        assert_eq!(silent.fetch(|it| it.max_records = 1).await.acquisition_lock_timeout_ms, 1_000);
+        assert_eq!(other.take(9).await, [(1, 1, 1)]);
+        other.say(1, 1, ACCEPT).await.unwrap();
+        other.begin_to_wait(9).await;
+        assert_eq!(acquired(&other.answer().await), [(0, 0, 2)]);
+        assert!((1_000..1_100).contains(&queue.host.mono().since_ms(began)));
+        assert_eq!(silent.say(0, 0, ACCEPT).await, Err(ErrorCode::InvalidRecordState));
+        queue.pass(1_100).await;
+        assert_eq!(queue.start_and_lag().await, (2, 0));
+        assert_eq!(
+            ["expired_locks_total", r#"archived_records_total{reason="delivery_limit"}"#]
+                .map(|it| queue.metric(it)),
+            [2, 1]
+        );
+    });
+}
+
+#[test]
+fn d11_who_reads_committed_gets_nothing_of_open_and_aborted_transactions() {
+    for (level, offsets) in [("read_committed", &[2, 6][..]), ("read_uncommitted", &[0, 2, 4, 6, 8])] {
+        for count in [1, 99] {
+            run(&[], async |queue| {
+                queue.set("share.isolation.level", level).await;
+                let mut member = queue.member("a").await;
+                let mut producer =
+                    TransactionalClient::begin(&queue.host, &queue.running, "x", Level::Two).await;
+                for is_commit in [false, true, false, true] {
+                    producer.write_again_and_again("t", 0, &["x"], false).await;
+                    producer.end(is_commit).await;
+                }
+                producer.write_again_and_again("t", 0, &["open"], false).await;
+                let mut seen = Vec::new();
+                for _ in 0..9 {
+                    for (first, last, _) in member.take(count).await {
+                        seen.extend(first..=last);
+                        member.say(first, last, ACCEPT).await.unwrap();
+                    }
+                }
+                assert_eq!(seen, offsets);
+                assert!(queue.start_and_lag().await.0 >= 8);
+            });
+        }
+    }
+}
+
+#[test]
+fn d12_retention_moves_the_window_and_members_see_no_error() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        queue.produce(0, &["x"; 3_000]).await;
+        let deletion = message!(delete_records::DeleteRecordsRequest { topics [name = "t".into(), partitions [offset = 2_998]] });
+        queue.admin.call(&deletion, 2).await;
+        assert_eq!(member.take(9).await, [(2_998, 2_999, 1)]);
+        assert_eq!(queue.metric(r#"archived_records_total{reason="retention"}"#), 2_998);
+    });
+}
+
+#[test]
+fn d14_one_record_wakes_one_member_and_who_leaves_hands_the_turn_on() {
+    run(&[], async |queue| {
+        let mut members = Vec::new();
+        for number in 0..20 {
+            let mut member = queue.member(&number.to_string()).await;
+            member.begin_to_wait(1).await;
+            members.push(member);
+        }
+        members.remove(0);
+        queue.pass(100).await;
+        let (began, woken) = (queue.host.mono(), queue.metric("fetch_wakeups_total"));
+        queue.produce(0, &["x"]).await;
+        queue.produce(0, &["x"; 3]).await;
+        for (offset, member) in (0..4).zip(&mut members) {
+            assert_eq!(acquired(&member.answer().await), [(offset, offset, 1)]);
+        }
+        assert!(queue.host.mono().since_ms(began) < 100);
+        assert!(
+            (4..=6).contains(&(queue.metric("fetch_wakeups_total") - woken)),
+            "a flush may wake one, too"
+        );
+    });
+}
+
+#[test]
+fn d15_a_cold_read_is_reserved_and_given_back_by_who_goes() {
+    let disk = run(&[], async |queue| {
+        queue.member("a").await;
+        queue.produce(0, &["x"; 2]).await;
+    });
+    run_on(disk, &[], async |queue| {
+        let (mut leaving, mut staying) = (queue.connect("a"), queue.connect("b"));
+        assert_eq!(staying.take(1).await, [(0, 0, 1)]);
+        queue.disk.evict("/data/t-0/00000000000000000000.log".as_ref());
+        queue.disk.set_slow("/t-0/", 200);
+        leaving.begin_to_wait(1).await;
+        queue.pass(20).await;
+        staying.begin_to_wait(1).await;
+        queue.pass(20).await;
+        assert_eq!(queue.metric("delivered_records_total"), 1);
+        drop(leaving);
+        assert_eq!(acquired(&staying.answer().await), [(1, 1, 1)]);
+    });
+}
+
+#[test]
+fn a_fetch_waits_for_its_min_bytes_and_locks_nothing_meanwhile() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        let began = queue.host.mono();
+        member.client.send(&ShareFetchRequest { min_bytes: 100, ..member.session.fetch(9, 5_000) }, 2).await;
+        for _ in 0..2 {
+            assert_eq!(queue.metric("delivered_records_total"), 0);
+            queue.produce(0, &["x"]).await;
+            queue.pass(100).await;
+        }
+        assert_eq!(acquired(&member.answer().await), [(0, 1, 1)]);
+        assert!(queue.host.mono().since_ms(began) < 1_000);
+        queue.produce(0, &["x"]).await;
+        assert_eq!(
+            acquired(&member.fetch(|it| (it.min_bytes, it.max_wait_ms) = (100, 500)).await),
+            [(2, 2, 1)]
+        );
+    });
+}

@@ -1,0 +1,215 @@
+//! Share sessions and the two requests (F1 to F9). Rights are compared with Kafka's in `e2e/tests/rights.rs`.
+
+use klamm_protocol::messages::share_fetch::{AcknowledgementBatch, ForgottenTopic};
+
+use super::*;
+
+fn with_acknowledgement(request: &mut ShareFetchRequest, last_offset: i64, kind: i8) {
+    let batch = AcknowledgementBatch { first_offset: 0, last_offset, acknowledge_types: vec![kind] };
+    request.topics[0].partitions[0].acknowledgement_batches.push(batch);
+}
+
+fn with_partition(request: &mut ShareFetchRequest, index: i32) {
+    request.topics[0].partitions.push(message!(share_fetch::FetchPartition { partition_index = index }));
+}
+
+fn told(response: &ShareFetchResponse) -> Vec<i32> {
+    partitions(response).map(|partition| partition.partition_index).collect()
+}
+
+#[test]
+fn f1_a_stale_or_invented_epoch_is_refused_and_changes_nothing() {
+    run(&[], async |queue| {
+        let mut stranger = queue.connect("a");
+        assert_eq!(stranger.say(0, 0, ACCEPT).await, Err(ErrorCode::InvalidShareSessionEpoch));
+        assert_eq!(stranger.say(0, 0, ACCEPT).await, Err(ErrorCode::ShareSessionNotFound));
+        let mut member = queue.member("a").await;
+        member.take(1).await;
+        for epoch in [1, 3, -2, i32::MAX] {
+            let refused = stranger.fetch(|it| it.share_session_epoch = epoch).await;
+            assert_eq!(refused.error_code, ErrorCode::InvalidShareSessionEpoch.code());
+        }
+        let invalid: [fn(&mut ShareFetchRequest); 5] = [
+            |it| with_acknowledgement(it, 0, ACCEPT),
+            |it| it.group_id = None,
+            |it| it.member_id = Some("x".repeat(37).into()),
+            |it| it.share_acquire_mode = 2,
+            |it| it.is_renew_ack = true,
+        ];
+        for change in invalid {
+            assert_eq!(queue.connect("a").fetch(change).await.error_code, ErrorCode::InvalidRequest.code());
+        }
+        member.take(1).await;
+    });
+}
+
+#[test]
+fn f2_a_full_table_slows_newcomers_down_and_who_vanishes_leaves_nothing() {
+    run(&[], async |queue| {
+        for round in 0..5 {
+            let mut crowd = queue.connect("late");
+            for number in 0..2_000 {
+                let mut session =
+                    Session { member: format!("{round} {number}"), topic: queue.topic, epoch: 0 };
+                assert_eq!(crowd.client.call(&session.fetch(1, 0), 2).await.error_code, 0);
+            }
+            let began = queue.host.mono();
+            assert_eq!(
+                crowd.fetch(|it| it.max_wait_ms = 500).await.error_code,
+                ErrorCode::ShareSessionLimitReached.code()
+            );
+            assert!(queue.host.mono().since_ms(began) >= 500);
+            drop(crowd);
+            queue.pass(6_000).await;
+            assert_eq!([queue.metric("sessions"), queue.metric("partitions")], [0, 0]);
+        }
+    });
+}
+
+#[test]
+fn f3_f7_partitions_stay_until_they_are_forgotten_and_take_turns() {
+    run(&[], async |queue| {
+        let mut member = queue.connect("a");
+        assert_eq!(told(&member.fetch(|it| with_partition(it, 1)).await), [0, 1]);
+        assert!(told(&member.fetch(|it| it.topics.clear()).await).is_empty());
+        for number in 0..20 {
+            queue.produce(number % 2, &["x"]).await;
+        }
+        for partition in [0, 1] {
+            assert_eq!(told(&member.fetch(|it| it.max_bytes = 1).await), [partition]);
+            member.say(0, 0, ACCEPT).await.unwrap();
+        }
+        let four_batches = 4 * batch(&["x"]).len() as i32;
+        assert_eq!(acquired(&member.fetch(|it| it.max_bytes = four_batches).await), [(1, 2, 1); 2]);
+        assert_eq!(acquired(&member.fetch(|it| it.max_records = 8).await), [(3, 3, 1), (3, 9, 1)]);
+        let forgotten = vec![ForgottenTopic { topic_id: queue.topic, partitions: vec![0] }];
+        assert_eq!(acquired(&member.fetch(|it| it.forgotten_topics_data = forgotten).await), []);
+    });
+}
+
+#[test]
+fn f4_the_end_of_a_connection_closes_its_session_unless_that_was_replaced() {
+    run(&[], async |queue| {
+        let (mut old, mut other) = (queue.member("a").await, queue.member("b").await);
+        queue.produce(0, &["x"]).await;
+        old.take(1).await;
+        old.begin_to_wait(1).await;
+        queue.pass(10).await;
+        let mut new = queue.member("a").await;
+        queue.produce(0, &["x"]).await;
+        assert_eq!(acquired(&old.answer().await), []);
+        drop(old);
+        assert_eq!(new.take(9).await, [(1, 1, 1)]);
+        assert_eq!(other.take(9).await, []);
+        new.begin_to_wait(1).await;
+        drop(new);
+        assert_eq!(other.take(9).await, [(0, 1, 2)]);
+    });
+}
+
+#[test]
+fn f5_acknowledgements_free_the_window_for_their_own_fetch_and_the_last_releases_the_rest() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        queue.set("share.partition.max.record.locks", "100").await;
+        queue.produce(0, &["x"; 110]).await;
+        assert_eq!(member.take(500).await, [(0, 99, 1)]);
+        assert_eq!(acquired(&member.fetch(|it| with_acknowledgement(it, 99, ACCEPT)).await), [(100, 109, 1)]);
+        let both = &member.fetch(|it| with_acknowledgement(it, 200, ACCEPT)).await.responses[0].partitions[0];
+        assert_eq!((both.error_code, both.acknowledge_error_code), (0, ErrorCode::InvalidRequest.code()));
+        member.session.epoch = -1;
+        assert_eq!(acquired(&member.fetch(|it| with_acknowledgement(it, 104, ACCEPT)).await), []);
+        assert_eq!(queue.connect("b").take(500).await, [(105, 109, 2)]);
+    });
+}
+
+#[test]
+fn f6_a_renewal_fetches_nothing_and_may_be_switched_off() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        queue.produce(0, &["x"; 2]).await;
+        assert_eq!(member.take(0).await, []);
+        assert_eq!(acquired(&member.fetch(|it| it.max_bytes = 0).await), []);
+        member.take(1).await;
+        queue.pass(LOCK_MS - 1_000).await;
+        let renewal = member.fetch(|it| {
+            (it.is_renew_ack, it.max_bytes, it.max_records) = (true, 0, 0);
+            with_acknowledgement(it, 0, RENEW);
+        });
+        assert_eq!(acquired(&renewal.await), []);
+        queue.pass(LOCK_MS - 1_000).await;
+        queue.set("share.renew.acknowledge.enable", "false").await;
+        assert_eq!(member.say(0, 0, RENEW).await, Err(ErrorCode::InvalidRecordState));
+        member.say(0, 0, ACCEPT).await.unwrap();
+    });
+}
+
+#[test]
+fn f8_what_is_not_there_has_its_error_and_a_deleted_topic_lets_all_go_who_wait() {
+    run(&[], async |queue| {
+        let errors =
+            |response| partitions(&response).map(|it| ErrorCode::of(it.error_code)).collect::<Vec<_>>();
+        let mut member = queue.connect("a");
+        assert_eq!(
+            errors(member.fetch(|it| it.topics[0].topic_id = Uuid(7)).await),
+            [ErrorCode::UnknownTopicId]
+        );
+        assert_eq!(member.say(0, 0, ACCEPT).await, Err(ErrorCode::UnknownTopicOrPartition));
+        assert_eq!(
+            errors(queue.connect("b").fetch(|it| with_partition(it, 2)).await),
+            [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]
+        );
+        assert_eq!(
+            errors(queue.connect("c").fetch(|it| it.group_id = Some("none".into())).await),
+            [ErrorCode::UnknownServerError]
+        );
+
+        let mut waiting = ["d", "e", "f"].map(|id| queue.connect(id));
+        for member in &mut waiting {
+            member.begin_to_wait(1).await;
+        }
+        queue.pass(100).await;
+        let began = queue.host.mono();
+        queue
+            .admin
+            .call(&message!(delete_topics::DeleteTopicsRequest { topic_names = vec!["t".into()] }), 5)
+            .await;
+        for member in &mut waiting {
+            assert_eq!(errors(member.answer().await), [ErrorCode::UnknownTopicId]);
+        }
+        assert!(queue.host.mono().since_ms(began) < 500);
+    });
+}
+
+#[test]
+fn f9_a_quota_is_asked_before_records_are_acquired() {
+    run(&[], async |queue| {
+        let mut member = queue.member("a").await;
+        for _ in 0..3 {
+            queue.produce(0, &[&"x".repeat(20_000)]).await;
+        }
+        let quota = message!(alter_client_quotas::AlterClientQuotasRequest { entries [
+            entity [entity_type = "client-id".into(), entity_name = None],
+            ops [key = "consumer_byte_rate".into(), value = 1_000.0]
+        ]});
+        queue.admin.call(&quota, 1).await;
+        let response = member.fetch(|_| ()).await;
+        assert_eq!((acquired(&response), queue.metric("delivered_records_total")), (vec![(0, 0, 1)], 1));
+        assert!(response.throttle_time_ms > 0);
+    });
+}
+
+#[test]
+fn a_stop_waits_for_no_share_fetch() {
+    sim::run(1, async |host| {
+        let queue = Queue::start(host.clone(), Arc::default(), &small_internal_topics()).await;
+        let mut members = [queue.member("a").await, queue.member("b").await];
+        for member in &mut members {
+            member.begin_to_wait(1).await;
+        }
+        queue.pass(10).await;
+        let began = host.mono();
+        assert!(queue.running.stop().await && host.mono().since_ms(began) < 1_000);
+        assert_eq!(acquired(&members[1].answer().await), []);
+    });
+}
