@@ -84,7 +84,7 @@ pub(crate) fn change(changes: &[(&str, Option<&str>)], validate_only: bool) -> R
     for (name, level) in changes {
         let logger = LOGGERS
             .iter()
-            .find(|logger| logger.name == *name)
+            .find(|logger| logger.name == name.replace('.', "::"))
             .ok_or_else(|| format!("Logger {name:.200} does not exist!"))?;
         match level.map(|level| LEVELS.iter().find(|(word, _)| word.eq_ignore_ascii_case(level))) {
             Some(Some((_, level))) => set.insert(logger.name, *level),

@@ -127,8 +127,8 @@ fn describe<H: Host>(
 
 /// Levels as configs: that is how Kafka's tools show them.
 fn describe_loggers() -> Vec<ConfigEntry> {
-    let entry = |(name, level): (&str, &str)| ConfigEntry {
-        name: name.to_owned(),
+    let entry = |(name, level): (String, &str)| ConfigEntry {
+        name,
         value: Some(level.to_owned()),
         source: ConfigSource::BrokerLogger,
         config_type: None,
@@ -136,7 +136,14 @@ fn describe_loggers() -> Vec<ConfigEntry> {
         sensitive: false,
         synonyms: Vec::new(),
     };
-    loggers::levels().map(entry).collect()
+    // Also with dots: `kafka-configs.sh` alters only what is listed, and takes no colons.
+    let spellings = |(name, level): (&str, _)| [(name.to_owned(), level), (name.replace("::", "."), level)];
+    loggers::levels()
+        .flat_map(spellings)
+        .collect::<std::collections::BTreeMap<_, _>>()
+        .into_iter()
+        .map(entry)
+        .collect()
 }
 
 /// Whose keys a resource of this type has.
