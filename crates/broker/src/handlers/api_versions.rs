@@ -22,6 +22,7 @@ use super::{FORWARDED, served};
 use crate::broker::Broker;
 use crate::exposition::label;
 use crate::request::{Frame, Handled, Meta};
+use crate::telemetry;
 use klamm_host::Host;
 
 /// A client that does not yet know whom it speaks to.
@@ -77,7 +78,12 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         let api_keys = entry(&ApiKey::ApiVersions).into_iter().collect();
         return ApiVersionsResponse { error_code: error.code(), api_keys, ..Default::default() };
     }
-    let api_keys = served(broker).iter().filter_map(entry).collect();
+    // As of a Kafka without a plug-in for it: each librdkafka that is offered telemetry writes a line about that.
+    let is_offered = |api: &&ApiKey| {
+        !matches!(api, ApiKey::GetTelemetrySubscriptions | ApiKey::PushTelemetry)
+            || telemetry::subscriptions(&broker.image.load()).next().is_some()
+    };
+    let api_keys = served(broker).iter().filter(is_offered).filter_map(entry).collect();
     let is_dynamic = broker.controller.remote().is_some_and(|it| it.observed().borrow().voters.is_dynamic);
     ApiVersionsResponse { api_keys, ..features(&broker.image.load(), is_dynamic, meta.version) }
 }

@@ -1,5 +1,5 @@
 //! GetTelemetrySubscriptions and PushTelemetry, version 0 (KIP-714). Kafka serves them only with a plug-in; here
-//! `/metrics` takes its place.
+//! `/metrics` takes its place, and they are advertised while there is a subscription.
 
 use std::sync::Arc;
 

@@ -13,6 +13,15 @@ pub(crate) use clients::Wanted;
 use series::AllSeries;
 pub(crate) use series::Report;
 
+/// The configs of each.
+pub(crate) fn subscriptions(image: &MetadataImage) -> impl Iterator<Item = &ConfigValues> {
+    let kind = ConfigResourceType::ClientMetrics;
+    image
+        .configs()
+        .range(ConfigResource::new(kind, "")..)
+        .map_while(move |(it, values)| (it.resource_type == kind).then_some(values))
+}
+
 /// That of one broker.
 #[derive(Default)]
 pub(crate) struct Telemetry {
@@ -25,12 +34,7 @@ pub(crate) struct Telemetry {
 impl Telemetry {
     /// Of a client as [`Subscription::matches`] takes it.
     pub(crate) fn wanted(&self, image: &MetadataImage, client: [&str; 6]) -> Wanted {
-        let kind = ConfigResourceType::ClientMetrics;
-        let configs = image
-            .configs()
-            .range(ConfigResource::new(kind, "")..)
-            .take_while(|(it, _)| it.resource_type == kind);
-        let configs: Vec<_> = configs.map(|(_, values)| values.clone()).collect();
+        let configs: Vec<_> = subscriptions(image).cloned().collect();
         let (known, subscriptions) = &mut *self.subscriptions.lock().expect("nothing panics in here");
         if *known != configs {
             // A pattern that only Java reads matches nobody.
