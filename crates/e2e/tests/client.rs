@@ -87,8 +87,7 @@ fn kafkas_names(desk: &Desk, product: Product<'_>) {
     let run = |first: &str, line: &str| {
         desk.try_sh(&format!("set +eu; export B={} PATH={first}$PATH\n{line}", server.bootstrap()))
     };
-    let lines = include_str!("client/kafka_names.txt").lines();
-    for line in lines.filter(|line| matches!(product, Product::Kafka(_)) || !line.contains("# Kafka only")) {
+    for line in include_str!("client/kafka_names.txt").lines() {
         let (compared, ours) = (line.strip_prefix("= "), run("$PWD/ours:", line.trim_start_matches("= ")));
         match compared.map(|line| run("", line)) {
             Some(kafkas) => assert_eq!((ours.status, ours.stdout), (kafkas.status, kafkas.stdout), "{line}"),
@@ -139,7 +138,7 @@ fn doors(desk: &Desk, product: Product<'_>) {
         desk.path("server.pem"),
         desk.path("ca.crt"),
     );
-    // Klamm's broker has neither.
+    // Klamm takes no unsigned tokens; signed ones are in `tenants/logins.py`.
     if is_kafka {
         text += &format!(
             ",OAUTHBEARER\nconnections.max.reauth.ms=2500\n{sasl}.oauthbearer.sasl.jaas.config={modules}.oauthbearer.OAuthBearerLoginModule required;"

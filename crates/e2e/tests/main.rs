@@ -26,3 +26,4 @@ mod proof;
 mod registry;
 mod rights;
 mod security;
+mod tenants;

@@ -1,5 +1,6 @@
 //! What one node without an authorizer answers where Kafka's tools and consoles ask, as Kafka 4.4.0 does.
 
+use klamm_protocol::messages::alter_client_quotas::AlterClientQuotasRequest;
 use klamm_protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
@@ -18,11 +19,15 @@ use klamm_protocol::messages::describe_user_scram_credentials::{
 };
 use klamm_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
 use klamm_protocol::messages::expire_delegation_token::ExpireDelegationTokenRequest;
+use klamm_protocol::messages::get_telemetry_subscriptions::GetTelemetrySubscriptionsRequest;
 use klamm_protocol::messages::list_config_resources::ListConfigResourcesRequest;
 use klamm_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
+use klamm_protocol::messages::push_telemetry::PushTelemetryRequest;
 use klamm_protocol::messages::renew_delegation_token::RenewDelegationTokenRequest;
 use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_protocol::messages::unregister_broker::UnregisterBrokerRequest;
+use klamm_protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 
 use super::versions::all_versions;
 use super::*;
@@ -53,6 +58,26 @@ pub(super) async fn administration(client: &mut Client, tried: &mut Vec<i16>) {
     }
     all_versions(client, tried, |_| ListPartitionReassignmentsRequest::default()).await;
     all_versions(client, tried, |_| DescribeClientQuotasRequest::default()).await;
+    all_versions(client, tried, |_| AlterClientQuotasRequest {
+        entries: vec![Default::default()],
+        validate_only: false,
+    })
+    .await;
+    for feature in ["", "group.version"] {
+        let update = FeatureUpdateKey { feature: feature.into(), max_version_level: 1, ..Default::default() };
+        all_versions(client, tried, |_| UpdateFeaturesRequest {
+            feature_updates: vec![update.clone()],
+            ..Default::default()
+        })
+        .await;
+    }
+    all_versions(client, tried, |_| UnregisterBrokerRequest::default()).await;
+    assert_eq!(
+        client.call(&UnregisterBrokerRequest { broker_id: 1 }, 0).await.error_code,
+        ErrorCode::InvalidRequest.code()
+    );
+    all_versions(client, tried, |_| GetTelemetrySubscriptionsRequest::default()).await;
+    all_versions(client, tried, |_| PushTelemetryRequest::default()).await;
     for users in [None, Some(vec![UserName { name: "a".into() }])] {
         all_versions(client, tried, |_| DescribeUserScramCredentialsRequest { users: users.clone() }).await;
     }
@@ -131,5 +156,31 @@ fn the_quorum_is_this_node_and_resources_are_listed() {
         let listed = client.call(&ListConfigResourcesRequest::default(), 1).await.config_resources;
         let listed: Vec<_> = listed.iter().map(|one| (one.resource_type, &*one.resource_name)).collect();
         assert_eq!(listed, [(2, "t"), (4, "1"), (8, "1")]);
+    });
+}
+
+#[test]
+fn m3_cve_2026_111073_a_push_is_bounded_packed_and_unpacked() {
+    use klamm_protocol::records::{Codec, Scratch, compress};
+    klamm_host::sim::run(1, |host| async move {
+        let running = super::start(&host).await;
+        let mut client = Client::connect(&host, &running);
+        for codec in Codec::ALL {
+            for (bytes, error) in
+                [(1 << 20, ErrorCode::InvalidRecord), ((1 << 20) + 1, ErrorCode::TelemetryTooLarge)]
+            {
+                let (told, mut packed) =
+                    (client.call(&GetTelemetrySubscriptionsRequest::default(), 0).await, Vec::new());
+                compress(codec, 1, &vec![0; bytes], &mut packed, &mut Scratch::default());
+                let push = PushTelemetryRequest {
+                    client_instance_id: told.client_instance_id,
+                    subscription_id: told.subscription_id,
+                    terminating: false,
+                    compression_type: codec as i8,
+                    metrics: packed.into(),
+                };
+                assert_eq!(client.call(&push, 0).await.error_code, error.code(), "{codec:?}");
+            }
+        }
     });
 }

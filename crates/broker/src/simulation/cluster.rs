@@ -3,6 +3,7 @@
 mod client;
 mod histories;
 mod replicas;
+mod tenants;
 mod voters;
 
 use std::pin::Pin;

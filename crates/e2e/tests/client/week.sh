@@ -49,13 +49,9 @@ soon says '^|$' klamm acl list
 echo secret | klamm user set ann --iterations 8192
 klamm user delete ann --mechanism scram-sha-256 --yes
 soon says 'ITERATIONS|ann SCRAM-SHA-512 8192|$' klamm user list
-if $IS_KAFKA; then
-  klamm quota set --user ann --client default producer_byte_rate=1024 consumer_byte_rate=9
-  klamm quota unset --user ann --client default consumer_byte_rate
-  soon says 'VALUE|user=ann,client-id=<default> producer_byte_rate 1024.0|$' klamm quota list --user ann
-else
-  gives 1 'does not serve AlterClientQuotas, which Kafka has since 2.6' klamm quota set --user ann producer_byte_rate=1024
-fi
+klamm quota set --user ann --client default producer_byte_rate=1024 consumer_byte_rate=9
+klamm quota unset --user ann --client default consumer_byte_rate
+soon says 'VALUE|user=ann,client-id=<default> producer_byte_rate 1024.0|$' klamm quota list --user ann
 
 # The cluster, and the way to it.
 says "|1 ${B/:/ } - " klamm cluster describe

@@ -149,6 +149,10 @@ fn cluster(matrix: &mut Matrix) {
             deletions [name = c.name(), mechanism = 1]
         }
         describe_client_quotas::DescribeClientQuotasRequest {}
+        alter_client_quotas::AlterClientQuotasRequest {
+            validate_only = true, entries [entity [entity_type = "user".into(), entity_name = Some(c.name())]]
+        }
+        unregister_broker::UnregisterBrokerRequest { broker_id = 77 }
         list_config_resources::ListConfigResourcesRequest {}
         describe_log_dirs::DescribeLogDirsRequest {}
         alter_replica_log_dirs::AlterReplicaLogDirsRequest {

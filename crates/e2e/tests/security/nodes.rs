@@ -46,7 +46,7 @@ fn plan<const N: usize>(desk: &Desk, voters: usize, mechanism: &str) -> [(PathBu
              listener.name.controller.scram-sha-512.sasl.jaas.config={SCRAM} {login};
              listener.name.controller.plain.sasl.jaas.config={PLAIN} {login} user_node=\"node-secret\";
              listener.name.sasl_ssl.plain.sasl.jaas.config={PLAIN} required user_ann=\"ann-secret\";
-             authorizer.class.name={AUTHORIZER}\nsuper.users=User:node\n"
+             authorizer.class.name={AUTHORIZER}\nsuper.users=User:node\nconnections.max.reauth.ms=20000\n"
         );
         (desk.write(&format!("{id}.properties"), &text), own)
     })

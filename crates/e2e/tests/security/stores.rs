@@ -58,7 +58,7 @@ fn o2_t3_t6_cve_2023_25194_what_would_not_be_safe_is_named_before_a_start() {
         ("ssl.keystore.key=x", "remove one"),
         ("ssl.enabled.protocols=TLSv1", "ssl.enabled.protocols"),
         ("listener.name.sasl_ssl.ssl.client.auth=required", "ssl.truststore.location: is missing"),
-        ("sasl.enabled.mechanisms=OAUTHBEARER", "served are PLAIN"),
+        ("sasl.enabled.mechanisms=GSSAPI", "served are PLAIN"),
         (
             "listeners=SASL_PLAINTEXT://example.invalid:1\nsasl.enabled.mechanisms=PLAIN",
             "klamm.sasl.plain.allow.cleartext",

@@ -1,0 +1,43 @@
+//! Quotas and sessions that end, among several nodes.
+
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_security::jaas::PLAIN_MODULE;
+
+use super::client::creation;
+use super::{STATIC, run};
+use crate::simulation::quotas::quota;
+
+#[test]
+fn l5_l7_s10_replicas_are_exempt_partitions_count_for_the_cluster_and_nodes_log_in_again() {
+    let jaas = format!(
+        "listener.name.controller.plain.sasl.jaas.config={PLAIN_MODULE} required username=n password=p user_n=p;"
+    );
+    let settings = [
+        STATIC,
+        &jaas,
+        "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:SASL_PLAINTEXT",
+        "sasl.enabled.mechanisms=PLAIN",
+        "sasl.mechanism.controller.protocol=PLAIN",
+        "klamm.sasl.plain.allow.cleartext=true",
+        "connections.max.reauth.ms=3000",
+    ];
+    run(1, &settings, async |cluster| {
+        let topic_id = cluster.begin(&[1, 2, 3]).await;
+        for (key, rate) in [("consumer_byte_rate", 1.0), ("controller_mutation_rate", 0.001)] {
+            assert_eq!(cluster.ask(2, &quota("user", key, rate)).await.unwrap().entries[0].error_code, 0);
+        }
+        cluster.pass(20_000).await;
+        let began = cluster.client.mono();
+        for _ in 0..3 {
+            assert_eq!(cluster.send(1, topic_id, "x").await, Some(ErrorCode::None));
+        }
+        assert!(cluster.client.mono().since_ms(began) < 5_000);
+        assert_eq!(cluster.ask(1, &creation("a", &[1])).await.unwrap().topics[0].error_code, 0);
+        let refused = cluster.ask(3, &creation("b", &[1])).await.unwrap();
+        assert_eq!(
+            (ErrorCode::of(refused.topics[0].error_code), refused.throttle_time_ms / 100_000),
+            (ErrorCode::ThrottlingQuotaExceeded, 9)
+        );
+    });
+}

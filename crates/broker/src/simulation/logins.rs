@@ -1,0 +1,99 @@
+//! Sessions that end, and delegation tokens, in virtual time.
+
+use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequest;
+use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_security::jaas::PLAIN_MODULE;
+
+use super::*;
+
+impl Client {
+    async fn shake_hands(&mut self, mechanism: &'static str) -> Result<(), ErrorCode> {
+        ErrorCode::check(self.call(&SaslHandshakeRequest { mechanism: mechanism.into() }, 1).await.error_code)
+    }
+
+    /// Gives the session's length.
+    async fn log_in(&mut self, user: &str) -> Result<i64, ErrorCode> {
+        self.shake_hands("PLAIN").await?;
+        let answer =
+            self.call(&SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0pw").into() }, 1).await;
+        ErrorCode::check(answer.error_code).map(|()| answer.session_lifetime_ms)
+    }
+
+    async fn is_served(&mut self) -> bool {
+        self.send(&MetadataRequest::default(), 9).await;
+        self.receive().await.is_some()
+    }
+}
+
+/// With the user `a` logged in.
+fn with_sessions_of(ms: i64, scenario: impl AsyncFnOnce(&Broker<SimHost>, Client)) {
+    let settings = format!(
+        "listeners=SASL_PLAINTEXT://127.0.0.1:9092\nsasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256\n\
+        listener.name.sasl_plaintext.plain.sasl.jaas.config={PLAIN_MODULE} required user_a=pw user_b=pw;\n\
+        listener.name.sasl_plaintext.plain.connections.max.reauth.ms={ms}\n\
+        delegation.token.secret.key=k\ndelegation.token.expiry.check.interval.ms=10000"
+    );
+    sim::run(1, |host| async move {
+        let running = start_with(&host, &Vec::from_iter(settings.lines().map(str::to_owned))).await.unwrap();
+        let mut client = Client::connect(&host, &running);
+        assert_eq!(client.log_in("a").await, Ok(ms));
+        scenario(running.broker(), client).await;
+    });
+}
+
+async fn pass(broker: &Broker<SimHost>, ms: u64) {
+    broker.host.sleep_until(broker.host.mono().plus_ms(ms)).await;
+}
+
+#[test]
+fn s10_behind_its_end_a_session_serves_a_login_and_nothing_else() {
+    with_sessions_of(5_000, async |broker, mut client| {
+        pass(broker, 6_000).await;
+        assert_eq!(client.log_in("a").await, Ok(5_000));
+        assert_eq!(client.log_in("a").await, Err(ErrorCode::IllegalSaslState));
+        assert!(client.is_served().await);
+        pass(broker, 5_000).await;
+        assert!(!client.is_served().await);
+    });
+    with_sessions_of(0, async |_, mut client| {
+        assert_eq!(client.log_in("a").await, Err(ErrorCode::IllegalSaslState))
+    });
+}
+
+#[test]
+fn s10_who_logs_in_again_otherwise_or_not_to_the_end_is_out() {
+    for way in 0..4 {
+        with_sessions_of(5_000, async |_, mut client| {
+            match way {
+                0 | 1 => assert_eq!(
+                    client.log_in(["b", "nobody"][way]).await,
+                    Err(ErrorCode::SaslAuthenticationFailed)
+                ),
+                2 => assert_eq!(
+                    client.shake_hands("SCRAM-SHA-256").await,
+                    Err(ErrorCode::UnsupportedSaslMechanism)
+                ),
+                _ => client.shake_hands("PLAIN").await.unwrap(),
+            }
+            assert!(!client.is_served().await, "{way}");
+        });
+    }
+}
+
+#[test]
+fn d3_expired_tokens_are_swept() {
+    with_sessions_of(0, async |broker, mut client| {
+        for max_lifetime_ms in [1_000, -1] {
+            assert_eq!(
+                client
+                    .call(&CreateDelegationTokenRequest { max_lifetime_ms, ..Default::default() }, 3)
+                    .await
+                    .error_code,
+                0
+            );
+        }
+        pass(broker, 12_000).await;
+        assert_eq!(broker.image.load().tokens().len(), 1);
+    });
+}

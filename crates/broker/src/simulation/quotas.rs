@@ -1,0 +1,121 @@
+//! Clients that take no notice of throttle times, in virtual time.
+
+use futures_util::future::join_all;
+use klamm_protocol::messages::alter_client_quotas::{
+    AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,
+};
+
+use super::*;
+
+/// For the default entity of a type; 0 removes it.
+pub(super) fn quota(entity_type: &'static str, key: &'static str, value: f64) -> AlterClientQuotasRequest {
+    let entity = vec![RequestEntityData { entity_type: entity_type.into(), entity_name: None }];
+    let ops = vec![OpData { key: key.into(), value, remove: value == 0.0 }];
+    AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false }
+}
+
+/// With the topic `t`, and connections that are idle after 3 s.
+fn under(quota: AlterClientQuotasRequest, scenario: impl AsyncFnOnce(&SimHost, &dyn Fn() -> Client)) {
+    sim::run(1, |host| async move {
+        let running = start_with(&host, &["connections.max.idle.ms=3000".to_owned()]).await.unwrap();
+        let mut client = Client::connect(&host, &running);
+        client.create_topic("t", 1).await;
+        assert_eq!(client.call(&quota, 1).await.entries[0].error_code, 0);
+        scenario(&host, &|| Client::connect(&host, &running)).await;
+    });
+}
+
+fn records(bytes: usize) -> ProduceRequest {
+    produce_request("t", 0, batch(&[&"x".repeat(bytes)]))
+}
+
+#[test]
+fn l4_the_answer_leaves_at_once_and_the_next_request_waits_without_being_idle() {
+    under(quota("user", "producer_byte_rate", 1e3), async |host, connect| {
+        let (mut client, began) = (connect(), host.mono());
+        assert_eq!(client.call(&records(30_000), 9).await.throttle_time_ms / 1_000, 20);
+        assert!(host.mono().since_ms(began) < 1_000);
+        client.call(&quota("user", "producer_byte_rate", 0.0), 1).await;
+        assert_eq!(host.mono().since_ms(began) / 1_000, 20);
+        assert_eq!(client.call(&records(30_000), 9).await.throttle_time_ms, 0);
+    });
+}
+
+#[test]
+fn l4_what_a_throttled_producer_sent_before_it_went_is_written() {
+    under(quota("client-id", "producer_byte_rate", 100.0), async |host, connect| {
+        let mut client = connect();
+        for _ in 0..3 {
+            client.send(&ProduceRequest { acks: 0, ..records(2_000) }, 9).await;
+        }
+        drop(client);
+        for (pause_ms, count) in [(5_000, 1), (60_000, 3)] {
+            host.sleep_until(host.mono().plus_ms(pause_ms)).await;
+            assert_eq!(values(&connect().call(&fetch_request("t", 0, 0, 0), 11).await).len(), count);
+        }
+    });
+}
+
+#[test]
+fn l5_consumers_share_a_rate_evenly_even_if_one_batch_is_more_than_all_windows_hold() {
+    under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
+        for _ in 0..3 {
+            connect().call(&records(20_000), 9).await;
+        }
+        let end = host.mono().plus_ms(1_200_000);
+        let counts = join_all((0..3).map(async |_| {
+            let (mut client, mut count) = (connect(), 0);
+            while host.mono() < end {
+                count += values(&client.call(&fetch_request("t", 0, 0, 0), 11).await).len();
+            }
+            count
+        }))
+        .await;
+        assert!(counts.iter().all(|count| (20..=23).contains(count)), "{counts:?}");
+    });
+}
+
+#[test]
+fn l7_partitions_are_refused_in_debt_and_old_versions_wait_instead() {
+    under(quota("user", "controller_mutation_rate", 1.0), async |_, connect| {
+        let create = async |names: &[&'static str], version| {
+            let topics = names.iter().map(|name| CreatableTopic {
+                name: (*name).into(),
+                num_partitions: 26,
+                replication_factor: 1,
+                ..Default::default()
+            });
+            let answer = connect()
+                .call(&CreateTopicsRequest { topics: topics.collect(), ..Default::default() }, version)
+                .await;
+            (
+                Vec::from_iter(answer.topics.iter().map(|it| ErrorCode::of(it.error_code))),
+                answer.throttle_time_ms / 10_000,
+            )
+        };
+        assert_eq!(create(&["no good"], 6).await, (vec![ErrorCode::InvalidTopicException], 0));
+        assert_eq!(
+            create(&["a", "b"], 6).await,
+            (vec![ErrorCode::None, ErrorCode::ThrottlingQuotaExceeded], 1)
+        );
+        let look = MetadataRequest {
+            topics: Some(vec![MetadataRequestTopic { name: Some("b".into()), ..Default::default() }]),
+            ..Default::default()
+        };
+        connect().call(&look, 9).await;
+        assert_eq!(create(&["b", "c"], 5).await, (vec![ErrorCode::None; 2], 6));
+    });
+}
+
+#[test]
+fn l8_an_address_gets_its_rate_of_connections() {
+    under(quota("ip", "connection_creation_rate", 2.0), async |host, connect| {
+        let (end, mut served) = (host.mono().plus_ms(60_000), 0);
+        while host.mono() < end {
+            let mut client = connect();
+            client.send(&ApiVersionsRequest::default(), 0).await;
+            served += usize::from(client.receive().await.is_some());
+        }
+        assert!((138..=141).contains(&served), "{served}");
+    });
+}
