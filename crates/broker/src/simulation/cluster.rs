@@ -4,6 +4,7 @@ mod client;
 mod histories;
 mod replicas;
 mod share_histories;
+mod tenants;
 mod voters;
 
 use std::pin::Pin;
