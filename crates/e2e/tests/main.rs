@@ -26,4 +26,5 @@ mod proof;
 mod registry;
 mod rights;
 mod security;
+mod streams;
 mod tenants;

@@ -68,6 +68,8 @@ mod share_fetch;
 mod share_group_state;
 mod share_groups;
 mod share_requests;
+mod streams_group_describe;
+mod streams_group_heartbeat;
 mod sync_group;
 mod telemetry;
 mod txn_offset_commit;
@@ -218,6 +220,8 @@ serve! {
     DescribeShareGroupOffsets => describe_share_group_offsets::handle;
     AlterShareGroupOffsets => share_groups::alter_offsets;
     DeleteShareGroupOffsets => share_groups::delete_offsets;
+    StreamsGroupHeartbeat => streams_group_heartbeat::handle;
+    StreamsGroupDescribe => streams_group_describe::handle;
 }
 
 /// What a controller decides for clients, and answers to whom brokers forward it.

@@ -20,6 +20,7 @@ mod cluster;
 mod groups;
 mod records;
 mod share;
+mod streams;
 mod topics;
 mod transactions;
 
