@@ -27,3 +27,4 @@ mod registry;
 mod rights;
 mod security;
 mod streams;
+mod tenants;
