@@ -22,11 +22,10 @@ pub(super) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
         _ => broker_definition(key),
     };
     match definition {
-        Some(it) if !it.is_sensitive() && in_url(value).next().is_none() => {
+        Some(it) if !it.is_sensitive() && in_url(value).chain(swallowed(value)).next().is_none() => {
             format!("{key}={}", value.escape_debug())
         }
-        // A line of a private key that lacks the backslash before it is read as a key.
-        None if !key.contains('.') => "[hidden]".to_owned(),
+        None if is_stray(key, value) => "[hidden]".to_owned(),
         _ => format!("{key}=[hidden]"),
     }
 }
@@ -37,7 +36,7 @@ pub(super) struct Secrets(BTreeSet<String>);
 
 impl Secrets {
     pub(super) fn note(&mut self, key: &str, value: &str) {
-        in_url(value).for_each(|part| self.add(part));
+        in_url(value).chain(swallowed(value)).for_each(|part| self.add(part));
         if key.ends_with("jaas.config") {
             self.note_jaas(value);
         } else if broker_definition(key).map_or(is_named_secret(key), |it| it.is_sensitive()) {
@@ -47,7 +46,7 @@ impl Secrets {
                 .split(['\n', ' ', ',', ':'])
                 .filter(|part| part.len() >= 12)
                 .for_each(|part| self.add(part));
-        } else if !key.contains('.') && key.len() >= 16 {
+        } else if broker_definition(key).is_none() && is_stray(key, value) && key.len() >= 16 {
             self.add(key);
         }
     }
@@ -79,6 +78,22 @@ fn is_named_secret(key: &str) -> bool {
             .any(|end| key.ends_with(end))
 }
 
+/// Of an unknown key: a secret's next line is read as one where the backslash before it is missing.
+fn is_stray(key: &str, value: &str) -> bool {
+    !key.contains('.') || value.trim_matches('=').is_empty()
+}
+
+/// A backslash too many makes the next line part of a value: what is behind a secret's key there.
+fn swallowed(value: &str) -> impl Iterator<Item = &str> {
+    let splits =
+        value.match_indices(['=', ':']).take(64).map(|(at, _)| (value[..at].trim_end(), &value[at + 1..]));
+    let is_secret = |key: &str| {
+        is_named_secret(key)
+            || ["jaas.config", "notify.url", "notify.headers"].iter().any(|end| key.ends_with(end))
+    };
+    splits.filter(move |(key, _)| is_secret(key)).map(|(_, rest)| rest)
+}
+
 /// The password and the query of a URL.
 fn in_url(value: &str) -> impl Iterator<Item = &str> {
     let rest = value.split_once("://").map_or("", |(_, rest)| rest);
@@ -102,12 +117,14 @@ mod tests {
             ("sasl.oauthbearer.jwks.endpoint.url", "https://ann:$@host/"),
             ("sasl.oauthbearer.jwks.endpoint.url", "https://host/?$"),
             (secret, ""),
+            ("ssl.keystore.location", "/a.p12 ssl.keystore.password = $"),
         ] {
             let (value, mut secrets) = (value.replace('$', secret), Secrets::default());
             secrets.note(key, &value);
             assert!(!shown(ConfigResourceType::Broker, key, &value).contains(secret), "{key}");
             assert!(secrets.are_in(&format!("WARN {secret}!")) && !secrets.are_in("User:ann"), "{key}");
         }
+        assert_eq!(shown(ConfigResourceType::Broker, "wrapped.pw", ""), "[hidden]");
         assert_eq!(shown(ConfigResourceType::Broker, "listeners", "A://:1"), "listeners=A://:1");
     }
 }
