@@ -13,7 +13,7 @@ use klamm_protocol::ids::NodeId;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use crate::broker::Broker;
 use crate::metadata::observed::Observed;
@@ -25,7 +25,7 @@ const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 
 /// The routes over a running broker.
 pub fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
-    let of_metrics = broker.clone();
+    let of_metrics = Arc::new(Mutex::new(broker.clone()));
     let of_page = broker.clone();
     let of_ready = broker;
     Router::new()
@@ -48,8 +48,9 @@ pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 's
         .fallback(move || async move { (CLOSE, readiness(Some(&format!("starting: {}", waits_for())))) })
 }
 
-/// With many topics that takes milliseconds, which no network worker has.
-async fn metrics<H: Host>(broker: Arc<Broker<H>>) -> String {
+/// With many topics that takes milliseconds, which no network worker has. One at a time: anybody may ask.
+async fn metrics<H: Host>(broker: Arc<Mutex<Arc<Broker<H>>>>) -> String {
+    let broker = broker.lock_owned().await;
     broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
 }
 
