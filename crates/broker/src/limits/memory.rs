@@ -36,6 +36,10 @@ impl MemoryClaim {
         Self { budget, bytes: 0 }
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Grows or shrinks the claim to `bytes`; false, and nothing changed, without room.
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {

@@ -11,6 +11,8 @@
 //! than the peer takes them; nothing is handled while a quota has the client wait (KIP-219);
 //! the task ends with a reason.
 
+mod waiting;
+
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -59,8 +61,6 @@ const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How often a connection that found the memory budget spent looks again.
 const MEMORY_RETRY_MS: u64 = 10;
-/// After so long without memory it asks for that of the slowest request.
-const STARVED_MS_MAX: u64 = 500;
 
 type Answer = Pin<Box<dyn Future<Output = Handled> + Send>>;
 type Unpacking = Pin<Box<dyn Future<Output = Unpacked> + Send>>;
@@ -156,7 +156,7 @@ fn connection<H: Host>(
         starved_since: None,
         unfinished: None,
         dismissal: Arc::default(),
-        is_stopping: false,
+        ending: None,
         transport,
         broker,
     };
@@ -202,7 +202,8 @@ struct Connection<H: Host> {
     unfinished: Option<UnfinishedRequest>,
     /// Notified when that request has to go.
     dismissal: Arc<Dismissal>,
-    is_stopping: bool,
+    /// What is under way is answered, then the connection ends for this.
+    ending: Option<CloseReason>,
 }
 
 /// A request that is a barrier.
@@ -222,7 +223,7 @@ enum Event {
 
 /// What seldom happens.
 enum Notice {
-    ThrottleOver(MonoMs),
+    ThrottleTimer,
     IdleTimer,
     Dismissed,
     Stop,
@@ -247,13 +248,10 @@ impl<H: Host> Connection<H> {
             // Behind the read: who asks in the moment when its time is over is not idle.
             while let Some(notice) = self.rare_events.take() {
                 match notice {
-                    Notice::ThrottleOver(at) => {
-                        self.throttled_until.take_if(|until| *until == at);
-                        self.last_activity = self.now();
-                    }
+                    Notice::ThrottleTimer => self.on_throttle_timer(),
                     Notice::IdleTimer => self.on_timer()?,
                     Notice::Dismissed => self.on_dismissal()?,
-                    Notice::Stop => self.is_stopping = true,
+                    Notice::Stop => self.ending = Some(CloseReason::Stopping),
                 }
             }
             // Before the frames: a held or unread one may wait for exactly these slots, and their
@@ -273,8 +271,10 @@ impl<H: Host> Connection<H> {
                 dir.commit(&self.broker.host).await;
             }
             let has_more = self.has_more();
-            if self.is_stopping && self.is_quiet() {
-                return Err(CloseReason::Stopping);
+            if self.is_quiet()
+                && let Some(reason) = self.ending.take()
+            {
+                return Err(reason);
             }
             if self.is_peer_gone
                 && !has_more
@@ -347,9 +347,9 @@ impl<H: Host> Connection<H> {
         if self.is_peer_gone {
             return false;
         }
-        if self.is_blocked() || self.is_stopping {
+        if self.is_blocked() || self.ending.is_some() {
             // Enough to notice that the peer went; more would only be memory.
-            return !self.is_stopping && self.input.len() < READ_AHEAD_BYTES_MAX;
+            return self.ending.is_none() && self.input.len() < READ_AHEAD_BYTES_MAX;
         }
         true
     }
@@ -367,7 +367,7 @@ impl<H: Host> Connection<H> {
 
     /// Something that was read could be handled now: never sleep on it, nobody would wake us.
     fn has_more(&self) -> bool {
-        if self.is_stopping || self.barrier.is_some() || self.unpacking.is_some() {
+        if self.ending.is_some() || self.barrier.is_some() || self.unpacking.is_some() {
             return false;
         }
         match self.held {
@@ -397,14 +397,14 @@ impl<H: Host> Connection<H> {
         {
             self.dispatch(held)?;
         }
-        while !self.is_blocked() && !self.is_stopping {
+        while !self.is_blocked() && self.ending.is_none() {
             if handled_count == TURN_FRAMES_MAX {
                 break;
             }
             let Some(bytes) = self.input.cut()? else { break };
             handled_count += 1;
             self.unfinished = None;
-            let frame = self.parse(bytes)?;
+            let Some(frame) = self.admit(bytes)? else { break };
             let barrier = if frame.api == ApiKey::Produce {
                 let slot = self.slots.next();
                 let cx = Context::of(&self.context, &frame);
@@ -460,11 +460,15 @@ impl<H: Host> Connection<H> {
         }));
     }
 
-    fn parse(&mut self, bytes: Bytes) -> Result<Frame, CloseReason> {
+    /// Reads a request's header and charges it; `None` if its login is over.
+    fn admit(&mut self, bytes: Bytes) -> Result<Option<Frame>, CloseReason> {
         let (len_bytes, now, image) = (bytes.len() as u64, self.now(), self.broker.image.load());
         let mut frame = Frame::parse(bytes, handlers::served(&self.broker))?;
-        if let Some(lease) = &self.lease {
-            lease.check(&self.broker.host, frame.api, Some(&image))?;
+        if let Some(lease) = &self.lease
+            && let Err(reason) = lease.check(&self.broker.host, frame.api, Some(&image))
+        {
+            self.ending = Some(reason);
+            return Ok(None);
         }
         self.broker.metrics.requests.inc();
         self.context.follow(&frame, &image);
@@ -476,26 +480,11 @@ impl<H: Host> Connection<H> {
             _ => charge(Quota::Request, 0),
         };
         self.throttle(now, frame.throttle_ms);
-        Ok(frame)
+        Ok(Some(frame))
     }
 
     fn now(&self) -> MonoMs {
         MonoMs(self.turn_us / 1_000)
-    }
-
-    /// What is under way is answered, and tells the time; what comes behind it waits, mostly in TCP (L4).
-    fn throttle(&mut self, from: MonoMs, ms: u32) {
-        let until = from.plus_ms(ms.into());
-        if ms > 0 && self.throttled_until < Some(until) {
-            self.throttled_until = Some(until);
-            let sleep = self.broker.host.sleep_until(until);
-            self.rare_events.push(async move {
-                sleep.await;
-                Notice::ThrottleOver(until)
-            });
-            // This turn has had its look.
-            self.waker.wake();
-        }
     }
 
     fn append_group(&mut self) -> Result<(), CloseReason> {
@@ -511,7 +500,10 @@ impl<H: Host> Connection<H> {
             Held::Frame(frame) => {
                 match self.lease.as_mut().filter(|lease| lease.is_renewed_by(&self.broker.host, frame.api)) {
                     Some(lease) => {
-                        lease.renew(&self.broker.host, frame, Some(self.broker.image.load_full()))?
+                        let answer =
+                            lease.renew(&self.broker.host, frame, Some(self.broker.image.load_full()))?;
+                        self.ending = lease.failure().or(self.ending.take());
+                        answer
                     }
                     None => audit::around(&self.context.session.asker, frame, |frame| {
                         handlers::handle(Context::of(&self.context, &frame), frame)
@@ -605,63 +597,6 @@ impl<H: Host> Connection<H> {
             },
             () = retry, if is_starved => Ok(Event::MemoryRetry),
         }
-    }
-
-    /// A peer that begins large requests and sends no more would else keep the memory from everybody.
-    fn note_unfinished(&mut self) {
-        // While nothing is read, its peer cannot be slow.
-        if self.is_blocked() || !self.input.is_large_and_unfinished() {
-            self.unfinished = None;
-            return;
-        }
-        let now = self.broker.host.mono();
-        let request =
-            self.unfinished.get_or_insert_with(|| self.broker.unfinished.begin(now, self.dismissal.clone()));
-        request.note(now, self.input.len(), self.starved_since.is_some());
-        if self.starved_since.is_some_and(|since| now.since_ms(since) >= STARVED_MS_MAX) {
-            self.starved_since = Some(now);
-            self.broker.unfinished.dismiss_one(now);
-        }
-    }
-
-    fn on_dismissal(&mut self) -> Result<(), CloseReason> {
-        if self.unfinished.as_ref().is_some_and(UnfinishedRequest::has_to_go) {
-            return Err(CloseReason::Slowest);
-        }
-        // It came to its end in that moment.
-        self.await_dismissal();
-        Ok(())
-    }
-
-    fn await_dismissal(&self) {
-        let dismissal = self.dismissal.clone();
-        self.rare_events.push(async move {
-            dismissal.told().await;
-            Notice::Dismissed
-        });
-    }
-
-    fn on_timer(&mut self) -> Result<(), CloseReason> {
-        let now = self.broker.host.mono();
-        let idle_ms_max = self.broker.idle_ms_max();
-        // A long poll under way is not idleness.
-        let is_waiting = self.barrier.is_some()
-            || self.unpacking.is_some()
-            || !self.slots.is_empty()
-            || self.throttled_until.is_some();
-        if !is_waiting && now.since_ms(self.last_activity) >= idle_ms_max {
-            return Err(CloseReason::Idle);
-        }
-        self.set_idle_timer(if is_waiting { now } else { self.last_activity });
-        Ok(())
-    }
-
-    fn set_idle_timer(&mut self, from: MonoMs) {
-        let sleep = self.broker.host.sleep_until(from.plus_ms(self.broker.idle_ms_max()));
-        self.rare_events.push(async move {
-            sleep.await;
-            Notice::IdleTimer
-        });
     }
 }
 

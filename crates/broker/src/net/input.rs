@@ -127,6 +127,15 @@ impl Input {
         }
     }
 
+    /// Before a long wait: gives back the room of what was handled, and tells whether much is held even so.
+    pub(crate) fn shrink(&mut self) -> bool {
+        if self.claim.bytes() > 2 * (self.buffer.len() + READ_BYTES) {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+            self.claim.resize(self.buffer.len());
+        }
+        self.buffer.len() >= ALWAYS_GRANTED_BYTES
+    }
+
     fn announced(&self) -> Result<Option<usize>, CloseReason> {
         let Some(head) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let length = i32::from_be_bytes(*head);

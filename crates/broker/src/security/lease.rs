@@ -24,6 +24,8 @@ use crate::request::{CloseReason, Frame, Handled};
 
 /// Between two renewals, as in Kafka.
 const RENEWAL_INTERVAL_MS_MIN: u64 = 1_000;
+/// A client that is throttled all the time must not be logged in for ever.
+const GRACE_MS_MAX: u64 = 60_000;
 /// A year.
 const SESSION_MS_MAX: u64 = 365 * 86_400_000;
 
@@ -36,6 +38,8 @@ pub(crate) struct Lease {
     holder: Option<Holder>,
     phase: Phase,
     may_renew_at: MonoMs,
+    /// By which this session is longer than was told.
+    grace_ms: u64,
 }
 
 struct Holder {
@@ -58,19 +62,35 @@ impl Lease {
         mechanism: Mechanism,
     ) -> Self {
         let phase = Phase::LoggingIn(Box::new(Server::new(mechanism)));
-        Self { security, listener, peer, mechanism, holder: None, phase, may_renew_at: MonoMs(0) }
+        Self {
+            security,
+            listener,
+            peer,
+            mechanism,
+            holder: None,
+            phase,
+            may_renew_at: MonoMs(0),
+            grace_ms: 0,
+        }
     }
 
     /// Who has logged in, if anybody has yet.
     pub(super) fn asker(&self) -> Result<Option<Asker>, CloseReason> {
-        if let Phase::Failed(why) = &self.phase {
-            return Err(CloseReason::Refused(why.clone()));
-        }
+        self.failure().map_or(Ok(()), Err)?;
         Ok(self.holder.as_ref().map(|holder| {
             let mut asker = Asker::new(format!("User:{}", holder.user.1), self.peer);
             asker.is_delegate = holder.token_id.is_some();
             asker
         }))
+    }
+
+    pub(crate) fn failure(&self) -> Option<CloseReason> {
+        if let Phase::Failed(why) = &self.phase { Some(CloseReason::Refused(why.clone())) } else { None }
+    }
+
+    /// Requests that were sent in time may have waited for so long.
+    pub(crate) fn note_throttle(&mut self, ms: u32) {
+        self.grace_ms = (self.grace_ms + u64::from(ms)).min(GRACE_MS_MAX);
     }
 
     /// Whether a request of `api` is served. A deleted user or token is let go; Kafka serves such a connection on.
@@ -84,7 +104,7 @@ impl Lease {
             Phase::Failed(why) => why,
             _ if self.is_renewed_by(host, api) => return Ok(()),
             Phase::LoggingIn(_) => "it breaks off a login",
-            Phase::Until(Some(end)) if host.mono() >= *end => {
+            Phase::Until(Some(end)) if host.mono() >= end.plus_ms(self.grace_ms) => {
                 "its session is over, and it has not logged in again"
             }
             Phase::Until(_) if self.is_revoked(host, image) => {
@@ -218,6 +238,7 @@ impl Lease {
             self.listener.in_force.load().session_ms_max.get(name).copied().into_iter().chain(of_token).min();
         // Clients count in nanoseconds, which a token "for ever" would overflow.
         let session_ms = session_ms.map(|ms| ms.min(SESSION_MS_MAX));
+        self.grace_ms = 0;
         self.phase = Phase::Until(session_ms.map(|ms| host.mono().plus_ms(ms)));
         if is_again {
             // A token about to end gives a short session, within which its client comes again.
