@@ -22,7 +22,7 @@ pub(crate) struct Account {
     settings: Option<OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>>,
     buckets: [Option<Arc<Bucket>>; 4],
     window_ms: u32,
-    is_exempt: AtomicBool,
+    is_node: AtomicBool,
     pub(crate) counts: Arc<ClientCounts>,
 }
 
@@ -35,12 +35,14 @@ impl Account {
         counts: Arc<ClientCounts>,
         now: MonoMs,
     ) -> Self {
+        let is_within = [Asker::MONITOR, Asker::REGISTRY].contains(&&*asker.principal);
         Self {
             settings: Some(image.quotas().clone()),
-            buckets: Quota::OF_CLIENTS
-                .map(|quota| quotas.of_client(image, quota, asker.name(), client_id, now)),
+            buckets: Quota::OF_CLIENTS.map(|quota| {
+                quotas.of_client(image, quota, asker.name(), client_id, now).filter(|_| !is_within)
+            }),
             window_ms: quotas.window_ms,
-            is_exempt: [Asker::MONITOR, Asker::REGISTRY].contains(&&*asker.principal).into(),
+            is_node: false.into(),
             counts,
         }
     }
@@ -50,9 +52,10 @@ impl Account {
         self.settings.as_ref().is_some_and(|settings| settings.ptr_eq(image.quotas()))
     }
 
-    /// The other end has done what only nodes may: a default quota must not hold up replicas or transactions.
-    pub(crate) fn exempt(&self) {
-        self.is_exempt.store(true, Ordering::Relaxed);
+    /// The other end has done what only nodes may: its time is free, or a default quota would hold up replicas and
+    /// transactions.
+    pub(crate) fn note_node(&self) {
+        self.is_node.store(true, Ordering::Relaxed);
     }
 
     /// Gives the milliseconds that the client has to wait for it.
@@ -75,6 +78,13 @@ impl Account {
         }
     }
 
+    /// Does `work` for the client, away from its connection.
+    pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
+        let (began_us, done) = (host.mono_us(), work());
+        self.note_work(host, began_us);
+        done
+    }
+
     /// What a fetch can take and have paid within a window. At least 1, for which it gets one batch.
     pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
         let soon = || host.mono().plus_ms(self.window_ms.into());
@@ -87,7 +97,9 @@ impl Account {
     }
 
     fn bucket(&self, quota: Quota) -> Option<&Bucket> {
-        self.buckets[quota as usize].as_deref().filter(|_| !self.is_exempt.load(Ordering::Relaxed))
+        self.buckets[quota as usize]
+            .as_deref()
+            .filter(|_| quota != Quota::Request || !self.is_node.load(Ordering::Relaxed))
     }
 }
 

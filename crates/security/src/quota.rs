@@ -19,7 +19,7 @@ const BUCKETS_MAX: usize = 65_536;
 const SWEEP_INTERVAL_MS: u64 = 10_000;
 /// Names that agree in so many characters share a bucket.
 const NAME_CHARS_MAX: usize = 256;
-/// Nobody owes more: Kafka forgets a client after as long (L9).
+/// Nobody waits longer: Kafka forgets a client after as long (L9).
 const DEBT_MS_MAX: f64 = 3_600_000.0;
 
 /// A token bucket that may be overdrawn.
@@ -43,7 +43,7 @@ impl Bucket {
         };
         let before =
             self.full_at_ms.update(Ordering::Relaxed, Ordering::Relaxed, |bits| next(bits).to_bits());
-        (next(before) - empty_at) as u32
+        (next(before) - empty_at).min(DEBT_MS_MAX) as u32
     }
 
     /// What is in it at `at`; below 0 while something is owed.
@@ -147,7 +147,8 @@ impl Quotas {
         }
         let (rate_per_ms, burst_ms, debt_ms_max) = match quota {
             Quota::Request => (rate * 10.0, self.burst_ms, self.burst_ms),
-            Quota::Mutation => (rate / 1e3, self.mutations_burst_ms, DEBT_MS_MAX),
+            // What is put back must have been taken whole.
+            Quota::Mutation => (rate / 1e3, self.mutations_burst_ms, f64::MAX),
             _ => (rate / 1e3, self.burst_ms, DEBT_MS_MAX),
         };
         let new = || Arc::new(Bucket { rate_per_ms, burst_ms, debt_ms_max, full_at_ms: AtomicU64::new(0) });

@@ -86,12 +86,12 @@ pub(super) fn administer<H: Host>(
     layers.cluster = Arc::new(values(&image, &ConfigResource::broker_default()));
     layers.broker = Arc::new(values(&image, &ConfigResource::broker(node.config.node_id)));
     let client_id = frame.header.client_id.as_deref().unwrap_or_default();
-    let account = Account::open(&node.quotas, &image, asker, client_id, Arc::default(), node.host.mono());
+    let mut account = Account::open(&node.quotas, &image, asker, client_id, Arc::default(), node.host.mono());
     if !is_forwarded
         && access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
     {
         // A broker that creates a topic has charged whoever needed it.
-        account.exempt();
+        account = Account::default();
     }
     let cx = AdminContext::<H> {
         host: node.host.clone(),

@@ -59,8 +59,11 @@ pub(super) fn possible(count: i64) -> u64 {
 }
 
 /// Creates topics that somebody only asked for, and who asks again. Why one is not there then, the log says.
-pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<NewTopic>) {
+/// Gives the number of new partitions.
+pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<NewTopic>) -> u64 {
+    let mut created_count = 0;
     for (topic, result) in create(&broker.controller, CreateTopics { topics, validate_only: false }).await {
+        created_count += result.as_ref().map_or(0, |topic| topic.partition_count.max(0) as u64);
         // Somebody else may have been faster: that is as good.
         if let Err(error) = result
             && error.code != ErrorCode::TopicAlreadyExists
@@ -70,6 +73,7 @@ pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<Ne
             tracing::warn!(topic, cause, "cannot create a topic that a client asked for");
         }
     }
+    created_count
 }
 
 async fn create<H: Host>(

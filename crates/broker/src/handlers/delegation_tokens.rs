@@ -7,6 +7,7 @@ use std::sync::Arc;
 use klamm_cluster::acl::{Operation, ResourceType};
 use klamm_cluster::controller::{TokenChange, questions};
 use klamm_cluster::image::DelegationToken;
+use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::create_delegation_token::{
@@ -156,6 +157,12 @@ pub(crate) async fn sweep<H: Host>(
         // Nobody logs in by what stays until next time.
         let _ = broker.controller.ask(questions::sweep_tokens(broker.host.wall())).await;
     }
+}
+
+/// Kafka's controllers leave it to the broker that forwards to see who has logged in.
+pub(super) fn is_refused_here(api: ApiKey, asker: &Asker) -> bool {
+    (ApiKey::CreateDelegationToken..=ApiKey::ExpireDelegationToken).contains(&api)
+        && check_asker(asker).is_err()
 }
 
 /// A token that could make or renew tokens would never end (D1).

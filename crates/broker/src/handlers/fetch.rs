@@ -59,13 +59,14 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     if is_replica
         && cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
     {
-        cx.account.exempt();
+        cx.account.note_node();
     }
+    let quota_bytes = if is_replica { u64::MAX } else { cx.account.fetch_bytes_max(&broker.host) };
     let limits = ReadLimits {
         isolation,
         bytes_max: u64::try_from(request.max_bytes.min(broker.config.fetch_max_bytes))
             .unwrap_or(0)
-            .min(cx.account.fetch_bytes_max(&broker.host)),
+            .min(quota_bytes),
         uses_topic_ids: cx.version >= 13,
         checks_always: broker.config.fetch_check_crcs == FetchCheckCrcs::Always,
     };
@@ -211,8 +212,10 @@ impl Fetch {
             }
         }
         broker.metrics.fetched_bytes.inc_by(result.bytes);
-        let throttle_time_ms =
-            cx.account.charge(Quota::Fetch, result.bytes, || broker.host.mono()).cast_signed();
+        let throttle_time_ms = match self.is_replica {
+            true => 0,
+            false => cx.account.charge(Quota::Fetch, result.bytes, || broker.host.mono()).cast_signed(),
+        };
         let mut body = FetchResponse {
             throttle_time_ms,
             session_id: self.context.session_id(),

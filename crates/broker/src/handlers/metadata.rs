@@ -46,14 +46,14 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
     if !to_create.is_empty() {
         // What is over its quota is created when the client has asked often enough.
         let (mut mutations, layers) =
-            (cx.account.mutations(true, cx.broker.host.mono()), cx.broker.layers.load());
+            (cx.account.mutations(true, cx.broker.host.mono()), cx.broker.layers.load_full());
         to_create.retain(|topic| {
             is_internal(&topic.name)
                 || mutations.admit(create_topics::partition_count(topic, &image, &layers))
         });
-    }
-    if !to_create.is_empty() {
-        create_topics::auto_create(&cx.broker, to_create).await;
+        if !to_create.is_empty() {
+            mutations.settle(create_topics::auto_create(&cx.broker, to_create).await);
+        }
     }
     // By the image from before: what was created is not known yet.
     let mut response = answer(&cx.broker, &image, &cx.listener_name, &request, cx.version);

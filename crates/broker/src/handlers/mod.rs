@@ -97,7 +97,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
     if is_between_nodes(&frame)
         && cx.access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction))
     {
-        cx.account.exempt();
+        cx.account.note_node();
     }
     match frame.api {
         ApiKey::IncrementalAlterConfigs => {
@@ -128,6 +128,7 @@ macro_rules! serve {
         fn dispatch<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
             if let Some(controller) = cx.broker.controller.remote()
                 && FORWARDED.contains(&frame.api)
+                && !delegation_tokens::is_refused_here(frame.api, &cx.session.asker)
             {
                 let controller = controller.clone();
                 return forwarding::forward(cx, controller, frame);

@@ -120,9 +120,8 @@ pub(crate) async fn collect_aside<H: Host>(
 ) -> (ProduceGroup, Result<Collected, CloseReason>) {
     let host = cx.broker.host.clone();
     let work = move || {
-        let began_us = cx.broker.host.mono_us();
-        let collected = collect_within(usize::MAX, &cx, &mut group, frame, slot);
-        cx.account.note_work(&cx.broker.host, began_us);
+        let collected =
+            cx.account.timed(&cx.broker.host, || collect_within(usize::MAX, &cx, &mut group, frame, slot));
         (group, collected.map(|collected| collected.expect("nothing is larger than memory")))
     };
     host.offload(Pool::Cpu, work).await

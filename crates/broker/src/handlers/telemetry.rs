@@ -57,7 +57,7 @@ async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result
     if request.metrics.len() > bytes_max {
         return Err(ErrorCode::TelemetryTooLarge);
     }
-    if request.metrics.is_empty() {
+    if request.metrics.is_empty() || wanted.metrics.is_empty() {
         return Ok(());
     }
     let until = wanted.forgotten_at(now);
@@ -67,7 +67,8 @@ async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result
         Err(CodecError::TooLarge { .. }) => Err(ErrorCode::TelemetryTooLarge),
         Err(_) => Err(ErrorCode::InvalidRecord),
     };
-    let report = broker.host.offload(Pool::Cpu, read).await?;
+    let (host, account) = (broker.host.clone(), cx.account.clone());
+    let report = broker.host.offload(Pool::Cpu, move || account.timed(&host, read)).await?;
     let connection = Arc::downgrade(&cx.client_software);
     broker.telemetry.series().take(id, [&cx.client_id, software(cx)[0]], report, connection, now..until);
     Ok(())

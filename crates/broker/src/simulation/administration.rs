@@ -165,6 +165,16 @@ fn m3_cve_2026_111073_a_push_is_bounded_packed_and_unpacked() {
     klamm_host::sim::run(1, |host| async move {
         let running = super::start(&host).await;
         let mut client = Client::connect(&host, &running);
+        let configs = vec![super::AlterableConfig {
+            name: "metrics".into(),
+            config_operation: 0,
+            value: Some("*".into()),
+        }];
+        let resources =
+            vec![super::AlterConfigsResource { resource_type: 16, resource_name: "all".into(), configs }];
+        let before = client.call(&super::ApiVersionsRequest::default(), 0).await.api_keys.len();
+        client.call(&super::IncrementalAlterConfigsRequest { resources, validate_only: false }, 1).await;
+        assert_eq!(client.call(&super::ApiVersionsRequest::default(), 0).await.api_keys.len(), before + 2);
         for codec in Codec::ALL {
             for (bytes, error) in
                 [(1 << 20, ErrorCode::InvalidRecord), ((1 << 20) + 1, ErrorCode::TelemetryTooLarge)]

@@ -64,7 +64,7 @@ fn s10_behind_its_end_a_session_serves_a_login_and_nothing_else() {
 #[test]
 fn s10_who_logs_in_again_otherwise_or_not_to_the_end_is_out() {
     for way in 0..4 {
-        with_sessions_of(5_000, async |_, mut client| {
+        with_sessions_of(5_000, async |broker, mut client| {
             match way {
                 0 | 1 => assert_eq!(
                     client.log_in(["b", "nobody"][way]).await,
@@ -74,11 +74,23 @@ fn s10_who_logs_in_again_otherwise_or_not_to_the_end_is_out() {
                     client.shake_hands("SCRAM-SHA-256").await,
                     Err(ErrorCode::UnsupportedSaslMechanism)
                 ),
-                _ => client.shake_hands("PLAIN").await.unwrap(),
+                _ => {
+                    client.shake_hands("PLAIN").await.unwrap();
+                    client.send(&MetadataRequest::default(), 9).await;
+                }
             }
-            assert!(!client.is_served().await, "{way}");
+            assert!(client.receive().await.is_none() && broker.host.mono().0 < 60_000, "{way}");
         });
     }
+}
+
+#[test]
+fn s10_l4_a_request_that_was_sent_in_time_outlasts_its_throttle() {
+    with_sessions_of(5_000, async |_, mut client| {
+        client.call(&quotas::quota("user", "producer_byte_rate", 1e3), 1).await;
+        assert!(client.call(&quotas::records(20_000), 9).await.throttle_time_ms > 9_000);
+        assert!(client.is_served().await);
+    });
 }
 
 #[test]

@@ -17,7 +17,16 @@ pub(super) fn quota(entity_type: &'static str, key: &'static str, value: f64) ->
 /// With the topic `t`, and connections that are idle after 3 s.
 fn under(quota: AlterClientQuotasRequest, scenario: impl AsyncFnOnce(&SimHost, &dyn Fn() -> Client)) {
     sim::run(1, |host| async move {
-        let running = start_with(&host, &["connections.max.idle.ms=3000".to_owned()]).await.unwrap();
+        let running = start_with(
+            &host,
+            &[
+                "connections.max.idle.ms=3000".to_owned(),
+                "queued.max.request.bytes=4000000".to_owned(),
+                "socket.request.max.bytes=2000000".to_owned(),
+            ],
+        )
+        .await
+        .unwrap();
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         assert_eq!(client.call(&quota, 1).await.entries[0].error_code, 0);
@@ -25,7 +34,7 @@ fn under(quota: AlterClientQuotasRequest, scenario: impl AsyncFnOnce(&SimHost, &
     });
 }
 
-fn records(bytes: usize) -> ProduceRequest {
+pub(super) fn records(bytes: usize) -> ProduceRequest {
     produce_request("t", 0, batch(&[&"x".repeat(bytes)]))
 }
 
@@ -33,6 +42,8 @@ fn records(bytes: usize) -> ProduceRequest {
 fn l4_the_answer_leaves_at_once_and_the_next_request_waits_without_being_idle() {
     under(quota("user", "producer_byte_rate", 1e3), async |host, connect| {
         let (mut client, began) = (connect(), host.mono());
+        // To pass for a replica frees nothing else.
+        client.call(&FetchRequest { replica_id: 7, ..Default::default() }, 11).await;
         assert_eq!(client.call(&records(30_000), 9).await.throttle_time_ms / 1_000, 20);
         assert!(host.mono().since_ms(began) < 1_000);
         client.call(&quota("user", "producer_byte_rate", 0.0), 1).await;
@@ -53,6 +64,27 @@ fn l4_what_a_throttled_producer_sent_before_it_went_is_written() {
             host.sleep_until(host.mono().plus_ms(pause_ms)).await;
             assert_eq!(values(&connect().call(&fetch_request("t", 0, 0, 0), 11).await).len(), count);
         }
+    });
+}
+
+#[test]
+fn l4_throttled_producers_leave_the_memory_to_others_and_go_on_when_the_quota_changes() {
+    under(quota("user", "producer_byte_rate", 1.0), async |host, connect| {
+        let (began, mut clients) = (host.mono(), Vec::new());
+        let frames = [900_000, 20_000]
+            .map(|bytes| wire::encode_request(&records(bytes), 9, 1, None).unwrap())
+            .concat();
+        for _ in 0..12 {
+            let mut client = connect();
+            client.send_bytes(frames.clone().into()).await;
+            assert!(client.receive().await.is_some());
+            clients.push(client);
+        }
+        connect().call(&quota("user", "producer_byte_rate", 0.0), 1).await;
+        for mut client in clients {
+            assert!(client.receive().await.is_some());
+        }
+        assert!(host.mono().since_ms(began) < 10_000);
     });
 }
 
@@ -103,6 +135,8 @@ fn l7_partitions_are_refused_in_debt_and_old_versions_wait_instead() {
             ..Default::default()
         };
         connect().call(&look, 9).await;
+        let refunded = CreatableTopic { name: "no good".into(), num_partitions: 9_000, ..Default::default() };
+        connect().call(&CreateTopicsRequest { topics: vec![refunded], ..Default::default() }, 5).await;
         assert_eq!(create(&["b", "c"], 5).await, (vec![ErrorCode::None; 2], 6));
     });
 }

@@ -42,7 +42,7 @@ public class Rates {
                 if (socket.getInputStream().read() == 0) done.incrementAndGet();
             } catch (SocketException turnedAway) {}
         });
-        while (DONE.values().stream().anyMatch(done -> done.get() == 0)) Thread.yield();
+        while (DONE.values().stream().anyMatch(done -> done.get() == 0)) Thread.sleep(100);
         Thread.sleep(10_000);
         long began = System.nanoTime();
         var before = new TreeMap<String, Long>();

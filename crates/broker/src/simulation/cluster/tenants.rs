@@ -2,6 +2,7 @@
 
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequest;
 use klamm_security::jaas::PLAIN_MODULE;
 
 use super::client::creation;
@@ -39,5 +40,10 @@ fn l5_l7_s10_replicas_are_exempt_partitions_count_for_the_cluster_and_nodes_log_
             (ErrorCode::of(refused.topics[0].error_code), refused.throttle_time_ms / 100_000),
             (ErrorCode::ThrottlingQuotaExceeded, 9)
         );
+        // Without any controller, so it is the broker that refuses (D1).
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        cluster.pass(10_000).await;
+        let token = cluster.ask(1, &CreateDelegationTokenRequest::default()).await.unwrap();
+        assert_eq!(token.error_code, ErrorCode::DelegationTokenRequestNotAllowed.code());
     });
 }
