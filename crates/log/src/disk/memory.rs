@@ -137,7 +137,7 @@ impl MemoryDisk {
         self.state().faults.arm(part, calls, fault);
     }
 
-    /// From now on every sync of a path with `part` in it takes so many milliseconds; 0 ends that.
+    /// From now on every sync and every cold read of a path with `part` in it takes so many milliseconds; 0 ends that.
     pub fn set_slow(&self, part: &str, ms: u64) {
         self.state().faults.set_slow(part, ms);
     }

@@ -22,6 +22,10 @@ pub(super) struct MemoryFile {
 
 impl MemoryFile {
     fn read(&self, buf: &mut [u8], position: u64, leaves_hot: bool) -> io::Result<usize> {
+        let slow_ms = self.disk.state().faults.slow_ms(&self.path);
+        if slow_ms > 0 && self.disk.state().is_cold(&self.path, position, buf.len() as u64) {
+            self.disk.wait(slow_ms)?;
+        }
         let mut state = self.disk.state();
         state.refuse_if_off()?;
         state.failure(Call::Read, &self.path)?;
