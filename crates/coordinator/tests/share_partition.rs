@@ -243,3 +243,11 @@ fn d18_a_load_takes_up_what_is_archiving_also_without_dead_letters() {
     let letters = Queue::new(&[batch(0..1, 3, 4), batch(1..2, 3, 5)]).it.take_dead_letters();
     assert!(letters.iter().map(|it| it.reason).eq([Reason::Rejected, Reason::DeliveryCountExceeded]));
 }
+
+#[test]
+fn d4_a_huge_batch_is_not_taken_whole_for_its_state_must_fit_a_snapshot() {
+    let demand = Demand { records_max: 1, is_strict: false, batch_size: 1 };
+    let log = [LogBatch { offsets: offsets(0..100_000), passed_over: None }];
+    let acquired = Queue::new(&[]).it.acquire(MonoMs(0), &"a".into(), demand, Offset(0), &log);
+    assert_eq!(acquired, [Acquired { offsets: offsets(0..20_040), delivery_count: 1 }]);
+}

@@ -34,12 +34,10 @@ impl Said {
         rules: Rules,
     ) -> Noted {
         let note = |of, batches: Vec<Acknowledgement>| {
-            let is_empty = batches.is_empty();
             let said = Acknowledgements::check(batches, self.is_renewal)
                 .map_err(|error| ApiError::new(error.error_code(), error.to_string()))?;
             lookup::led_log(broker, access, of)?;
             match broker.in_flight.get(&member.key(of)) {
-                _ if is_empty => Ok(None),
                 Some(live) if live.is_current() => {
                     live.acknowledge(broker.host.mono(), rules, &member.id, &said)
                 }
@@ -47,7 +45,8 @@ impl Said {
                 None => Err(ErrorCode::UnknownTopicOrPartition.into()),
             }
         };
-        let noted = self.batches.into_iter().map(|(of, batches)| (of, note(of, batches))).collect();
+        let noted = self.batches.into_iter().filter(|(_, batches)| !batches.is_empty());
+        let noted = noted.map(|(of, batches)| (of, note(of, batches))).collect();
         if self.is_final {
             broker.in_flight.release_all(member);
         }

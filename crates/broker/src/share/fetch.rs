@@ -89,7 +89,11 @@ impl<H: Host> ShareFetch<'_, H> {
             }
             // Only now: the next in line is woken if this one has left something.
             places.clear();
-            if is_late || partitions.is_empty() || !session.is_open() || fetched.is_urgent() {
+            // Clients back off for the other errors, and ask again at once after this one.
+            let has_no_state =
+                fetched.errors.iter().any(|(_, error)| *error == ErrorCode::UnknownServerError);
+            if is_late || partitions.is_empty() && !has_no_state || !session.is_open() || fetched.is_urgent()
+            {
                 return fetched;
             }
             let wait = gathering.unwrap_or_else(|| {

@@ -20,6 +20,8 @@ use crate::in_flight::partition::LivePartition;
 const LOOK_MS: u64 = 5_000;
 /// Behind a read or a write that has failed.
 const PAUSE_MS: u64 = 100;
+const NO_STATE: &str = "a member fetches from a share partition that has no state: unless its group was deleted, stop the \
+    members and reset the group's offsets";
 
 /// Starts the task of a share partition that is new.
 pub(super) fn start<H: Host>(broker: &Arc<Broker<H>>, live: &Arc<LivePartition>) {
@@ -65,7 +67,10 @@ impl<H: Host> Keeper<H> {
                 Ok(stored) => break stored,
                 // Java's consumer would throw on it: fetches just find nothing meanwhile.
                 Err(ErrorCode::CoordinatorNotAvailable) => self.pause().await,
-                Err(ErrorCode::GroupIdNotFound) => return self.live.end(Some(ErrorCode::UnknownServerError)),
+                Err(error @ ErrorCode::GroupIdNotFound) => {
+                    self.complain(&error, NO_STATE);
+                    return self.live.end(Some(ErrorCode::UnknownServerError));
+                }
                 Err(error) => return self.live.end(Some(error)),
             }
         };
@@ -84,6 +89,16 @@ impl<H: Host> Keeper<H> {
         if progress.start_offset.0 < 0 {
             progress = Progress::at(self.first_start().await?);
             self.write(state_epoch, progress.clone()).await?;
+        }
+        // The log has lost records that were delivered. Those that get their offsets must not pass for done.
+        let log_end = live.log.view.limits().end.offset;
+        if progress.batches.last().map_or(progress.start_offset, |last| last.offsets.end) > log_end {
+            progress = Progress::at(progress.start_offset.min(log_end));
+            tracing::warn!(
+                group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, start = progress.start_offset.0,
+                "a share group is further than its partition's log, and begins anew"
+            );
+            self.operate(Operation::Initialize { state_epoch, start_offset: progress.start_offset }).await?;
         }
         live.loaded(SharePartition::load(lookup::rules(broker, &live.key.group), &progress));
         Ok(Stored {
@@ -163,8 +178,16 @@ impl<H: Host> Keeper<H> {
 
     async fn keep_time(&self) {
         let Self { broker, live, .. } = self;
+        let mut doubts_at = broker.host.mono().plus_ms(LOOK_MS);
         while live.is_current() {
             let now = broker.host.mono();
+            // A session may outlive its member, and only the group's own broker hears when the state is altered meanwhile.
+            if now >= doubts_at
+                && broker.coordinators.groups.leader_of(&live.key.group) != Some(broker.config.node_id)
+            {
+                doubts_at = now.plus_ms(LOOK_MS);
+                drop(live.doubt());
+            }
             let (count, next) = live.expire(now, now.plus_ms(LOOK_MS));
             broker.in_flight.metrics.expired_locks.inc_by(count.unsigned_abs());
             tokio::select! { biased;

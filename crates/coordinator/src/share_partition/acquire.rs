@@ -9,6 +9,10 @@ use klamm_protocol::time::MonoMs;
 use super::{Delivery, Reason, SharePartition, State};
 use crate::runs::count_of;
 
+/// So far a batch that is taken whole may reach beyond a full window: a snapshot takes up to 20 bytes for each offset, and
+/// must fit one batch of `__share_group_state`.
+const BEYOND_WINDOW_MAX: i64 = 20_000;
+
 /// How much a member asks for (D4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Demand {
@@ -112,7 +116,8 @@ impl SharePartition {
             choice.take(offsets, delivery);
         }
         if self.window.end() < self.full_at() {
-            let end = if choice.demand.is_strict { batch.end.min(self.full_at()) } else { batch.end };
+            let beyond = if choice.demand.is_strict { 0 } else { BEYOND_WINDOW_MAX };
+            let end = batch.end.min(Offset(self.full_at().0.saturating_add(beyond)));
             let taken_to = choice.take(self.window.end()..end, Delivery::default());
             self.window.extend_to(taken_to, Delivery::default());
         }

@@ -294,6 +294,17 @@ fn offsets_are_altered_and_deleted_with_log_group_and_state_on_three_brokers() {
         assert_eq!(cluster.start_and_lag().await, Some((0, 1)));
         let request = Session { member: "m".to_owned(), topic, epoch: 0 }.fetch(1, 0);
         assert_eq!(acquired(&cluster.ask(1, &request).await.unwrap()), [(0, 0, 1)]);
+        // A session that has outlived its member, with nothing to write, learns of an alteration too.
+        let (host, caller) = (cluster.client.clone(), Caller::plain("member".to_owned()));
+        let mut session = Session { member: "stays".to_owned(), topic, epoch: 0 };
+        let mut peer = Peer::connect(&host, &name(1), 9092, &caller).await.ok().unwrap();
+        for count in [2, 1] {
+            let fetched;
+            (peer, fetched) = cluster.during(peer.ask(&session.fetch(1, 20_000), 2)).await.ok().unwrap();
+            assert_eq!(acquired(&fetched), [(0, 0, count)]);
+            (peer, _) = cluster.during(peer.ask(&session.acknowledge(0, 0, ACCEPT), 2)).await.ok().unwrap();
+            assert_eq!(cluster.ask(2, &altering(0)).await.unwrap().error_code, 0);
+        }
         assert_eq!(cluster.ask(3, &request).await.unwrap().node_endpoints[0].node_id, 1);
         let deletion = message!(delete_groups::DeleteGroupsRequest { groups_names = vec!["g".into()] });
         assert_eq!(cluster.ask(2, &deletion).await.unwrap().results[0].error_code, 0);

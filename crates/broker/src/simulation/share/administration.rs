@@ -159,3 +159,28 @@ fn g1_share_version_0_switches_share_groups_off() {
         assert_eq!(errors, [ErrorCode::UnsupportedVersion.code(); 5]);
     });
 }
+
+#[test]
+fn a_group_that_is_further_than_its_log_skips_no_new_record() {
+    run(&[], async |queue| {
+        queue.produce(0, &["x"; 2]).await;
+        assert_eq!(queue.admin.call(&altering(5), 0).await.error_code, 0);
+        let mut member = queue.member("a").await;
+        queue.produce(0, &["x"]).await;
+        assert_eq!((member.take(9).await, queue.start_and_lag().await), (vec![(2, 2, 1)], (2, 1)));
+    });
+}
+
+#[test]
+fn a_member_of_a_partition_without_state_is_not_answered_in_a_loop() {
+    run(&[], async |queue| {
+        let deletion = message!(delete_share_group_state::DeleteShareGroupStateRequest {
+            group_id = "g".into(), topics [topic_id = queue.topic, partitions []]
+        });
+        queue.admin.call(&deletion, 0).await;
+        let began = queue.host.mono();
+        let answer = queue.connect("a").fetch(|it| it.max_wait_ms = 700).await;
+        assert_eq!(partitions(&answer).next().unwrap().error_code, ErrorCode::UnknownServerError.code());
+        assert!(queue.host.mono().since_ms(began) >= 700);
+    });
+}
