@@ -259,6 +259,18 @@ fn k9_endpoints_are_told_when_they_change_also_across_a_load() {
     assert_eq!(say(world, knowing).partitions_by_user_endpoint.unwrap().len(), 1);
 }
 
+#[test]
+fn k9_the_threads_of_an_instance_are_one_endpoint() {
+    let world = &mut world();
+    let at = |id: &str| Request {
+        user_endpoint: Some(RequestEndpoint { host: "h".into(), port: 80 }),
+        ..join_with(id, &["t"])
+    };
+    say(world, at("a"));
+    let told = say(world, at("b")).partitions_by_user_endpoint.unwrap();
+    assert_eq!(Vec::from_iter(told.iter().map(|it| it.active_partitions[0].partitions.len())), [2]);
+}
+
 /// With KAFKA-20254: compaction leaves the old commits before the records of the group that took the id.
 #[test]
 fn k10_an_empty_group_changes_its_protocol_and_keeps_its_offsets() {

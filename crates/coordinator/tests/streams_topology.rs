@@ -39,7 +39,8 @@ fn k2_the_first_topology_is_the_groups() {
 #[test]
 fn k2_k4_what_can_never_run_is_refused() {
     let world = &mut world();
-    let topologies: [&[&str]; 10] = [
+    let topologies: [&[&str]; 11] = [
+        &["t t"],
         &["t +log:2"],
         &["__consumer_offsets"],
         &["t >__transaction_state"],

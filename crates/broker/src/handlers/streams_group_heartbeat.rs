@@ -66,10 +66,12 @@ async fn create<H: Host>(
     let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
     topics.retain(|topic| mutations.admit(create_topics::partition_count(topic, &image, &layers)));
     if topics.is_empty() {
+        mutations.settle(0);
         return Err("The throttling quota has been exceeded.".to_owned());
     }
     let results =
         create_topics::create(&cx.broker.controller, CreateTopics { topics, validate_only: false }).await;
+    mutations.settle(results.iter().flat_map(|(_, result)| result).map(|it| it.partition_count as u64).sum());
     let failures = results.into_iter().filter_map(|(name, result)| {
         // Another member may have been faster: that is as good.
         let error = result.err().filter(|error| error.code != ErrorCode::TopicAlreadyExists)?;

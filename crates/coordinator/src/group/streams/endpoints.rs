@@ -18,21 +18,24 @@ use super::tasks::Role;
 use super::topology::sources;
 
 impl Plan<'_, '_> {
-    /// `None` for a member without an endpoint.
-    pub fn endpoint_of(&self, member: &Member) -> Option<EndpointToPartitions> {
-        let endpoint = member.profile.user_endpoint.as_ref()?;
-        Some(EndpointToPartitions {
-            user_endpoint: ResponseEndpoint { host: endpoint.host.clone(), port: endpoint.port },
-            active_partitions: self.partitions_of(member, true),
-            standby_partitions: self.partitions_of(member, false),
-        })
+    /// One entry for all threads of an instance: clients before KAFKA-20782 keep the last of an endpoint's entries.
+    pub fn endpoints<'m>(&self, members: impl Iterator<Item = &'m Member>) -> Vec<EndpointToPartitions> {
+        let mut by_endpoint = BTreeMap::<_, Vec<_>>::new();
+        for (member, endpoint) in members.filter_map(|it| Some((it, it.profile.user_endpoint.as_ref()?))) {
+            by_endpoint.entry((endpoint.host.clone(), endpoint.port)).or_default().push(member);
+        }
+        let entry = |((host, port), members): (_, Vec<_>)| EndpointToPartitions {
+            user_endpoint: ResponseEndpoint { host, port },
+            active_partitions: self.partitions_of(&members, true),
+            standby_partitions: self.partitions_of(&members, false),
+        };
+        by_endpoint.into_iter().map(entry).collect()
     }
 
-    fn partitions_of(&self, member: &Member, is_active: bool) -> Vec<TopicPartition> {
+    fn partitions_of(&self, members: &[&Member], is_active: bool) -> Vec<TopicPartition> {
         let mut by_topic = BTreeMap::<&str, BTreeSet<i32>>::new();
-        for (task, _) in
-            member.progress.assigned.iter().filter(|(_, role)| (*role == Role::Active) == is_active)
-        {
+        let tasks = members.iter().flat_map(|member| member.progress.assigned.iter());
+        for (task, _) in tasks.filter(|(_, role)| (*role == Role::Active) == is_active) {
             for topic in self.topology.subtopology(&task.subtopology).into_iter().flat_map(sources) {
                 // A source may be narrower than its subtopology.
                 if partition_count(self.cx.image, topic).is_some_and(|count| task.partition < count) {

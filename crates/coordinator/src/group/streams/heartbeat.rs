@@ -263,7 +263,7 @@ impl<'a> Visit<'a, '_> {
         }
         let others =
             self.plan.group.with_endpoint().filter(|(id, _)| !self.sender.is(id)).map(|(_, other)| other);
-        let all: Vec<_> = others.chain([member]).filter_map(|member| self.plan.endpoint_of(member)).collect();
+        let all = self.plan.endpoints(others.chain([member]));
         let epoch = endpoints::epoch_of(&all);
         self.soft.endpoint_epoch = Some(epoch);
         response.endpoint_information_epoch = epoch;

@@ -84,6 +84,18 @@ fn validate_topology(topology: &sent::Topology) -> Result<(), Refusal> {
     if let Some(names) = those(|name| check_topic_name(name).is_err()) {
         return Err(invalid(format!("Topic names {names} are not valid topic names.")));
     }
+    for part in &topology.subtopologies {
+        // Each task is looked at with each source.
+        let mut seen = BTreeSet::new();
+        let mut sources =
+            part.source_topics.iter().chain(part.repartition_source_topics.iter().map(|it| &it.name));
+        if let Some(name) = sources.find(|name| !seen.insert(*name)) {
+            return Err(invalid(format!(
+                "Subtopology {} names its source {name} twice.",
+                part.subtopology_id
+            )));
+        }
+    }
     let mut changelogs = topology.subtopologies.iter().flat_map(|part| &part.state_changelog_topics);
     if let Some(sent::TopicInfo { name, partitions, .. }) = changelogs.find(|topic| topic.partitions != 0) {
         return Err(invalid(format!(
