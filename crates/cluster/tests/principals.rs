@@ -1,8 +1,9 @@
-//! A malformed ACL or credential fails alone.
+//! A malformed ACL or credential fails alone; tokens are counted.
 
-use klamm_cluster::controller::{ControllerCommand, ControllerReply, ScramChange};
-use klamm_cluster::image::{AclEntry, ScramCredential, Secret};
+use klamm_cluster::controller::{ControllerCommand, ControllerReply, ScramChange, TokenChange};
+use klamm_cluster::image::{AclEntry, DelegationToken, ScramCredential, Secret};
 use klamm_protocol::error_code::ErrorCode::*;
+use klamm_protocol::time::WallMs;
 
 use crate::reassignment::cluster;
 
@@ -53,4 +54,24 @@ fn s5_only_sound_credentials_are_stored() {
         [DuplicateResource, UnsupportedSaslMechanism, UnacceptableCredential, ResourceNotFound, None]
     );
     assert_eq!(world.replayed().scram().len(), 1);
+}
+
+#[test]
+fn a_requester_has_ten_thousand_tokens_at_most() {
+    let mut world = cluster();
+    let mut create = |id: i32, requester: &str| {
+        let token = DelegationToken {
+            owner: "User:a".into(),
+            requester: requester.into(),
+            renewers: Default::default(),
+            issue_timestamp_ms: 0,
+            max_timestamp_ms: 9,
+            expiration_timestamp_ms: 9,
+        };
+        let (id, change) = (id.to_string(), TokenChange::Create(token));
+        let reply = world.ask(ControllerCommand::ChangeToken { id, change, now: WallMs(0) });
+        matches!(reply, ControllerReply::ChangeToken(Ok(_)))
+    };
+    assert!((0..10_000).all(|id| create(id, "User:a")));
+    assert_eq!([create(-1, "User:a"), create(-2, "User:b")], [false, true]);
 }

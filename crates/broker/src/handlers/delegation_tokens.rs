@@ -23,6 +23,7 @@ use klamm_protocol::messages::expire_delegation_token::{
 use klamm_protocol::messages::renew_delegation_token::{
     RenewDelegationTokenRequest, RenewDelegationTokenResponse,
 };
+use klamm_protocol::time::WallMs;
 use klamm_protocol::wire::WireStr;
 use klamm_security::acl::Asker;
 use klamm_security::delegation::TokenKey;
@@ -31,7 +32,7 @@ use tokio::sync::watch;
 use super::context::AdminContext;
 use crate::broker::Broker;
 use crate::request::CloseReason;
-use klamm_host::Host;
+use klamm_host::{Host, Pool};
 
 const REQUESTER_VERSION_MIN: i16 = 3;
 /// A time that there is none of.
@@ -80,6 +81,7 @@ pub(super) async fn create<H: Host>(
         Ok(key) => cx
             .decide(questions::change_token(id.clone(), TokenChange::Create(token), now))
             .await?
+            .inspect(|end| audit(&cx, &id, *end))
             .map(|end| (key.hmac(&id), end)),
         Err(error) => Err(error),
     };
@@ -174,9 +176,9 @@ fn check_asker(asker: &Asker) -> Result<(), ErrorCode> {
     }
 }
 
-fn key<H: Host>(cx: &AdminContext<H>) -> Result<&TokenKey, ErrorCode> {
+fn key<H: Host>(cx: &AdminContext<H>) -> Result<&Arc<TokenKey>, ErrorCode> {
     check_asker(&cx.asker)?;
-    cx.security.token_key.as_deref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
+    cx.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
 }
 
 fn check_new<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(), ErrorCode> {
@@ -207,11 +209,20 @@ async fn change<H: Host>(
     hmac: &[u8],
     change: TokenChange,
 ) -> Result<(i16, i64), CloseReason> {
-    let find = |key: &TokenKey| {
-        cx.image.tokens().keys().find(|id| key.is_hmac_of(id, hmac)).ok_or(ErrorCode::DelegationTokenNotFound)
+    let found = match key(cx) {
+        // An HMAC for each token that there is.
+        Ok(key) => {
+            let (key, image, hmac) = (key.clone(), cx.image.clone(), hmac.to_vec());
+            let find = move || image.tokens().keys().find(|id| key.is_hmac_of(id, &hmac)).cloned();
+            cx.host.offload(Pool::Cpu, find).await.ok_or(ErrorCode::DelegationTokenNotFound)
+        }
+        Err(error) => Err(error),
     };
-    let end = match key(cx).and_then(find) {
-        Ok(id) => cx.decide(questions::change_token(id.to_string(), change, cx.host.wall())).await?,
+    let end = match found {
+        Ok(id) => {
+            let end = cx.decide(questions::change_token(id.to_string(), change, cx.host.wall())).await?;
+            end.inspect(|end| audit(cx, &id, *end))
+        }
         Err(error) => Err(error),
     };
     Ok(match end {
@@ -219,6 +230,11 @@ async fn change<H: Host>(
         Err(error @ ErrorCode::DelegationTokenRequestNotAllowed) => (error.code(), NEVER),
         Err(error) => (error.code(), 0),
     })
+}
+
+/// The request's own line cannot say which token it is about: it has the HMAC, or nothing.
+fn audit<H: Host>(cx: &AdminContext<H>, id: &str, end: WallMs) {
+    tracing::info!(target: "klamm::audit", principal = cx.asker.principal, id, expiry_ms = end.0, "token");
 }
 
 fn described(id: &str, token: &DelegationToken, key: &TokenKey, version: i16) -> DescribedDelegationToken {

@@ -72,6 +72,10 @@ fn change<H: Host>(
         Some(AlterOp::Delete) => Ok((&*config.name, None)),
         _ => Err(invalid("The level of a logger can only be set or deleted")),
     });
-    loggers::change(&changes.collect::<Result<Vec<_>, _>>()?, validate_only)
-        .map_err(|why| ApiError::new(ErrorCode::InvalidConfig, why))
+    let changes = changes.collect::<Result<Vec<_>, _>>()?;
+    // Beforehand: the request's own line is written by the new levels, which may switch the audit log off.
+    if !validate_only && loggers::change(&changes, true).is_ok() {
+        tracing::info!(target: "klamm::audit", principal = cx.session.asker.principal, levels = ?changes, "loggers");
+    }
+    loggers::change(&changes, validate_only).map_err(|why| ApiError::new(ErrorCode::InvalidConfig, why))
 }

@@ -9,6 +9,9 @@ use super::{Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
 use crate::image::DelegationToken;
 use crate::record::MetadataRecord;
 
+/// Anybody who has logged in can have tokens made, and every node keeps them in memory. Kafka has no limit.
+const TOKENS_PER_REQUESTER_MAX: usize = 10_000;
+
 /// What is to become of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
@@ -48,7 +51,14 @@ impl Controller {
             _ if !self.image().metadata_version().has_delegation_tokens() => {
                 return Err(ErrorCode::UnsupportedVersion);
             }
-            TokenChange::Create(token) => return Ok(Some(token)),
+            TokenChange::Create(token) => {
+                let own = self.image().tokens().values().filter(|other| other.requester == token.requester);
+                return if own.count() < TOKENS_PER_REQUESTER_MAX {
+                    Ok(Some(token))
+                } else {
+                    Err(ErrorCode::PolicyViolation)
+                };
+            }
             TokenChange::Renew(by, period_ms) => (by, period_ms, true),
             TokenChange::Expire(by, period_ms) => (by, period_ms, false),
         };
