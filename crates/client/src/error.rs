@@ -134,7 +134,7 @@ pub enum Error {
     /// Nothing is committed, and `auto.offset.reset` is `none`. The partition waits for `seek`.
     #[error("{0} has no committed offset, and auto.offset.reset is none")]
     NoOffset(TopicPartition),
-    /// The group has gone on without this consumer, or has given the partition to another. Poll again.
+    /// The group has gone on without this consumer, or has given the partition or the record to another. Poll again.
     #[error("{0}; poll again")]
     NotAssigned(String),
     /// The transaction cannot be committed any more.
@@ -252,6 +252,7 @@ impl ErrorCode {
         PRODUCER_FENCED = ProducerFenced,
         RESOURCE_NOT_FOUND = ResourceNotFound,
         TRANSACTIONAL_ID_NOT_FOUND = TransactionalIdNotFound,
+        INVALID_RECORD_STATE = InvalidRecordState,
     }
 
     /// One table for all APIs; where an API gives a code a meaning of its own, its core looks for that first.
@@ -286,6 +287,9 @@ impl ErrorCode {
             | Code::InconsistentTopicId
             | Code::FetchSessionTopicIdError
             | Code::StaleMemberEpoch
+            | Code::ShareSessionNotFound
+            | Code::InvalidShareSessionEpoch
+            | Code::ShareSessionLimitReached
             | Code::RebootstrapRequired => Class::Retriable,
             Code::TransactionAbortable | Code::OutOfOrderSequenceNumber | Code::UnknownProducerId => {
                 Class::Abortable

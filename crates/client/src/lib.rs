@@ -18,6 +18,7 @@ mod partition;
 mod producer;
 mod record;
 mod records;
+mod share;
 mod transaction;
 #[cfg(feature = "wire")]
 pub mod wire;
@@ -31,6 +32,7 @@ pub use crate::config::Properties;
 pub use crate::consumer::{Commit, Consumer, ConsumerBuilder, ConsumerHandle};
 pub use crate::core::consumer::state::Event;
 pub use crate::core::producer::receipt::{BatchReport, Delivery};
+pub use crate::core::share::acknowledgements::Acknowledge;
 pub use crate::encoding::{Decode, Encode, EncodingError, Json};
 pub use crate::error::{Class, DeliveryError, Error, ErrorCode, FlushError};
 pub use crate::parallel::{BatchFailure, Failure, Order, Parallel, Retry};
@@ -38,4 +40,5 @@ pub use crate::partition::{CommittedOffset, Offsets, Partitions, Position, Topic
 pub use crate::producer::{Producer, ProducerBuilder};
 pub use crate::record::{EncodedRecord, Header, Record, RecordMetadata};
 pub use crate::records::{ConsumedRecord, Iter, OwnedRecord, Records};
+pub use crate::share::{ShareConsumer, ShareConsumerBuilder, ShareHandle};
 pub use crate::transaction::{CommitError, Transaction, TransactionalProducer, Undecided};

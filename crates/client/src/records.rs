@@ -26,10 +26,17 @@ pub(crate) struct Run {
     pub(crate) partition: TopicPartition,
     pub(crate) header: BatchHeader,
     pub(crate) bytes: Bytes,
+    pub(crate) delivery_count: Option<u16>,
+}
+
+impl Run {
+    pub(crate) fn offsets(&self) -> impl Iterator<Item = i64> {
+        RecordIter::new(&self.header, &self.bytes).map_while(Result::ok).map(|record| record.offset.0)
+    }
 }
 
 impl Records {
-    /// How many there are, at most `max.poll.records`.
+    /// How many there are, at most `max.poll.records`; in a share group see `share.acquire.mode`.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
@@ -45,6 +52,10 @@ impl Records {
     #[must_use]
     pub fn iter(&self) -> Iter<'_> {
         Iter { runs: self.runs.iter(), current: None }
+    }
+
+    pub(crate) fn runs(&self) -> &[Run] {
+        &self.runs
     }
 
     /// Takes back the runs behind the first `count` records.
@@ -137,6 +148,12 @@ impl<'a> ConsumedRecord<'a> {
         Some(self.run.header.leader_epoch.0).filter(|epoch| *epoch >= 0)
     }
 
+    /// In a share group: which attempt this is, from 1.
+    #[must_use]
+    pub fn delivery_count(&self) -> Option<u16> {
+        self.run.delivery_count
+    }
+
     /// Its time in milliseconds since 1970.
     #[must_use]
     pub fn timestamp(&self) -> i64 {
@@ -199,6 +216,7 @@ impl<'a> ConsumedRecord<'a> {
             partition: self.run.partition.clone(),
             header: BatchHeader { record_count: 1, ..self.run.header },
             bytes,
+            delivery_count: self.run.delivery_count,
         })
     }
 

@@ -1,8 +1,8 @@
 //! The examples of the client's first page, one after the other: `cargo run -p klamm-testing --example tour`.
 
 use klamm_client::{
-    Admin, Class, CommitError, Consumer, NewTopic, Order, Parallel, Producer, Record, Retry,
-    TransactionalProducer,
+    Acknowledge, Admin, Class, CommitError, Consumer, NewTopic, Order, Parallel, Producer, Record, Retry,
+    ShareConsumer, TopicPartition, TransactionalProducer,
 };
 
 #[tokio::main]
@@ -12,6 +12,9 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     read(cluster.address()).await?;
     copy(cluster.address()).await?;
     handle(cluster.address()).await?;
+    let beginning = [(TopicPartition::new("shouts", 0), 0)].into();
+    cluster.admin().alter_share_group_offsets("clerks", beginning).await?.all()?;
+    work(cluster.address()).await?;
     Ok(administer(cluster.address()).await?)
 }
 
@@ -81,6 +84,21 @@ async fn handle(address: &str) -> Result<(), klamm_client::Error> {
         }
     });
     working.await
+}
+
+async fn work(address: &str) -> Result<(), klamm_client::Error> {
+    let builder = ShareConsumer::builder(address).group("clerks");
+    let mut consumer = builder.subscribe(["shouts"]).connect().await?;
+    while let Some(records) = consumer.poll().await? {
+        for record in &records {
+            match record.decode::<&str>() {
+                Ok("BYE") => consumer.stop(),
+                Ok(text) => println!("{text}, attempt {:?}", record.delivery_count()),
+                Err(_) => consumer.acknowledge(&record, Acknowledge::Reject)?,
+            }
+        }
+    }
+    consumer.close().await
 }
 
 async fn administer(address: &str) -> Result<(), klamm_client::Error> {

@@ -114,7 +114,9 @@ impl Builder {
         let own = format!(
             "node.id={id} log.dirs=/data {listeners} group.initial.rebalance.delay.ms=0 offsets.topic.num.partitions=1 \
              transaction.state.log.num.partitions=1 default.replication.factor={copies} offsets.topic.replication.factor={copies} \
-             transaction.state.log.replication.factor={copies} min.insync.replicas={in_sync} transaction.state.log.min.isr={in_sync}"
+             transaction.state.log.replication.factor={copies} min.insync.replicas={in_sync} transaction.state.log.min.isr={in_sync} \
+             share.coordinator.state.topic.num.partitions=1 share.coordinator.state.topic.replication.factor={copies} \
+             share.coordinator.state.topic.min.isr={in_sync}"
         );
         Node::new(
             format!("n{id}"),

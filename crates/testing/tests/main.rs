@@ -9,6 +9,7 @@ mod parallel;
 mod peer;
 mod producer;
 mod real_time;
+mod share;
 mod stage;
 #[path = "../examples/tour.rs"]
 mod tour;

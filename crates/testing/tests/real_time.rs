@@ -60,7 +60,7 @@ fn the_examples_of_the_first_page_run() {
         include_str!("../../client/README.md").split("```").filter_map(|block| block.split_once("async fn"));
     assert_eq!(
         Vec::from_iter(examples.map(|(_, code)| include_str!("../examples/tour.rs").contains(code))),
-        [true; 5]
+        [true; 6]
     );
     crate::tour::main().unwrap();
 }

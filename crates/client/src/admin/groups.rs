@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::{
     consumer_group_describe, delete_groups, describe_groups, find_coordinator, list_groups, offset_delete,
-    offset_fetch,
+    offset_fetch, share_group_describe, streams_group_describe,
 };
+use klamm_protocol::wire::WireStr;
 
-use super::scatter::{Route, item, partitions};
+use super::scatter::{Route, Told, item, partitions};
 use super::{Admin, Broker, Each, owned};
+use crate::core::api::Ask;
 use crate::core::consumer::{commits, embedded};
 use crate::driver::cluster::KeyType;
 use crate::error::Error;
@@ -29,17 +31,17 @@ pub struct GroupListing {
     pub state: String,
 }
 
-/// A classic group, or one of KIP-848.
+/// A group of any type.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GroupDescription {
-    /// `classic` or `consumer`.
+    /// `classic`, `consumer`, `share` or `streams`.
     pub group_type: String,
     /// `Stable`, `Empty` and so on.
     pub state: String,
     /// What shares the partitions out.
     pub assignor: String,
-    /// The group's epoch and that of its target assignment (KIP-848).
+    /// The group's epoch and that of its target assignment; a classic group has none.
     pub epochs: Option<(i32, i32)>,
     /// All of them.
     pub members: Vec<GroupMember>,
@@ -57,11 +59,11 @@ pub struct GroupMember {
     pub client_id: String,
     /// As the broker writes it: `/10.0.0.7`.
     pub host: String,
-    /// What it has.
+    /// What it has; in a streams group what its active tasks read.
     pub assignment: Partitions,
-    /// What it is to have (KIP-848).
+    /// What it is to have, in a group of KIP-848 or a streams group.
     pub target: Option<Partitions>,
-    /// Its epoch (KIP-848).
+    /// Its epoch, unless the group is a classic one.
     pub epoch: Option<i32>,
     /// Whether it speaks the classic protocol, which it may in either type of group.
     pub is_classic: bool,
@@ -131,30 +133,45 @@ impl Admin {
                 |_, answer| Ok(answer.groups.into_iter().map(classic).collect()),
             )
             .await?;
+        let build = |group_ids| consumer_group_describe::ConsumerGroupDescribeRequest {
+            group_ids,
+            ..Default::default()
+        };
+        self.describe_absent(&mut all, build, |answer| Ok(answer.groups.into_iter().map(consumer).collect()))
+            .await?;
+        let build =
+            |group_ids| share_group_describe::ShareGroupDescribeRequest { group_ids, ..Default::default() };
+        self.describe_absent(&mut all, build, |answer| Ok(answer.groups.into_iter().map(share).collect()))
+            .await?;
+        let build = |group_ids| streams_group_describe::StreamsGroupDescribeRequest {
+            group_ids,
+            ..Default::default()
+        };
+        self.describe_absent(&mut all, build, |answer| Ok(answer.groups.into_iter().map(streams).collect()))
+            .await?;
+        Ok(all)
+    }
+
+    /// Each type of group has an API of its own, to which the others do not exist.
+    async fn describe_absent<R: Ask>(
+        &self,
+        all: &mut Each<String, GroupDescription>,
+        build: impl Fn(Vec<WireStr>) -> R + Sync,
+        read: impl Fn(R::Response) -> Told<String, GroupDescription> + Sync,
+    ) -> Result<(), Error> {
         let is_absent = |result: &Result<_, Error>| {
             result.as_ref().is_err_and(|error| {
                 matches!(error.wire_code(), Code::GroupIdNotFound | Code::UnsupportedVersion)
                     || matches!(error, Error::Unsupported { .. })
             })
         };
-        let others = all.iter().filter(|(_, result)| is_absent(result)).map(|(id, _)| id.clone()).collect();
-        let build = |ids: &[String]| consumer_group_describe::ConsumerGroupDescribeRequest {
-            group_ids: ids.iter().map(text).collect(),
-            ..Default::default()
-        };
-        match self
-            .each(
-                others,
-                |id| Route::group(id),
-                build,
-                |_, answer| Ok(answer.groups.into_iter().map(consumer).collect()),
-            )
-            .await
-        {
+        let ids = all.iter().filter(|(_, result)| is_absent(result)).map(|(id, _)| id.clone()).collect();
+        let build = |ids: &[String]| build(ids.iter().map(text).collect());
+        match self.each(ids, |id| Route::group(id), build, |_, answer| read(answer)).await {
             Err(Error::Unsupported { .. }) => {}
             newer => all.0.extend(newer?.into_iter().filter(|(_, result)| !is_absent(result))),
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Deletes groups that have no members, with their offsets.
@@ -341,6 +358,65 @@ fn consumer(group: consumer_group_describe::DescribedGroup) -> (String, Result<G
         state: group.group_state.to_string(),
         assignor: group.assignor_name.to_string(),
         epochs,
+        members: members.collect(),
+    };
+    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
+}
+
+fn share(group: share_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+    let members = group.members.into_iter().map(|it| GroupMember {
+        member_id: it.member_id.to_string(),
+        instance_id: None,
+        client_id: it.client_id.to_string(),
+        host: it.client_host.to_string(),
+        assignment: it
+            .assignment
+            .topic_partitions
+            .into_iter()
+            .flat_map(|it| of_topic(&it.topic_name, it.partitions))
+            .collect(),
+        target: None,
+        epoch: Some(it.member_epoch),
+        is_classic: false,
+    });
+    let described = GroupDescription {
+        group_type: "share".to_owned(),
+        state: group.group_state.to_string(),
+        assignor: group.assignor_name.to_string(),
+        epochs: Some((group.group_epoch, group.assignment_epoch)),
+        members: members.collect(),
+    };
+    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
+}
+
+fn streams(group: streams_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+    let subtopologies = group.topology.iter().flat_map(|it| &it.subtopologies).flatten();
+    let subtopologies: BTreeMap<_, _> = subtopologies.map(|it| (&*it.subtopology_id, it)).collect();
+    let read_by = |assignment: streams_group_describe::Assignment| {
+        let mut all = Partitions::new();
+        for tasks in assignment.active_tasks {
+            let Some(it) = subtopologies.get(&*tasks.subtopology_id) else { continue };
+            let topics =
+                it.source_topics.iter().chain(it.repartition_source_topics.iter().map(|it| &it.name));
+            all.extend(topics.flat_map(|topic| of_topic(topic, tasks.partitions.clone())));
+        }
+        all
+    };
+    let members = group.members.into_iter().map(|it| GroupMember {
+        member_id: it.member_id.to_string(),
+        instance_id: it.instance_id.as_ref().map(String::from),
+        client_id: it.client_id.to_string(),
+        host: it.client_host.to_string(),
+        assignment: read_by(it.assignment),
+        target: Some(read_by(it.target_assignment)),
+        epoch: Some(it.member_epoch),
+        is_classic: it.is_classic,
+    });
+    let described = GroupDescription {
+        group_type: "streams".to_owned(),
+        state: group.group_state.to_string(),
+        assignor: group.assignor_name.as_deref().unwrap_or_default().to_owned(),
+        epochs: Some((group.group_epoch, group.assignment_epoch)),
         members: members.collect(),
     };
     item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)

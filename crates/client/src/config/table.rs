@@ -154,6 +154,9 @@ const CONSUMER: &[Definition] = &[
     ("fetch.max.bytes", COUNT, "52428800"),
     ("max.partition.fetch.bytes", COUNT, "1048576"),
     ("klamm.fetch.buffer.bytes", POSITIVE, "67108864"),
+    ("share.acknowledgement.mode", OneOf(&["implicit", "explicit"]), "implicit"),
+    ("share.acquire.mode", OneOf(&["batch_optimized", "record_limit"]), "batch_optimized"),
+    ("klamm.share.auto.renew", Flag, "false"),
 ];
 
 /// librdkafka's names for the same things.

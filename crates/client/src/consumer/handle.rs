@@ -110,7 +110,7 @@ impl ConsumerHandle {
 pub struct Commit(Result<Option<Done>, Error>);
 
 impl Commit {
-    pub(super) fn of(begun: Result<Option<Done>, Error>) -> Self {
+    pub(crate) fn of(begun: Result<Option<Done>, Error>) -> Self {
         Self(begun)
     }
 }

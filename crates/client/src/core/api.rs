@@ -138,6 +138,17 @@ asks! {
         }
     };
     consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, "4.0", |it| it.error_code;
+    share_group_heartbeat::ShareGroupHeartbeatRequest, "4.2", |it| it.error_code;
+    share_fetch::ShareFetchRequest, "4.2" => {
+        /// Version 1, of the preview in Kafka 4.1, has no strict limit and no renewal.
+        fn versions(&self) -> RangeInclusive<i16> {
+            2..=i16::MAX
+        }
+        fn patience_ms(&self) -> i32 {
+            self.max_wait_ms
+        }
+    };
+    share_acknowledge::ShareAcknowledgeRequest, "4.2";
     // Offsets go by the topic's name, which the versions after these lack.
     offset_commit::OffsetCommitRequest, "0.9", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(9); };
     txn_offset_commit::TxnOffsetCommitRequest, "0.11", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(5); };
@@ -164,6 +175,11 @@ asks! {
     list_groups::ListGroupsRequest, "0.9";
     describe_groups::DescribeGroupsRequest, "0.9";
     consumer_group_describe::ConsumerGroupDescribeRequest, "4.0";
+    share_group_describe::ShareGroupDescribeRequest, "4.2";
+    streams_group_describe::StreamsGroupDescribeRequest, "4.2";
+    describe_share_group_offsets::DescribeShareGroupOffsetsRequest, "4.2";
+    alter_share_group_offsets::AlterShareGroupOffsetsRequest, "4.2";
+    delete_share_group_offsets::DeleteShareGroupOffsetsRequest, "4.2";
     delete_groups::DeleteGroupsRequest, "1.1";
     offset_delete::OffsetDeleteRequest, "2.4";
     list_transactions::ListTransactionsRequest, "3.0";

@@ -9,4 +9,5 @@ pub(crate) mod metadata;
 pub(crate) mod parallel;
 pub(crate) mod producer;
 pub(crate) mod promise;
+pub(crate) mod share;
 pub(crate) mod timing;

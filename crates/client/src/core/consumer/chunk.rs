@@ -96,7 +96,7 @@ impl Chunk {
                 .expect("as many as the header counts")
                 .map_err(|error| self.corrupt(*next, &header, error))?;
             if record.offset.0 >= end {
-                header.record_count = 0;
+                offset = offset.max(end);
                 break;
             }
             (header.record_count, span.end) = (header.record_count - 1, records.position());
@@ -109,6 +109,7 @@ impl Chunk {
             partition: self.partition.clone(),
             header: BatchHeader { record_count: count as i32, ..header },
             bytes: payload.slice(span.clone()),
+            delivery_count: None,
         };
         *next = Mark { offset, epoch: header.leader_epoch.0 };
         if header.record_count > 0 {

@@ -80,7 +80,7 @@ pub(crate) struct Member {
 }
 
 /// A coordinator that has moved is found within these; else the session's end does the rest.
-const LEAVE_TRIES: u32 = 3;
+pub(crate) const LEAVE_TRIES: u32 = 3;
 
 impl Member {
     /// `own_id` is its member id for life under KIP-848 (KIP-1082).

@@ -4,6 +4,7 @@
 pub(crate) mod assignor;
 pub(crate) mod chunk;
 pub(crate) mod commits;
+pub(crate) mod contact;
 pub(crate) mod embedded;
 mod fetch_session;
 pub(crate) mod fetcher;

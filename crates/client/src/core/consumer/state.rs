@@ -18,6 +18,7 @@ use klamm_protocol::wire::WireStr;
 
 use super::chunk::Mark;
 use super::commits::{self, Commits, Done};
+use super::contact::Contact;
 use super::fetcher::{self, Fetcher};
 use super::member::{self, Member, Subscription};
 use super::positions::{Positions, Stage};
@@ -86,8 +87,7 @@ pub(crate) struct Core {
     recommits_at: MonoMs,
     wanted: (BTreeSet<Arc<str>>, bool),
     told_missing: BTreeSet<Arc<str>>,
-    /// Until any broker that the metadata names has answered: since when that fails.
-    unreached: Option<Option<MonoMs>>,
+    contact: Contact,
     failed: Option<Error>,
     pub(crate) is_stopped: bool,
     pub(crate) is_closing: bool,
@@ -104,6 +104,7 @@ impl Core {
             member: Member::new(settings.clone(), backoff.clone(), Uuid::from_random(random).to_string()),
             commits: Commits::new(settings.api_timeout_ms, backoff),
             auto_commit_ms: settings.auto_commit_ms,
+            contact: Contact::new(settings.api_timeout_ms),
             settings,
             revoking: None,
             lost: Partitions::new(),
@@ -115,7 +116,6 @@ impl Core {
             recommits_at: MonoMs(0),
             wanted: Default::default(),
             told_missing: BTreeSet::new(),
-            unreached: Some(None),
             failed: None,
             is_stopped: false,
             is_closing: false,
@@ -431,22 +431,8 @@ impl Core {
         hints.is_stale |= self.member.lacks_metadata(view);
     }
 
-    /// A consumer waits for a broker that is away. One that never reached any is set up wrongly, and is told.
     pub(crate) fn handle_contact(&mut self, now: MonoMs, failure: Option<&Error>) {
-        let limit_ms = self.settings.api_timeout_ms;
-        match (failure, &mut self.unreached) {
-            (Some(error), Some(since)) => {
-                if now.since_ms(*since.get_or_insert(now)) >= limit_ms {
-                    *since = None;
-                    self.positions().report(Error::timed_out(
-                        "default.api.timeout.ms",
-                        limit_ms,
-                        Some(error.clone()),
-                    ));
-                }
-            }
-            _ => self.unreached = None,
-        }
+        self.contact.handle(now, failure).into_iter().for_each(|error| self.positions().report(error));
     }
 
     pub(crate) fn handle_member(&mut self, now: MonoMs, number: u64, answer: Result<member::Answer, Error>) {

@@ -1,0 +1,151 @@
+//! What one ShareFetch has brought, and how it becomes records: whole batches come, and only what was acquired is the member's.
+//!
+//! This runs on the task that polls, outside the consumer's lock.
+//!
+//! **Invariant:** each acquired offset becomes a record, or is named in `unread`. Only one that whole batches pass over is
+//! called a gap, for a gap never comes again.
+
+use bytes::Bytes;
+use klamm_protocol::messages::share_fetch::AcquiredRecords;
+use klamm_protocol::records::Scratch;
+use klamm_protocol::time::MonoMs;
+
+use super::acknowledgements::{Acknowledge, GAP};
+use crate::core::consumer::Settings;
+use crate::core::consumer::chunk::{Chunk, Mark};
+use crate::error::Error;
+use crate::partition::TopicPartition;
+use crate::records::{Records, Run};
+
+pub(crate) struct Delivery {
+    pub(super) source: Source,
+    pub(super) parts: Vec<(TopicPartition, Bytes, Vec<AcquiredRecords>)>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Source {
+    pub(super) node: i32,
+    /// Which of the sessions with it.
+    pub(super) session: u64,
+    pub(super) came_at: MonoMs,
+}
+
+pub(crate) struct Unpacked {
+    pub(super) source: Source,
+    pub(super) records: Records,
+    /// First offset, last offset, and what to say of them.
+    pub(super) unread: Vec<(TopicPartition, (i64, i64, i8))>,
+    pub(super) errors: Vec<Error>,
+}
+
+impl Delivery {
+    pub(crate) fn unpack(self, settings: &Settings, scratch: &mut Scratch) -> Unpacked {
+        let mut all = Unpacked {
+            source: self.source,
+            records: Records::default(),
+            unread: Vec::new(),
+            errors: Vec::new(),
+        };
+        for (at, bytes, mut acquired) in self.parts {
+            acquired.sort_unstable_by_key(|it| it.first_offset);
+            let mut chunk = Some(Chunk::new(at.clone(), (self.source.node, 0), bytes, Vec::new()));
+            let mut next = Mark { offset: 0, epoch: -1 };
+            for AcquiredRecords { first_offset, last_offset, delivery_count } in acquired {
+                let end = last_offset.saturating_add(1);
+                next.offset = next.offset.max(first_offset);
+                // The first offset that is neither a record nor named yet.
+                let mut open = next.offset;
+                let mut pass = |open: &mut i64, to: i64, kind| {
+                    all.unread.extend((*open < to).then(|| (at.clone(), (*open, to - 1, kind))));
+                    *open = to.max(*open);
+                };
+                while let Some(rest) = chunk.as_mut().filter(|it| !it.is_done() && next.offset < end) {
+                    match rest.read(&mut next, end, usize::MAX, settings, scratch) {
+                        Ok(None) => {}
+                        Ok(Some(run)) => {
+                            for offset in run.offsets() {
+                                pass(&mut open, offset, GAP);
+                                open = open.max(offset + 1);
+                            }
+                            all.records
+                                .push(Run { delivery_count: Some(delivery_count.unsigned_abs()), ..run });
+                        }
+                        Err(error) => {
+                            all.errors.push(given_back(error));
+                            chunk = None;
+                        }
+                    }
+                }
+                pass(&mut open, next.offset, GAP);
+                pass(&mut open, end, Acknowledge::Release as i8);
+                next.offset = open;
+            }
+        }
+        all
+    }
+}
+
+/// Another member may be able to read them, and the group's limit of attempts ends it if none is.
+fn given_back(error: Error) -> Error {
+    match error {
+        Error::Corrupt { partition, offset, reason, .. } => Error::Record {
+            partition,
+            offset,
+            reason: format!("{reason}; the records from there on are released"),
+        },
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_protocol::records::BatchBuilder;
+
+    use super::*;
+    use crate::config::{Role, Values};
+
+    /// Batches of three records at these offsets; what is handed out with its count, and what is not with its type.
+    fn unpacked(bases: &[i64], acquired: &[(i64, i64, i16)], damage: fn(&mut Vec<u8>)) -> String {
+        let mut bytes = Vec::new();
+        for base in bases {
+            let mut batch = BatchBuilder::new();
+            (0..3).for_each(|_| _ = batch.push(0, None, Some(b"v"), &[]));
+            bytes.extend(base.to_be_bytes().iter().chain(&batch.build()[8..]));
+        }
+        damage(&mut bytes);
+        let acquired = acquired.iter().map(|&(first_offset, last_offset, delivery_count)| AcquiredRecords {
+            first_offset,
+            last_offset,
+            delivery_count,
+        });
+        let delivery = Delivery {
+            source: Source { node: 1, session: 0, came_at: MonoMs(0) },
+            parts: vec![(TopicPartition::new("t", 0), bytes.into(), acquired.collect())],
+        };
+        let settings = Settings::of(&Values::of(Role::Consumer, "").unwrap()).unwrap();
+        let Unpacked { records, unread, errors, .. } = delivery.unpack(&settings, &mut Scratch::new());
+        let records = records.iter().map(|it| format!("{}x{}", it.offset(), it.delivery_count().unwrap()));
+        let unread = unread.iter().map(|(_, (first, last, kind))| format!("{first}-{last}:{kind}"));
+        records.chain(unread).chain(errors.iter().map(|_| "error".to_owned())).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_what_was_acquired_is_handed_out() {
+        assert_eq!(unpacked(&[0, 3], &[(2, 4, 1), (0, 0, 3)], |_| {}), "0x3 2x1 3x1 4x1");
+    }
+
+    #[test]
+    fn offsets_between_batches_are_gaps_and_those_behind_the_last_are_given_back() {
+        assert_eq!(unpacked(&[2, 7], &[(0, 5, 1), (6, 7, 2)], |_| {}), "2x1 3x1 4x1 7x2 0-1:0 5-5:0 6-6:0");
+        assert_eq!(
+            unpacked(&[0], &[(2, i64::MAX, 1), (3, 9, 1)], |_| {}),
+            format!("2x1 3-{}:2", i64::MAX - 1)
+        );
+    }
+
+    #[test]
+    fn a_damaged_batch_is_given_back_and_never_a_gap() {
+        let damage = |bytes: &mut Vec<u8>| *bytes.last_mut().unwrap() ^= 1;
+        assert_eq!(unpacked(&[0, 3], &[(1, 3, 1), (5, 5, 1)], damage), "1x1 2x1 3-3:2 5-5:2 error");
+    }
+}

@@ -1,0 +1,128 @@
+//! Which partitions a share consumer fetches from. They are shared, so an assignment counts at once and nothing is revoked.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::messages::share_group_heartbeat::{
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, TopicPartitions,
+};
+use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire::WireStr;
+
+use crate::core::consumer::member::LEAVE_TRIES;
+use crate::core::timing::{Backoff, Timer};
+use crate::error::Error;
+use crate::partition::text;
+
+const JOINING: i32 = 0;
+const LEAVING: i32 = -1;
+
+pub(super) struct Member {
+    group_id: WireStr,
+    pub(super) id: WireStr,
+    pub(super) topics: BTreeSet<Arc<str>>,
+    pub(super) assignment: Vec<TopicPartitions>,
+    /// `None` outside the group.
+    epoch: Option<i32>,
+    /// The coordinator has the topics, and its last answer has arrived.
+    is_in_step: bool,
+    /// The epoch of the heartbeat that is under way.
+    asked: Option<i32>,
+    beats_at: MonoMs,
+    backoff: Backoff,
+}
+
+impl Member {
+    pub(super) fn new(group_id: WireStr, id: WireStr, backoff: Backoff) -> Self {
+        Self {
+            group_id,
+            id,
+            topics: BTreeSet::new(),
+            assignment: Vec::new(),
+            epoch: None,
+            is_in_step: false,
+            asked: None,
+            beats_at: MonoMs(0),
+            backoff,
+        }
+    }
+
+    pub(super) fn subscribe(&mut self, topics: BTreeSet<Arc<str>>) {
+        (self.topics, self.is_in_step) = (topics, false);
+    }
+
+    pub(super) fn is_in_group(&self) -> bool {
+        self.epoch.is_some()
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.epoch.is_some_and(|epoch| epoch != LEAVING)
+    }
+
+    pub(super) fn join(&mut self) {
+        if !self.is_active() {
+            (self.epoch, self.is_in_step) = (Some(JOINING), false);
+        }
+    }
+
+    pub(super) fn leave(&mut self) {
+        if self.is_active() {
+            (self.epoch, self.is_in_step) = (Some(LEAVING), false);
+            self.assignment.clear();
+            self.backoff.reset();
+        }
+    }
+
+    pub(super) fn poll(&mut self, timer: &mut Timer) -> Option<ShareGroupHeartbeatRequest> {
+        let member_epoch = self.epoch.filter(|_| self.asked.is_none())?;
+        if !timer.is_due(if self.is_in_step { self.beats_at } else { self.backoff.until }) {
+            return None;
+        }
+        // Who names the topics is told the assignment, also one that was in an answer which got lost.
+        let names_topics = !std::mem::replace(&mut self.is_in_step, true) && member_epoch != LEAVING;
+        self.asked = Some(member_epoch);
+        Some(ShareGroupHeartbeatRequest {
+            group_id: self.group_id.clone(),
+            member_id: self.id.clone(),
+            member_epoch,
+            subscribed_topic_names: names_topics.then(|| self.topics.iter().map(text).collect()),
+            ..Default::default()
+        })
+    }
+
+    /// Gives back what will not pass by itself.
+    pub(super) fn handle_answer(
+        &mut self,
+        now: MonoMs,
+        answer: Result<ShareGroupHeartbeatResponse, Error>,
+    ) -> Option<Error> {
+        let asked = self.asked.take().filter(|asked| self.epoch == Some(*asked))?;
+        let answer = answer.and_then(|it| {
+            Error::check(it.error_code, format_args!("group {}", self.group_id), it.error_message.as_deref())
+                .map(|()| it)
+        });
+        match answer {
+            Err(error)
+                if asked != LEAVING || error.is_retriable() && self.backoff.failures() + 1 < LEAVE_TRIES =>
+            {
+                self.backoff.fail(now);
+                self.is_in_step = false;
+                let gone = [Code::UnknownMemberId, Code::FencedMemberEpoch, Code::GroupIdNotFound];
+                if asked > JOINING && gone.contains(&error.wire_code()) {
+                    self.epoch = Some(JOINING);
+                } else if !error.is_retriable() {
+                    return Some(error);
+                }
+            }
+            Ok(answer) if asked != LEAVING => {
+                self.backoff.reset();
+                self.epoch = Some(answer.member_epoch.max(1));
+                self.beats_at = now.plus_ms(answer.heartbeat_interval_ms.max(10) as u64);
+                answer.assignment.into_iter().for_each(|new| self.assignment = new.topic_partitions);
+            }
+            _ => self.epoch = None,
+        }
+        None
+    }
+}

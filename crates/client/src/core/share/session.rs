@@ -1,0 +1,306 @@
+//! A share session with one leader: the records that it has locked for this member, what is said of them, and the requests.
+//!
+//! **Invariants:** one request is under way at a time; nothing is said of a record whose lock has ended by the own clock, and
+//! renewals travel alone, since a leader takes all that a request says of a partition or nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::share_acknowledge::{self, ShareAcknowledgeRequest};
+use klamm_protocol::messages::share_fetch::{self, ShareFetchRequest};
+use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire::WireStr;
+
+use super::acknowledgements::{Acknowledge, Commits, Said};
+use crate::core::timing::{Backoff, NEVER, Timer};
+use crate::error::Error;
+use crate::partition::{Partitions, TopicPartition, by_topic};
+
+const OPENING: i32 = 0;
+const CLOSING: i32 = -1;
+/// Acknowledgements wait so long for the next fetch, which takes them along for nothing.
+const LINGER_MS: u64 = 10;
+
+#[derive(Debug)]
+pub(crate) enum Request {
+    Fetch(ShareFetchRequest),
+    Acknowledge(ShareAcknowledgeRequest),
+}
+
+pub(super) struct Session {
+    /// Of the next request.
+    epoch: i32,
+    /// How many came before it.
+    pub(super) number: u64,
+    partitions: BTreeSet<(Uuid, i32)>,
+    ids: BTreeMap<Arc<str>, Uuid>,
+    held: BTreeMap<TopicPartition, BTreeMap<i64, Lock>>,
+    /// No lock ends, or is to be renewed, before.
+    looks_at: MonoMs,
+    pub(super) lock_ms: u64,
+    settled: Option<Said>,
+    renewed: Option<Said>,
+    pub(super) asked: Option<Asked>,
+    /// Of fetches alone.
+    pub(super) backoff: Backoff,
+}
+
+pub(super) struct Asked {
+    pub(super) is_fetch: bool,
+    said: Option<Said>,
+    sent_at: MonoMs,
+}
+
+#[derive(Clone, Copy)]
+struct Lock {
+    ends_at: MonoMs,
+    /// Until when it is renewed without being asked for.
+    renews_until: MonoMs,
+    is_renewing: bool,
+}
+
+impl Session {
+    pub(super) fn new(backoff: Backoff) -> Self {
+        Self {
+            epoch: OPENING,
+            number: 0,
+            partitions: BTreeSet::new(),
+            ids: BTreeMap::new(),
+            held: BTreeMap::new(),
+            looks_at: NEVER,
+            lock_ms: 0,
+            settled: None,
+            renewed: None,
+            asked: None,
+            backoff,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.epoch != OPENING || self.asked.is_some()
+    }
+
+    pub(super) fn held_count(&self) -> usize {
+        self.held.values().map(BTreeMap::len).sum()
+    }
+
+    pub(super) fn topic(&self, id: Uuid) -> Option<&Arc<str>> {
+        self.ids.iter().find(|(_, own)| **own == id).map(|(name, _)| name)
+    }
+
+    /// The first commit that waits for this session.
+    pub(super) fn open_commit(&self) -> Option<u64> {
+        let asked = self.asked.iter().flat_map(|asked| &asked.said);
+        asked.chain(&self.settled).chain(&self.renewed).map(|said| *said.commits.start()).min()
+    }
+
+    pub(super) fn hold(
+        &mut self,
+        at: &TopicPartition,
+        offsets: impl Iterator<Item = i64>,
+        since: MonoMs,
+        renews_until: MonoMs,
+    ) {
+        let lock = Lock { ends_at: since.plus_ms(self.lock_ms), renews_until, is_renewing: false };
+        self.held.entry(at.clone()).or_default().extend(offsets.map(|offset| (offset, lock)));
+        self.looks_at = MonoMs(0);
+    }
+
+    /// False if the record is not held here.
+    pub(super) fn acknowledge(
+        &mut self,
+        now: MonoMs,
+        commit: u64,
+        (at, offset): (&TopicPartition, i64),
+        kind: Acknowledge,
+    ) -> bool {
+        let Some(held) = self.held.get_mut(at) else { return false };
+        let Some(lock) = held.get_mut(&offset).filter(|lock| now < lock.ends_at) else { return false };
+        if kind == Acknowledge::Renew {
+            lock.is_renewing = true;
+        } else {
+            held.remove(&offset);
+        }
+        self.say(now, commit, at, (offset, offset, kind as i8));
+        true
+    }
+
+    /// All that is held.
+    pub(super) fn accept_all(&mut self, now: MonoMs, commit: u64) {
+        for (at, held) in std::mem::take(&mut self.held) {
+            for (offset, _) in held.iter().filter(|(_, lock)| now < lock.ends_at) {
+                self.say(now, commit, &at, (*offset, *offset, Acknowledge::Accept as i8));
+            }
+        }
+    }
+
+    pub(super) fn say(&mut self, now: MonoMs, commit: u64, at: &TopicPartition, batch: (i64, i64, i8)) {
+        let said = if batch.2 == Acknowledge::Renew as i8 { &mut self.renewed } else { &mut self.settled };
+        said.get_or_insert_with(|| Said::new(now, commit)).push(commit, at, batch);
+    }
+
+    /// Forgets the locks that have ended, and tells how many; renews those that are to be, when half of their time is over.
+    pub(super) fn keep_locks(&mut self, timer: &mut Timer, commit: u64) -> usize {
+        if !timer.is_due(self.looks_at) {
+            return 0;
+        }
+        let (mut next, mut ended_count, mut due) = (Timer::at(timer.now), 0, Vec::new());
+        for (at, held) in &mut self.held {
+            ended_count += held.extract_if(.., |_, lock| next.is_due(lock.ends_at)).count();
+            let renewable =
+                held.iter().filter(|(_, lock)| !lock.is_renewing && timer.now < lock.renews_until);
+            let half_over = |lock: &Lock| MonoMs(lock.ends_at.0.saturating_sub(self.lock_ms / 2));
+            due.extend(renewable.filter(|(_, it)| next.is_due(half_over(it))).map(|it| (at.clone(), *it.0)));
+        }
+        due.iter()
+            .for_each(|(at, it)| _ = self.acknowledge(timer.now, commit, (at, *it), Acknowledge::Renew));
+        self.looks_at = next.next;
+        timer.wake_at(self.looks_at);
+        ended_count
+    }
+
+    /// Whether a fetch of these partitions can go, with all that is said: naming one makes it part of the session.
+    pub(super) fn can_fetch(&self, wanted: &Partitions) -> bool {
+        let mut said = self.settled.iter().flat_map(|said| said.batches.keys());
+        self.asked.is_none() && self.renewed.is_none() && said.all(|at| wanted.contains(at))
+    }
+
+    /// `request` has all that does not depend on the session.
+    pub(super) fn fetch(
+        &mut self,
+        now: MonoMs,
+        wanted: &Partitions,
+        id_of: impl Fn(&str) -> Uuid,
+        request: ShareFetchRequest,
+    ) -> Request {
+        use share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, ForgottenTopic};
+        for at in wanted {
+            let id = id_of(&at.topic);
+            // Offsets of a deleted topic mean nothing in its namesake.
+            if self.ids.insert(at.topic.clone(), id).is_some_and(|before| before != id) {
+                self.held.retain(|other, _| other.topic != at.topic);
+                self.settled.iter_mut().for_each(|it| it.batches.retain(|other, _| other.topic != at.topic));
+            }
+        }
+        let named = wanted.iter().map(|at| (self.ids[&at.topic], at.partition)).collect();
+        let forgotten = Vec::from_iter(&std::mem::replace(&mut self.partitions, named) - &self.partitions);
+        let forgotten = forgotten.chunk_by(|one, next| one.0 == next.0).map(|same| ForgottenTopic {
+            topic_id: same[0].0,
+            partitions: same.iter().map(|it| it.1).collect(),
+        });
+        let said = self.settled.take();
+        let said = self.ask(now, true, said);
+        let partitions = wanted.iter().map(|at| {
+            let batches = said.get(at).into_iter().flatten().map(|&(first_offset, last_offset, kind)| {
+                AcknowledgementBatch { first_offset, last_offset, acknowledge_types: vec![kind] }
+            });
+            (at, FetchPartition { partition_index: at.partition, acknowledgement_batches: batches.collect() })
+        });
+        Request::Fetch(ShareFetchRequest {
+            share_session_epoch: self.epoch,
+            topics: by_topic(partitions, |name, partitions| FetchTopic {
+                topic_id: self.ids[&*name],
+                partitions,
+            }),
+            forgotten_topics_data: forgotten.collect(),
+            ..request
+        })
+    }
+
+    /// For what is said and has found no fetch, or for the session's end, which releases the rest.
+    pub(super) fn poll_acknowledge(
+        &mut self,
+        timer: &mut Timer,
+        commit: u64,
+        is_closing: bool,
+        request: ShareAcknowledgeRequest,
+    ) -> Option<Request> {
+        use share_acknowledge::{AcknowledgePartition, AcknowledgeTopic, AcknowledgementBatch};
+        if self.asked.is_some() || self.epoch == OPENING {
+            return None;
+        }
+        let is_renew_ack = self.renewed.is_some();
+        let is_due =
+            |said: &mut Said| *said.commits.start() < commit || timer.is_due(said.since.plus_ms(LINGER_MS));
+        let said = if is_renew_ack {
+            self.renewed.take()
+        } else if is_closing {
+            self.epoch = CLOSING;
+            self.settled.take()
+        } else {
+            Some(self.settled.take_if(is_due)?)
+        };
+        let said = self.ask(timer.now, false, said);
+        let partitions = said.iter().map(|(at, batches)| {
+            let batches = batches.iter().map(|&(first_offset, last_offset, kind)| AcknowledgementBatch {
+                first_offset,
+                last_offset,
+                acknowledge_types: vec![kind],
+            });
+            (
+                at,
+                AcknowledgePartition {
+                    partition_index: at.partition,
+                    acknowledgement_batches: batches.collect(),
+                },
+            )
+        });
+        let topic = |name: WireStr, partitions| AcknowledgeTopic { topic_id: self.ids[&*name], partitions };
+        Some(Request::Acknowledge(ShareAcknowledgeRequest {
+            share_session_epoch: self.epoch,
+            is_renew_ack,
+            topics: by_topic(partitions, topic),
+            ..request
+        }))
+    }
+
+    fn ask(
+        &mut self,
+        sent_at: MonoMs,
+        is_fetch: bool,
+        mut said: Option<Said>,
+    ) -> BTreeMap<TopicPartition, Vec<(i64, i64, i8)>> {
+        said.iter_mut().for_each(Said::sort);
+        let batches = said.as_ref().map(|said| said.batches.clone()).unwrap_or_default();
+        self.asked = Some(Asked { is_fetch, said, sent_at });
+        batches
+    }
+
+    /// The leader has taken the request, and says this of the acknowledgements of each partition.
+    pub(super) fn handle_answer(
+        &mut self,
+        lock_ms: i32,
+        commits: &mut Commits,
+        verdicts: &BTreeMap<(Uuid, i32), (i16, Option<&str>)>,
+    ) {
+        let Asked { said, sent_at, .. } = self.asked.take().expect("one answer for a request");
+        self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+        if lock_ms > 0 {
+            self.lock_ms = lock_ms.unsigned_abs().into();
+        }
+        let Some(said) = said else { return };
+        for (at, batches) in &said.batches {
+            let verdict =
+                verdicts.get(&(self.ids[&at.topic], at.partition)).ok_or_else(|| Error::left_out(at));
+            if let Err(error) = verdict.and_then(|(code, message)| Error::check(*code, at, *message)) {
+                commits.fail(&said, &error);
+                continue;
+            }
+            let Some(held) = self.held.get_mut(at) else { continue };
+            for (first, last, _) in batches.iter().filter(|batch| batch.2 == Acknowledge::Renew as i8) {
+                for (_, lock) in held.range_mut(first..=last) {
+                    (lock.ends_at, lock.is_renewing) = (sent_at.plus_ms(self.lock_ms), false);
+                }
+                self.looks_at = MonoMs(0);
+            }
+        }
+    }
+
+    /// The session is gone, or may be: the leader gives its records to others.
+    pub(super) fn lose(&mut self, commits: &mut Commits, error: &Error) {
+        let asked = self.asked.take().and_then(|asked| asked.said);
+        asked.iter().chain(&self.settled).chain(&self.renewed).for_each(|said| commits.fail(said, error));
+        *self = Self { number: self.number + 1, ..Self::new(self.backoff.clone()) };
+    }
+}

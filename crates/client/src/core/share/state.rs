@@ -1,0 +1,450 @@
+//! One share consumer: when to fetch from whom, and what an answer means.
+//!
+//! **Invariants:** records are acquired only while a poll waits for them, since each delivery is one of a record's attempts
+//! and its lock runs; none is handed out whose lock has ended, or whose session is gone.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse};
+use klamm_protocol::messages::share_fetch::{ShareFetchRequest, ShareFetchResponse};
+use klamm_protocol::messages::share_group_heartbeat::{
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+};
+use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire;
+
+use super::acknowledgements::{Acknowledge, Commits};
+use super::delivery::{Delivery, Source, Unpacked};
+use super::member::Member;
+use super::session::{Request, Session};
+use super::settings::Settings;
+use crate::core::consumer::commits::Done;
+use crate::core::consumer::contact::Contact;
+use crate::core::metadata::{Address, Hints, View, check_topic_name};
+use crate::core::timing::{Backoff, Timer};
+use crate::error::Error;
+use crate::partition::{Partitions, TopicPartition, of_topic};
+use crate::records::Records;
+
+/// What is said waits behind a fetch that waits: so long at most while the member has records of that leader.
+const WAIT_MS_WITH_RECORDS: i32 = 100;
+
+#[derive(Debug)]
+pub(crate) enum Action {
+    Heartbeat(ShareGroupHeartbeatRequest),
+    Leader(i32, Request),
+}
+
+pub(crate) struct Core {
+    settings: Arc<Settings>,
+    pub(crate) is_implicit: bool,
+    pub(crate) is_strict: bool,
+    pub(crate) renews: bool,
+    /// For the next fetch.
+    pub(crate) records_max: usize,
+    pub(crate) view: Arc<View>,
+    pub(crate) hints: Hints,
+    member: Member,
+    /// The assignment by leader.
+    wanted: BTreeMap<i32, Partitions>,
+    lacks_metadata: bool,
+    sessions: BTreeMap<i32, Session>,
+    /// The leader that was asked for records last.
+    turn: i32,
+    deliveries: VecDeque<Delivery>,
+    commits: Commits,
+    errors: VecDeque<Error>,
+    told_missing: BTreeSet<Arc<str>>,
+    contact: Contact,
+    backoff: Backoff,
+    /// `None` during a poll.
+    polled_at: Option<MonoMs>,
+    is_gone: bool,
+    pub(crate) is_stopped: bool,
+    pub(crate) is_closing: bool,
+    /// For the shell to take: its task has something to do.
+    pub(crate) needs_poll: bool,
+}
+
+impl Core {
+    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, random: u128) -> Self {
+        let id = Uuid::from_random(random).to_string().into();
+        Self {
+            is_implicit: settings.is_implicit,
+            is_strict: settings.is_strict,
+            renews: settings.renews,
+            records_max: settings.consumer.poll_records_max,
+            view: Arc::default(),
+            hints: Hints::default(),
+            member: Member::new(settings.group_id.clone(), id, backoff.clone()),
+            wanted: BTreeMap::new(),
+            lacks_metadata: false,
+            sessions: BTreeMap::new(),
+            turn: -1,
+            deliveries: VecDeque::new(),
+            commits: Commits::default(),
+            errors: VecDeque::new(),
+            told_missing: BTreeSet::new(),
+            contact: Contact::new(settings.consumer.api_timeout_ms),
+            backoff,
+            polled_at: Some(MonoMs(0)),
+            is_gone: false,
+            is_stopped: false,
+            is_closing: false,
+            needs_poll: false,
+            settings,
+        }
+    }
+
+    pub(crate) fn subscribe(&mut self, topics: BTreeSet<Arc<str>>) -> Result<(), Error> {
+        topics.first().ok_or_else(|| Error::Invalid("a share consumer needs a topic".to_owned()))?;
+        topics.iter().try_for_each(|topic| check_topic_name(topic))?;
+        self.hints.wanted = Some((topics.clone(), false));
+        self.member.subscribe(topics);
+        self.needs_poll = true;
+        self.find_leaders();
+        Ok(())
+    }
+
+    pub(crate) fn assignment(&self) -> Partitions {
+        self.wanted.values().flatten().cloned().collect()
+    }
+
+    /// The user polls.
+    pub(crate) fn begin_poll(&mut self, now: MonoMs) {
+        self.accept_if_implicit(now);
+        (self.polled_at, self.needs_poll) = (None, true);
+        if !self.is_stopped && !self.member.topics.is_empty() {
+            self.member.join();
+        }
+    }
+
+    pub(crate) fn end_poll(&mut self, now: MonoMs) {
+        self.polled_at = Some(now);
+    }
+
+    /// For [`Core::hand_out`], once it is unpacked.
+    pub(crate) fn next_delivery(&mut self, now: MonoMs) -> Result<Option<Delivery>, Error> {
+        if self.is_gone {
+            return Err(Error::Closed);
+        }
+        self.errors.pop_front().map_or(Ok(()), Err)?;
+        let delivery = self.deliveries.pop_front();
+        // Nothing more is acquired while it is unpacked.
+        let was_unpacking =
+            std::mem::replace(&mut self.polled_at, delivery.is_some().then_some(now)).is_some();
+        self.needs_poll |= was_unpacking;
+        Ok(delivery)
+    }
+
+    /// `None` if nothing of it is for the user: then the poll goes on.
+    pub(crate) fn hand_out(&mut self, now: MonoMs, unpacked: Unpacked) -> Option<Records> {
+        let Unpacked { source, records, unread, errors } = unpacked;
+        errors.into_iter().for_each(|error| self.report(error));
+        self.needs_poll = true;
+        let session = self.sessions.get_mut(&source.node).filter(|session| {
+            session.number == source.session && now < source.came_at.plus_ms(session.lock_ms)
+        })?;
+        unread.into_iter().for_each(|(at, batch)| session.say(now, self.commits.next, &at, batch));
+        let renews_until = now.plus_ms(u64::from(self.renews) * self.settings.consumer.poll_interval_ms_max);
+        records
+            .runs()
+            .iter()
+            .for_each(|it| session.hold(&it.partition, it.offsets(), source.came_at, renews_until));
+        Some(records).filter(|records| !records.is_empty())
+    }
+
+    pub(crate) fn acknowledge(
+        &mut self,
+        now: MonoMs,
+        record: (&TopicPartition, i64),
+        kind: Acknowledge,
+    ) -> Result<(), Error> {
+        for session in self.sessions.values_mut() {
+            let is_first = session.open_commit().is_none();
+            if session.acknowledge(now, self.commits.next, record, kind) {
+                self.needs_poll |= is_first || kind == Acknowledge::Renew;
+                return Ok(());
+            }
+        }
+        let (at, offset) = record;
+        Err(Error::NotAssigned(format!(
+            "{at}, offset {offset} is acknowledged already, or its lock has ended (see share.record.lock.duration.ms)"
+        )))
+    }
+
+    pub(crate) fn commit(&mut self, now: MonoMs) -> Done {
+        self.accept_if_implicit(now);
+        self.wait_for_answers()
+    }
+
+    /// What is not acknowledged by now is released.
+    pub(crate) fn close(&mut self) -> Done {
+        self.is_closing = true;
+        self.commits.forget_failures();
+        self.wait_for_answers()
+    }
+
+    fn wait_for_answers(&mut self) -> Done {
+        let done = self.commits.begin();
+        self.finish_commits();
+        self.needs_poll = true;
+        done
+    }
+
+    fn finish_commits(&mut self) {
+        self.commits
+            .finish(self.sessions.values().filter_map(Session::open_commit).min().unwrap_or(u64::MAX));
+    }
+
+    fn accept_if_implicit(&mut self, now: MonoMs) {
+        let sessions = self.sessions.values_mut().filter(|_| self.is_implicit);
+        sessions.for_each(|session| session.accept_all(now, self.commits.next));
+    }
+
+    fn report(&mut self, error: Error) {
+        if !self.errors.contains(&error) {
+            self.errors.push_back(error);
+        }
+    }
+
+    /// Whether a poll that waits has a reason to look.
+    pub(crate) fn has_news(&self) -> bool {
+        !self.deliveries.is_empty() || !self.errors.is_empty()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closing && !self.member.is_in_group() && !self.sessions.values().any(Session::is_open)
+    }
+
+    pub(crate) fn give_up(&mut self) {
+        self.sessions.values_mut().for_each(|session| session.lose(&mut self.commits, &Error::Closed));
+        self.finish_commits();
+        self.is_gone = true;
+    }
+
+    pub(crate) fn handle_view(&mut self, view: Arc<View>) {
+        view.failure.iter().filter(|error| !error.is_retriable()).for_each(|it| self.report(it.clone()));
+        self.told_missing.retain(|topic| !view.topics.contains_key(topic));
+        self.view = view;
+        self.find_leaders();
+    }
+
+    fn find_leaders(&mut self) {
+        let Self { member, view, wanted, .. } = self;
+        let names: BTreeMap<_, _> = member.topics.iter().map(|name| (view.id_of(name), name)).collect();
+        self.lacks_metadata = member.topics.iter().any(|topic| !view.topics.contains_key(topic));
+        wanted.clear();
+        for topic in &member.assignment {
+            let name = names.get(&topic.topic_id).filter(|_| topic.topic_id != Uuid::ZERO);
+            self.lacks_metadata |= name.is_none();
+            for at in name.into_iter().flat_map(|name| of_topic(name, topic.partitions.iter().copied())) {
+                match view.leader(&at) {
+                    Some(leader) => _ = wanted.entry(leader.node).or_default().insert(at),
+                    None => self.lacks_metadata = true,
+                }
+            }
+        }
+    }
+
+    pub(crate) fn poll(&mut self, timer: &mut Timer) -> Vec<Action> {
+        self.poll_membership(timer);
+        let mut actions = Vec::from_iter(self.member.poll(timer).map(Action::Heartbeat));
+        for node in self.wanted.keys() {
+            self.sessions.entry(*node).or_insert_with(|| Session::new(self.backoff.clone()));
+        }
+        let commit = self.commits.next;
+        let ended_count: usize = self.sessions.values_mut().map(|it| it.keep_locks(timer, commit)).sum();
+        if ended_count > 0 {
+            tracing::warn!(
+                "the locks of {ended_count} records have ended before they were acknowledged (share.record.lock.duration.ms)"
+            );
+        }
+        actions.extend(self.poll_fetches(timer));
+        let (group_id, member_id) = (Some(self.settings.group_id.clone()), Some(self.member.id.clone()));
+        let bare = ShareAcknowledgeRequest { group_id, member_id, ..Default::default() };
+        for (node, session) in &mut self.sessions {
+            let request = session.poll_acknowledge(timer, commit, self.is_closing, bare.clone());
+            actions.extend(request.map(|request| Action::Leader(*node, request)));
+        }
+        actions
+    }
+
+    fn poll_membership(&mut self, timer: &mut Timer) {
+        let limit_ms = self.settings.consumer.poll_interval_ms_max;
+        let is_late = self.member.is_active()
+            && !self.is_closing
+            && timer.is_due(self.polled_at.unwrap_or(timer.now).plus_ms(limit_ms));
+        if is_late {
+            tracing::warn!(
+                "no poll for {limit_ms} ms (max.poll.interval.ms): the consumer leaves its group until the next"
+            );
+        }
+        if is_late || self.is_closing {
+            self.member.leave();
+            self.wanted.clear();
+        }
+        self.hints.is_stale |= self.lacks_metadata && self.member.is_active();
+        for (topic, (error, final_at)) in &self.view.clone().missing {
+            if self.member.topics.contains(topic)
+                && timer.is_due(*final_at)
+                && self.told_missing.insert(topic.clone())
+            {
+                self.report(error.clone());
+            }
+        }
+    }
+
+    /// With a strict limit one leader at a time, in turn: each would give as many records as are asked for.
+    fn poll_fetches(&mut self, timer: &mut Timer) -> Vec<Action> {
+        let (consumer, mut actions) = (&self.settings.consumer, Vec::new());
+        if self.polled_at.is_some() || self.is_stopped || !self.deliveries.is_empty() {
+            return actions;
+        }
+        let mut is_fetching =
+            self.sessions.values().any(|it| it.asked.as_ref().is_some_and(|it| it.is_fetch));
+        let (turn, turn_count) = (self.turn, if self.is_strict { self.wanted.len() as i32 } else { 1 });
+        for (node, wanted) in self.wanted.range(turn.saturating_add(1)..).chain(self.wanted.range(..=turn)) {
+            let session = self.sessions.get_mut(node).expect("each leader has one");
+            if self.is_strict && is_fetching
+                || !session.can_fetch(wanted)
+                || !timer.is_due(session.backoff.until)
+            {
+                continue;
+            }
+            let max_records = i32::try_from(self.records_max).unwrap_or(i32::MAX);
+            let wait_ms_max = if session.held_count() > 0 { WAIT_MS_WITH_RECORDS } else { i32::MAX };
+            let request = ShareFetchRequest {
+                group_id: Some(self.settings.group_id.clone()),
+                member_id: Some(self.member.id.clone()),
+                max_wait_ms: wait_ms_max.min(consumer.fetch_wait_ms_max / turn_count),
+                min_bytes: consumer.fetch_bytes_min,
+                max_bytes: consumer.fetch_bytes_max as i32,
+                max_records,
+                batch_size: max_records,
+                share_acquire_mode: self.is_strict.into(),
+                ..Default::default()
+            };
+            let request = session.fetch(timer.now, wanted, |topic| self.view.id_of(topic), request);
+            actions.push(Action::Leader(*node, request));
+            (is_fetching, self.turn) = (true, *node);
+        }
+        actions
+    }
+
+    pub(crate) fn handle_contact(&mut self, now: MonoMs, failure: Option<&Error>) {
+        self.contact.handle(now, failure).into_iter().for_each(|error| self.report(error));
+    }
+
+    pub(crate) fn handle_heartbeat(
+        &mut self,
+        now: MonoMs,
+        answer: Result<ShareGroupHeartbeatResponse, Error>,
+    ) {
+        self.member.handle_answer(now, answer).into_iter().for_each(|error| self.report(error));
+        self.find_leaders();
+    }
+
+    pub(crate) fn handle_acknowledged(
+        &mut self,
+        now: MonoMs,
+        node: i32,
+        answer: Result<ShareAcknowledgeResponse, Error>,
+    ) {
+        let Some(answer) = self.taken(now, node, answer, |it| (it.error_code, it.error_message.as_deref()))
+        else {
+            return;
+        };
+        let verdicts = answer.responses.iter().flat_map(|topic| {
+            let all = topic.partitions.iter();
+            all.map(|it| ((topic.topic_id, it.partition_index), (it.error_code, it.error_message.as_deref())))
+        });
+        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect());
+    }
+
+    pub(crate) fn handle_fetched(
+        &mut self,
+        now: MonoMs,
+        node: i32,
+        answer: Result<ShareFetchResponse, Error>,
+    ) {
+        let Some(answer) = self.taken(now, node, answer, |it| (it.error_code, it.error_message.as_deref()))
+        else {
+            return;
+        };
+        let verdicts = answer.responses.iter().flat_map(|topic| {
+            topic.partitions.iter().map(|it| {
+                let verdict = (it.acknowledge_error_code, it.acknowledge_error_message.as_deref());
+                ((topic.topic_id, it.partition_index), verdict)
+            })
+        });
+        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect());
+        let endpoints = answer.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
+        self.hints.brokers.extend(endpoints);
+        let session = self.sessions.get_mut(&node).expect("it has asked");
+        let (mut parts, mut errors) = (Vec::new(), Vec::new());
+        for topic in answer.responses {
+            let Some(name) = session.topic(topic.topic_id) else { continue };
+            for data in topic.partitions {
+                let at = TopicPartition { topic: name.clone(), partition: data.partition_index };
+                if data.error_code != 0 {
+                    let leader = data.current_leader;
+                    self.hints.moved(&self.view, &at, leader.leader_id, leader.leader_epoch);
+                    errors.push(Error::refused(data.error_code, &at, data.error_message.as_deref()));
+                } else if let Some(wire::Records::Inline(bytes)) = data.records
+                    && !data.acquired_records.is_empty()
+                {
+                    parts.push((at, bytes, data.acquired_records));
+                }
+            }
+        }
+        if parts.is_empty() && !errors.is_empty() {
+            _ = session.backoff.fail(now)
+        } else {
+            session.backoff.reset()
+        }
+        if !parts.is_empty() {
+            self.deliveries.push_back(Delivery {
+                source: Source { node, session: session.number, came_at: now },
+                parts,
+            });
+        }
+        errors.into_iter().filter(|error| !error.is_retriable()).for_each(|error| self.report(error));
+    }
+
+    /// An answer to a request that the leader has taken; anything else ends the session.
+    fn taken<T>(
+        &mut self,
+        now: MonoMs,
+        node: i32,
+        answer: Result<T, Error>,
+        refusal: impl Fn(&T) -> (i16, Option<&str>),
+    ) -> Option<T> {
+        let checked = answer.and_then(|answer| {
+            let (code, message) = refusal(&answer);
+            Error::check(code, format_args!("group {} at broker {node}", self.settings.group_id), message)?;
+            Ok(answer)
+        });
+        let Err(error) = checked else { return checked.ok() };
+        let session = self.sessions.get_mut(&node).expect("it has asked");
+        session.lose(&mut self.commits, &error);
+        session.backoff.fail(now);
+        self.finish_commits();
+        if !error.is_retriable() {
+            self.report(error);
+        }
+        None
+    }
+
+    fn judge(&mut self, node: i32, lock_ms: i32, verdicts: BTreeMap<(Uuid, i32), (i16, Option<&str>)>) {
+        self.hints.is_stale |= verdicts.values().any(|(code, _)| *code != 0);
+        self.sessions.get_mut(&node).expect("it has asked").handle_answer(
+            lock_ms,
+            &mut self.commits,
+            &verdicts,
+        );
+        self.finish_commits();
+    }
+}

@@ -1,0 +1,203 @@
+//! The handlers at work, whichever kind of consumer feeds them: which run, and what becomes of a record that fails.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use klamm_protocol::time::MonoMs;
+
+use super::letters::{self, Letter};
+use super::{BatchFailure, Failure, LastResort, Order, Plan};
+use crate::core::parallel::{Item, Scheduler, Strand};
+use crate::core::producer::partitioner::murmur2;
+use crate::core::share::acknowledgements::Acknowledge;
+use crate::core::timing::Timer;
+use crate::driver::runtime::{BoxFuture, Runtime};
+use crate::error::Error;
+use crate::partition::TopicPartition;
+use crate::records::{ConsumedRecord, OwnedRecord};
+use crate::share::ShareHandle;
+
+const DRAIN_MS_MAX: u64 = 30_000;
+
+pub(super) type Handler =
+    Arc<dyn Fn(Vec<OwnedRecord>) -> BoxFuture<'static, Result<(), BatchFailure>> + Send + Sync>;
+
+pub(super) enum Finished {
+    /// Without a result it has panicked.
+    Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
+    Letter(Item<OwnedRecord>, Result<(), Error>),
+}
+
+pub(super) struct Work {
+    pub(super) plan: Plan,
+    pub(super) batch_records: usize,
+    handler: Handler,
+    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) group: String,
+    /// For each retry topic the topic that it is for, and the step after it.
+    pub(super) steps: BTreeMap<String, (String, usize)>,
+    /// In a share group: who is told of each record.
+    pub(super) share: Option<ShareHandle>,
+    pub(super) scheduler: Scheduler<OwnedRecord>,
+    pub(super) under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
+    pub(super) running: usize,
+    /// So many more jobs get one record each, to find the one that a batch has panicked at.
+    singly: usize,
+    pub(super) failure: Option<Error>,
+}
+
+impl Work {
+    pub(super) fn new(
+        plan: Plan,
+        (batch_records, handler): (usize, Handler),
+        runtime: Arc<dyn Runtime>,
+        group: String,
+    ) -> Self {
+        Self {
+            plan,
+            batch_records,
+            handler,
+            runtime,
+            group,
+            steps: BTreeMap::new(),
+            share: None,
+            scheduler: Scheduler::new(),
+            under_way: FuturesUnordered::new(),
+            running: 0,
+            singly: 0,
+            failure: None,
+        }
+    }
+
+    /// After [`Scheduler::reach`] in its partition.
+    pub(super) fn push(&mut self, record: &ConsumedRecord<'_>, due: MonoMs) {
+        let (at, offset) = (record.topic_partition(), record.offset());
+        let strand = match (self.plan.order, record.key()) {
+            (Order::Key, Some(key)) => Strand::Hash(murmur2(key)),
+            (Order::Partition, _) => Strand::Hash(0),
+            _ => Strand::Offset(offset),
+        };
+        self.scheduler.push(at, offset, strand, due, record.detach());
+    }
+
+    pub(super) fn start_handlers(&mut self, timer: &mut Timer) {
+        while self.running < self.plan.concurrency && self.failure.is_none() {
+            let items = self.scheduler.take(timer, if self.singly > 0 { 1 } else { self.batch_records });
+            if items.is_empty() {
+                return;
+            }
+            let (handler, records, (tell, told)) = (
+                self.handler.clone(),
+                items.iter().map(|item| item.record.clone()).collect(),
+                tokio::sync::oneshot::channel(),
+            );
+            self.runtime.spawn(Box::pin(async move { drop(tell.send(handler(records).await)) }));
+            self.under_way.push(Box::pin(async { Finished::Handler(items, told.await.ok()) }));
+            (self.running, self.singly) = (self.running + 1, self.singly.saturating_sub(1));
+        }
+    }
+
+    /// Starts nothing more of the partitions that are going, and waits for what runs of them.
+    pub(super) async fn drain(
+        &mut self,
+        is_going: impl Fn(&TopicPartition) -> bool,
+        poll_interval_ms_max: u64,
+    ) {
+        self.scheduler.lanes.iter_mut().for_each(|(at, lane)| lane.is_closing = is_going(at));
+        let deadline = self.runtime.mono().plus_ms(DRAIN_MS_MAX.min(poll_interval_ms_max / 2));
+        while self.scheduler.lanes.values().any(|lane| lane.is_closing && lane.out > 0) {
+            let Some(Some(finished)) = self.runtime.until(deadline, self.under_way.next()).await else {
+                break;
+            };
+            self.handle_finished(finished);
+            self.start_handlers(&mut Timer::at(self.runtime.mono()));
+        }
+    }
+
+    pub(super) fn handle_finished(&mut self, finished: Finished) {
+        match finished {
+            Finished::Handler(items, None) if items.len() > 1 => {
+                (self.running, self.singly) = (self.running - 1, self.singly + items.len());
+                items.into_iter().rev().for_each(|item| self.scheduler.give_back(item, false));
+            }
+            Finished::Handler(mut items, result) => {
+                self.running -= 1;
+                if let Err(BatchFailure { index, failure }) =
+                    result.unwrap_or_else(|| Err(BatchFailure::at(0, "the handler panicked")))
+                {
+                    items
+                        .drain(index.min(items.len() - 1) + 1..)
+                        .rev()
+                        .for_each(|item| self.scheduler.give_back(item, false));
+                    self.handle_failure(items.pop().expect("a job has records"), failure);
+                }
+                items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
+            }
+            Finished::Letter(item, Ok(())) => self.finish(item, Acknowledge::Accept),
+            Finished::Letter(item, Err(error)) => {
+                self.scheduler.give_back(item, false);
+                self.failure.get_or_insert(error);
+            }
+        }
+    }
+
+    fn handle_failure(&mut self, mut item: Item<OwnedRecord>, Failure { message, is_final }: Failure) {
+        item.failures += 1;
+        let pause = self.plan.retry.pause_after(item.failures).filter(|_| !is_final);
+        if pause.is_some() || !self.scheduler.counts(&item) {
+            item.not_before = pause.map_or(MonoMs(0), |pause| self.runtime.after(pause));
+            return self.scheduler.give_back(item, false);
+        }
+        let record = item.record.get();
+        let (origin, step) =
+            self.steps.get(record.topic()).map_or((record.topic(), 0), |(origin, step)| (origin, *step));
+        let next = self
+            .plan
+            .retry_topics
+            .as_ref()
+            .filter(|_| !is_final)
+            .and_then(|(producer, delays)| Some((producer, delays.get(step)?)));
+        let (producer, topic, due_ms) = match (next, &self.plan.last_resort) {
+            (Some((producer, delay)), _) => (
+                producer,
+                letters::retry_topic(origin, step),
+                Some(self.runtime.wall().plus_ms(delay.as_millis() as u64).0),
+            ),
+            (None, LastResort::DeadLetter(producer, topic)) => (producer, topic.clone(), None),
+            (None, LastResort::Skip) => {
+                tracing::warn!("skipped {}", record.error(message));
+                return self.finish(item, Acknowledge::Accept);
+            }
+            (None, LastResort::Stop) if self.share.is_some() => {
+                let kind = if is_final { Acknowledge::Reject } else { Acknowledge::Release };
+                tracing::warn!(
+                    "{} {}",
+                    if is_final { "rejected" } else { "released" },
+                    record.error(message)
+                );
+                return self.finish(item, kind);
+            }
+            (None, LastResort::Stop) => {
+                self.failure.get_or_insert(record.error(message));
+                return self.scheduler.give_back(item, false);
+            }
+        };
+        let letter = Letter {
+            record: item.record.clone(),
+            is_retry: step > 0,
+            group: self.group.clone(),
+            failures: item.failures,
+            message,
+            due_ms,
+        };
+        let sending = letter.send(producer.clone(), topic);
+        self.under_way.push(Box::pin(async { Finished::Letter(item, sending.await) }));
+    }
+
+    fn finish(&mut self, item: Item<OwnedRecord>, kind: Acknowledge) {
+        // One that is not this member's any more comes again, and the consumer has said why.
+        self.share.iter().for_each(|share| _ = share.acknowledge(&item.record.get(), kind));
+        self.scheduler.give_back(item, true);
+    }
+}

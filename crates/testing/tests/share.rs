@@ -1,0 +1,274 @@
+//! The share consumer, alone and under the parallel consumer.
+
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+
+use crate::histories::{brokers_of, disturb, draw, patiently};
+use crate::stage::*;
+
+const EXPLICIT: &str = "share.acknowledgement.mode=explicit share.acquire.mode=record_limit";
+
+async fn set(cluster: &Cluster, key: &str, value: &str) {
+    let change = (
+        ConfigResource::new(ConfigKind::Group, "g"),
+        [(key.to_owned(), ConfigChange::Set(value.to_owned()))].into(),
+    );
+    cluster.admin().alter_configs([change].into()).await.unwrap().all().unwrap();
+}
+
+/// So many records, and a group that begins before them.
+async fn queue(cluster: &Cluster, count: i64) {
+    set(cluster, "share.auto.offset.reset", "earliest").await;
+    fill(cluster, 0..count).await;
+}
+
+async fn worker(to: impl Into<Bootstrap>, properties: &str) -> ShareConsumer {
+    let to = with(to, properties);
+    patiently(|| ShareConsumer::builder(&to).group("g").subscribe(["t"]).connect()).await
+}
+
+/// The next poll, or nothing within ten seconds.
+async fn polled(consumer: &mut ShareConsumer) -> Records {
+    timeout(ms(10_000), consumer.poll()).await.map_or(Records::default(), |polled| polled.unwrap().unwrap())
+}
+
+/// Numbers with their attempts.
+async fn taken(consumer: &mut ShareConsumer) -> Vec<(i64, u16)> {
+    polled(consumer).await.iter().map(|it| (it.decode().unwrap(), it.delivery_count().unwrap())).collect()
+}
+
+async fn lag(cluster: &Cluster) -> Option<i64> {
+    cluster.admin().share_group_offsets(["g"]).await.ok()?.one().ok()?.values().map(|it| it.lag).sum()
+}
+
+#[test]
+fn the_next_poll_accepts_and_closing_releases() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 4).await;
+        let mut first = worker(&cluster, "max.poll.records=2 share.acquire.mode=record_limit").await;
+        assert_eq!([taken(&mut first).await, taken(&mut first).await], [[(0, 1), (1, 1)], [(2, 1), (3, 1)]]);
+        first.close().await.unwrap();
+        let mut second = worker(&cluster, "").await;
+        assert_eq!(taken(&mut second).await, [(2, 2), (3, 2)]);
+        second.commit().await.unwrap();
+        assert_eq!(lag(&cluster).await, Some(0));
+        let group = cluster.admin().describe_groups(["g"]).await.unwrap().one().unwrap();
+        assert_eq!(
+            (&*group.group_type, &group.members[0].assignment, group.members.len()),
+            ("share", &[at(0)].into(), 1)
+        );
+    });
+}
+
+#[test]
+fn each_record_goes_the_way_that_is_said_of_it() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 5).await;
+        let mut consumer = worker(&cluster, EXPLICIT).await;
+        let records = polled(&mut consumer).await;
+        let [accepted, released, rejected, renewed, forgotten] = Vec::from_iter(&records)[..] else {
+            panic!()
+        };
+        for (record, kind) in [
+            (rejected, Acknowledge::Reject),
+            (accepted, Acknowledge::Accept),
+            (released, Acknowledge::Release),
+        ] {
+            consumer.acknowledge(&record, kind).unwrap();
+        }
+        assert_says(
+            &consumer.acknowledge(&accepted, Acknowledge::Release).unwrap_err(),
+            &["t-0, offset 0", "already"],
+        );
+        assert_eq!(taken(&mut consumer).await, [(1, 2)]);
+        consumer.acknowledge(&released, Acknowledge::Accept).unwrap();
+        sleep(ms(20_000)).await;
+        consumer.acknowledge(&renewed, Acknowledge::Renew).unwrap();
+        sleep(ms(20_000)).await;
+        // Said together, the broker would refuse both.
+        assert!(consumer.acknowledge(&forgotten, Acknowledge::Accept).is_err());
+        consumer.acknowledge(&renewed, Acknowledge::Accept).unwrap();
+        consumer.commit().await.unwrap();
+        assert_eq!((lag(&cluster).await, taken(&mut consumer).await), (Some(1), vec![(4, 2)]));
+    });
+}
+
+#[test]
+fn a_commit_tells_of_what_was_lost_since_the_last_and_a_refused_renewal_costs_nothing_else() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 2).await;
+        set(&cluster, "share.renew.acknowledge.enable", "false").await;
+        let mut consumer = worker(&cluster, EXPLICIT).await;
+        let records = polled(&mut consumer).await;
+        let [first, second] = Vec::from_iter(&records)[..] else { panic!() };
+        consumer.acknowledge(&first, Acknowledge::Accept).unwrap();
+        consumer.acknowledge(&second, Acknowledge::Renew).unwrap();
+        assert_eq!(consumer.commit().await.unwrap_err().code(), Some(ErrorCode::INVALID_RECORD_STATE));
+        assert_eq!((consumer.commit().await, lag(&cluster).await), (Ok(()), Some(1)));
+
+        cluster.restart(1).await;
+        consumer.acknowledge(&second, Acknowledge::Accept).unwrap();
+        sleep(ms(5_000)).await;
+        assert_eq!(consumer.commit().await.unwrap_err().class(), Class::Retriable);
+        assert_eq!(taken(&mut consumer).await, [(1, 1)]);
+    });
+}
+
+#[test]
+fn nothing_is_acquired_while_nobody_polls_and_who_never_polls_leaves() {
+    simulate_seed(1, 3, 6, async |cluster| {
+        queue(&cluster, 60).await;
+        let mut idle =
+            worker(&cluster, &format!("{EXPLICIT} max.poll.records=1 max.poll.interval.ms=60000")).await;
+        assert_eq!(taken(&mut idle).await.len(), 1);
+        sleep(ms(70_000)).await;
+        assert_eq!(cluster.admin().describe_groups(["g"]).await.unwrap().one().unwrap().state, "Empty");
+        let mut attempts = Vec::new();
+        while attempts.len() < 60 {
+            attempts.extend(taken(&mut idle).await.iter().map(|it| it.1));
+        }
+        assert_eq!(attempts.iter().sum::<u16>(), 61);
+    });
+}
+
+#[test]
+fn what_makes_no_sense_is_told_with_its_mend() {
+    simulate(1, async |cluster| {
+        let builder = |properties| ShareConsumer::builder(with(&cluster, properties));
+        let refusal = async |properties| builder(properties).connect().await.err().unwrap();
+        assert_says(&refusal("").await, &["group.id"]);
+        assert_says(&refusal("group.id=g auto.offset.reset=earliest").await, &["share.auto.offset.reset"]);
+        let mut lost = builder("group.id=g allow.auto.create.topics=false")
+            .subscribe(["absent"])
+            .connect()
+            .await
+            .unwrap();
+        assert_eq!(lost.poll().await.unwrap_err().code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+        cluster
+            .admin()
+            .alter_group_offsets("plain", [(at(0), 0.into())].into())
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        let mut wrong = builder("group.id=plain").subscribe(["t"]).connect().await.unwrap();
+        assert_says(&wrong.poll().await.unwrap_err(), &["plain", "not a share group"]);
+    });
+}
+
+#[test]
+fn every_code_of_every_api_is_told_or_passes_and_no_record_is_lost_by_it() {
+    let refusals: [fn(&Peer, i16); 4] = [
+        |peer, code| {
+            peer.on::<share_group_heartbeat::ShareGroupHeartbeatRequest>(1, move |it| {
+                Some(it.error_code = code)
+            })
+        },
+        |peer, code| peer.on::<share_fetch::ShareFetchRequest>(1, move |it| Some(it.error_code = code)),
+        |peer, code| {
+            peer.on::<share_fetch::ShareFetchRequest>(1, move |it| {
+                Some(it.responses.first_mut()?.partitions[0].error_code = code)
+            })
+        },
+        |peer, code| {
+            peer.on::<share_acknowledge::ShareAcknowledgeRequest>(1, move |it| Some(it.error_code = code))
+        },
+    ];
+    for (index, refuse) in refusals.into_iter().enumerate() {
+        simulate(1, async |cluster| {
+            queue(&cluster, 0).await;
+            for code in
+                (-1..140).filter(|code| *code != 0 && (long_run().is_some() || *code as usize % 12 == index))
+            {
+                let peer = Peer::of(&cluster);
+                refuse(&peer, code);
+                fill(&cluster, 0..1).await;
+                let mut consumer = worker(&peer, "").await;
+                while consumer.poll().await.is_err() {}
+                assert_eq!(consumer.commit().await.is_ok(), index < 3, "{code}");
+                consumer.close().await.unwrap();
+                assert_eq!(lag(&cluster).await, Some(0), "{code}");
+            }
+        });
+    }
+}
+
+#[test]
+fn what_a_commit_has_confirmed_never_comes_again_and_all_else_does() {
+    for seed in seeds(8) {
+        simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
+            queue(&cluster, 300).await;
+            set(&cluster, "share.delivery.count.limit", "10").await;
+            let (said, confirmed) = (Mutex::new(BTreeSet::new()), Mutex::new(BTreeSet::new()));
+            let work = async |mode: &str| {
+                let properties =
+                    format!("share.acquire.mode={mode} max.poll.records=7 request.timeout.ms=3000");
+                let mut consumer = worker(&cluster, &properties).await;
+                loop {
+                    let records = consumer.poll().await.unwrap().unwrap();
+                    let numbers = Vec::from_iter(records.iter().map(|it| it.decode::<i64>().unwrap()));
+                    assert!(numbers.iter().all(|it| !confirmed.lock().unwrap().contains(it)), "{numbers:?}");
+                    sleep(ms(draw(&cluster, 2_000))).await;
+                    let mut accepted = Vec::new();
+                    for (record, number) in records.iter().zip(numbers) {
+                        let is_done = record.delivery_count() > Some(1) || draw(&cluster, 3) > 0;
+                        let kind = if is_done { Acknowledge::Accept } else { Acknowledge::Release };
+                        accepted.extend(
+                            (consumer.acknowledge(&record, kind).is_ok() && is_done).then_some(number),
+                        );
+                    }
+                    said.lock().unwrap().extend(accepted.iter().copied());
+                    if consumer.commit().await.is_ok() {
+                        confirmed.lock().unwrap().extend(accepted);
+                    }
+                }
+            };
+            let watch = async {
+                disturb(cluster.clone(), brokers_of(seed)).await;
+                while lag(&cluster).await != Some(0) {
+                    sleep(ms(5_000)).await;
+                }
+            };
+            tokio::select! { biased;
+                () = Box::pin(watch) => assert_eq!(said.lock().unwrap().len(), 300),
+                _ = futures_util::future::join_all(["record_limit", "record_limit", "batch_optimized"].map(work)) => {}
+            }
+        });
+    }
+}
+
+#[test]
+fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 200).await;
+        let peer = Peer::of(&cluster);
+        let (consumer, calls) = (worker(&peer, "").await, Arc::new(Mutex::new(Vec::new())));
+        let (handle, own) = (consumer.handle(), calls.clone());
+        let handler = move |record: OwnedRecord| {
+            let number: i64 = record.decode().unwrap();
+            own.lock().unwrap().push(number);
+            async move {
+                sleep(ms(if number == 0 { 100_000 } else { 1_000 })).await;
+                match number {
+                    1 => Err("not yet".into()),
+                    2 => Err(Failure::reject("never")),
+                    _ => Ok(()),
+                }
+            }
+        };
+        let running = tokio::spawn(Parallel::shared(consumer).concurrency(8).run(handler));
+        sleep(ms(45_000)).await;
+        assert_eq!(lag(&cluster).await, Some(1));
+        sleep(ms(60_000)).await;
+        handle.stop();
+        assert_eq!((running.await.unwrap(), lag(&cluster).await), (Ok(()), Some(0)));
+        let calls = calls.lock().unwrap();
+        assert_eq!(
+            ([0, 1, 2].map(|of| calls.iter().filter(|it| **it == of).count()), calls.len()),
+            ([1, 5, 1], 204)
+        );
+        assert_eq!(
+            peer.asked::<share_fetch::ShareFetchRequest>().iter().map(|it| it.max_records).max(),
+            Some(16)
+        );
+    });
+}
