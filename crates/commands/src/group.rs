@@ -1,11 +1,12 @@
-//! `klamm group`. Lag in seconds is the age of the first record that a group has not committed.
+//! `klamm group`. Lag in seconds is the age of the first record that a group has not committed; of a share group the start
+//! offset stands for the committed one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
-use klamm_client::admin::{GroupDescription, GroupListing};
+use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
 
 use crate::exit::{told, wrong_use};
@@ -80,6 +81,9 @@ pub struct Reset {
     /// Lines of TOPIC,PARTITION,OFFSET.
     #[arg(long, value_name = "FILE", group = "goal", conflicts_with = "topics")]
     from_file: Option<PathBuf>,
+    /// If the group is not there yet, make it a share group.
+    #[arg(long)]
+    share: bool,
     /// [default: all that the group has offsets for]
     #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
     topics: Vec<Selection>,
@@ -116,6 +120,15 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         }
         Verb::Delete { groups, topics, consent } => {
             let partitions = partitions_of(&admin, &topics).await?;
+            let mut shared = admin.describe_groups(&groups).await?.successes();
+            shared.retain(|_, group| is_share(group));
+            if let Some(group) =
+                shared.keys().next().filter(|_| topics.iter().any(|it| !it.partitions.is_empty()))
+            {
+                return Err(wrong_use(format!(
+                    "{group} is a share group, which forgets whole topics: name no partitions"
+                )));
+            }
             session.report.table(
                 "plan",
                 "group partitions",
@@ -123,14 +136,21 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             );
             let may = session.may(consent, "delete these offsets")?;
             for group in groups.iter().filter(|_| may) {
-                session.report.done(
-                    &format!("deleted the offset of {group} in"),
-                    admin.delete_group_offsets(group, partitions.clone()).await?,
-                );
+                let done = format!("deleted the offset of {group} in");
+                if shared.contains_key(group) {
+                    let topics = topics.iter().map(|it| &it.topic);
+                    session.report.done(&done, admin.delete_share_group_offsets(group, topics).await?);
+                } else {
+                    session.report.done(&done, admin.delete_group_offsets(group, partitions.clone()).await?);
+                }
             }
             Ok(())
         }
     }
+}
+
+fn is_share(group: &GroupDescription) -> bool {
+    group.group_type == "share"
 }
 
 impl Filter {
@@ -151,9 +171,8 @@ async fn show(
 ) -> Result<()> {
     let listed =
         if names.is_empty() { session.report.sift(admin.list_groups().await?) } else { BTreeMap::new() };
-    let (own, others): (Vec<GroupListing>, _) =
-        listed.into_values().flatten().partition(|it| ["classic", "consumer"].contains(&&*it.group_type));
-    let mut groups = admin.describe_groups(names.iter().chain(own.iter().map(|it| &it.group_id))).await?;
+    let listed = listed.values().flatten().map(|it| &it.group_id);
+    let mut groups = admin.describe_groups(names.iter().chain(listed)).await?;
     groups.0.retain(|_, it| match it {
         Ok(it) => filter.takes(&it.group_type, &it.state),
         Err(error) => !names.is_empty() || error.code() != Some(ErrorCode::GROUP_ID_NOT_FOUND),
@@ -168,12 +187,8 @@ async fn show(
         let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
         row![name, it.group_type, it.state, it.members.len(), records.reduce(|sum, more| sum + more), seconds]
     });
-    let others = others
-        .iter()
-        .filter(|it| filter.takes(&it.group_type, &it.state))
-        .map(|it| row![it.group_id, it.group_type, it.state, (), (), ()]);
     let (mut rows, mut columns) =
-        (Vec::from_iter(rows.chain(others)), "group type state members lag lag_seconds".to_owned());
+        (Vec::from_iter(rows), "group type state members lag lag_seconds".to_owned());
     if let Some(url) = filter.monitor.as_deref().or(session.properties.get(monitor::KEY)) {
         let statuses = monitor::statuses(url, admin)
             .await
@@ -204,7 +219,12 @@ async fn show(
     } else if by_member.is_some() {
         let rows = lags.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it))).map(
             |(name, (at, lag))| {
-                let member = groups[name].members.iter().find(|member| member.assignment.contains(at));
+                let members = groups[name].members.iter().filter(|member| member.assignment.contains(at));
+                // A share group may have hundreds on one partition.
+                let of_all = |field: fn(&GroupMember) -> &str| {
+                    let all = Vec::from_iter(BTreeSet::from_iter(members.clone().map(field)));
+                    (!all.is_empty()).then(|| all.join(","))
+                };
                 row![
                     name,
                     *at.topic,
@@ -213,8 +233,8 @@ async fn show(
                     lag.end,
                     lag.records,
                     lag.seconds,
-                    member.map(|it| &it.client_id),
-                    member.map(|it| &it.host)
+                    of_all(|it| &it.client_id),
+                    of_all(|it| &it.host)
                 ]
             },
         );
@@ -232,7 +252,9 @@ async fn lags(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<BTreeMap<String, BTreeMap<TopicPartition, Lag>>> {
-    let offsets = session.report.sift(admin.group_offsets(groups.keys()).await?);
+    let names = |of_share| groups.iter().filter(move |(_, it)| is_share(it) == of_share).map(|it| it.0);
+    let offsets = session.report.sift(admin.group_offsets(names(false)).await?);
+    let starts = session.report.sift(admin.share_group_offsets(names(true)).await?);
     let of_group = |(name, group): (&String, &GroupDescription)| {
         let assigned =
             group.members.iter().flat_map(|member| &member.assignment).map(|at| (at.clone(), Lag::default()));
@@ -241,7 +263,11 @@ async fn lags(
             .into_iter()
             .flatten()
             .map(|(at, it)| (at.clone(), Lag { committed: Some(it.offset), ..Lag::default() }));
-        (name.clone(), assigned.chain(committed).collect())
+        let begun = starts.get(name).into_iter().flatten();
+        let begun = begun.map(|(at, it)| {
+            (at.clone(), Lag { committed: it.start_offset, records: it.lag, ..Lag::default() })
+        });
+        (name.clone(), assigned.chain(committed).chain(begun).collect())
     };
     let mut lags: BTreeMap<_, BTreeMap<_, _>> = groups.iter().map(of_group).collect();
     let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect();
@@ -253,7 +279,7 @@ async fn lags(
     // What retention has taken is not waited for.
     let first_unread = |at: &TopicPartition, lag: &Lag| {
         Some((at.clone(), lag.committed?.max(*starts.get(at)?)))
-            .filter(|(_, first)| Some(first) < ends.get(at))
+            .filter(|(_, first)| Some(first) < ends.get(at) && lag.records != Some(0))
     };
     let times = admin
         .record_times(lags.values().flatten().filter_map(|(at, lag)| first_unread(at, lag)).collect())
@@ -261,7 +287,8 @@ async fn lags(
         .successes();
     for (at, lag) in lags.values_mut().flatten() {
         lag.end = ends.get(at).copied();
-        lag.records = lag.end.zip(lag.committed).map(|(end, committed)| (end - committed).max(0));
+        lag.records =
+            lag.records.or(lag.end.zip(lag.committed).map(|(end, committed)| (end - committed).max(0)));
         lag.seconds = match first_unread(at, lag).map_or(Some(&None), |place| times.get(&place)) {
             Some(Some(time_ms @ 0..)) => Some((spec::now_ms() - time_ms).max(0) / 1_000),
             Some(None) => lag.records.map(|_| 0),
@@ -274,6 +301,10 @@ async fn lags(
 impl Reset {
     async fn run(self, admin: &Admin, session: &mut Session) -> Result<()> {
         let (group, described) = (&self.group, admin.describe_groups([&self.group]).await?.one());
+        if let Some(other) = described.as_ref().ok().filter(|it| self.share && !is_share(it)) {
+            bail!("{group} is a {} group, and no share group", other.group_type);
+        }
+        let is_share = self.share || described.as_ref().is_ok_and(is_share);
         if let Some(member) =
             described.ok().filter(|_| !self.consent.dry_run).and_then(|it| it.members.into_iter().next())
         {
@@ -283,7 +314,12 @@ impl Reset {
                 member.host
             );
         }
-        let current = admin.group_offsets([group]).await?.one()?;
+        let current: BTreeMap<_, _> = if is_share {
+            let all = admin.share_group_offsets([group]).await?.one()?;
+            all.into_iter().filter_map(|(at, it)| Some((at, it.start_offset?))).collect()
+        } else {
+            admin.group_offsets([group]).await?.one()?.into_iter().map(|(at, it)| (at, it.offset)).collect()
+        };
         if current.is_empty() {
             tracing::warn!("group {group} has no offsets yet");
         }
@@ -302,7 +338,7 @@ impl Reset {
         let wanted = |at: &TopicPartition, _| {
             of_file
                 .as_ref()
-                .map_or_else(|| current[at].offset.saturating_add(self.shift.unwrap_or(0)), |all| all[at])
+                .map_or_else(|| current[at].saturating_add(self.shift.unwrap_or(0)), |all| all[at])
         };
         let new = match self.to {
             Some(spec) => spec.resolve(admin, &partitions).await?,
@@ -311,20 +347,17 @@ impl Reset {
         session.report.table(
             "plan",
             "group topic partition committed new",
-            new.iter().map(|(at, offset)| {
-                row![group, *at.topic, at.partition, current.get(at).map(|it| it.offset), offset]
-            }),
+            new.iter().map(|(at, offset)| row![group, *at.topic, at.partition, current.get(at), offset]),
         );
         if session.may(self.consent, "set these offsets")? {
-            session.report.done(
-                "reset",
+            let done = if is_share {
+                admin.alter_share_group_offsets(group, new).await?
+            } else {
                 admin
-                    .alter_group_offsets(
-                        group,
-                        new.into_iter().map(|(at, offset)| (at, offset.into())).collect(),
-                    )
-                    .await?,
-            );
+                    .alter_group_offsets(group, new.into_iter().map(|(at, it)| (at, it.into())).collect())
+                    .await?
+            };
+            session.report.done("reset", done);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ mod reset;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use klamm_client::admin::GroupListing;
+use klamm_client::admin::{Each, GroupDescription, GroupListing};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, TopicPartition};
 
 use super::connect::patiently;
@@ -122,6 +122,19 @@ async fn act(options: &Options, action: &str) -> Result<()> {
         (_, [id]) => delete_offsets(options, &admin, id).await,
         _ => Err(wrong_use("--delete-offsets takes one --group")),
     }
+}
+
+/// To Kafka's tool share groups and streams groups do not exist.
+async fn describe_consumers(admin: &Admin, ids: &[&str]) -> Result<Each<String, GroupDescription>> {
+    let mut all = admin.describe_groups(ids).await?;
+    for (id, described) in &mut all.0 {
+        if described.as_ref().is_ok_and(|it| ["share", "streams"].contains(&&*it.group_type)) {
+            let message = Some(format!("Group {id} is not a consumer group."));
+            *described =
+                Err(Error::Refused { code: ErrorCode::GROUP_ID_NOT_FOUND, about: id.clone(), message });
+        }
+    }
+    Ok(all)
 }
 
 fn list(options: &Options, groups: &[GroupListing]) -> Result<()> {

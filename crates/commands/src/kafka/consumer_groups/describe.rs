@@ -13,7 +13,7 @@ use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, or, out, table};
 
 pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
-    let (groups, is_verbose) = (admin.describe_groups(ids).await?.all()?, options.has("verbose"));
+    let (groups, is_verbose) = (super::describe_consumers(admin, ids).await?.all()?, options.has("verbose"));
     let (mut committed, mut ends) = (BTreeMap::new(), BTreeMap::new());
     if !options.has("members") && !options.has("state") {
         committed = admin.group_offsets(ids).await?.all()?;

@@ -36,7 +36,9 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
     if !options.has("dry-run") && !options.has("execute") {
         say("WARN: No action will be performed as the --execute option is missing.");
     }
-    for (id, described) in java::hash_order(admin.describe_groups(ids).await?, |it| java::hash(&it.0)) {
+    for (id, described) in
+        java::hash_order(super::describe_consumers(admin, ids).await?, |it| java::hash(&it.0))
+    {
         match described.map(|it| it.state) {
             Ok(state) if state != "Empty" => {
                 out!(

@@ -1,0 +1,185 @@
+//! `klamm consume --share`.
+//!
+//! **Invariant:** what is accepted has been written to stdout, done by `--exec`, or passed over by `--grep`.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use klamm_client::{Acknowledge, ConsumedRecord, Error, Partitions, Properties, Records, ShareConsumer};
+use tokio::time::Instant;
+
+use super::args::Consume;
+use super::printer::{Printer, Taken};
+use crate::exit::{interruption, wrong_use};
+use crate::session::{Selection, Session, partitions_of};
+
+/// EX_DATAERR of `sysexits.h`.
+const REJECTED: i32 = 65;
+/// A shell's codes for a command that cannot be run.
+const NOT_RUN: [i32; 2] = [126, 127];
+/// The default of `max.poll.records`.
+const POLL_RECORDS: u64 = 500;
+/// After so long without a record, who is to end asks how the group stands.
+const SILENCE: Duration = Duration::from_secs(1);
+
+struct Worker {
+    args: Consume,
+    group: String,
+    consumer: ShareConsumer,
+    printer: Printer,
+    partitions: Partitions,
+}
+
+pub(super) async fn run(
+    args: Consume,
+    group: String,
+    defaults: Properties,
+    session: &mut Session,
+) -> Result<()> {
+    for (is_given, flag, setting) in [
+        (args.from_beginning, "--from-beginning", "share.auto.offset.reset=earliest"),
+        (args.isolation_level.is_some(), "--isolation-level", "share.isolation.level=read_committed"),
+    ] {
+        if is_given {
+            return Err(wrong_use(format!(
+                "a share group decides that for all its members: leave {flag} out, and see klamm config set group {group} {setting}"
+            )));
+        }
+    }
+    let mut properties = (defaults.set("klamm.share.auto.renew", true).and(&session.properties))
+        .set("group.id", &group)
+        .set("share.acknowledgement.mode", "explicit");
+    // A record that is acquired and not taken loses one of its attempts.
+    if args.exec.is_some() || args.max_records.is_some() {
+        properties = properties.set("share.acquire.mode", "record_limit");
+    }
+    if args.exec.is_some() {
+        properties = properties.set("max.poll.records", 1);
+    }
+    let printer = Printer::new(&args, &properties, session)?;
+    let consumer = ShareConsumer::builder(&properties).subscribe(&args.topics).connect().await?;
+    let selections =
+        args.topics.iter().map(|topic| Selection { topic: topic.clone(), partitions: Vec::new() });
+    let partitions = partitions_of(&consumer.admin(), &Vec::from_iter(selections)).await?;
+    session.hint(format_args!(
+        "reading what {group} has left; a new share group begins at the end, unless its share.auto.offset.reset says otherwise"
+    ));
+    let (handle, interrupted) = (consumer.handle(), interruption());
+    tokio::spawn(async move {
+        interrupted.await;
+        handle.stop();
+    });
+    let mut worker = Worker { args, group, consumer, printer, partitions };
+    let worked = worker.work(session).await;
+    worker.consumer.close().await?;
+    worked
+}
+
+impl Worker {
+    async fn work(&mut self, session: &mut Session) -> Result<()> {
+        while self.printer.records_left > 0 {
+            if self.printer.records_left < POLL_RECORDS && self.args.exec.is_none() {
+                self.consumer.set_max_poll_records(self.printer.records_left as usize);
+            }
+            match self.next().await {
+                Ok(None) => break,
+                Ok(Some(records)) => self.handle(&records, session).await?,
+                Err(ref error @ Error::Record { ref partition, .. }) => {
+                    session.report.fail_in_stream(partition, error)
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` when it is to end.
+    async fn next(&mut self) -> Result<Option<Records>, Error> {
+        let Consume { idle, exit, .. } = self.args;
+        if idle.is_none() && !exit {
+            return self.consumer.poll().await;
+        }
+        let mut busy_at = Instant::now();
+        loop {
+            let had_partitions = !self.consumer.assignment().is_empty();
+            let left = idle
+                .map_or(SILENCE, |idle| idle.saturating_sub(busy_at.elapsed()).clamp(SILENCE / 10, SILENCE));
+            if let Ok(polled) = tokio::time::timeout(left, self.consumer.poll()).await {
+                return polled;
+            }
+            // It also fails if the brokers are gone, which must not be taken for a queue that is empty.
+            let offsets = self.consumer.admin().share_group_offsets([&self.group]).await?.one()?;
+            let has_lag = |at| offsets.get(at).is_none_or(|it| it.lag.is_some_and(|lag| lag > 0));
+            if !had_partitions {
+                // To join a group is not to be idle.
+                busy_at = Instant::now();
+            } else if idle.is_some_and(|idle| busy_at.elapsed() >= idle)
+                || exit && !self.partitions.iter().any(has_lag)
+            {
+                return Ok(None);
+            }
+        }
+    }
+
+    async fn handle(&mut self, records: &Records, session: &mut Session) -> Result<()> {
+        let (mut verdicts, mut failure) = (Vec::with_capacity(records.len()), None);
+        for record in records {
+            match self.take(&record, session).await {
+                Ok(verdict) => verdicts.push(verdict),
+                Err(error) => failure = Some(error),
+            }
+            if failure.is_some() || self.printer.records_left == 0 {
+                break;
+            }
+        }
+        self.printer.flush()?;
+        let mut late = None;
+        for (record, verdict) in records.iter().zip(verdicts) {
+            late = self.consumer.acknowledge(&record, verdict).err().or(late);
+        }
+        late.into_iter().for_each(|error| tracing::warn!("records may come again: {error}"));
+        failure.map_or(Ok(()), Err)
+    }
+
+    async fn take(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Acknowledge> {
+        match (self.printer.take(record, session).await?, &self.args.exec) {
+            (Taken::Unreadable, _) => Ok(Acknowledge::Reject),
+            (Taken::Printed, Some(command)) => {
+                execute(command, record, &std::mem::take(&mut self.printer.text))
+            }
+            _ => Ok(Acknowledge::Accept),
+        }
+    }
+}
+
+/// Blocks; the consumer's own task renews the lock meanwhile.
+fn execute(command: &str, record: &ConsumedRecord<'_>, input: &[u8]) -> Result<Acknowledge> {
+    let count = record.delivery_count().unwrap_or(1);
+    let mut child = Command::new("sh")
+        .args(["-c", command])
+        .env("KLAMM_TOPIC", record.topic())
+        .env("KLAMM_PARTITION", record.partition().to_string())
+        .env("KLAMM_OFFSET", record.offset().to_string())
+        .env("KLAMM_DELIVERY_COUNT", count.to_string())
+        .stdin(Stdio::piped())
+        .spawn()
+        .context("start sh for --exec")?;
+    // It need not read.
+    let _ = child.stdin.take().expect("piped").write_all(input);
+    let status = child.wait()?;
+    let (verdict, word) = match status.code() {
+        Some(0) => return Ok(Acknowledge::Accept),
+        // Going on would spend the attempts of the whole queue.
+        Some(code) if NOT_RUN.contains(&code) => bail!("the command of --exec cannot be run ({status})"),
+        Some(REJECTED) => (Acknowledge::Reject, "rejected"),
+        _ => (Acknowledge::Release, "released"),
+    };
+    tracing::warn!(
+        "{word} {}, offset {}, in attempt {count} ({status})",
+        record.topic_partition(),
+        record.offset()
+    );
+    Ok(verdict)
+}
