@@ -9,7 +9,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use klamm_client::admin::{Each, GroupDescription, GroupListing, TopicDescription};
+use klamm_client::admin::{Each, FoundOffset, GroupDescription, GroupListing, ShareOffset, TopicDescription};
 use klamm_client::wire::Runtime;
 use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Offsets, Position, TopicPartition};
 
@@ -67,6 +67,8 @@ struct Groups {
     /// Every broker that coordinates any has answered.
     is_list_whole: bool,
     offsets: BTreeMap<String, Offsets>,
+    /// Of share groups.
+    starts: BTreeMap<String, BTreeMap<TopicPartition, ShareOffset>>,
     commits: Option<Commits>,
 }
 
@@ -173,7 +175,7 @@ impl Monitor {
         let (cluster, topics) = (admin.describe_cluster().await?, admin.list_topics().await?);
         let is_full = self.round_count.is_multiple_of(FULL_ROUND_EVERY);
         self.round_count += 1;
-        let groups = self.ask_groups(admin, log, topics.get(OFFSETS_TOPIC), is_full).await;
+        let mut groups = self.ask_groups(admin, log, topics.get(OFFSETS_TOPIC), is_full).await;
         let (led, leaderless): (Vec<_>, Vec<_>) = topics
             .values()
             .flat_map(|topic| topic.topic_partitions().zip(&topic.partitions))
@@ -197,6 +199,7 @@ impl Monitor {
             lag.brokers =
                 cluster.brokers.iter().map(|it| (it.id, format!("{}:{}", it.host, it.port))).collect();
             lag.handle_topics(topics.into_values().map(placed));
+            groups.place_shared(lag, &ends);
             for (at, found) in ends {
                 let (Some(ends), Some(found)) = (lag.ends(&at), found) else { continue };
                 ends.observe(now, found.offset, found.leader_epoch);
@@ -218,11 +221,7 @@ impl Monitor {
         topic: Option<&TopicDescription>,
         is_full: bool,
     ) -> Groups {
-        let listed = self
-            .note_each("groups", admin.list_groups().await)
-            .into_values()
-            .flatten()
-            .filter(|it| it.group_type != "share");
+        let listed = self.note_each("groups", admin.list_groups().await).into_values().flatten();
         let listed: BTreeMap<_, _> = listed.map(|it| (it.group_id.clone(), it)).collect();
         let is_led = topic.is_none_or(|topic| topic.partitions.iter().all(|it| it.leader.is_some()));
         // Whoever stands still is asked for too: a transaction that hangs in the log hides all commits behind it.
@@ -233,18 +232,29 @@ impl Monitor {
                     && it.pairs.values().all(|it| it.verdict.lag == 0 || it.last().time == lag.time)
             })
         };
-        let names: Vec<_> =
-            listed.keys().filter(|name| is_full || !log.is_following() || !is_moving(name)).collect();
+        let (shared, mut names): (Vec<_>, Vec<_>) =
+            listed.keys().partition(|it| listed[*it].group_type == "share");
+        names.retain(|name| is_full || !log.is_following() || !is_moving(name));
         let mut offsets = BTreeMap::new();
         for some in names.chunks(GROUPS_A_REQUEST) {
             offsets.extend(self.note_each("offsets", admin.group_offsets(some).await));
+        }
+        let mut starts = BTreeMap::new();
+        for some in shared.chunks(GROUPS_A_REQUEST) {
+            starts.extend(self.note_each("offsets", admin.share_group_offsets(some).await));
         }
         let commits = match topic {
             _ if !self.follows_log || listed.is_empty() => None,
             Some(topic) => self.note("commit log", log.read(topic).await),
             None => self.note("commit log", Err(Error::Invalid(format!("{OFFSETS_TOPIC} may not be seen")))),
         };
-        Groups { is_list_whole: is_led && !self.missing.contains_key("groups"), listed, offsets, commits }
+        Groups {
+            is_list_whole: is_led && !self.missing.contains_key("groups"),
+            listed,
+            offsets,
+            starts,
+            commits,
+        }
     }
 
     async fn ask_members(&mut self, admin: &Admin, states: BTreeMap<String, String>, is_full: bool) {
@@ -311,6 +321,21 @@ impl Monitor {
 }
 
 impl Groups {
+    /// Gives share groups, which commit nothing, offsets; `ends` are of this round, and not yet in `lag`.
+    fn place_shared(&mut self, lag: &mut ClusterLag, ends: &BTreeMap<TopicPartition, Option<FoundOffset>>) {
+        for (name, all) in std::mem::take(&mut self.starts) {
+            let offsets = all.into_iter().filter_map(|(at, ShareOffset { start_offset, lag: open, .. })| {
+                let pair =
+                    lag.groups.get(&name).and_then(|it| it.pairs.get(&(at.topic.clone(), at.partition)));
+                let before = pair.map(|pair| pair.last().offset);
+                let end = ends.get(&at).and_then(|found| Some(found.as_ref()?.offset));
+                let ends = [lag.ends(&at).and_then(|ends| ends.end()), end];
+                Some((at, done_to(start_offset?, open, ends, before).into()))
+            });
+            self.offsets.insert(name.clone(), offsets.collect());
+        }
+    }
+
     fn apply(self, lag: &mut ClusterLag, now: i64, ahead_ms: i64) {
         // A coordinator that has just moved may leave a group out for a moment.
         let grain = lag.grain;
@@ -350,6 +375,13 @@ impl Groups {
             }
         }
     }
+}
+
+/// The log's end less what is `open`. The broker has counted between the two `ends`, so it stays where it was `before` as far
+/// as they allow. The start alone will not do: Kafka's is one write behind, also where all is done.
+fn done_to(start: i64, open: Option<i64>, ends: [Option<i64>; 2], before: Option<i64>) -> i64 {
+    let [least, most] = ends.map(|end| Some(end? - open?));
+    [least, before.min(most)].into_iter().flatten().fold(start, i64::max)
 }
 
 fn placed(topic: TopicDescription) -> (String, String, Vec<Placement>) {

@@ -144,3 +144,21 @@ fn the_rhythm_of_a_job_is_known_from_before_the_start() {
         assert_eq!(it.after(30).await.starts_with("Ok"), it.monitor.follows_log);
     });
 }
+
+#[test]
+fn a_share_group_whose_members_are_gone_is_watched_by_its_start() {
+    watch(async |it| {
+        let start = [(TopicPartition::new("t", 0), it.write(0).await)].into();
+        it.cluster.admin().alter_share_group_offsets("g", start).await.unwrap().all().unwrap();
+        assert!(it.after(1).await.starts_with("Ok t-0: 1 record waits"));
+        let said = it.after(12).await;
+        assert!(said.starts_with("Stop "), "{said}");
+    });
+}
+
+#[test]
+fn a_share_group_goes_by_its_lag_where_its_start_is_behind_and_back_only_when_it_is_reset() {
+    let done_to =
+        |start, open, ends: [i64; 2], before| super::done_to(start, Some(open), ends.map(Some), Some(before));
+    assert_eq!([done_to(3, 0, [8, 8], 3), done_to(3, 1, [8, 9], 8), done_to(0, 9, [9, 9], 8)], [8, 8, 0]);
+}
