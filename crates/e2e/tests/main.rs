@@ -23,6 +23,7 @@ mod observer;
 mod package;
 mod produce_and_consume;
 mod proof;
+mod queues;
 mod registry;
 mod rights;
 mod security;

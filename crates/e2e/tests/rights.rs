@@ -28,6 +28,7 @@ macro_rules! request {
         request
     }};
 }
+pub(crate) use request;
 
 mod questions;
 
@@ -315,7 +316,7 @@ fn steady_lines(api: &str, pretty: &str) -> Vec<String> {
 }
 
 /// What [`request`] adds elements to.
-trait List<T> {
+pub(crate) trait List<T> {
     fn add(&mut self) -> &mut T;
 }
 

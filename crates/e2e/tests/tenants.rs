@@ -11,10 +11,12 @@ use crate::desk::Desk;
 
 const PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "cryptography==51.0.1"];
 
-fn run(script: &str) {
+/// A script under `tests/` that stands on `tenants/house.py`.
+pub fn run(script: &str) {
     let Some((desk, python)) = Desk::new().zip(python::need_with(script, &PACKAGES)) else { return };
     desk.write("run-class", &desk.tools.script(""));
-    let line = format!("PATH=$PWD:$PATH exec \"$0\" -B \"$1\"/tests/tenants/{script}");
+    let line =
+        format!("PATH=$PWD:$PATH PYTHONPATH=\"$1\"/tests/tenants exec \"$0\" -B \"$1\"/tests/{script}");
     let mut bash = Command::new("bash");
     bash.current_dir(desk.folder.path()).args(["-c", &line]).arg(python).arg(env!("CARGO_MANIFEST_DIR"));
     print!("{}", process::run(&mut bash, b"", Duration::from_mins(20)).success());
@@ -22,20 +24,20 @@ fn run(script: &str) {
 
 #[test]
 fn kafkas_tools_and_admin_client_are_told_the_same_as_by_kafka() {
-    run("transcript.py");
+    run("tenants/transcript.py");
 }
 
 #[test]
 fn clients_log_in_by_tokens_again_and_again_whatever_the_key_server_does() {
-    run("logins.py");
+    run("tenants/logins.py");
 }
 
 #[test]
 fn an_operator_limits_a_user_sees_it_on_the_dashboard_and_sends_a_bundle() {
-    skip::need("insight.py", "prometheus").inspect(|_| run("insight.py"));
+    skip::need("insight.py", "prometheus").inspect(|_| run("tenants/insight.py"));
 }
 
 #[test]
 fn clients_over_each_quota_get_their_rate() {
-    run("rates.py");
+    run("tenants/rates.py");
 }

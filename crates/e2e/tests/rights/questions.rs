@@ -90,6 +90,26 @@ fn groups(matrix: &mut Matrix) {
         streams_group_describe::StreamsGroupDescribeRequest {
             group_ids = vec![c.name()], include_authorized_operations = true
         }
+        share_group_heartbeat::ShareGroupHeartbeatRequest {
+            group_id = c.name(), member_id = "m".into(), member_epoch = 7, subscribed_topic_names = Some(vec![c.name()])
+        }
+        share_group_describe::ShareGroupDescribeRequest { group_ids = vec![c.name()], include_authorized_operations = true }
+        share_fetch::ShareFetchRequest {
+            group_id = Some(c.name()), member_id = Some("m".into()), share_session_epoch = 7
+        }
+        share_acknowledge::ShareAcknowledgeRequest {
+            group_id = Some(c.name()), member_id = Some("m".into()), share_session_epoch = 7
+        }
+        describe_share_group_offsets::DescribeShareGroupOffsetsRequest {
+            groups [group_id = c.name(), topics [topic_name = c.name(), partitions []]]
+        }
+        alter_share_group_offsets::AlterShareGroupOffsetsRequest { group_id = THERE.into(), topics [topic_name = c.name()] }
+        delete_share_group_offsets::DeleteShareGroupOffsetsRequest { group_id = c.name(), topics [topic_name = c.name()] }
+        initialize_share_group_state::InitializeShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
+        read_share_group_state::ReadShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
+        write_share_group_state::WriteShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
+        read_share_group_state_summary::ReadShareGroupStateSummaryRequest { topics [topic_id = c.topic_id, partitions []] }
+        delete_share_group_state::DeleteShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
         list_groups::ListGroupsRequest {}
         offset_commit::OffsetCommitRequest {
             group_id = THERE.into(), topics [name = c.name(), topic_id = c.topic_id, partitions []]

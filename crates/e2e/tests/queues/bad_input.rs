@@ -1,0 +1,215 @@
+//! Requests that no client sends get Kafka's errors at Kafka's levels, and change nothing.
+
+use std::net::TcpStream;
+
+use klamm_e2e::java::Tools;
+use klamm_e2e::kafka::{Layout, Node};
+use klamm_e2e::raw::{self, Batch, ask};
+use klamm_e2e::{broker, clients, wait};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::share_acknowledge::{AcknowledgementBatch, ShareAcknowledgeRequest};
+use klamm_protocol::messages::share_fetch::ShareFetchRequest;
+use klamm_protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
+use klamm_protocol::messages::*;
+
+use crate::rights::request;
+
+#[test]
+fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
+    let Some(tools) = Tools::need("bad_requests_of_share_groups_are_answered_as_by_kafka") else { return };
+    let [ours, kafkas] = [false, true].map(|is_kafka| {
+        let folder = broker::folder();
+        let settings = [
+            ("log.dirs", &*folder.path().join("data").display().to_string()),
+            ("share.coordinator.state.topic.replication.factor", "1"),
+            ("share.coordinator.state.topic.min.isr", "1"),
+            ("share.coordinator.state.topic.num.partitions", "1"),
+            ("group.share.record.lock.duration.ms", "60000"),
+        ];
+        let node = Node::new(&tools, folder.path(), Layout::Static, 1, &settings);
+        node.format();
+        let _running = (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
+        let mut talk = Talk::begin(&node);
+        talk.acknowledgements();
+        talk.sessions();
+        talk.heartbeats();
+        talk.heard
+    });
+    println!("{}", kafkas.join("\n"));
+    let differences: Vec<_> = ours.iter().zip(&kafkas).filter(|(here, there)| here != there).collect();
+    assert!(differences.is_empty(), "{differences:#?}");
+}
+
+struct Talk {
+    stream: TcpStream,
+    topic_id: Uuid,
+    /// Of the next request in the session of member `a`.
+    epoch: i32,
+    heard: Vec<String>,
+}
+
+fn heartbeat(member: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
+    request!(ShareGroupHeartbeatRequest {
+        group_id = "g".into(), member_id = member.to_owned().into(), member_epoch = member_epoch,
+        subscribed_topic_names = Some(vec!["t".into()])
+    })
+}
+
+impl Talk {
+    /// Member `a` has the offsets 0 to 4, and `b` has 5 and 6; 7 was never delivered.
+    fn begin(node: &Node<'_>) -> Self {
+        clients::create_topic(&node.bootstrap(), "t", 1, &[]);
+        let mut stream = raw::connect(node.address());
+        for _ in 0..8 {
+            let records = Some(klamm_protocol::wire::Records::Inline(Batch::of_one_record().bytes().into()));
+            let produce = request!(produce::ProduceRequest {
+                acks = -1, timeout_ms = 30_000, topic_data [name = "t".into(), partition_data [records = records]]
+            });
+            wait::until("a record", || {
+                ask(&mut stream, &produce, 9)
+                    .filter(|it| it.responses[0].partition_responses[0].error_code == 0)
+            });
+        }
+        let topic_id = wait::until("the group", || {
+            ask(&mut stream, &request!(find_coordinator::FindCoordinatorRequest { key = "g".into() }), 3);
+            let start = request!(alter_share_group_offsets::AlterShareGroupOffsetsRequest {
+                group_id = "g".into(), topics [topic_name = "t".into(), partitions []]
+            });
+            ask(&mut stream, &start, 0)?.responses.pop().filter(|it| it.partitions[0].error_code == 0)
+        });
+        let mut talk = Self { stream, topic_id: topic_id.topic_id, epoch: 0, heard: Vec::new() };
+        for (member, count) in [("b", 0), ("a", 5), ("b", 2)] {
+            wait::until("records", || {
+                let fetch = talk.fetch(member, 0, count);
+                let answer = ask(&mut talk.stream, &fetch, 2)?;
+                let mut partitions = answer.responses.iter().flat_map(|it| &it.partitions);
+                (count == 0 || partitions.any(|it| !it.acquired_records.is_empty())).then_some(())
+            });
+        }
+        Self { epoch: 1, ..talk }
+    }
+
+    fn fetch(&self, member: &'static str, epoch: i32, count: i32) -> ShareFetchRequest {
+        request!(ShareFetchRequest {
+            group_id = Some("g".into()), member_id = Some(member.into()), share_session_epoch = epoch, max_wait_ms = 300,
+            min_bytes = 1, max_records = count, batch_size = 9, share_acquire_mode = 1,
+            topics [topic_id = self.topic_id, partitions []]
+        })
+    }
+
+    fn acknowledge(&mut self, said: &[(i64, i64, &[i8])], change: impl FnOnce(&mut ShareAcknowledgeRequest)) {
+        let batches = said.iter().map(|&(first_offset, last_offset, types)| AcknowledgementBatch {
+            first_offset,
+            last_offset,
+            acknowledge_types: types.to_vec(),
+        });
+        let mut request = request!(ShareAcknowledgeRequest {
+            group_id = Some("g".into()), member_id = Some("a".into()), share_session_epoch = self.epoch,
+            topics [topic_id = self.topic_id, partitions [acknowledgement_batches = batches.collect()]]
+        });
+        change(&mut request);
+        let answer = ask(&mut self.stream, &request, 2).expect("an answer");
+        self.epoch += i32::from(answer.error_code == 0);
+        let of_partitions =
+            answer.responses.iter().flat_map(|it| &it.partitions).map(|it| ErrorCode::of(it.error_code));
+        let (whole, of_partitions) = (ErrorCode::of(answer.error_code), Vec::from_iter(of_partitions));
+        self.heard.push(format!("{}: acknowledge {said:?}: {whole:?} {of_partitions:?}", self.heard.len()));
+    }
+
+    fn ask_fetch(&mut self, what: &str, request: ShareFetchRequest) {
+        let answer = ask(&mut self.stream, &request, 2).expect("an answer");
+        let partitions = answer.responses.iter().flat_map(|it| &it.partitions).map(|it| {
+            let acquired = it
+                .acquired_records
+                .iter()
+                .flat_map(|it| (it.first_offset..=it.last_offset).map(|offset| (offset, it.delivery_count)));
+            (ErrorCode::of(it.error_code), ErrorCode::of(it.acknowledge_error_code), Vec::from_iter(acquired))
+        });
+        self.heard.push(format!(
+            "fetch, {what}: {:?} {:?}",
+            ErrorCode::of(answer.error_code),
+            Vec::from_iter(partitions)
+        ));
+    }
+
+    fn acknowledgements(&mut self) {
+        let all: [&[(i64, i64, &[i8])]; 14] = [
+            &[(5, 5, &[1])],
+            &[(0, 0, &[1]), (5, 6, &[1])],
+            &[(7, 7, &[1])],
+            &[(900, 901, &[1])],
+            &[(3, 1, &[1])],
+            &[(0, 2, &[1]), (1, 3, &[1])],
+            &[(3, 3, &[1]), (0, 0, &[1])],
+            &[(0, 2, &[1, 1])],
+            &[(0, 0, &[])],
+            &[(0, 0, &[9])],
+            &[(0, 0, &[4])],
+            &[(1, 1, &[1])],
+            &[(1, 1, &[2])],
+            &[],
+        ];
+        all.into_iter().for_each(|said| self.acknowledge(said, |_| {}));
+        let first: &[(i64, i64, &[i8])] = &[(0, 0, &[1])];
+        self.acknowledge(first, |it| it.topics[0].topic_id = Uuid(7));
+        self.acknowledge(first, |it| it.topics[0].partitions[0].partition_index = 9);
+        for epoch in [0, 1, 99] {
+            self.acknowledge(first, |it| it.share_session_epoch = epoch);
+        }
+        self.acknowledge(first, |it| it.member_id = Some("stranger".into()));
+        self.acknowledge(first, |it| it.member_id = None);
+        self.acknowledge(first, |it| it.group_id = None);
+        self.acknowledge(&[(2, 2, &[4])], |it| it.is_renew_ack = true);
+        // Of all that only 1 has counted.
+        self.acknowledge(&[(0, 0, &[2]), (2, 4, &[2, 3, 0])], |_| {});
+        self.ask_fetch("what was released", self.fetch("a", self.epoch, 2));
+        self.epoch += 1;
+        self.acknowledge(first, |_| {});
+        self.acknowledge(first, |_| {});
+    }
+
+    fn sessions(&mut self) {
+        self.ask_fetch("a stale epoch", self.fetch("a", 1, 1));
+        self.ask_fetch("no session", self.fetch("c", 1, 1));
+        self.ask_fetch("the end of no session", self.fetch("c", -1, 1));
+        self.ask_fetch("no member", self.fetch("", 0, 1));
+        let opening = self.fetch("c", 0, 1);
+        let changed = |change: fn(&mut ShareFetchRequest)| {
+            let mut request = opening.clone();
+            change(&mut request);
+            request
+        };
+        self.ask_fetch("a renewal that wants records", changed(|it| it.is_renew_ack = true));
+        self.ask_fetch("an unknown topic", changed(|it| it.topics[0].topic_id = Uuid(7)));
+        self.ask_fetch("an unknown partition", changed(|it| it.topics[0].partitions[0].partition_index = 9));
+        let with_acknowledgements =
+            changed(|it| it.topics[0].partitions[0].acknowledgement_batches.push(Default::default()));
+        self.ask_fetch("acknowledgements in a new session", with_acknowledgements);
+    }
+
+    fn heartbeats(&mut self) {
+        for (what, request) in [
+            ("no member", heartbeat("", 0)),
+            ("a long member", heartbeat(&"m".repeat(37), 0)),
+            ("no group", ShareGroupHeartbeatRequest { group_id: "".into(), ..heartbeat("m", 0) }),
+            ("an empty rack", ShareGroupHeartbeatRequest { rack_id: Some("".into()), ..heartbeat("m", 0) }),
+            (
+                "no topics",
+                ShareGroupHeartbeatRequest { subscribed_topic_names: Some(Vec::new()), ..heartbeat("m", 0) },
+            ),
+            (
+                "an unknown group",
+                ShareGroupHeartbeatRequest { group_id: "other".into(), ..heartbeat("m", 1) },
+            ),
+            ("epoch -2", heartbeat("m", -2)),
+            ("a stranger", heartbeat("m", 1)),
+            ("a stranger leaves", heartbeat("m", -1)),
+            ("joining", heartbeat("m", 0)),
+            ("an invented epoch", heartbeat("m", 99)),
+        ] {
+            let answer = ask(&mut self.stream, &request, 1).expect("an answer");
+            self.heard.push(format!("heartbeat, {what}: {:?}", ErrorCode::of(answer.error_code)));
+        }
+    }
+}

@@ -1,0 +1,25 @@
+"""docs/queues.md, typed into one shell: behind each block of commands come the lines of the text block that follows it."""
+
+import re
+
+from common import *
+from stage import serve
+
+serve()
+shell = spawn("bash -e > said 2>&1", stdin=subprocess.PIPE)
+page, read = (FOLDER / "../../../../docs/queues.md").read_text(), 0
+for number, (commands, text) in enumerate(re.findall(r"```console\n(.*?)```(?:\s*```text\n(.*?)```)?", page, re.S)):
+    print(commands + f"echo end of {number}", file=shell.stdin, flush=True)
+    # Ages differ.
+    lines = [re.escape(" ".join(line.split())).replace("…", r"\S+") for line in text.splitlines() + [f"end of {number}"] if line]
+
+    def said():
+        assert shell.poll() is None, open("said").read()
+        return [" ".join(line.split()) for line in open("said")][read:]
+
+    try:
+        soon(lambda: all(any(re.fullmatch(line, it) for it in said()) for line in lines))
+    finally:
+        print(*said(), sep="\n")
+    read += len(said())
+assert number >= 5
