@@ -1,0 +1,163 @@
+//! Load for share groups, against any broker; `experiments/queues.sh` runs it in turn with two.
+//!
+//! Each run has a group of its own. What it deliberately does not do: judge, or measure the broker's process.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Result, ensure};
+use clap::{Parser, Subcommand};
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_client::{Acknowledge, Admin, Producer, Record, ShareConsumer, ShareConsumerBuilder};
+use tokio::task::JoinSet;
+use tokio::time::{interval, timeout};
+
+/// Load for share groups.
+#[derive(Parser)]
+struct Arguments {
+    /// The broker.
+    bootstrap: String,
+    /// It must exist.
+    topic: String,
+    #[command(subcommand)]
+    workload: Workload,
+}
+
+#[derive(Subcommand)]
+enum Workload {
+    /// Works off so many records that are there, 500 a poll. Prints records a second, from the first on.
+    Throughput { consumers: usize, records: usize },
+    /// Writes 200 records a second for waiting consumers that take one at a time. Prints p50 and p99 in microseconds.
+    Latency { consumers: usize, records: usize },
+    /// Prints the milliseconds from a new group's first poll to its first record.
+    First,
+    /// Acquires so many records and accepts every second one; runs a shell command before that, and while it has the others.
+    Hold { records: usize, command: String },
+}
+
+struct Queue {
+    bootstrap: String,
+    topic: String,
+    group: String,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let Arguments { bootstrap, topic, workload } = Arguments::parse();
+    let queue =
+        Queue { bootstrap, topic, group: format!("bench-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros()) };
+    let start = if matches!(workload, Workload::Latency { .. }) { "latest" } else { "earliest" };
+    let changes = [("share.auto.offset.reset", start), ("share.record.lock.duration.ms", "60000")];
+    let changes = changes.map(|(key, value)| (key.to_owned(), ConfigChange::Set(value.to_owned())));
+    let changes = [(ConfigResource::new(ConfigKind::Group, &queue.group), changes.into())];
+    Admin::connect(&queue.bootstrap).await?.alter_configs(changes.into()).await?.all()?;
+    match workload {
+        Workload::Throughput { consumers, records } => queue.throughput(consumers, records).await,
+        Workload::Latency { consumers, records } => queue.latency(consumers, records).await,
+        Workload::First => {
+            let (mut consumer, began) = (queue.member().connect().await?, Instant::now());
+            consumer.poll().await?;
+            println!("{:.1}", began.elapsed().as_secs_f64() * 1e3);
+            Ok(consumer.close().await?)
+        }
+        Workload::Hold { records, command } => queue.hold(records, &command).await,
+    }
+}
+
+impl Queue {
+    fn member(&self) -> ShareConsumerBuilder {
+        ShareConsumer::builder(&self.bootstrap).group(&self.group).subscribe([&self.topic])
+    }
+
+    fn explicit_member(&self, records_max: usize) -> ShareConsumerBuilder {
+        let member = self.member().set("share.acknowledgement.mode", "explicit");
+        member.set("share.acquire.mode", "record_limit").set("max.poll.records", records_max)
+    }
+
+    /// All have their partitions when it returns, so that joining is not measured.
+    async fn join(
+        &self,
+        builder: impl Fn() -> ShareConsumerBuilder,
+        count: usize,
+    ) -> Result<Vec<ShareConsumer>> {
+        let mut all = Vec::new();
+        for _ in 0..count {
+            let mut consumer = builder().connect().await?;
+            // A poll that is given up at once joins, and acquires nothing.
+            let _ = timeout(Duration::ZERO, consumer.poll()).await;
+            all.push(consumer);
+        }
+        let mut look = interval(Duration::from_millis(50));
+        while all.iter().any(|consumer| consumer.assignment().is_empty()) {
+            look.tick().await;
+        }
+        Ok(all)
+    }
+
+    async fn throughput(&self, count: usize, records: usize) -> Result<()> {
+        let (taken, mut tasks) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+        let (consumers, began) = (self.join(|| self.member(), count).await?, Instant::now());
+        for mut consumer in consumers {
+            let taken = taken.clone();
+            tasks.spawn(async move {
+                while let Some(more) = consumer.poll().await?
+                    && taken.fetch_add(more.len(), Relaxed) + more.len() < records
+                {}
+                anyhow::Ok(())
+            });
+        }
+        tasks.join_next().await.expect("there is one")??;
+        println!("{:.0}", records as f64 / began.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    async fn latency(&self, count: usize, records: usize) -> Result<()> {
+        let (origin, (tell, told)) = (Instant::now(), std::sync::mpsc::channel());
+        for mut consumer in self.join(|| self.explicit_member(1), count).await? {
+            let tell = tell.clone();
+            tokio::spawn(async move {
+                while let Some(records) = consumer.poll().await? {
+                    for record in &records {
+                        tell.send(origin.elapsed().as_micros() as i64 - record.decode_key::<i64>()?)?;
+                        consumer.acknowledge(&record, Acknowledge::Accept)?;
+                    }
+                }
+                anyhow::Ok(())
+            });
+        }
+        let producer = Producer::builder(&self.bootstrap).set("linger.ms", 0).connect().await?;
+        let (mut pace, mut micros) = (interval(Duration::from_millis(5)), Vec::new());
+        // The first second is for sessions to open.
+        while micros.len() < records + 200 {
+            pace.tick().await;
+            let record =
+                Record::to(&self.topic).key(origin.elapsed().as_micros() as i64).value(&[0; 1024][..]);
+            producer.enqueue(record).await?;
+            micros.extend(told.try_iter());
+        }
+        let micros = &mut micros[200..];
+        micros.sort_unstable();
+        println!("{} {}", micros[micros.len() / 2], micros[micros.len() * 99 / 100]);
+        Ok(())
+    }
+
+    async fn hold(&self, records: usize, command: &str) -> Result<()> {
+        let run = || {
+            ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command} has failed");
+            Ok(())
+        };
+        run()?;
+        let (mut consumer, mut taken) = (self.explicit_member(100_000).connect().await?, 0);
+        while taken < records
+            && let Some(more) = consumer.poll().await?
+        {
+            taken += more.len();
+            let mut odd = more.iter().filter(|record| record.offset() % 2 == 1);
+            odd.try_for_each(|record| consumer.acknowledge(&record, Acknowledge::Accept))?;
+            consumer.commit().await?;
+        }
+        run()
+    }
+}
