@@ -21,7 +21,7 @@ use crate::net::connection;
 use crate::peer::{Peer, within};
 use crate::security::Channel;
 
-const READING: [ApiKey; 10] = [
+const READING: [ApiKey; 13] = [
     ApiKey::ApiVersions,
     ApiKey::Metadata,
     ApiKey::ListOffsets,
@@ -31,9 +31,12 @@ const READING: [ApiKey; 10] = [
     ApiKey::ListGroups,
     ApiKey::DescribeGroups,
     ApiKey::ConsumerGroupDescribe,
+    ApiKey::ShareGroupDescribe,
+    ApiKey::StreamsGroupDescribe,
     ApiKey::OffsetFetch,
+    ApiKey::DescribeShareGroupOffsets,
 ];
-const KEEPING_SCHEMAS: [ApiKey; 11] = [
+const KEEPING_SCHEMAS: [ApiKey; 13] = [
     ApiKey::ApiVersions,
     ApiKey::Metadata,
     ApiKey::ListOffsets,
@@ -45,6 +48,8 @@ const KEEPING_SCHEMAS: [ApiKey; 11] = [
     ApiKey::ListGroups,
     ApiKey::DescribeGroups,
     ApiKey::ConsumerGroupDescribe,
+    ApiKey::ShareGroupDescribe,
+    ApiKey::StreamsGroupDescribe,
 ];
 const PIECE_BYTES: usize = 32 << 10;
 const CONNECT_MS_MAX: u64 = 10_000;

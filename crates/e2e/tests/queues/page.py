@@ -5,8 +5,8 @@ import re
 from common import *
 from stage import serve
 
-serve()
-shell = spawn("bash -e > said 2>&1", stdin=subprocess.PIPE)
+broker = serve()
+shell = spawn("bash -e", stdin=subprocess.PIPE, stdout=open("said", "w"), stderr=subprocess.STDOUT)
 page, read = (FOLDER / "../../../../docs/queues.md").read_text(), 0
 for number, (commands, text) in enumerate(re.findall(r"```console\n(.*?)```(?:\s*```text\n(.*?)```)?", page, re.S)):
     print(commands + f"echo end of {number}", file=shell.stdin, flush=True)
@@ -23,3 +23,6 @@ for number, (commands, text) in enumerate(re.findall(r"```console\n(.*?)```(?:\s
         print(*said(), sep="\n")
     read += len(said())
 assert number >= 5
+
+# The monitor within the broker sees share groups too.
+soon(lambda: "mailers" in Visitor(broker.banner["console"]).json("/v3/kafka/local/topic/jobs/consumers")["consumers"])
