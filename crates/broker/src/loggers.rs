@@ -62,6 +62,7 @@ const LOGGERS: &[Logger] = loggers![
     "klamm_broker::partition": ["klamm_storage::partition"],
     "klamm_broker::replication": ["klamm_broker::replication", "klamm_broker::brokers"],
     "klamm_broker::security": ["klamm_broker::security"],
+    "klamm_broker::share": ["klamm_broker::share"],
     "klamm_broker::transactions": ["klamm_broker::transactions"],
     "root": ["root"],
 ];

@@ -168,7 +168,7 @@ fn run_on(disk: MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(&mut Q
         Box::pin(scenario(&mut queue)).await;
         disk.after_power_cut(1)
     };
-    sim::run_on(1, disk.clone(), life).0
+    sim::run_interleaved(1, disk.clone(), life).0
 }
 
 impl Queue {
