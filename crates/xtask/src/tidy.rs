@@ -49,7 +49,8 @@ pub fn run(root: &Path) -> Result<ExitCode> {
     let mut findings = Vec::new();
     let files = repository_files(root)?;
     let mut sources = Vec::new();
-    for path in &files {
+    // A fuzzer's seed is bytes, also where they happen to be UTF-8.
+    for path in files.iter().filter(|path| !path.starts_with("fuzz/corpus/")) {
         // What is not text (or was deleted and not yet committed) has no lines to check.
         let Ok(content) = std::fs::read_to_string(root.join(path)) else { continue };
         text::check(path, &content, &mut findings);
