@@ -56,10 +56,10 @@ impl<'a> Node<'a> {
                 format!("controller.quorum.bootstrap.servers=127.0.0.1:{controller_port}\n")
             }
         });
-        for topic in ["offsets.topic", "transaction.state.log"] {
+        for topic in ["offsets.topic", "transaction.state.log", "share.coordinator.state.topic"] {
             let _ = writeln!(text, "{topic}.replication.factor=1\n{topic}.num.partitions=1");
         }
-        text.push_str("transaction.state.log.min.isr=1\n");
+        text.push_str("transaction.state.log.min.isr=1\nshare.coordinator.state.topic.min.isr=1\n");
         for (key, value) in more {
             let _ = writeln!(text, "{key}={value}");
         }

@@ -22,9 +22,6 @@ fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
         let folder = broker::folder();
         let settings = [
             ("log.dirs", &*folder.path().join("data").display().to_string()),
-            ("share.coordinator.state.topic.replication.factor", "1"),
-            ("share.coordinator.state.topic.min.isr", "1"),
-            ("share.coordinator.state.topic.num.partitions", "1"),
             ("group.share.record.lock.duration.ms", "60000"),
         ];
         let node = Node::new(&tools, folder.path(), Layout::Static, 1, &settings);

@@ -234,7 +234,14 @@ impl Talk {
                 };
                 assert_eq!(self.say(request).error_code, 0);
             }
-            self.describe(group)
+            // After a load Kafka shows the partitions that it has worked out only behind the group's next record.
+            let mut described = self.describe(group);
+            for part in described.topology.iter_mut().flat_map(|it| &mut it.subtopologies).flatten() {
+                let internal =
+                    part.state_changelog_topics.iter_mut().chain(&mut part.repartition_source_topics);
+                internal.for_each(|topic| topic.partitions = 0);
+            }
+            described
         })
     }
 }

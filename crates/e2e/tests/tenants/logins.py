@@ -93,5 +93,5 @@ node.process.wait()
 pathlib.Path("keys.json").write_text(issuer.jwks() + "\r\n", "utf-8-sig")
 node = Node("klamm", issuer.settings | {url: pathlib.Path("keys.json").absolute().as_uri()}).start()
 assert opens(issuer.token("ES256"))
-sh(f"klamm topic list -b {node.logins} --command-config " + write("delegate", login(token_id, hmac, "SCRAM-SHA-256", "tokenauth=true")))
+sh(f"sh run-class org.apache.kafka.tools.TopicCommand --list --bootstrap-server {node.logins} --command-config " + write("delegate", login(token_id, hmac, "SCRAM-SHA-256", "tokenauth=true")))
 assert node.total("logins_total", "delegation token") >= 1
