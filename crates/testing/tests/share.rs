@@ -3,6 +3,7 @@
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 
 use crate::histories::{brokers_of, disturb, draw, patiently};
+use crate::peer::set as put;
 use crate::stage::*;
 
 const EXPLICIT: &str = "share.acknowledgement.mode=explicit share.acquire.mode=record_limit";
@@ -56,6 +57,18 @@ fn the_next_poll_accepts_and_closing_releases() {
             (&*group.group_type, &group.members[0].assignment, group.members.len()),
             ("share", &[at(0)].into(), 1)
         );
+    });
+}
+
+#[test]
+fn a_commit_that_comes_too_late_for_its_records_says_so() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 1).await;
+        let mut consumer = worker(&cluster, "").await;
+        taken(&mut consumer).await;
+        sleep(ms(31_000)).await;
+        assert_says(&consumer.commit().await.unwrap_err(), &["locks"]);
+        assert_eq!((taken(&mut consumer).await, consumer.commit().await), (vec![(0, 2)], Ok(())));
     });
 }
 
@@ -160,17 +173,17 @@ fn every_code_of_every_api_is_told_or_passes_and_no_record_is_lost_by_it() {
     let refusals: [fn(&Peer, i16); 4] = [
         |peer, code| {
             peer.on::<share_group_heartbeat::ShareGroupHeartbeatRequest>(1, move |it| {
-                Some(it.error_code = code)
+                put(&mut it.error_code, code)
             })
         },
-        |peer, code| peer.on::<share_fetch::ShareFetchRequest>(1, move |it| Some(it.error_code = code)),
+        |peer, code| peer.on::<share_fetch::ShareFetchRequest>(1, move |it| put(&mut it.error_code, code)),
         |peer, code| {
             peer.on::<share_fetch::ShareFetchRequest>(1, move |it| {
-                Some(it.responses.first_mut()?.partitions[0].error_code = code)
+                put(&mut it.responses.first_mut()?.partitions[0].error_code, code)
             })
         },
         |peer, code| {
-            peer.on::<share_acknowledge::ShareAcknowledgeRequest>(1, move |it| Some(it.error_code = code))
+            peer.on::<share_acknowledge::ShareAcknowledgeRequest>(1, move |it| put(&mut it.error_code, code))
         },
     ];
     for (index, refuse) in refusals.into_iter().enumerate() {

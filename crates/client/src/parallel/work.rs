@@ -26,7 +26,7 @@ pub(super) type Handler =
 pub(super) enum Finished {
     /// Without a result it has panicked.
     Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
-    Letter(Item<OwnedRecord>, Result<(), Error>),
+    Letter(Box<Item<OwnedRecord>>, Result<(), Error>),
 }
 
 pub(super) struct Work {
@@ -134,9 +134,9 @@ impl Work {
                 }
                 items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
             }
-            Finished::Letter(item, Ok(())) => self.finish(item, Acknowledge::Accept),
+            Finished::Letter(item, Ok(())) => self.finish(*item, Acknowledge::Accept),
             Finished::Letter(item, Err(error)) => {
-                self.scheduler.give_back(item, false);
+                self.scheduler.give_back(*item, false);
                 self.failure.get_or_insert(error);
             }
         }
@@ -192,7 +192,7 @@ impl Work {
             due_ms,
         };
         let sending = letter.send(producer.clone(), topic);
-        self.under_way.push(Box::pin(async { Finished::Letter(item, sending.await) }));
+        self.under_way.push(Box::pin(async { Finished::Letter(Box::new(item), sending.await) }));
     }
 
     fn finish(&mut self, item: Item<OwnedRecord>, kind: Acknowledge) {

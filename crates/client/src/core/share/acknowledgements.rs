@@ -91,6 +91,10 @@ impl Commits {
             .for_each(|number| _ = self.failures.entry(number).or_insert_with(|| error.clone()));
     }
 
+    pub(super) fn fail_next(&mut self, error: Error) {
+        self.failures.entry(self.next).or_insert(error);
+    }
+
     /// What has failed so far was logged, and is no commit's business.
     pub(super) fn forget_failures(&mut self) {
         self.failures.remove(&self.next);

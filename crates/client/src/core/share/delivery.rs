@@ -109,7 +109,7 @@ mod tests {
         let mut bytes = Vec::new();
         for base in bases {
             let mut batch = BatchBuilder::new();
-            (0..3).for_each(|_| _ = batch.push(0, None, Some(b"v"), &[]));
+            (0..3).for_each(|_| batch.push(0, None, Some(b"v"), &[]));
             bytes.extend(base.to_be_bytes().iter().chain(&batch.build()[8..]));
         }
         damage(&mut bytes);

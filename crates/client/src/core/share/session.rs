@@ -36,6 +36,8 @@ pub(super) struct Session {
     partitions: BTreeSet<(Uuid, i32)>,
     ids: BTreeMap<Arc<str>, Uuid>,
     held: BTreeMap<TopicPartition, BTreeMap<i64, Lock>>,
+    /// Records that were held are not any more, and nothing was said of them.
+    has_lost: bool,
     /// No lock ends, or is to be renewed, before.
     looks_at: MonoMs,
     pub(super) lock_ms: u64,
@@ -68,6 +70,7 @@ impl Session {
             partitions: BTreeSet::new(),
             ids: BTreeMap::new(),
             held: BTreeMap::new(),
+            has_lost: false,
             looks_at: NEVER,
             lock_ms: 0,
             settled: None,
@@ -126,13 +129,17 @@ impl Session {
         true
     }
 
-    /// All that is held.
-    pub(super) fn accept_all(&mut self, now: MonoMs, commit: u64) {
+    /// All that is held. False if anything was lost since the last time, or is too late.
+    pub(super) fn accept_all(&mut self, now: MonoMs, commit: u64) -> bool {
         for (at, held) in std::mem::take(&mut self.held) {
-            for (offset, _) in held.iter().filter(|(_, lock)| now < lock.ends_at) {
-                self.say(now, commit, &at, (*offset, *offset, Acknowledge::Accept as i8));
+            for (offset, lock) in held {
+                match now < lock.ends_at {
+                    true => self.say(now, commit, &at, (offset, offset, Acknowledge::Accept as i8)),
+                    false => self.has_lost = true,
+                }
             }
         }
+        !std::mem::take(&mut self.has_lost)
     }
 
     pub(super) fn say(&mut self, now: MonoMs, commit: u64, at: &TopicPartition, batch: (i64, i64, i8)) {
@@ -155,6 +162,7 @@ impl Session {
         }
         due.iter()
             .for_each(|(at, it)| _ = self.acknowledge(timer.now, commit, (at, *it), Acknowledge::Renew));
+        self.has_lost |= ended_count > 0;
         self.looks_at = next.next;
         timer.wake_at(self.looks_at);
         ended_count
@@ -301,6 +309,7 @@ impl Session {
     pub(super) fn lose(&mut self, commits: &mut Commits, error: &Error) {
         let asked = self.asked.take().and_then(|asked| asked.said);
         asked.iter().chain(&self.settled).chain(&self.renewed).for_each(|said| commits.fail(said, error));
-        *self = Self { number: self.number + 1, ..Self::new(self.backoff.clone()) };
+        let has_lost = self.has_lost || self.held_count() > 0;
+        *self = Self { number: self.number + 1, has_lost, ..Self::new(self.backoff.clone()) };
     }
 }

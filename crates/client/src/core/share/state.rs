@@ -200,8 +200,12 @@ impl Core {
     }
 
     fn accept_if_implicit(&mut self, now: MonoMs) {
-        let sessions = self.sessions.values_mut().filter(|_| self.is_implicit);
-        sessions.for_each(|session| session.accept_all(now, self.commits.next));
+        for session in self.sessions.values_mut().filter(|_| self.is_implicit) {
+            if !session.accept_all(now, self.commits.next) {
+                let why = "records could not be accepted: their locks or their connection had ended";
+                self.commits.fail_next(Error::NotAssigned(why.to_owned()));
+            }
+        }
     }
 
     fn report(&mut self, error: Error) {
