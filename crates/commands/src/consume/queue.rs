@@ -23,6 +23,8 @@ const NOT_RUN: [i32; 2] = [126, 127];
 const POLL_RECORDS: u64 = 500;
 /// After so long without a record, who is to end asks how the group stands.
 const SILENCE: Duration = Duration::from_secs(1);
+/// So long a partition of unknown lag may be about to begin; Kafka knows none before the first acknowledgement.
+const UNKNOWN_LAG: Duration = Duration::from_secs(10);
 
 struct Worker {
     args: Consume,
@@ -111,7 +113,9 @@ impl Worker {
             }
             // It also fails if the brokers are gone, which must not be taken for a queue that is empty.
             let offsets = self.consumer.admin().share_group_offsets([&self.group]).await?.one()?;
-            let has_lag = |at| offsets.get(at).is_none_or(|it| it.lag.is_some_and(|lag| lag > 0));
+            let has_lag = |at| {
+                offsets.get(at).is_none_or(|it| it.lag.map_or(busy_at.elapsed() < UNKNOWN_LAG, |lag| lag > 0))
+            };
             if !had_partitions {
                 // To join a group is not to be idle.
                 busy_at = Instant::now();
