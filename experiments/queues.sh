@@ -26,16 +26,15 @@ fill() {
 
 java() {
   local group=java-$RANDOM$RANDOM
-  klamm config set group $group share.auto.offset.reset=earliest > /dev/null
-  # Its clock includes joining, which would take Kafka a heartbeat's interval.
+  # Its clock includes joining, which for a group without state takes Kafka a heartbeat's interval.
   klamm group reset $group --share --topic full --to beginning -qy > /dev/null
-  kafka-share-consumer-perf-test.sh --bootstrap-server $B --topic full --group $group --num-records $RECORDS --threads $1 \
+  kafka-share-consumer-perf-test.sh --bootstrap-server $B --topic full --group $group --num-records $((RECORDS / 4)) --threads $1 \
     --timeout 60000 --hide-header 2> /dev/null | awk -F', ' 'END {printf "%.0f records/s", $5}'
 }
 throughput() {
   for count in 1 50; do
     costs "ours, $count" $RECORDS queue_bench $B full throughput $count $RECORDS
-    costs "java, $count" $RECORDS java $count
+    costs "java, $count" $((RECORDS / 4)) java $count
   done
 }
 latency() { for count in 1 20 200; do echo "$count waiting, $name: $(queue_bench $B quiet latency $count 1000) us"; done; }
