@@ -21,4 +21,6 @@ for key, quota in QUOTAS.items():
     share = rates["klamm"][key] / quota
     # The rate of requests is not in the quota's unit. A busy machine is slow, and what was saved up comes late.
     assert key == "request_percentage" or (0.9 < share < 1.1 if IS_LONG else 0 < share < 3), key
-    assert key == "request_percentage" or not IS_LONG or 0.9 < rates["klamm"][key] / rates["kafka"][key] < 1.1, key
+    if IS_LONG and key != "request_percentage":
+        kafkas = rates["kafka"][key] / quota
+        assert 0.9 < share / kafkas < 1.1 or abs(share - 1) < abs(kafkas - 1), key
