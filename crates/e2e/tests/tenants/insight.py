@@ -26,15 +26,17 @@ spawn(f"prometheus --config.file=scrape.yml --storage.tsdb.path=tsdb --web.liste
 
 java = "sh run-class org.apache.kafka.tools"
 sh(f"""klamm topic create orders; echo record-SECRET | klamm produce orders; echo scram-SECRET | klamm user set carl
-    klamm acl add --allow ann --as producer --topic orders; klamm quota set --user ann producer_byte_rate=100000
+    klamm acl add --allow ann --as producer --topic orders
     {java}.ClientMetricsCommand --bootstrap-server {node.open} --alter --name all --metrics org.apache.kafka.producer. --interval 1000
     klamm links ours; ours/kafka-configs.sh --bootstrap-server {node.open} --alter --broker 1 --add-config listener.name.tls.ssl.truststore.password=dynamic-SECRET""")
 hmac = sh(f"{java}.DelegationTokenCommand --bootstrap-server {node.logins} --command-config ann.properties --create --max-life-time-period -1").splitlines()[-1].split()[1]
 spawn(f"{java}.ProducerPerformance --bootstrap-server {node.logins} --command-config ann.properties --topic orders"
-      " --num-records 100000 --record-size 1000 --throughput 400 > perf.log 2>&1")
+      " --num-records 1000000 --record-size 1000 --throughput 400 > perf.log 2>&1")
 librdkafka = confluent_kafka.Producer({"bootstrap.servers": node.open, "client.id": 'odd "\\\nname'})
 librdkafka.produce("orders", "x")
 soon(lambda: is_open(prometheus) and node.total("telemetry_counter_total", "record.send.total", "apache-kafka-java") > 1000)
+# Only after that: Java's producer pushes nothing while its records wait for a throttled connection.
+sh("klamm quota set --user ann producer_byte_rate=100000")
 soon(lambda: 'software="confluent-kafka-python"' in node.metrics())
 
 
