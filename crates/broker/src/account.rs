@@ -3,7 +3,7 @@
 //! **Invariant:** work is done and then paid for by waiting, so nobody waits for good; only partitions are refused.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use imbl::OrdMap;
 use klamm_cluster::image::{MetadataImage, QuotaEntity};
@@ -15,6 +15,9 @@ use klamm_security::quota::{Bucket, Quotas};
 
 use crate::activity::ClientCounts;
 
+/// So long an acknowledgement waits behind a ShareFetch that was throttled.
+const SHARE_THROTTLE_MS_MAX: u64 = 500;
+
 /// Of one connection under one client id. The default is nobody's, and limits nothing.
 #[derive(Default)]
 pub(crate) struct Account {
@@ -23,6 +26,8 @@ pub(crate) struct Account {
     buckets: [Option<Arc<Bucket>>; 4],
     window_ms: u32,
     is_node: AtomicBool,
+    /// When the records that it has acquired are paid for.
+    acquires_from_ms: AtomicU64,
     pub(crate) counts: Arc<ClientCounts>,
 }
 
@@ -43,6 +48,7 @@ impl Account {
             }),
             window_ms: quotas.window_ms,
             is_node: false.into(),
+            acquires_from_ms: 0.into(),
             counts,
         }
     }
@@ -89,6 +95,22 @@ impl Account {
     pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
         let soon = || host.mono().plus_ms(self.window_ms.into());
         self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(soon()) as u64).max(1))
+    }
+
+    /// The same for a ShareFetch; 0 until the last one is paid for.
+    pub(crate) fn acquired_bytes_max(&self, host: &impl Host) -> u64 {
+        let is_paid = host.mono().0 >= self.acquires_from_ms.load(Ordering::Relaxed);
+        if is_paid { self.fetch_bytes_max(host) } else { 0 }
+    }
+
+    /// Gives the throttle time of a ShareFetch. Its next records wait out the debt, and the connection does not: locks
+    /// would end with their acknowledgements unread, and records that are done would spend their attempts (F9).
+    pub(crate) fn charge_acquired(&self, bytes: u64, now: MonoMs) -> u32 {
+        if bytes > 0 {
+            let paid_at = now.plus_ms(self.charge(Quota::Fetch, bytes, || now).into());
+            self.acquires_from_ms.store(paid_at.0, Ordering::Relaxed);
+        }
+        MonoMs(self.acquires_from_ms.load(Ordering::Relaxed)).since_ms(now).min(SHARE_THROTTLE_MS_MAX) as u32
     }
 
     /// For a request that creates or deletes partitions. One that `may_be_refused` knows THROTTLING_QUOTA_EXCEEDED.

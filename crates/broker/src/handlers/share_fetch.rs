@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use klamm_cluster::controller::ApiError;
-use klamm_cluster::quota::Quota;
 use klamm_coordinator::share_partition::{Acquired, Demand};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
@@ -85,7 +84,7 @@ pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
 fn room<H: Host>(cx: &Context<H>, request: &ShareFetchRequest) -> Room {
     let not_negative = |number: i32| u64::try_from(number).unwrap_or(0);
     let bytes_max = not_negative(request.max_bytes.min(cx.broker.config.fetch_max_bytes))
-        .min(cx.account.fetch_bytes_max(&cx.broker.host));
+        .min(cx.account.acquired_bytes_max(&cx.broker.host));
     Room {
         demand: Demand {
             records_max: request.max_records.into(),
@@ -164,7 +163,7 @@ fn answer<H: Host>(
     }
     cx.broker.metrics.fetched_bytes.inc_by(bytes);
     let mut body = ShareFetchResponse {
-        throttle_time_ms: cx.account.charge(Quota::Fetch, bytes, || cx.broker.host.mono()).cast_signed(),
+        throttle_time_ms: cx.account.charge_acquired(bytes, cx.broker.host.mono()).cast_signed(),
         acquisition_lock_timeout_ms: i32::try_from(fetched.rules.lock_duration_ms).unwrap_or(i32::MAX),
         responses: by_topic(answers, |topic_id, partitions| ShareFetchableTopicResponse {
             topic_id,

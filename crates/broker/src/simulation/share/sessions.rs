@@ -3,6 +3,7 @@
 use klamm_protocol::messages::share_fetch::{AcknowledgementBatch, ForgottenTopic};
 
 use super::*;
+use crate::simulation::quotas::quota;
 
 fn with_acknowledgement(request: &mut ShareFetchRequest, last_offset: i64, kind: i8) {
     let batch = AcknowledgementBatch { first_offset: 0, last_offset, acknowledge_types: vec![kind] };
@@ -188,14 +189,34 @@ fn f9_a_quota_is_asked_before_records_are_acquired() {
         for _ in 0..3 {
             queue.produce(0, &[&"x".repeat(20_000)]).await;
         }
-        let quota = message!(alter_client_quotas::AlterClientQuotasRequest { entries [
-            entity [entity_type = "client-id".into(), entity_name = None],
-            ops [key = "consumer_byte_rate".into(), value = 1_000.0]
-        ]});
-        queue.admin.call(&quota, 1).await;
+        queue.admin.call(&quota("client-id", "consumer_byte_rate", 1e3), 1).await;
         let response = member.fetch(|_| ()).await;
         assert_eq!((acquired(&response), queue.metric("delivered_records_total")), (vec![(0, 0, 1)], 1));
         assert!(response.throttle_time_ms > 0);
+    });
+}
+
+#[test]
+fn f9_members_whose_debt_outlasts_their_locks_acknowledge_in_time_and_get_their_rate() {
+    run(&[], async |queue| {
+        queue.member("first").await;
+        for _ in 0..40 {
+            queue.produce(0, &[&"x".repeat(20_000)]).await;
+        }
+        queue.admin.call(&quota("user", "consumer_byte_rate", 1e3), 1).await;
+        let (queue, end) = (&*queue, queue.host.mono().plus_ms(300_000));
+        let counts = futures_util::future::join_all(["a", "b", "c"].map(async |id| {
+            let (mut member, mut count) = (queue.connect(id), 0);
+            while queue.host.mono() < end {
+                for (first, last, delivery_count) in member.take(9).await {
+                    assert_eq!((delivery_count, member.say(first, last, ACCEPT).await), (1, Ok(())));
+                    count += last - first + 1;
+                }
+            }
+            count
+        }))
+        .await;
+        assert_eq!(counts, [6; 3]);
     });
 }
 
