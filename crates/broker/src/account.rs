@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use imbl::OrdMap;
 use klamm_cluster::image::{MetadataImage, QuotaEntity};
 use klamm_cluster::quota::Quota;
-use klamm_host::Host;
+use klamm_host::{Host, Pool};
 use klamm_protocol::time::MonoMs;
 use klamm_security::acl::Asker;
 use klamm_security::quota::{Bucket, Quotas};
@@ -84,11 +84,22 @@ impl Account {
         }
     }
 
-    /// Does `work` for the client, away from its connection.
+    /// Does `work` for the client, outside its connection's turns.
     pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
-        let (began_us, done) = (host.mono_us(), work());
-        self.note_work(host, began_us);
+        let (began_us, done) = (self.bucket(Quota::Request).map(|_| host.mono_us()), work());
+        began_us.inspect(|began_us| self.note_work(host, *began_us));
         done
+    }
+
+    /// The same on a thread of `pool`.
+    pub(crate) async fn offload<T: Send + 'static>(
+        self: &Arc<Self>,
+        host: &impl Host,
+        pool: Pool,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let (account, its_host) = (self.clone(), host.clone());
+        host.offload(pool, move || account.timed(&its_host, work)).await
     }
 
     /// What a fetch can take and have paid within a window. At least 1, for which it gets one batch.

@@ -135,17 +135,18 @@ impl Fetch {
     }
 
     /// Reads what must come from the disk, too.
-    async fn complete<H: Host>(&self, broker: &Arc<Broker<H>>, result: ReadResult) -> ReadResult {
+    async fn complete<H: Host>(&self, cx: &Context<H>, result: ReadResult) -> ReadResult {
         if result.from_disk.is_empty() {
             return result;
         }
-        let (buffers, isolation) = (broker.read_buffers.clone(), self.limits.isolation);
-        broker.host.offload(Pool::ColdRead, move || plan::read_from_disk(&buffers, result, isolation)).await
+        let (buffers, isolation) = (cx.broker.read_buffers.clone(), self.limits.isolation);
+        let read = move || plan::read_from_disk(&buffers, result, isolation);
+        cx.account.offload(&cx.broker.host, Pool::ColdRead, read).await
     }
 
     async fn wait<H: Host>(self, cx: &Context<H>, result: ReadResult, deadline: MonoMs) -> Handled {
         let broker = &cx.broker;
-        let mut result = self.complete(broker, result).await;
+        let mut result = self.complete(cx, result).await;
         let unknown_count = result.unknown_count;
         // A topic that is deleted meanwhile is told at once.
         let is_over = |result: &ReadResult| {
@@ -169,7 +170,7 @@ impl Fetch {
             }
             // What came between the last look and the registration woke nobody, and is missing no more.
             let known_bytes = result.bytes;
-            result = self.complete(broker, self.read(broker)).await;
+            result = self.complete(cx, self.read(broker)).await;
             if is_over(&result) {
                 break;
             }
@@ -180,7 +181,7 @@ impl Fetch {
                 () = wait.enough() => {}
                 () = broker.host.sleep_until(deadline) => {}
             }
-            result = self.complete(broker, self.read(broker)).await;
+            result = self.complete(cx, self.read(broker)).await;
         }
         self.answer(cx, result)
     }

@@ -71,6 +71,7 @@ pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
         let fetch = ShareFetch {
             broker: &cx.broker,
             access: cx.access.as_ref(),
+            account: &cx.account,
             member: &member,
             session: &session,
             room,

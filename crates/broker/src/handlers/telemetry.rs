@@ -67,8 +67,7 @@ async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result
         Err(CodecError::TooLarge { .. }) => Err(ErrorCode::TelemetryTooLarge),
         Err(_) => Err(ErrorCode::InvalidRecord),
     };
-    let (host, account) = (broker.host.clone(), cx.account.clone());
-    let report = broker.host.offload(Pool::Cpu, move || account.timed(&host, read)).await?;
+    let report = cx.account.offload(&broker.host, Pool::Cpu, read).await?;
     let connection = Arc::downgrade(&cx.client_software);
     broker.telemetry.series().take(id, [&cx.client_id, software(cx)[0]], report, connection, now..until);
     Ok(())

@@ -17,6 +17,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use klamm_cluster::quota::Quota;
@@ -587,8 +588,13 @@ impl<H: Host> Connection<H> {
         let interest = Interest { read: self.may_read() && !is_starved, write: !self.out.is_empty() };
         let host = &self.broker.host;
         let retry = async { host.sleep_until(host.mono().plus_ms(MEMORY_RETRY_MS)).await };
+        // A fetch that has waited does all its work here, between two turns (L6).
+        let answer = std::future::poll_fn(|task| match &mut self.barrier {
+            Some(barrier) => self.context.account.timed(host, || barrier.as_mut().poll(task)),
+            None => Poll::Pending,
+        });
         tokio::select! { biased;
-            answer = outcome(&mut self.barrier) => Ok(Event::Answered(answer)),
+            answer = answer => Ok(Event::Answered(answer)),
             unpacked = outcome(&mut self.unpacking) => Ok(Event::Unpacked(Box::new(unpacked))),
             () = self.waker.woken() => Ok(Event::Woken),
             ready = self.transport.ready(interest) => match ready {

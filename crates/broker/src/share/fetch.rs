@@ -19,6 +19,7 @@ use klamm_storage::read::span::{self, Span, SpanBatch, SpanWanted};
 use tokio::sync::oneshot;
 
 use super::{keeper, lookup};
+use crate::account::Account;
 use crate::broker::Broker;
 use crate::config::FetchCheckCrcs;
 use crate::in_flight::partition::{LivePartition, Place, isolation};
@@ -59,6 +60,7 @@ pub(crate) struct Fetched {
 pub(crate) struct ShareFetch<'a, H: Host> {
     pub(crate) broker: &'a Arc<Broker<H>>,
     pub(crate) access: Option<&'a Access>,
+    pub(crate) account: &'a Arc<Account>,
     pub(crate) member: &'a Member,
     pub(crate) session: &'a Resolved,
     pub(crate) room: Room,
@@ -224,7 +226,7 @@ impl<H: Host> ShareFetch<'_, H> {
                     let Some(reservation) = is_first.then(|| live.reserve()).flatten() else { break };
                     let (index, buffers) = (broker.topics.load_full(), broker.read_buffers.clone());
                     let read = move || wanted.read_from_disk(&index, &buffers);
-                    (broker.host.offload(Pool::ColdRead, read).await, Some(reservation))
+                    (self.account.offload(&broker.host, Pool::ColdRead, read).await, Some(reservation))
                 }
             };
             match read {
