@@ -184,12 +184,25 @@ impl<H: Host> Broker<H> {
 
     /// Notes a new connection; when it may begin by `max.connection.creation.rate`, the broker's and its listener's.
     /// A second's worth may come at once.
-    pub(crate) fn may_begin_at(&self, of_listener: &mut Throttle, its_rate: usize) -> MonoMs {
-        let rate = self.layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
-        let mut beginnings = self.beginnings.lock().expect("nothing panics in here");
+    pub(crate) fn may_begin_at(
+        &self,
+        listener: &str,
+        its_beginnings: &mut Throttle,
+        its_rate: usize,
+    ) -> MonoMs {
         let now = self.host.mono();
-        let on_time = beginnings.note(1, rate as f64, now).max(of_listener.note(1, its_rate as f64, now));
+        let mut on_time = its_beginnings.note(1, its_rate as f64, now);
+        if !self.is_protected(listener) {
+            let rate = self.layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
+            let mut beginnings = self.beginnings.lock().expect("nothing panics in here");
+            on_time = on_time.max(beginnings.note(1, rate as f64, now));
+        }
         MonoMs(on_time.0.saturating_sub(1_000))
+    }
+
+    /// As in Kafka, of several listeners the brokers' own is free of the limits for all: replicas and operators get in by it.
+    fn is_protected(&self, listener: &str) -> bool {
+        self.config.listeners.len() > 1 && self.config.inter_broker_listener_name == listener
     }
 
     /// What `max.connections` and its kin allow now for a connection from `ip`.
@@ -202,13 +215,7 @@ impl<H: Host> Broker<H> {
         let overrides = layers.text("max.connections.per.ip.overrides").unwrap_or_default();
         let of_ip = self.ip_overrides.count_max(&self.host, overrides, ip);
         Allowed {
-            // As in Kafka, of several listeners the brokers' own stays open: operators get in by it.
-            count_max: match self.config.listeners.len() > 1
-                && self.config.inter_broker_listener_name == listener
-            {
-                true => usize::MAX,
-                false => count("max.connections"),
-            },
+            count_max: if self.is_protected(listener) { usize::MAX } else { count("max.connections") },
             per_ip_max: of_ip.unwrap_or_else(|| count("max.connections.per.ip")),
         }
     }

@@ -235,6 +235,29 @@ fn connections_begin_no_faster_than_they_may() {
 }
 
 #[test]
+fn l8_neither_the_brokers_own_listener_nor_who_is_turned_away_uses_up_the_rate_of_connections() {
+    let own = [
+        "listeners=OWN://127.0.0.1:9092,PLAINTEXT://127.0.0.1:9094",
+        "inter.broker.listener.name=OWN",
+        "listener.security.protocol.map=OWN:PLAINTEXT,PLAINTEXT:PLAINTEXT",
+    ];
+    for settings in [&own[..], &["max.connections.per.ip=1"]] {
+        sim::run(1, |host| async move {
+            let settings =
+                settings.iter().chain(&["max.connection.creation.rate=2"]).map(|it| (*it).to_owned());
+            let running = start_with(&host, &Vec::from_iter(settings)).await.expect("starts");
+            let (began, mut clients) = (host.mono(), Vec::new());
+            for _ in 0..10 {
+                let client = clients.push_mut(Client::connect(&host, &running));
+                client.send(&ApiVersionsRequest::default(), 2).await;
+                client.receive().await;
+            }
+            assert!(host.mono().since_ms(began) < 500);
+        });
+    }
+}
+
+#[test]
 fn p2_who_does_not_log_in_has_ten_seconds() {
     sim::run(1, |host| async move {
         let settings = [

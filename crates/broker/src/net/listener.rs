@@ -42,14 +42,6 @@ pub(crate) async fn accept_loop<H: Host>(
                     _ = stop.wait_for(|stop| *stop) => return,
                     admitted = admit(&broker, &own_limits, &listener_name, peer.ip()) => admitted,
                 };
-                let own_rate = own_limit(&broker, &listener_name, "max.connection.creation.rate");
-                let until = broker.may_begin_at(&mut own_beginnings, own_rate);
-                if until > broker.host.mono() {
-                    tokio::select! { biased;
-                        _ = stop.wait_for(|stop| *stop) => return,
-                        () = broker.host.sleep_until(until) => {}
-                    }
-                }
                 match admitted {
                     Some(permits) if let Some(until) = throttled_until(&broker, peer.ip()) => {
                         broker.metrics.connections_throttled.inc();
@@ -61,6 +53,15 @@ pub(crate) async fn accept_loop<H: Host>(
                         });
                     }
                     Some(permits) => {
+                        // Only here: who is turned away would use up the rate of all others.
+                        let own_rate = own_limit(&broker, &listener_name, "max.connection.creation.rate");
+                        let until = broker.may_begin_at(&listener_name, &mut own_beginnings, own_rate);
+                        if until > broker.host.mono() {
+                            tokio::select! { biased;
+                                _ = stop.wait_for(|stop| *stop) => return,
+                                () = broker.host.sleep_until(until) => {}
+                            }
+                        }
                         broker.metrics.connections_accepted.inc();
                         let task = connection::serve(
                             broker.clone(),
