@@ -3,6 +3,7 @@
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
+use klamm_protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use klamm_protocol::wire::Request;
 
 use crate::peer::{IdlePeers, Peer, PeerError};
@@ -50,6 +51,28 @@ impl<H: Host> Brokers<H> {
         request: &R,
         version_min: i16,
     ) -> Result<R::Response, ErrorCode> {
+        self.exchange(image, node, request, version_min, |_| true).await
+    }
+
+    /// The same for records. Quotas count for them, and a connection that is throttled is not kept: markers of transactions
+    /// would wait for it.
+    pub(crate) async fn produce(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+        request: &ProduceRequest,
+    ) -> Result<ProduceResponse, ErrorCode> {
+        self.exchange(image, node, request, 0, |answer| answer.throttle_time_ms <= 0).await
+    }
+
+    async fn exchange<R: Request>(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+        request: &R,
+        version_min: i16,
+        keeps_connection: fn(&R::Response) -> bool,
+    ) -> Result<R::Response, ErrorCode> {
         let asking = async {
             let place = self.place(image, node)?;
             // One that was kept may have ended meanwhile.
@@ -70,7 +93,9 @@ impl<H: Host> Brokers<H> {
         };
         match answered {
             Ok((place, peer, answer)) => {
-                self.idle.keep(place, peer);
+                if keeps_connection(&answer) {
+                    self.idle.keep(place, peer);
+                }
                 Ok(answer)
             }
             Err(error) => {

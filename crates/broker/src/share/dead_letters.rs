@@ -230,7 +230,7 @@ async fn produce<H: Host>(
         topic_data: vec![topic],
         ..Default::default()
     };
-    let response = broker.brokers.ask(&broker.image.load_full(), leader, &request, 0).await?;
+    let response = broker.brokers.produce(&broker.image.load_full(), leader, &request).await?;
     let answer = response.responses.first().and_then(|topic| topic.partition_responses.first());
     ErrorCode::check(answer.ok_or(ErrorCode::UnknownServerError)?.error_code)
 }

@@ -6,6 +6,8 @@ use klamm_protocol::messages::alter_client_quotas::{
 };
 
 use super::*;
+use crate::brokers::Brokers;
+use crate::security::Caller;
 
 /// For the default entity of a type; 0 removes it.
 pub(super) fn quota(entity_type: &'static str, key: &'static str, value: f64) -> AlterClientQuotasRequest {
@@ -104,6 +106,30 @@ fn l5_consumers_share_a_rate_evenly_even_if_one_batch_is_more_than_all_windows_h
         }))
         .await;
         assert!(counts.iter().all(|count| (20..=23).contains(count)), "{counts:?}");
+    });
+}
+
+#[test]
+fn dead_letters_over_a_quota_hold_up_nothing_that_a_broker_asks_next() {
+    sim::run(1, |host| async move {
+        let running = start_with(&host, &["listeners=PLAINTEXT://127.0.0.1:9092".to_owned()]).await.unwrap();
+        let mut client = Client::connect(&host, &running);
+        client.create_topic("t", 1).await;
+        client.call(&quota("user", "producer_byte_rate", 1e3), 1).await;
+        let (broker, began) = (running.broker(), host.mono());
+        let (image, node) = (broker.image.load_full(), broker.config.node_id);
+        let brokers =
+            Brokers::new(host.clone(), node, "PLAINTEXT".to_owned(), Caller::plain(String::new()), 60_000);
+        let letters = ProduceRequest {
+            topic_data: vec![TopicProduceData {
+                topic_id: image.topic_by_name("t").unwrap().id.0,
+                ..records(30_000).topic_data.remove(0)
+            }],
+            ..records(0)
+        };
+        assert!(brokers.produce(&image, node, &letters).await.unwrap().throttle_time_ms > 10_000);
+        brokers.ask(&image, node, &ApiVersionsRequest::default(), 0).await.unwrap();
+        assert!(host.mono().since_ms(began) < 1_000);
     });
 }
 
