@@ -28,6 +28,7 @@ pub(crate) struct ShareMetrics {
     /// By [`Reason`].
     archived: [Counter; REASONS.len()],
     pub(crate) dead_letters: Counter,
+    pub(crate) bare_dead_letters: Counter,
     pub(crate) failed_dead_letters: Counter,
     pub(crate) failed_writes: Counter,
     pub(crate) fetch_wakeups: Counter,
@@ -52,6 +53,11 @@ impl ShareMetrics {
             ("share_acknowledged_records", "Records that members have accepted", &self.acknowledged),
             ("share_expired_locks", "Records whose lock has run out", &self.expired_locks),
             ("share_dead_letters", "Records written to dead-letter topics", &self.dead_letters),
+            (
+                "share_bare_dead_letters",
+                "Dead letters that lack the record to be copied",
+                &self.bare_dead_letters,
+            ),
             ("share_failed_dead_letters", "Dead letters that were given up", &self.failed_dead_letters),
             ("share_failed_writes", "Failed writes of share partitions' state", &self.failed_writes),
             ("share_fetch_wakeups", "Times that a waiting ShareFetch was woken", &self.fetch_wakeups),

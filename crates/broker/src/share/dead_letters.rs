@@ -22,7 +22,7 @@ use klamm_protocol::wire::Records;
 use klamm_storage::partition::AppendFailure;
 use klamm_storage::partition::registry::{Missing, Topic};
 
-use super::letter::Letters;
+use super::letter::{Letters, Written};
 use super::persister;
 use crate::broker::Broker;
 use crate::in_flight::partition::LivePartition;
@@ -149,13 +149,24 @@ async fn copy_batch<H: Host>(
         batch_bytes_max: usize::try_from(config.max_message_bytes.min(config.segment_bytes)).unwrap_or(0),
         now: broker.host.wall(),
     };
-    let (batch, rest) = broker.host.offload(Pool::ColdRead, move || letters.into_batch()).await;
+    let Written { batch, left, bare_offsets } =
+        broker.host.offload(Pool::ColdRead, move || letters.into_batch()).await;
     if leader == broker.config.node_id {
         append(broker, &topic, index, batch).await?;
     } else {
         produce(broker, leader, &topic, index, batch).await?;
     }
-    Ok(rest)
+    broker.in_flight.metrics.bare_dead_letters.inc_by(bare_offsets.len() as u64);
+    if let Some(first) = bare_offsets.first()
+        && broker.in_flight.complaints.refused(broker.host.mono())
+    {
+        tracing::warn!(
+            group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index,
+            offset = first.0, count = bare_offsets.len(),
+            "dead letters have no key and value: their records are gone, or larger than the dead-letter topic's max.message.bytes"
+        );
+    }
+    Ok(left)
 }
 
 /// The group's topic, if brokers may write to it; created if that is allowed.

@@ -16,6 +16,15 @@ use crate::in_flight::partition::LivePartition;
 /// What one batch may expand to, as when it was produced.
 const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
+/// What [`Letters`] have become.
+pub(super) struct Written {
+    pub(super) batch: Bytes,
+    /// Those that did not fit.
+    pub(super) left: VecDeque<DeadLetters>,
+    /// Of the records that were to be copied, and whose letters have headers alone.
+    pub(super) bare_offsets: Vec<Offset>,
+}
+
 /// Letters that are to be written.
 pub(super) struct Letters {
     pub(super) live: Arc<LivePartition>,
@@ -27,10 +36,11 @@ pub(super) struct Letters {
 }
 
 impl Letters {
-    /// A batch of at least the first, and those that did not fit. Blocks.
-    pub(super) fn into_batch(mut self) -> (Bytes, VecDeque<DeadLetters>) {
-        let (mut batch, mut rewriter) = (BatchBuilder::new(), BatchRewriter::new());
-        while let Some(first) = self.next_offset() {
+    /// A batch of at least the first. Blocks.
+    pub(super) fn into_batch(mut self) -> Written {
+        let (mut batch, mut rewriter, mut bare_offsets) =
+            (BatchBuilder::new(), BatchRewriter::new(), Vec::new());
+        'batch: while let Some(first) = self.next_offset() {
             let source = self.source(first);
             let records = source
                 .as_ref()
@@ -41,13 +51,13 @@ impl Letters {
                 first..source.as_ref().map_or(first, |(header, _)| header.last_offset().max(first)).plus(1);
             while let Some(offset) = self.next_offset().filter(|offset| within.contains(offset)) {
                 while records.next_if(|record| record.offset < offset).is_some() {}
-                if !self.push(&mut batch, records.next_if(|record| record.offset == offset)) {
-                    return (batch.build(), self.left);
-                }
+                let record = records.next_if(|record| record.offset == offset);
+                let Some(has_record) = self.push(&mut batch, record) else { break 'batch };
+                bare_offsets.extend((self.copies_records && !has_record).then_some(offset));
                 within.start = offset;
             }
         }
-        (batch.build(), self.left)
+        Written { batch: batch.build(), left: self.left, bare_offsets }
     }
 
     fn next_offset(&self) -> Option<Offset> {
@@ -62,8 +72,8 @@ impl Letters {
         Some((BatchHeader::parse(&bytes).ok()?, bytes))
     }
 
-    /// Moves the next letter into `batch`; false if that is full.
-    fn push(&mut self, batch: &mut BatchBuilder, record: Option<Record<'_>>) -> bool {
+    /// Moves the next letter into `batch`, and tells whether `record` is in it; `None` if that is full.
+    fn push(&mut self, batch: &mut BatchBuilder, record: Option<Record<'_>>) -> Option<bool> {
         let DeadLetters { offsets, delivery_count, reason } = &mut self.left[0];
         // Consumers of dead letters tell the reasons apart by these texts.
         let message = match reason {
@@ -79,16 +89,18 @@ impl Letters {
             ("__dlq.errors.message", message),
         ];
         let headers = headers.map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
-        let (key, value) = record.map_or((None, None), |record| (record.key, record.value));
-        if batch.size_bytes() + BatchBuilder::record_bytes_max(key, value, &headers) <= self.batch_bytes_max {
+        let (key, value) = record.as_ref().map_or((None, None), |record| (record.key, record.value));
+        let fits =
+            batch.size_bytes() + BatchBuilder::record_bytes_max(key, value, &headers) <= self.batch_bytes_max;
+        if fits {
             batch.push(self.now.0, key, value, &headers);
         } else if batch.is_empty() {
             batch.push(self.now.0, None, None, &headers);
         } else {
-            return false;
+            return None;
         }
         offsets.start = offsets.start.plus(1);
         self.left.pop_front_if(|letters| letters.offsets.is_empty());
-        true
+        Some(fits && record.is_some())
     }
 }

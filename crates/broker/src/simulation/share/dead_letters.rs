@@ -46,6 +46,7 @@ fn d16_letters_say_why_and_need_share_version_2() {
             ["b t 0 1 g 2 Offset delivery count exceeded the threshold."]
         );
         assert_eq!((queue.start_and_lag().await, queue.metric("dead_letters_total")), ((3, 0), 2));
+        assert_eq!(queue.metric("bare_dead_letters_total"), 0);
     });
 }
 
@@ -58,7 +59,7 @@ fn letters_fill_as_many_batches_as_it_takes_and_one_that_is_too_large_loses_its_
         queue.set(COPY, "true").await;
         member.say(0, 4, REJECT).await.unwrap();
         let lengths: Vec<_> = queue.letters("dlq.t").await.iter().filter_map(|it| it.find(' ')).collect();
-        assert_eq!(lengths, [200, 200, 200, 1, 200]);
+        assert_eq!((lengths, queue.metric("bare_dead_letters_total")), (vec![200, 200, 200, 1, 200], 1));
     });
 }
 
