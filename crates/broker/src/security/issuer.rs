@@ -201,8 +201,8 @@ async fn follow<H: Host>(issuer: Weak<Issuer>, host: H, failures: Counter) {
         (asked, failure_count) =
             (host.mono(), failure.as_ref().map_or(0, |_| failure_count.saturating_add(1)));
         // What fails once may be half a file, or a server's restart.
+        failures.inc_by((failure_count >= 2).into());
         if let Some(why) = failure.filter(|_| failure_count == 2) {
-            failures.inc();
             tracing::error!("{}: {why}; the last good keys stay in force, and it is tried on", issuer.blamed);
         }
     }

@@ -79,7 +79,7 @@ assert not opens(issuer.token("ES256"))
 for issuer.mood, count in ("slow", 1), ("moved", 2), ("huge", 2), ("empty", 2), ("gone", 2):
     soon(lambda: issuer.asked.count(issuer.mood) >= count)
     assert opens(issuer.token()), issuer.mood
-assert "followed" not in issuer.asked and node.total("failed_reloads") == 1
+assert "followed" not in issuer.asked and node.total("failed_reloads") > 5 and open("log").read().count("the last good keys stay") == 1
 old = issuer.token()
 issuer.keys, issuer.mood = {"ES256": issuer.keys["ES256"]}, "well"
 soon(lambda: opens(issuer.token("ES256")))
