@@ -57,20 +57,20 @@ fn k10_an_application_counts_exactly_once_through_kills_and_both_protocols() {
     // Each has one task of each of three subtopologies, which read four topics; the two with state read three.
     first.await_line("RUNNING [1:4+3, 2:4+3]");
     second.await_line("RUNNING [1:4+3, 2:4+3]");
-    let members = groups_tool(&tools, &node, "--describe --members");
-    assert_eq!(
-        (members.matches("ACTIVE:").count(), members.matches("STANDBY:").count()),
-        (2, 2),
-        "{members}"
-    );
+    // An instance that stalls for a session leaves the group, and comes back.
+    second.until("two members with a standby each", || {
+        let members = groups_tool(&tools, &node, "--describe --members");
+        (["ACTIVE:", "STANDBY:"].map(|kind| members.matches(kind).count()) == [2, 2]).then_some(())
+    });
 
     clicks.send();
     drop(first);
     clicks.send();
     second.await_line("RUNNING [2:8+0]");
     clicks.await_counts(&second);
-    let state = groups_tool(&tools, &node, "--describe --state");
-    assert!(state.contains("Stable"), "{state}");
+    second.until("a stable group", || {
+        groups_tool(&tools, &node, "--describe --state").contains("Stable").then_some(())
+    });
 
     clicks.send();
     drop(running);

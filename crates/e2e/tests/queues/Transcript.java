@@ -217,7 +217,8 @@ public class Transcript {
     static List<ConsumerRecord<String, String>> polled(KafkaShareConsumer<String, String> consumer) throws Exception {
         var records = new ArrayList<ConsumerRecord<String, String>>();
         until(() -> {
-            consumer.poll(Duration.ofMillis(500)).forEach(records::add);
+            // Long: a poll that begins while records arrive has more fetched ahead, which costs those an attempt.
+            consumer.poll(Duration.ofSeconds(30)).forEach(records::add);
             return !records.isEmpty();
         });
         return records;

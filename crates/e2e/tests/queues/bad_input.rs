@@ -23,6 +23,8 @@ fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
         let settings = [
             ("log.dirs", &*folder.path().join("data").display().to_string()),
             ("group.share.record.lock.duration.ms", "60000"),
+            // Else a Kafka that stalls fences itself, and its locks end.
+            ("broker.session.timeout.ms", "60000"),
         ];
         let node = Node::new(&tools, folder.path(), Layout::Static, 1, &settings);
         node.format();

@@ -13,7 +13,10 @@ commands = {
 sh("klamm topic create jobs -p 3")
 for group in commands:
     sh(f"klamm config set group {group} share.auto.offset.reset=earliest share.delivery.count.limit=10")
-workers = {group: spawn(f"{command} > {group}.out 2> {group}.err", stdin=subprocess.PIPE) for group, command in commands.items()}
+workers = {
+    group: spawn(command, stdin=subprocess.PIPE, stdout=open(f"{group}.out", "w"), stderr=open(f"{group}.err", "w"))
+    for group, command in commands.items()
+}
 
 
 def seen(group):

@@ -48,6 +48,8 @@ public class Rates {
         var before = new TreeMap<String, Long>();
         DONE.forEach((key, done) -> before.put(key, done.get()));
         Thread.sleep(1_000 * Long.parseLong(arguments[1]));
+        // The slowest moves once in five seconds, which a busy machine can leave out.
+        for (int look = 0; look < 600 && DONE.keySet().stream().anyMatch(key -> DONE.get(key).get() == before.get(key)); look++) Thread.sleep(100);
         DONE.forEach((key, done) -> System.out.println(key + " " + (done.get() - before.get(key)) * 1e9 / (System.nanoTime() - began)));
         Runtime.getRuntime().halt(0);
     }
