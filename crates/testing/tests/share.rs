@@ -102,6 +102,9 @@ fn each_record_goes_the_way_that_is_said_of_it() {
         consumer.acknowledge(&renewed, Acknowledge::Accept).unwrap();
         consumer.commit().await.unwrap();
         assert_eq!((lag(&cluster).await, taken(&mut consumer).await), (Some(1), vec![(4, 2)]));
+        let counts =
+            ["records-consumed-total", "acknowledgements-send-total", "acknowledgements-error-total"];
+        assert_eq!(counts.map(|name| consumer.metrics()[name]), [7, 6, 0]);
     });
 }
 
@@ -123,6 +126,7 @@ fn a_commit_tells_of_what_was_lost_since_the_last_and_a_refused_renewal_costs_no
         sleep(ms(5_000)).await;
         assert_eq!(consumer.commit().await.unwrap_err().class(), Class::Retriable);
         assert_eq!(taken(&mut consumer).await, [(1, 1)]);
+        assert_eq!(consumer.metrics()["acknowledgements-error-total"], 2);
     });
 }
 

@@ -1,5 +1,6 @@
 //! What may be done to a share consumer from any task.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::task::Shared;
@@ -47,6 +48,13 @@ impl ShareHandle {
     #[must_use]
     pub fn assignment(&self) -> Partitions {
         self.0.change(|core, _| core.assignment())
+    }
+
+    /// Counts under Kafka's names: `records-consumed-total`, `acknowledgements-error-total` and others. An acknowledgement
+    /// counts once it is answered, or has failed.
+    #[must_use]
+    pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
+        self.0.change(|core, _| core.metrics())
     }
 
     /// Over this consumer's connections: [`Admin::share_group_offsets`] has the group's lag.

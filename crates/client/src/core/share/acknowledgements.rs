@@ -47,6 +47,11 @@ impl Said {
         }
     }
 
+    /// Of the offsets of one partition.
+    pub(super) fn count(&self, at: &TopicPartition) -> u64 {
+        self.batches[at].iter().map(|(first, last, _)| last.abs_diff(*first) + 1).sum()
+    }
+
     /// As a broker wants them: rising, each offset once.
     pub(super) fn sort(&mut self) {
         for batches in self.batches.values_mut() {
@@ -72,6 +77,9 @@ pub(super) struct Commits {
     pub(super) next: u64,
     waiting: VecDeque<(u64, Done)>,
     failures: BTreeMap<u64, Error>,
+    /// Acknowledgements of single offsets that a leader has taken.
+    pub(super) taken_count: u64,
+    pub(super) failed_count: u64,
 }
 
 impl Commits {
@@ -82,9 +90,11 @@ impl Commits {
         done
     }
 
-    pub(super) fn fail(&mut self, said: &Said, error: &Error) {
+    /// What was `said` of one partition has not counted.
+    pub(super) fn fail(&mut self, said: &Said, at: &TopicPartition, error: &Error) {
+        self.failed_count += said.count(at);
         if said.commits.contains(&self.next) {
-            tracing::warn!("records were not acknowledged, and may come again: {error}");
+            tracing::warn!("records of {at} were not acknowledged, and may come again: {error}");
         }
         said.commits
             .clone()

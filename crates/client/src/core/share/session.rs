@@ -292,9 +292,10 @@ impl Session {
             let verdict =
                 verdicts.get(&(self.ids[&at.topic], at.partition)).ok_or_else(|| Error::left_out(at));
             if let Err(error) = verdict.and_then(|(code, message)| Error::check(*code, at, *message)) {
-                commits.fail(&said, &error);
+                commits.fail(&said, at, &error);
                 continue;
             }
+            commits.taken_count += said.count(at);
             let Some(held) = self.held.get_mut(at) else { continue };
             for (first, last, _) in batches.iter().filter(|batch| batch.2 == Acknowledge::Renew as i8) {
                 for (_, lock) in held.range_mut(first..=last) {
@@ -308,7 +309,9 @@ impl Session {
     /// The session is gone, or may be: the leader gives its records to others.
     pub(super) fn lose(&mut self, commits: &mut Commits, error: &Error) {
         let asked = self.asked.take().and_then(|asked| asked.said);
-        asked.iter().chain(&self.settled).chain(&self.renewed).for_each(|said| commits.fail(said, error));
+        for said in asked.iter().chain(&self.settled).chain(&self.renewed) {
+            said.batches.keys().for_each(|at| commits.fail(said, at, error));
+        }
         let has_lost = self.has_lost || self.held_count() > 0;
         *self = Self { number: self.number + 1, has_lost, ..Self::new(self.backoff.clone()) };
     }

@@ -62,6 +62,8 @@ pub(crate) struct Core {
     /// `None` during a poll.
     polled_at: Option<MonoMs>,
     is_gone: bool,
+    fetch_count: u64,
+    consumed_count: u64,
     pub(crate) is_stopped: bool,
     pub(crate) is_closing: bool,
     /// For the shell to take: its task has something to do.
@@ -91,6 +93,8 @@ impl Core {
             backoff,
             polled_at: Some(MonoMs(0)),
             is_gone: false,
+            fetch_count: 0,
+            consumed_count: 0,
             is_stopped: false,
             is_closing: false,
             needs_poll: false,
@@ -110,6 +114,16 @@ impl Core {
 
     pub(crate) fn assignment(&self) -> Partitions {
         self.wanted.values().flatten().cloned().collect()
+    }
+
+    pub(crate) fn metrics(&self) -> BTreeMap<&'static str, u64> {
+        BTreeMap::from([
+            ("assigned-partitions", self.assignment().len() as u64),
+            ("fetch-total", self.fetch_count),
+            ("records-consumed-total", self.consumed_count),
+            ("acknowledgements-send-total", self.commits.taken_count + self.commits.failed_count),
+            ("acknowledgements-error-total", self.commits.failed_count),
+        ])
     }
 
     /// The user polls.
@@ -153,6 +167,7 @@ impl Core {
             .runs()
             .iter()
             .for_each(|it| session.hold(&it.partition, it.offsets(), source.came_at, renews_until));
+        self.consumed_count += records.len() as u64;
         Some(records).filter(|records| !records.is_empty())
     }
 
@@ -334,6 +349,7 @@ impl Core {
             let request = session.fetch(timer.now, wanted, |topic| self.view.id_of(topic), request);
             actions.push(Action::Leader(*node, request));
             (is_fetching, self.turn) = (true, *node);
+            self.fetch_count += 1;
         }
         actions
     }
