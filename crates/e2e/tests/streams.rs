@@ -11,8 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use klamm_e2e::java::Tools;
 use klamm_e2e::kafka::{Layout, Node};
-use klamm_e2e::process::Lines;
-use klamm_e2e::{broker, clients, raw, wait};
+use klamm_e2e::process::{self, Lines};
+use klamm_e2e::{binary, broker, clients, raw, wait};
 use klamm_protocol::messages::list_groups::ListGroupsRequest;
 use rdkafka::message::Message;
 use rdkafka::producer::BaseRecord;
@@ -71,6 +71,7 @@ fn k10_an_application_counts_exactly_once_through_kills_and_both_protocols() {
     second.until("a stable group", || {
         groups_tool(&tools, &node, "--describe --state").contains("Stable").then_some(())
     });
+    second.until("no lag", || (described(&node) == Some(("streams".into(), 4 * 300))).then_some(()));
 
     clicks.send();
     drop(running);
@@ -99,6 +100,23 @@ fn groups_tool(tools: &Tools, node: &Node<'_>, arguments: &str) -> String {
     let said = tools.run("org.apache.kafka.tools.streams.StreamsGroupCommand", &arguments, b"").success();
     println!("{said}");
     said
+}
+
+/// By `klamm group`: the group's type, and the offsets that it has committed in those partitions of `clicks` that a
+/// member reads.
+fn described(node: &Node<'_>) -> Option<(String, i64)> {
+    let mut command = Command::new(binary::klamm());
+    command.args(["group", "describe", "clicks", "--output", "json", "-b", &node.bootstrap()]);
+    let said: serde_json::Value =
+        serde_json::from_str(&process::run(&mut command, b"", LIMIT).success()).ok()?;
+    let read = said["partitions"]
+        .as_array()?
+        .iter()
+        .filter(|it| it["topic"] == "clicks" && it["client"].is_string());
+    Some((
+        said["groups"][0]["type"].as_str()?.to_owned(),
+        read.filter_map(|it| it["committed"].as_i64()).sum(),
+    ))
 }
 
 /// The application's input, and what it has to make of it.
