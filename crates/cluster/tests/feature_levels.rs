@@ -24,6 +24,7 @@ fn update(world: &mut World, levels: &[(&str, i16)], may_downgrade: bool) -> Res
         world,
         ControllerCommand::UpdateFeatures(UpdateFeatures {
             updates: updates.collect(),
+            voters: vec![NodeId(1), NodeId(2)],
             validate_only: false,
         }),
     )
@@ -45,6 +46,17 @@ fn c9_a_level_needs_every_node_and_a_request_counts_whole() {
         (31, 2)
     );
     assert!(update(&mut world, &[("later.version", 1)], false).is_err());
+}
+
+#[test]
+fn c9_of_controllers_only_voters_count() {
+    for (node, is_allowed) in [(2, false), (3, true)] {
+        let mut world = World::running();
+        let mut older = process(&world, node).node;
+        older.features.insert(SHARE_VERSION.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
+        done(&mut world, ControllerCommand::RegisterController(older)).expect("it may");
+        assert_eq!(update(&mut world, &[(SHARE_VERSION, 2)], false).is_ok(), is_allowed);
+    }
 }
 
 #[test]

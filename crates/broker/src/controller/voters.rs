@@ -129,6 +129,7 @@ pub(super) async fn update_features<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: UpdateFeaturesRequest,
 ) -> UpdateFeaturesResponse {
-    let result = node.update_features(update_features::command(&request)).await;
+    let voters = node.observed.borrow().voters.all.iter().map(|voter| voter.node).collect();
+    let result = node.update_features(update_features::command(&request, voters)).await;
     update_features::response(request, result)
 }

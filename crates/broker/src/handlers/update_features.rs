@@ -4,6 +4,7 @@ use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, questio
 use klamm_cluster::features::KRAFT_VERSION;
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::update_features::{
     UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
 };
@@ -19,7 +20,7 @@ pub(super) async fn alone<H: Host>(
     cx: AdminContext<H>,
     request: UpdateFeaturesRequest,
 ) -> Result<UpdateFeaturesResponse, CloseReason> {
-    let command = command(&request);
+    let command = command(&request, vec![cx.config.node_id]);
     // It is about voters that come and go. An upgrade to a release names it among the others, and is not to fail for that.
     let result = match &command.updates[..] {
         [only] if only.name == KRAFT_VERSION && only.level > 0 => {
@@ -31,13 +32,13 @@ pub(super) async fn alone<H: Host>(
     Ok(response(request, result))
 }
 
-pub(crate) fn command(request: &UpdateFeaturesRequest) -> UpdateFeatures {
+pub(crate) fn command(request: &UpdateFeaturesRequest, voters: Vec<NodeId>) -> UpdateFeatures {
     let updates = request.feature_updates.iter().map(|update| FeatureUpdate {
         name: update.feature.to_string(),
         level: update.max_version_level,
         may_downgrade: update.allow_downgrade || DOWNGRADES.contains(&update.upgrade_type),
     });
-    UpdateFeatures { updates: updates.collect(), validate_only: request.validate_only }
+    UpdateFeatures { updates: updates.collect(), voters, validate_only: request.validate_only }
 }
 
 pub(crate) fn response(

@@ -275,6 +275,8 @@ pub struct ElectLeaders {
 pub struct UpdateFeatures {
     /// The features.
     pub updates: Vec<FeatureUpdate>,
+    /// The controllers whose support counts: the registration of one that was removed stays.
+    pub voters: Vec<NodeId>,
     /// Only say what would happen.
     pub validate_only: bool,
 }

@@ -1,8 +1,9 @@
 //! UpdateFeatures (KIP-584, KIP-1022): all of a request, or nothing of it.
 //!
-//! A level needs every registered node's support (C9). `kraft.version` is checked here and written by the quorum.
+//! A level needs the support of every registered broker and of every voter (C9). `kraft.version` is checked here and written by the quorum.
 
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::metadata_records::{ClearElrRecord, FeatureLevelRecord};
 
 use super::configs::{MIN_INSYNC_REPLICAS, config_record};
@@ -14,14 +15,14 @@ use crate::record::MetadataRecord;
 
 impl Controller {
     pub(super) fn update_features(&self, command: UpdateFeatures) -> Decision {
-        let UpdateFeatures { mut updates, validate_only } = command;
+        let UpdateFeatures { mut updates, voters, validate_only } = command;
         // The others may rest on it.
         updates.sort_by_key(|update| update.name != METADATA_VERSION);
         let mut version = self.image().metadata_version();
         let mut records: Vec<MetadataRecord> = Vec::new();
         for update in &updates {
             let FeatureUpdate { name, level, .. } = update;
-            if let Err(why) = self.check_update(update, version) {
+            if let Err(why) = self.check_update(update, &voters, version) {
                 let message = format!("Invalid update version {level} for feature {name}. {why}");
                 let error = ApiError::new(ErrorCode::InvalidUpdateVersion, message);
                 return Decision::read(ControllerReply::Done(Err(error)));
@@ -42,7 +43,12 @@ impl Controller {
         if validate_only { Decision::read(reply) } else { self.write(records, reply) }
     }
 
-    fn check_update(&self, update: &FeatureUpdate, version: MetadataVersion) -> Result<(), String> {
+    fn check_update(
+        &self,
+        update: &FeatureUpdate,
+        voters: &[NodeId],
+        version: MetadataVersion,
+    ) -> Result<(), String> {
         let (image, name, level) = (self.image(), update.name.as_str(), update.level);
         let check = |who: &dyn std::fmt::Display, range: Option<&FeatureRange>| match range {
             Some(range) if range.contains(level) => Ok(()),
@@ -59,7 +65,7 @@ impl Controller {
         for broker in image.brokers().values() {
             check(&format_args!("Broker {}", broker.id), broker.features.get(name))?;
         }
-        for controller in image.controllers().values() {
+        for controller in image.controllers().values().filter(|it| voters.contains(&it.id)) {
             check(&format_args!("Controller {}", controller.id), controller.features.get(name))?;
         }
         let why = if level < image.feature_level(name) && !update.may_downgrade {
