@@ -139,6 +139,12 @@ impl VisitorDoor {
         (security.mechanisms.iter().map(|it| it.name().to_owned()).collect(), security.wants_certificate)
     }
 
+    /// The listener's `sasl.oauthbearer.sub.claim.name`, if it takes tokens.
+    #[must_use]
+    pub fn subject_claim(&self) -> Option<String> {
+        self.broker.security.subject_claim(&self.listener)
+    }
+
     /// As [`MonitorDoor::open`]. This node takes the connection for one from `visitor`, the others for one from this node.
     ///
     /// # Errors

@@ -48,11 +48,14 @@ impl Visitors {
             (running.visitor_door(&self.listener).expect("one of its listeners"), Handle::current());
         let (mechanisms, certificate) = door.wants();
         let protocol = if mechanisms.is_empty() { "PLAINTEXT" } else { "SASL_PLAINTEXT" };
-        Door::new(Wants { mechanisms, certificate, cleartext: false }, move |ip| {
-            let door = door.clone();
-            through(of_broker.clone(), move |name, port| door.clone().open(ip, name, port))
-                .set("security.protocol", protocol)
-        })
+        Door::new(
+            Wants { mechanisms, certificate, cleartext: false, subject_claim: door.subject_claim() },
+            move |ip| {
+                let door = door.clone();
+                through(of_broker.clone(), move |name, port| door.clone().open(ip, name, port))
+                    .set("security.protocol", protocol)
+            },
+        )
     }
 }
 

@@ -41,11 +41,11 @@ impl Credential {
     }
 
     /// Whom it names; that counts once a broker has accepted it.
-    pub(crate) fn name(&self) -> String {
+    pub(crate) fn name(&self, subject_claim: &str) -> String {
         let subject = |token: &str| {
             let claims =
                 String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
-            Some(serde_json::from_str::<serde_json::Value>(&claims).ok()?["sub"].as_str()?.to_owned())
+            Some(serde_json::from_str::<serde_json::Value>(&claims).ok()?[subject_claim].as_str()?.to_owned())
         };
         match self {
             Self::Password(user, _) => user.clone(),
@@ -82,6 +82,15 @@ impl Seal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_names_its_user_by_the_clusters_claim() {
+        let token = Credential::Token(format!(
+            "a.{}.c",
+            BASE64_URL_SAFE_NO_PAD.encode(r#"{"sub":"3f2a","name":"ann"}"#)
+        ));
+        assert_eq!(["sub", "name", "other"].map(|claim| token.name(claim)), ["3f2a", "ann", "(token)"]);
+    }
 
     #[test]
     fn a_password_has_any_letters_in_either_encoding() {

@@ -29,6 +29,8 @@ pub struct Wants {
     pub certificate: bool,
     /// Passwords or tokens as they are, over a network.
     pub cleartext: bool,
+    /// The claim of a token that names its user, if that is known; else `sub` is taken.
+    pub subject_claim: Option<String>,
 }
 
 /// The way into one cluster. Clones share what they remember.
@@ -98,6 +100,7 @@ impl Door {
                 }),
             cleartext: protocol == "SASL_PLAINTEXT" && !mechanism.starts_with("SCRAM") && !is_local,
             mechanisms: Vec::from_iter(protocol.starts_with("SASL").then_some(mechanism)),
+            subject_claim: None,
         };
         let others = properties.iter().filter(|(key, _)| !key.starts_with("sasl."));
         let others = others.fold(Properties::new(), |all, (key, value)| all.set_verbatim(key, value));
@@ -144,7 +147,8 @@ impl Door {
         }
         let (this, credential) = (self.clone(), credential.cloned());
         let entering = tokio::spawn(async move {
-            let (_turn, name) = (turn, credential.as_ref().map_or("ANONYMOUS".to_owned(), Credential::name));
+            let (_turn, claim) = (turn, this.0.wants.subject_claim.as_deref().unwrap_or("sub"));
+            let name = credential.as_ref().map_or("ANONYMOUS".to_owned(), |it| it.name(claim));
             let admin = this.log_in(credential, ip).await?;
             Ok(this.remember(key, Arc::new(Visitor { name, admin })))
         });

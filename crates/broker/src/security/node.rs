@@ -152,6 +152,10 @@ impl Security {
         }
     }
 
+    pub(crate) fn subject_claim(&self, listener: &str) -> Option<String> {
+        Some(self.listeners.get(listener)?.issuer.as_ref()?.expected.subject_claim.clone())
+    }
+
     /// Tells what a stranger has done wrong on a listener, unless something was told a moment ago.
     pub(crate) fn complain(&self, listener: &str, peer: IpAddr, now: MonoMs, what: &dyn std::fmt::Display) {
         let next = |until| (now.0 >= until).then_some(now.0 + COMPLAINT_MS_MIN);
