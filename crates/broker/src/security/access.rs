@@ -17,10 +17,12 @@ use crate::request::Frame;
 
 /// The authorizer that `config` asks for, without ACLs.
 pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
-    let allows = config.layers.value("allow.everyone.if.no.acl.found") == Some(ConfigValue::Boolean(true));
-    config
-        .has_authorizer
-        .then(|| Authorizer::new(config.layers.text("super.users").unwrap_or_default(), allows))
+    let super_users = config.layers.text("super.users").unwrap_or_default();
+    config.has_authorizer.then(|| Authorizer::new(super_users, allows_without_acl(config)))
+}
+
+pub(super) fn allows_without_acl(config: &BrokerConfig) -> bool {
+    config.layers.value("allow.everyone.if.no.acl.found") == Some(ConfigValue::Boolean(true))
 }
 
 /// An authorizer that follows the images which it is shown.

@@ -15,7 +15,7 @@ use klamm_security::sasl::Mechanism;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 
-use super::access::authorizer_of;
+use super::access::{allows_without_acl, authorizer_of};
 use super::issuer::Issuer;
 use super::keys::{Keys, SecurityError};
 use super::listener::{ListenerSecurity, Uses};
@@ -192,6 +192,13 @@ impl Security {
             failed_reloads: Counter::default(),
         };
         let mut warnings = Vec::new();
+        if secret.is_some() && config.has_authorizer && allows_without_acl(config) {
+            warnings.push(
+                "with allow.everyone.if.no.acl.found and delegation.token.secret.key anybody can have a token made for \
+                 a super user, and read everybody's, until there are ACLs for the user * and the delegation token *"
+                    .to_owned(),
+            );
+        }
         for (name, protocol) in &config.protocols {
             let Some(uses) = uses_of(config, name, *protocol) else { continue };
             let keys = this.keys(host, name, &config.layers);
