@@ -32,6 +32,10 @@ fn k2_the_first_topology_is_the_groups() {
     say(world, join_with("a", &["t", "log"]));
     assert_eq!(refusal(world, join("b")), ErrorCode::InvalidRequest);
     assert_eq!(refusal(world, changed(&["t", "log"], |it| it.epoch = 2)), ErrorCode::InvalidRequest);
+    assert_eq!(refusal(world, changed(&[], |it| it.epoch = -1)), ErrorCode::InvalidRequest);
+    let long =
+        changed(&["t"], |it| (it.epoch, it.subtopologies[0].subtopology_id) = (0, "0".repeat(256).into()));
+    assert_eq!(refusal(world, long), ErrorCode::InvalidRequest);
     assert_eq!(told(world, changed(&["t", "log"], |it| it.subtopologies.reverse())), "3 [] []");
     assert_eq!(told(world, changed(&["other"], |it| it.epoch = 0)), "4 [] [] !0");
 }

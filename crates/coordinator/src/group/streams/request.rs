@@ -20,6 +20,8 @@ use super::tasks::{TASKS_MAX, Task, Tasks, gathered};
 use super::topology::Topology;
 
 const NO_TIMEOUT: i32 = -1;
+/// Clients number them. Each comparison of two tasks reads theirs.
+const SUBTOPOLOGY_ID_BYTES_MAX: usize = 255;
 
 /// Every topic of a topology, some more than once.
 pub fn topics_named(topology: &sent::Topology) -> impl Iterator<Item = &str> {
@@ -47,6 +49,16 @@ pub(super) fn validate(request: &Request) -> Result<(), Refusal> {
     let lists = [&request.active_tasks, &request.standby_tasks, &request.warmup_tasks];
     let mut named_lists = ["ActiveTasks", "StandbyTasks", "WarmupTasks"].into_iter().zip(lists);
     let owned_count: usize = lists.into_iter().flatten().flatten().map(|ids| ids.partitions.len()).sum();
+    let of_owned = lists.into_iter().flatten().flatten().map(|ids| &ids.subtopology_id);
+    let of_topology =
+        request.topology.iter().flat_map(|it| &it.subtopologies).map(|part| &part.subtopology_id);
+    if of_owned.chain(of_topology).any(|id| id.len() > SUBTOPOLOGY_ID_BYTES_MAX) {
+        return refuse(&format!("A SubtopologyId has more than {SUBTOPOLOGY_ID_BYTES_MAX} bytes."));
+    }
+    // It would pass for an older one than any, whose topics are not the group's: nobody would ask for a right to those.
+    if request.topology.as_ref().is_some_and(|topology| topology.epoch < 0) {
+        return refuse("The topology's epoch is negative.");
+    }
     match request.member_epoch {
         0 if request.rebalance_timeout_ms == NO_TIMEOUT => {
             refuse("RebalanceTimeoutMs must be provided in first request.")
