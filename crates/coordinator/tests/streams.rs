@@ -123,6 +123,17 @@ fn k3_a_shutdown_is_told_until_all_have_gone() {
 }
 
 #[test]
+fn k3_a_shutdown_ends_with_the_session_of_the_last_who_had_not_stopped() {
+    let world = &mut world();
+    say(world, join("killed"));
+    world.advance(20_000);
+    say(world, of_instance(join("a1")));
+    say(world, Request { shutdown_application: true, ..of_instance(beat("a1", -2)) });
+    world.advance(30_000);
+    assert!(!told(world, of_instance(join("a2"))).contains('!'));
+}
+
+#[test]
 fn k3_missing_tags_are_told_from_version_1() {
     let world = &mut world();
     world.set_group_config("streams.rack.aware.assignment.tags", "zone");

@@ -34,10 +34,7 @@ impl GroupCoordinator {
         if request.shutdown_application {
             soft.shutdown_by.get_or_insert_with(|| member_id.clone());
         }
-        // Static members stay in the group when they have stopped, and shall be able to start again.
-        let has_stopped =
-            |(id, other): (&Arc<str>, &Member)| id == member_id || other.progress.epoch == STATIC_LEAVE_EPOCH;
-        soft.shutdown_by.take_if(|_| group.members().iter().all(has_stopped));
+        soft.shutdown_by.take_if(|_| group.have_all_stopped_but(member_id));
         let response = StreamsGroupHeartbeatResponse {
             member_id: wire(member_id),
             member_epoch: request.member_epoch,
@@ -66,6 +63,9 @@ impl GroupCoordinator {
                 .is_some_and(|member| is_silent || !member.progress.revoking.is_empty())
         {
             group.fence(cx, id, &member_id, out);
+            if let Some(soft) = self.streams_soft.get_mut(id) {
+                soft.shutdown_by.take_if(|_| group.have_all_stopped_but(&member_id));
+            }
         }
     }
 
@@ -98,6 +98,11 @@ impl GroupCoordinator {
 impl StreamsGroup {
     pub(in crate::group) fn loaded(&self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         self.members().iter().for_each(|(member_id, member)| watch(cx, id, member_id, member, out));
+    }
+
+    /// Static members stay in the group when they have stopped, and shall be able to start again.
+    fn have_all_stopped_but(&self, member_id: &Arc<str>) -> bool {
+        self.members().iter().all(|(id, other)| id == member_id || other.progress.epoch == STATIC_LEAVE_EPOCH)
     }
 
     fn fence(&self, cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
