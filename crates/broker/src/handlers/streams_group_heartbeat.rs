@@ -7,7 +7,7 @@
 //! (`klamm_coordinator::group::streams`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
 
 use klamm_cluster::acl::Operation;
-use klamm_cluster::controller::{CreateTopics, NewTopic};
+use klamm_cluster::controller::{CreateTopics, NewTopic, RECORDS_PER_BATCH_MAX};
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_heartbeat::{
@@ -61,7 +61,8 @@ async fn create<H: Host>(
             return Err(format!("Unauthorized to CREATE on topics {}.", denied.join(", ")));
         }
     }
-    // What is over the member's quota is created by a later heartbeat.
+    // What is over the member's quota, or too much for one request, is created by a later heartbeat.
+    topics.truncate(first_portion(topics.iter().map(|topic| topic.partition_count)));
     let (image, layers) = (cx.broker.image.load_full(), cx.broker.layers.load_full());
     let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
     topics.retain(|topic| mutations.admit(create_topics::partition_count(topic, &image, &layers)));
@@ -89,4 +90,25 @@ async fn create<H: Host>(
     let question = questions::streams_topics_refused(group_id.clone(), reason.clone());
     let _ = cx.broker.coordinators.groups.ask(group_id, question).await;
     Err(reason)
+}
+
+/// How many topics of these sizes the controller takes at once; one at least, so that it says what is wrong with it.
+fn first_portion(partition_counts: impl Iterator<Item = i32>) -> usize {
+    let totals = partition_counts.scan(0, |total, count| {
+        *total += i64::from(count);
+        Some(*total)
+    });
+    totals.take_while(|total| *total <= RECORDS_PER_BATCH_MAX as i64).count().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn k5_more_partitions_than_one_request_may_have_come_in_portions() {
+        let portions =
+            [&[512; 20][..], &[5_000; 2], &[10_001, 1]].map(|all| first_portion(all.iter().copied()));
+        assert_eq!(portions, [19, 2, 1]);
+    }
 }
