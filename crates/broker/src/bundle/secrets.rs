@@ -10,6 +10,8 @@ use klamm_cluster::config::{
 use klamm_cluster::image::ConfigResourceType;
 use klamm_security::jaas;
 
+use crate::config::is_stray;
+
 /// Anything shorter is in most lines by chance.
 const SECRET_BYTES_MIN: usize = 4;
 
@@ -76,11 +78,6 @@ fn is_named_secret(key: &str) -> bool {
         || ["password", "secret", "token", "key", "key.pem", "passphrase", "user.info"]
             .iter()
             .any(|end| key.ends_with(end))
-}
-
-/// Of an unknown key: a secret's next line is read as one where the backslash before it is missing.
-fn is_stray(key: &str, value: &str) -> bool {
-    !key.contains('.') || value.trim_matches('=').is_empty()
 }
 
 /// A backslash too many makes the next line part of a value: what is behind a secret's key there.

@@ -12,8 +12,10 @@ use klamm_cluster::config::{
 
 use super::{
     broker::BrokerConfig,
-    sources::{Given, SourceError, Sources},
+    sources::{Given, Origin, SourceError, Sources},
 };
+
+const UNKNOWN: &str = "is not a known key and has no effect";
 
 /// A configuration that the broker can start with.
 #[derive(Clone, Debug)]
@@ -62,6 +64,16 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, Config
     for (key, given) in &given {
         match judge(key, given) {
             Ok(None) => {}
+            Ok(Some(warning))
+                if warning == UNKNOWN
+                    && matches!(given.origin, Origin::File { .. })
+                    && is_stray(key, &given.value) =>
+            {
+                warnings.push(format!(
+                    "{}: this line has no known key and no effect; is it the rest of the line before?",
+                    given.origin
+                ));
+            }
             Ok(Some(warning)) => warnings.push(format!("{}: {key} {warning}", given.origin)),
             Err(problem) => {
                 problems.push(ConfigProblem { origin: given.origin.to_string(), key: key.clone(), problem });
@@ -118,6 +130,11 @@ fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static s
     }
 }
 
+/// Of an unknown key: a secret's next line is read as one where the backslash before it is missing.
+pub(crate) fn is_stray(key: &str, value: &str) -> bool {
+    !key.contains('.') || value.trim_matches('=').is_empty()
+}
+
 fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
     given.get(key).map(|given| given.origin.to_string()).unwrap_or_default()
 }
@@ -172,7 +189,7 @@ fn about_unknown(key: &str) -> String {
     let known = broker_definitions().iter().map(|definition| definition.name);
     match nearest_key(key, known) {
         Some(nearest) => format!("is not a known key and has no effect; did you mean {nearest}?"),
-        None => "is not a known key and has no effect".to_owned(),
+        None => UNKNOWN.to_owned(),
     }
 }
 
@@ -237,11 +254,22 @@ mod tests {
     }
 
     #[test]
+    fn a_line_that_may_be_a_wrapped_password_is_not_repeated() {
+        for password in ["Tr0ub4dor3", "Tr0ub.4dor3", "Tr0ub:4dor3", "VHIwdWI0ZG9yMw=="] {
+            assert_eq!(
+                warnings(&format!("ssl.truststore.password=\n  {password}\n")),
+                [
+                    "server.properties:2: this line has no known key and no effect; is it the rest of the line before?"
+                ]
+            );
+        }
+    }
+
+    #[test]
     fn every_honoured_looking_key_has_a_verdict() {
         for definition in broker_definitions().iter() {
             let Some(default) = definition.default else { continue };
-            let given =
-                Given { value: default.to_owned(), origin: super::super::sources::Origin::CommandLine };
+            let given = Given { value: default.to_owned(), origin: Origin::CommandLine };
             if definition.name == "controller.listener.names" {
                 continue;
             }

@@ -19,6 +19,7 @@ mod page;
 
 pub use klamm_cluster::config::Durability;
 pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, parse_properties};
+pub(crate) use load::is_stray;
 
 pub use self::{
     broker::{BrokerConfig, FetchCheckCrcs, FirstUsers, InternalTopicConfig},
