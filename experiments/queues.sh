@@ -28,14 +28,14 @@ java() {
   local group=java-$RANDOM$RANDOM
   # Its clock includes joining, which for a group without state takes Kafka a heartbeat's interval.
   klamm group reset $group --share --topic full --to beginning -qy > /dev/null
-  kafka-share-consumer-perf-test.sh --bootstrap-server $B --topic full --group $group --num-records $((RECORDS / 4)) --threads $1 \
+  kafka-share-consumer-perf-test.sh --bootstrap-server $B --topic full --group $group --num-records $2 --threads $1 \
     --timeout 60000 --hide-header 2> /dev/null | awk -F', ' 'END {printf "%.0f records/s", $5}'
 }
 throughput() {
-  for count in 1 50; do
-    costs "ours, $count" $RECORDS queue_bench $B full throughput $count $RECORDS
-    costs "java, $count" $((RECORDS / 4)) java $count
-  done
+  for count in 1 50; do costs "ours, $count" $RECORDS queue_bench $B full throughput $count $RECORDS; done
+  costs "java, 1" $((RECORDS / 4)) java 1 $((RECORDS / 4))
+  # Else Java's compilers take more than half of the core that 50 threads share.
+  JAVA_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC" costs "java, 50" $RECORDS java 50 $RECORDS
 }
 latency() { for count in 1 20 200; do echo "$count waiting, $name: $(queue_bench $B quiet latency $count 1000) us"; done; }
 first() { echo "$name: $(queue_bench $B full first) ms"; }
