@@ -38,7 +38,7 @@ pub(crate) struct Lease {
     holder: Option<Holder>,
     phase: Phase,
     may_renew_at: MonoMs,
-    /// By which this session is longer than was told.
+    /// By which the login lasts longer than the client was told.
     grace_ms: u64,
 }
 

@@ -92,7 +92,7 @@ impl Session {
         self.ids.iter().find(|(_, own)| **own == id).map(|(name, _)| name)
     }
 
-    /// The first commit that waits for this session.
+    /// The first commit that waits for an answer of this leader.
     pub(super) fn open_commit(&self) -> Option<u64> {
         let asked = self.asked.iter().flat_map(|asked| &asked.said);
         asked.chain(&self.settled).chain(&self.renewed).map(|said| *said.commits.start()).min()
