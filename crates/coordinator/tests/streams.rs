@@ -72,7 +72,7 @@ fn k1_what_makes_no_sense_is_refused() {
     for request in [beat("a", 4), beat("a", 2), owning("a", 2, &[0, 1], &[])] {
         assert_eq!(refusal(world, request), ErrorCode::FencedMemberEpoch);
     }
-    assert_eq!(told(world, owning("a", 2, &[0], &[])), "3");
+    assert_eq!(told(world, owning("a", 2, &[0], &[])), "3 [0] []");
     world.set_config("group.streams.max.size", "2");
     assert_eq!(refusal(world, join("c")), ErrorCode::GroupMaxSizeReached);
     assert_eq!(told(world, join("b")), "3 [1] []");
@@ -192,6 +192,30 @@ fn k7_a_task_is_revoked_before_it_is_given_and_changes_its_role_in_place() {
     assert_eq!((told(world, beat("b", 3)), state(world)), ("3 [1] [0]".into(), "Stable".into()));
     say(world, beat("a", -1));
     assert_eq!(told(world, beat("b", 3)), "4 [0, 1] []");
+}
+
+/// `a` has not begun tasks 0 and 1 yet, so that it loses 1 at once. It misses the answer that says so.
+fn slow_starter(standby_count: &str) -> World {
+    let mut world = world();
+    world.set_config("group.streams.num.standby.replicas", standby_count);
+    for request in [join("a"), join("b"), owning("a", 2, &[], &[])] {
+        say(&mut world, request);
+    }
+    world
+}
+
+#[test]
+fn k7_who_has_missed_an_answer_is_told_its_tasks_again() {
+    assert_eq!(told(&mut slow_starter("0"), owning("a", 2, &[0], &[])), "3 [0] []");
+}
+
+#[test]
+fn k7_who_begins_a_task_that_it_has_lost_gets_no_epoch_to_commit_it_with() {
+    for standby_count in ["0", "1"] {
+        let world = &mut slow_starter(standby_count);
+        assert_eq!(refusal(world, owning("a", 2, &[0, 1], &[])), ErrorCode::FencedMemberEpoch);
+        assert_eq!(commit(world, "a", 2, 1, 9), ErrorCode::StaleMemberEpoch);
+    }
 }
 
 #[test]

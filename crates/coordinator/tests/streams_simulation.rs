@@ -26,8 +26,9 @@ enum Op {
     Crash,
 }
 
-fn op() -> impl Strategy<Value = Op> {
-    let (thread, mostly) = (|| 0..PROCESSES.len(), || prop::bool::weighted(0.8));
+/// `diligence` is how often a thread does what it was told, hears an answer, and says that it stops.
+fn op(diligence: f64) -> impl Strategy<Value = Op> {
+    let (thread, mostly) = (|| 0..PROCESSES.len(), || prop::bool::weighted(diligence));
     prop_oneof![
         30 => (thread(), mostly(), mostly()).prop_map(|(thread, reconciles, hears)| Op::Beat { thread, reconciles, hears }),
         4 => (thread(), mostly()).prop_map(|(thread, says_so)| Op::Stop { thread, says_so }),
@@ -48,6 +49,9 @@ struct Thread {
     told: [Vec<i32>; 2],
     /// What the coordinator is known to have heard.
     reported: Option<[Vec<i32>; 2]>,
+    /// Its last heartbeat was fenced, and it has not heard so. It may have begun a task late that it had said it had not:
+    /// no coordinator can tell that from a task given up, and only refuse its commits.
+    is_fenced: bool,
 }
 
 struct Simulation {
@@ -113,7 +117,9 @@ impl Simulation {
         };
         let response = self.send(index, request);
         let thread = &mut self.threads[index];
-        match ErrorCode::of(response.error_code) {
+        let error = ErrorCode::of(response.error_code);
+        thread.is_fenced = error == ErrorCode::FencedMemberEpoch;
+        match error {
             _ if !hears => {}
             ErrorCode::None => {
                 thread.epoch = response.member_epoch;
@@ -136,7 +142,7 @@ impl Simulation {
         let members = describe(&mut self.world).members;
         let (mut active, mut by_process) = (BTreeSet::new(), BTreeSet::new());
         for (index, thread) in self.threads.iter().enumerate() {
-            if members.iter().any(|member| *member.member_id == self.id(index)) {
+            if !thread.is_fenced && members.iter().any(|member| *member.member_id == self.id(index)) {
                 assert!(thread.running[0].iter().all(|task| active.insert(*task)), "runs twice");
                 let mut all = thread.running.iter().flatten();
                 assert!(all.all(|task| by_process.insert((PROCESSES[index], *task))), "twice in a process");
@@ -151,31 +157,37 @@ impl Simulation {
     }
 }
 
+/// The history, and then calm.
+fn run(ops: &[Op], delay_ms: &str) {
+    let mut simulation =
+        Simulation { world: world(), threads: Default::default(), task_count: 2, standby_count: 0 };
+    simulation.world.set_group_config("streams.assignment.interval.ms", delay_ms);
+    simulation.world.set_group_config("streams.initial.rebalance.delay.ms", delay_ms);
+    for op in ops {
+        simulation.step(op);
+        simulation.check();
+    }
+    simulation.world.refusals_left = 0;
+    for _ in 0..12 {
+        simulation.round();
+        simulation.check();
+    }
+    let (written, task_count) = (simulation.world.log.len(), simulation.task_count as usize);
+    simulation.round();
+    assert_eq!(simulation.world.log.len(), written);
+    assert_eq!(state(&mut simulation.world), "Stable");
+    assert_eq!(simulation.check(), (task_count, task_count * (1 + simulation.standby_count)));
+}
+
 proptest! {
     // `PROPTEST_CASES` asks for more.
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn k7_no_task_runs_twice_and_in_the_end_all_run(
-        ops in prop::collection::vec(op(), 1..120),
+        ops in prop_oneof![prop::collection::vec(op(0.8), 1..120), prop::collection::vec(op(0.5), 1..120)],
         delay_ms in prop::sample::select(vec!["0", "0", "1000"]),
     ) {
-        let mut simulation = Simulation { world: world(), threads: Default::default(), task_count: 2, standby_count: 0 };
-        simulation.world.set_group_config("streams.assignment.interval.ms", delay_ms);
-        simulation.world.set_group_config("streams.initial.rebalance.delay.ms", delay_ms);
-        for op in &ops {
-            simulation.step(op);
-            simulation.check();
-        }
-        simulation.world.refusals_left = 0;
-        for _ in 0..12 {
-            simulation.round();
-            simulation.check();
-        }
-        let (written, task_count) = (simulation.world.log.len(), simulation.task_count as usize);
-        simulation.round();
-        prop_assert_eq!(simulation.world.log.len(), written);
-        prop_assert_eq!(state(&mut simulation.world), "Stable");
-        prop_assert_eq!(simulation.check(), (task_count, task_count * (1 + simulation.standby_count)));
+        run(&ops, delay_ms);
     }
 }

@@ -236,16 +236,18 @@ impl<'a> Visit<'a, '_> {
         }
     }
 
-    /// Also to a member that says it has others: it may have missed an answer.
+    /// Also to a member that says it has others, or is behind with its epoch: it may have missed an answer, and be about
+    /// to begin what the one before told it.
     fn tell_tasks(&self, progress: &Progress, response: &mut Response) {
         response.member_id = wire(&self.sender.id);
         response.member_epoch = progress.epoch;
         response.heartbeat_interval_ms = self.plan.configs.timing.heartbeat_interval_ms;
         response.task_offset_interval_ms = self.plan.configs.task_offset_interval_ms;
         response.acceptable_recovery_lag = self.plan.configs.acceptable_recovery_lag;
-        let before = self.sender.known.map(|(_, old)| &old.progress.assigned);
-        if self.request.member_epoch == 0
-            || before.into_iter().chain(&self.sender.owned).any(|tasks| *tasks != progress.assigned)
+        let (epoch, before) = (self.request.member_epoch, self.sender.known.map(|(_, old)| &old.progress));
+        if epoch == 0
+            || before.is_some_and(|before| before.epoch != epoch || before.assigned != progress.assigned)
+            || self.sender.owned.as_ref().is_some_and(|owned| *owned != progress.assigned)
         {
             let lists = listed(&progress.assigned, |subtopology_id, partitions| ResponseTaskIds {
                 subtopology_id,

@@ -16,7 +16,7 @@ use super::super::refusal::Refusal;
 use super::group::{Member, Profile, Restored, StreamsGroup};
 use super::layout::{Layout, invalid};
 use super::reconcile::STATIC_LEAVE_EPOCH;
-use super::tasks::{TASKS_MAX, Task, Tasks, gathered};
+use super::tasks::{Role, TASKS_MAX, Task, Tasks, gathered};
 use super::topology::Topology;
 
 const NO_TIMEOUT: i32 = -1;
@@ -144,10 +144,14 @@ impl<'a> Sender<'a> {
         }
         let known = identify(group, request)?;
         let progress = &known.1.progress;
-        // The answer with its new epoch may have been lost; by that one it may have got a task in another role.
+        // The answer with its new epoch may have been lost; by that one a copy may have changed its role. An active
+        // task that is not its any more may run elsewhere, and with the new epoch it could commit for it.
         let is_held = |owned: &Tasks| {
             let held: BTreeSet<&Task> = progress.held().map(|(task, _)| task).collect();
-            owned.iter().all(|(task, _)| held.contains(task))
+            owned.iter().all(|(task, role)| match role {
+                Role::Active => progress.active_since.contains_key(task),
+                _ => held.contains(task),
+            })
         };
         let is_previous = received == progress.previous_epoch && received < progress.epoch;
         if received == progress.epoch || is_previous && owned.as_ref().is_some_and(is_held) {
