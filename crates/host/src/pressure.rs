@@ -12,6 +12,7 @@ use klamm_protocol::time::MonoMs;
 pub struct DirPressure {
     /// So long it counts as slow at least.
     slow_ms_min: u64,
+    is_never_watched: bool,
     slow_until_ms: AtomicU64,
     watched_until_ms: AtomicU64,
 }
@@ -32,6 +33,12 @@ impl DirPressure {
     #[must_use]
     pub fn of_flushes() -> Self {
         Self { slow_ms_min: Self::SLOW_MS_MAX, ..Self::default() }
+    }
+
+    /// Of a directory in memory: a busy machine cannot make it slow, only who notes a write that has waited.
+    #[must_use]
+    pub fn never_watched() -> Self {
+        Self { is_never_watched: true, ..Self::default() }
     }
 
     /// Notes that a write took from `began` to `ended`, and whether its thread waited in the kernel, if
@@ -57,7 +64,7 @@ impl DirPressure {
     /// True while it is worth knowing why a write takes long.
     #[must_use]
     pub fn is_watched(&self, now: MonoMs) -> bool {
-        now.0 < self.watched_until_ms.load(Ordering::Relaxed)
+        !self.is_never_watched && now.0 < self.watched_until_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -90,5 +97,8 @@ mod tests {
         pressure.note_write(MonoMs(30), MonoMs(40), Some(false));
         assert!(pressure.is_watched(MonoMs(10_039)) && !pressure.is_slow(MonoMs(41)));
         assert!(!pressure.is_watched(MonoMs(10_040)));
+        let in_memory = DirPressure::never_watched();
+        in_memory.note_write(MonoMs(10), MonoMs(20), None);
+        assert!(!in_memory.is_watched(MonoMs(21)));
     }
 }

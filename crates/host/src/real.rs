@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use klamm_log::disk::{Disk, RealDisk, thread_waits};
 use klamm_protocol::time::{MonoMs, WallMs};
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
 use crate::host::{Host, Pool};
@@ -154,8 +155,8 @@ impl Host for RealHost {
         let now = self.mono();
         match pressure.is_slow(now) {
             // What the change of threads takes is no write.
-            true => tokio::task::block_in_place(|| timed(self.mono())),
-            false => timed(now),
+            true if !is_on_one_thread() => tokio::task::block_in_place(|| timed(self.mono())),
+            _ => timed(now),
         }
     }
 
@@ -176,6 +177,11 @@ impl Host for RealHost {
     }
 }
 
+/// Such a runtime has no thread to hand its tasks to, and panics when it is asked to.
+fn is_on_one_thread() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
@@ -185,6 +191,13 @@ mod tests {
     use super::*;
     use crate::out_queue::{OutPart, OutQueue};
     use crate::transport::{Interest, Listener as _, Transport as _};
+
+    #[tokio::test]
+    async fn a_slow_directory_is_written_on_a_runtime_of_one_thread() {
+        let (host, pressure) = (RealHost::new(), DirPressure::default());
+        pressure.note_write(host.mono(), host.mono().plus_ms(3_600_000), Some(true));
+        assert_eq!(host.maybe_slow(&pressure, || 7), 7);
+    }
 
     #[tokio::test]
     async fn a_connection_carries_bytes_both_ways() {

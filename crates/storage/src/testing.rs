@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_host::{Host as _, RealHost};
+use klamm_host::{DirPressure, Host as _, RealHost};
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, Reserve, trusted_batch};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
@@ -24,11 +24,14 @@ pub fn slow_down(dir: &DirState, host: &RealHost) {
     assert!(dir.is_slow(host));
 }
 
-/// A log directory `/d`.
+/// A log directory `/d`, which only [`slow_down`] makes slow.
 pub fn directory_on(disk: &MemoryDisk) -> Arc<DirState> {
     let path = Path::new("/d");
     let reserve = Arc::new(Reserve::find(Arc::new(disk.clone()), path));
-    DirState::new(path, DirectoryId(Uuid(1)), Arc::default(), DirFlusher::new(disk, path), reserve)
+    let mut dir =
+        DirState::new(path, DirectoryId(Uuid(1)), Arc::default(), DirFlusher::new(disk, path), reserve);
+    Arc::get_mut(&mut dir).expect("just made").pressure = DirPressure::never_watched();
+    dir
 }
 
 /// A new partition in it, whose directory is `/d/t-<index>`.
