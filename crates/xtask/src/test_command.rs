@@ -49,6 +49,7 @@ pub fn run(root: &Path, filter: &[String]) -> Result<ExitCode> {
             .args(filter)
             .env("KLAMM_SKIP_FILE", &skip_file)
             .env("KLAMM_BIN", klamm)
+            .envs(fixed_seed())
             .env("RUST_TEST_THREADS", test_threads().to_string())
             .stdout(Stdio::piped())
             .spawn()
@@ -77,6 +78,13 @@ pub fn run(root: &Path, filter: &[String]) -> Result<ExitCode> {
         totals.failed += totals.lacking.len() as u64;
     }
     Ok(totals.print())
+}
+
+/// Properties draw the same inputs in every run, unless a seed or a number of cases is asked for: a commit fails by what
+/// it has changed, and a failure can be repeated.
+fn fixed_seed() -> Option<(&'static str, &'static str)> {
+    const SEED: &str = "PROPTEST_RNG_SEED";
+    [SEED, "PROPTEST_CASES"].iter().all(|name| std::env::var_os(name).is_none()).then_some((SEED, "1"))
 }
 
 /// Two for each core: end-to-end tests wait for most of their time.

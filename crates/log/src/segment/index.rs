@@ -358,6 +358,8 @@ mod tests {
             zeros in 0usize..3000,
             asked in proptest::collection::vec(0u32..100_000, 1..20),
         ) {
+            // Eight zeros alone are an entry.
+            prop_assume!(!entries.is_empty() || zeros != 1);
             let disk = MemoryDisk::new();
             let path = Path::new("/x.index");
             write_entries(&disk, path, 0, &entries).unwrap();
