@@ -211,7 +211,8 @@ fn partitions_are_moved_and_nodes_restarted() {
             &[product; 3],
             desk.folder.path(),
             false,
-            &[("auto.leader.rebalance.enable", "false")],
+            // Leaders move only when they are told to, also on a busy machine.
+            &[("auto.leader.rebalance.enable", "false"), ("broker.session.timeout.ms", "30000")],
         );
         let head = head(&cluster.bootstrap(), product) + include_str!("client/cluster.sh");
         desk.sh(&format!("{head}move"));

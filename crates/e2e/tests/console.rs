@@ -94,7 +94,7 @@ fn the_first_line_follows_a_cluster_that_loses_a_node() {
     desk.sh(&format!("{klamm} topic create safe -p 2"));
     shows("", "No data is at risk.");
     desk.sh(&format!(
-        "{klamm} topic create lone -p 3 -r 1; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
+        "{klamm} topic create lone --replica-assignment 1,2,3; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
     ));
     shows("", "Data is at risk: 1 topic with a single copy.");
     cluster.kill_9(2);

@@ -12,9 +12,13 @@ const DISK_MIB: u32 = 48;
 /// No power of two, so that some of the last MiB is used as well.
 const VALUE_BYTES: usize = 300_000;
 
+/// For records that have room, and for those that may have none.
+const PATIENT_MS: &str = "60000";
+const SHORT_MS: &str = "2000";
+
 /// Sends so many records; how many were taken.
-fn produce(broker: &Broker, topic: &str, count: usize) -> usize {
-    let settings = [("message.timeout.ms", "2000"), ("enable.idempotence", "false")];
+fn produce(broker: &Broker, topic: &str, count: usize, timeout_ms: &str) -> usize {
+    let settings = [("message.timeout.ms", timeout_ms), ("enable.idempotence", "false")];
     let producer = clients::producer(&broker.bootstrap(), &settings);
     let value = vec![b'x'; VALUE_BYTES];
     for number in 0..count {
@@ -38,12 +42,12 @@ fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
     for topic in ["first", "second", "kept"] {
         clients::create_topic(&broker.bootstrap(), topic, 1, &[]);
     }
-    assert!(produce(&broker, "first", 60) == 60);
-    let taken = produce(&broker, "second", 150);
-    assert!((40..150).contains(&taken), "{taken}");
+    assert_eq!(produce(&broker, "first", 60, PATIENT_MS), 60);
+    assert_eq!(produce(&broker, "second", 40, PATIENT_MS), 40);
+    assert!(produce(&broker, "second", 110, SHORT_MS) < 110);
     for (topic, is_stopped) in [("first", true), ("second", false)] {
         disk.fill();
-        assert_eq!(produce(&broker, "kept", 1), 0);
+        assert_eq!(produce(&broker, "kept", 1, SHORT_MS), 0);
         if is_stopped {
             assert!(broker.stop_gracefully().success(), "a full disk is no reason for an unclean stop");
         } else {
@@ -54,6 +58,6 @@ fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
         let admin = clients::admin(&broker.bootstrap());
         let deleted = clients::block_on(admin.delete_topics(&[topic], &AdminOptions::new())).expect("asked");
         assert_eq!(deleted, [Ok(topic.to_owned())]);
-        wait::until("room", || (produce(&broker, "kept", 1) == 1).then_some(()));
+        wait::until("room", || (produce(&broker, "kept", 1, SHORT_MS) == 1).then_some(()));
     }
 }

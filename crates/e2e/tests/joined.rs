@@ -46,6 +46,7 @@ fn nothing_is_lost_while_a_broker_of_ours_comes_and_goes_among_kafkas() {
     let (acked, ours): (_, Broker) = acked;
 
     load::check(&bootstrap, &acked);
+    load::wait_for_all_in_sync(&bootstrap, "behind the last record");
     assert!(ours.stop_gracefully().success());
     for (partition, leader) in [(0, 1), (1, 1), (2, 2)] {
         let own = load::log_of(&folder.path().join(format!("klamm-{NODE}")), partition);

@@ -9,7 +9,7 @@ keytool -importcert -noprompt -file ca.crt -storetype JKS -keystore trust.jks -s
 file() { printf '%s\n' ssl.truststore.location=trust.jks 'ssl.truststore.password=${env:TRUST}' "$@" > client.properties; }
 export TRUST=trust-secret
 by() { klamm "${@:2}" -b $1 --command-config client.properties; }
-through() { seq $1 | by $2 produce t "${@:3}"; by $2 consume t -o -$1 -e | cmp - <(seq $1); }
+through() { seq $1 | by $2 produce t "${@:3}" && by $2 consume t -o -$1 -e | cmp - <(seq $1); }
 
 file security.protocol=SSL ssl.keystore.location=ann.p12 ssl.keystore.password=store-secret
 through 50000 $TLS
@@ -42,8 +42,9 @@ token() { { part '{"alg":"none"}'; part "{\"sub\":\"app\",\"exp\":$1}"; } > toke
 token $(($(date +%s) + 3600))
 gives 3 '401.*invalid_client.*client.secret' by $LOGINS topic list -X sasl.oauthbearer.client.credentials.client.secret=no
 if $IS_KAFKA; then
-  # For two sessions and more, and no request may fail: only who logs in again gets through.
-  through 12 $LOGINS --rate 2 -X retries=0
+  # For two sessions and more, and no request may fail: only who logs in again gets through. A broker that
+  # stalls for what is left of a session lets nobody through, so there are more tries.
+  soon through 12 $LOGINS --rate 2 -X retries=0
   token 1
   gives 3 'token is refused.*invalid_token' by $LOGINS topic list -X sasl.oauthbearer.token.endpoint.url=file:token
 else

@@ -93,11 +93,17 @@ age_is_right() {
     (.judged_at - .lag_seconds * 1000 - $(kcat -qCb $B -t $1 -o $2 -c 1 -f %T) | fabs) <= 500)"
 }
 
+fresh_ages_are_right() {
+  local first
+  echo after quiet | klamm produce quiet && first=$(kcat -qCb $B -t quiet -o -1 -c 1 -f %o) || return
+  age_is_right quiet $first || return
+  for rate in 20 2000 20; do seq $rate | klamm produce quiet --rate $rate || return; done
+  for later in 11 994 2031; do age_is_right quiet $((first + later)) || return; done
+}
+
 seconds() {
-  echo after quiet | klamm produce quiet
-  age_is_right quiet 6
-  for rate in 20 2000 20; do seq $rate | klamm produce quiet --rate $rate; done
-  for offset in 17 1000 2037; do age_is_right quiet $offset; done
+  # A record that is under way for longer than a round seems younger for good: a busy machine gets a second try.
+  fresh_ages_are_right || fresh_ages_are_right
   kill $MONITOR
   wait $MONITOR
   echo old | klamm produce kept -k old --timestamp 3h

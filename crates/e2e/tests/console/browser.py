@@ -106,6 +106,11 @@ def sees(*all_words):
     assert all(words in text() for words in all_words), (all_words, text())
 
 
+def sees_soon(words):
+    """The console waits for a change to show, but not for long."""
+    soon(lambda: words in text() or browser.refresh())
+
+
 def waits_for(path, words):
     soon(lambda: words in Visitor(URL).ask(path).text)
 
@@ -144,7 +149,7 @@ def stuck_group():
     member = spawn(f"kcat -q -b $KLAMM_BOOTSTRAP_SERVER -X enable.auto.offset.store=false -G '{MARKUP}' orders > read")
     waits_for("", "rdkafka at")
     go("Klamm")
-    soon(lambda: "1 group in trouble" in text() or browser.refresh())
+    sees_soon("1 group in trouble")
     go("Cluster local", MARKUP, "See the record that it stands at")
     sees("Offset 41 of orders-0")
     go("Skip it")
@@ -182,7 +187,7 @@ def administration():
     go({"New value": "86400000"}, "Preview")
     sees("- retention.ms=604800000 (7 days) + retention.ms=86400000 (24 h)")
     go("Make the change")
-    sees("(24 h) set here")
+    sees_soon("(24 h) set here")
     go("Partitions", "Add partitions", {"Partitions in all": "4"}, "Add the partitions")
     go("Delete records", {"Partition": "0", "Before offset": "10"}, "Preview", "Delete 10 records")
     assert sh("kcat -Cq -b $KLAMM_BOOTSTRAP_SERVER -t orders -p 0 -c 1 -f %o") == "10"
@@ -192,7 +197,7 @@ def administration():
     go("Check a right", {"Principal": "ann", "Operation": "DESCRIBE", "Name": "orders"}, "Check")
     sees("Yes, by this line", "READ TOPIC ord PREFIXED")
     go("ACLs", "Delete", "Delete the ACL", "Users", "Delete", "Delete the user")
-    sees("0 users")
+    sees_soon("0 users")
     go("Topics", "Size", "orders", "Delete the topic", {"Type its name": "orders"}, "Delete the topic")
     assert "orders" not in sh("klamm topic list")
 

@@ -1,5 +1,5 @@
 // A share consumer in each mode, all in one group, until stdin ends. Prints the values that were accepted.
-// Fails if a record comes whose acceptance was confirmed before the poll began.
+// Fails if a record comes whose acceptance was confirmed before it can have been fetched.
 
 import java.time.Duration;
 import java.util.*;
@@ -33,10 +33,14 @@ public class Workers {
                 "share.acquire.mode", acquiring, "max.poll.records", 20, "default.api.timeout.ms", 5000, "request.timeout.ms", 5000);
         try (var consumer = new KafkaShareConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
             consumer.subscribe(List.of("jobs"));
+            // Of the last poll that found nothing: records wait in the client, and a kill ends their locks meanwhile.
+            long began = System.nanoTime();
             while (!isOver) {
-                long began = System.nanoTime();
+                long now = System.nanoTime();
+                var records = consumer.poll(Duration.ofMillis(200));
+                if (records.isEmpty()) began = now;
                 var accepted = new ArrayList<ConsumerRecord<String, String>>();
-                for (var record : consumer.poll(Duration.ofMillis(200))) {
+                for (var record : records) {
                     if (confirmed.getOrDefault(record.partition() + " " + record.offset(), began) < began) throw new AssertionError("again: " + record);
                     boolean isPutOff = mode.equals("explicit") && record.offset() % 5 == 0 && record.deliveryCount().get() == 1;
                     if (mode.equals("explicit")) consumer.acknowledge(record, isPutOff ? AcknowledgeType.RELEASE : AcknowledgeType.ACCEPT);

@@ -7,7 +7,7 @@ QUOTAS = {"producer_byte_rate": 1e6, "consumer_byte_rate": 1e6, "request_percent
 if not IS_LONG:
     QUOTAS |= {"producer_byte_rate": 4e5, "consumer_byte_rate": 2e5, "request_percentage": 0.1, "controller_mutation_rate": 0.8, "connection_creation_rate": 2}
 for make in ["klamm", "kafka"][: 1 + IS_LONG]:
-    node = (Node(make).format() if make == "kafka" else Node(make)).start()
+    node = (Node(make).format() if make == "kafka" else Node(make, {} if IS_LONG else {"controller.quota.window.num": 2})).start()
     sh(f"klamm topic create full; klamm topic create out; yes {'x' * 1000} | head -{seconds + 60}000 | klamm produce full -X compression.type=none -X batch.size=16384")
     for key, rate in QUOTAS.items():
         sh(f"klamm quota set {'--ip 127.0.0.2' if key.startswith('connection') else '--client ' + key} {key}={rate}")

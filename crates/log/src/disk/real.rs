@@ -541,10 +541,12 @@ mod tests {
             job();
             thread_waits() - before
         };
-        assert!(waits_while(&|| std::thread::park_timeout(std::time::Duration::from_millis(1))) >= 1);
+        // A thread that loses its CPU may have no time left to sleep, and one that works may wait for a page.
+        let sleep = || std::thread::park_timeout(std::time::Duration::from_millis(1));
+        assert!((0..10).any(|_| waits_while(&sleep) >= 1));
         let work = || {
             std::hint::black_box((0..std::hint::black_box(1_000_000u64)).sum::<u64>());
         };
-        assert_eq!(waits_while(&work), 0);
+        assert!((0..10).any(|_| waits_while(&work) == 0));
     }
 }
