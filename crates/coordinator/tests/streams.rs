@@ -332,6 +332,21 @@ fn k10_an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
     assert_eq!(world.log.len(), 2);
 }
 
+#[test]
+fn k10_a_refused_change_of_protocol_leaves_no_records_of_the_old_one() {
+    let world = &mut world();
+    world.set_config("group.initial.rebalance.delay.ms", "0");
+    say(world, join("a"));
+    say(world, beat("a", -1));
+    world.refusals_left = 1;
+    world.join("early", classic_client::consumer());
+    // Until nobody waits for it any more.
+    world.advance(60_000);
+    world.stable(&["old"]);
+    world.compact();
+    assert_eq!(world.log.len(), 1);
+}
+
 /// With KAFKA-19372: the topology keeps no offsets alive.
 #[test]
 fn an_empty_group_expires_or_is_deleted_with_its_offsets() {

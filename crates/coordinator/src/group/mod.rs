@@ -461,6 +461,11 @@ impl Coordinator for GroupCoordinator {
             }
         }
         for ((subject, id), records) in by_group {
+            if let (Subject::Consumer | Subject::Streams, Some(Group::Classic(group))) =
+                (subject, self.groups.get_mut(id))
+            {
+                group.owe_tombstones(&records);
+            }
             match subject {
                 // Offsets have nothing beside their records, and what was to be deleted stays.
                 Subject::Offset | Subject::Classic => {}

@@ -246,7 +246,7 @@ impl ClassicGroup {
             }
             return turn.refuse_join(joiner.key, "", ErrorCode::UnknownServerError);
         }
-        turn.out.write(record);
+        self.write(turn, record);
         let mut response = self.join_response(new_id);
         if joiner.version >= SKIP_ASSIGNMENT_VERSION_MIN {
             response.skip_assignment = self.is_leader(new_id);

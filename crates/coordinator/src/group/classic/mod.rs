@@ -107,6 +107,8 @@ pub struct ClassicGroup {
     initial_rebalance: Option<InitialRebalance>,
     /// What consumers read; `None` if it is not known.
     subscribed_topics: Option<BTreeSet<Box<str>>>,
+    /// Of the group of another kind whose id it took, if the log has refused them: they go with its next record.
+    owed_tombstones: Vec<GroupRecord>,
 }
 
 /// One call of the machine, on one group.
@@ -160,7 +162,22 @@ impl ClassicGroup {
     }
 
     pub(super) fn write_tombstones(&self, id: &str, out: &mut GroupOutcome) {
+        out.records.extend(self.owed_tombstones.iter().cloned());
         out.write(GroupRecord::GroupMetadata(GroupMetadataKey { group: text(id) }, None));
+    }
+
+    /// `refused` are records of a group of another kind, of the same id.
+    pub(super) fn owe_tombstones(&mut self, refused: &[&GroupRecord]) {
+        for record in refused {
+            if record.is_tombstone() && !self.owed_tombstones.contains(record) {
+                self.owed_tombstones.push((*record).clone());
+            }
+        }
+    }
+
+    fn write(&mut self, turn: &mut Turn<'_, '_>, record: GroupRecord) {
+        turn.out.records.append(&mut self.owed_tombstones);
+        turn.out.write(record);
     }
 
     /// Whether `committer` may commit offsets.

@@ -103,7 +103,7 @@ impl ClassicGroup {
         if self.members.is_empty() {
             self.initial_rebalance = None;
             let value = empty_value(self.protocol_type(), self.next_generation(), turn.cx.wall);
-            turn.out.write(group_record(turn.id, value));
+            self.write(turn, group_record(turn.id, value));
         } else if self.elect_joined_leader() {
             self.initial_rebalance = None;
             self.begin_generation(turn);

@@ -94,7 +94,7 @@ impl ClassicGroup {
         if !fits_a_batch(&record, turn.cx.batch_bytes_max) {
             return self.refuse_assignments(turn);
         }
-        turn.out.write(record);
+        self.write(turn, record);
         let waiting: Vec<_> = self
             .members
             .iter_mut()
