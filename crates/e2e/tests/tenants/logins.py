@@ -18,6 +18,7 @@ for setting, words in [
     fails(f"klamm serve --config {node.file} --set {setting}", words)
 fails(f"klamm config check {node.file} --set {url}=http://keys.invalid/", "use https")
 node.start()
+assert "anybody can have a token made for a super user" in open("log").read()
 sh("klamm topic create t")
 
 # Under load until each has logged in again twice.
@@ -91,7 +92,9 @@ token_id, hmac = sh(f"{tool} --create --max-life-time-period -1").splitlines()[-
 node.process.kill()
 node.process.wait()
 pathlib.Path("keys.json").write_text(issuer.jwks() + "\r\n", "utf-8-sig")
-node = Node("klamm", issuer.settings | {url: pathlib.Path("keys.json").absolute().as_uri()}).start()
-assert opens(issuer.token("ES256"))
+node = Node("klamm", issuer.settings | {url: pathlib.Path("keys.json").absolute().as_uri(), "sasl.oauthbearer.sub.claim.name": "name"}).start()
+assert opens(issuer.token("ES256", sub="3f2a", name="root"))
+sh(f"klamm debug bundle --url {node.http} --token-file token -o -")
+assert "support bundle" in open("log").read() and "3f2a" not in open("log").read()
 sh(f"sh run-class org.apache.kafka.tools.TopicCommand --list --bootstrap-server {node.logins} --command-config " + write("delegate", login(token_id, hmac, "SCRAM-SHA-256", "tokenauth=true")))
 assert node.total("logins_total", "delegation token") >= 1
