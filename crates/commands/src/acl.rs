@@ -3,6 +3,7 @@
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use klamm_client::admin::{Acl, AclFilter, Each, Operation, PatternType, Permission, ResourceType};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::wrong_use;
 use crate::report::row;
@@ -167,7 +168,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         let found =
             futures_util::future::try_join_all(filters.iter().map(|filter| admin.describe_acls(filter)))
                 .await?;
-        anyhow::Ok(std::collections::BTreeSet::from_iter(found.concat()))
+        anyhow::Ok(found.concat().into_iter().collect_ordered::<std::collections::BTreeSet<_>>())
     };
     match verb {
         Verb::List(rules) => show("acls", &find(rules.filters(PatternType::Match)?).await?, session),
@@ -185,7 +186,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 let deleted = admin.delete_acls(found.iter().cloned().map(AclFilter::from)).await?;
                 session.report.done(
                     "removed",
-                    Each(found.into_iter().map(|acl| (acl.clone(), deleted[&acl.into()].clone())).collect()),
+                    Each(
+                        found
+                            .into_iter()
+                            .map(|acl| (acl.clone(), deleted[&acl.into()].clone()))
+                            .collect_ordered(),
+                    ),
                 );
             }
         }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use klamm_client::admin::{Each, Upgrade};
 use klamm_client::{Admin, ErrorCode, Partitions};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{Interrupted, interruption};
 use crate::moves;
@@ -197,14 +198,14 @@ async fn features(set: Option<SetFeatures>, admin: &Admin, session: &mut Session
     let way = |(name, level): &(String, i16)| {
         (name.clone(), (*level, if *level < current(name) { Upgrade::SafeDown } else { Upgrade::Up }))
     };
-    admin.dry_run().update_features(levels.iter().map(way).collect()).await?;
+    admin.dry_run().update_features(levels.iter().map(way).collect_ordered()).await?;
     session.report.table(
         "plan",
         "feature level new",
         levels.iter().map(|(name, level)| row![name, current(name), level]),
     );
     if session.may(consent, "set these levels")? {
-        admin.update_features(levels.iter().map(way).collect()).await?;
+        admin.update_features(levels.iter().map(way).collect_ordered()).await?;
         levels.iter().for_each(|(name, _)| session.report.done_one("set", name));
     }
     Ok(())
@@ -257,7 +258,7 @@ async fn elect(
             wanted.contains(at)
                 && (it.leader.is_none() || !is_unclean && it.leader.as_ref() != it.replicas.first())
         })
-        .collect();
+        .collect_ordered();
     session.report.table(
         "plan",
         "topic partition leader replicas isr",
@@ -267,7 +268,7 @@ async fn elect(
     if due.is_empty() {
         session.hint("no partition needs an election");
     } else if session.may(consent, "let replicas lead that lack records")? {
-        let mut each = admin.elect_leaders(due.into_keys().collect(), is_unclean).await?;
+        let mut each = admin.elect_leaders(due.into_keys().collect_ordered(), is_unclean).await?;
         each.0.retain(|_, result| {
             !result.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::ELECTION_NOT_NEEDED))
         });
@@ -281,7 +282,7 @@ impl Reassign {
         let (mut plan, dirs) =
             self.plan.as_ref().map(|path| moves::parse(&read_text(path)?)).transpose()?.unwrap_or_default();
         let partitions = if self.plan.is_some() {
-            plan.keys().cloned().collect()
+            plan.keys().cloned().collect_ordered()
         } else {
             partitions_of(admin, &self.topics).await?
         };
@@ -298,7 +299,7 @@ impl Reassign {
             if self.cancel && session.may(self.consent, "take these moves back, and the throttles off")? {
                 session.report.done(
                     "cancelled",
-                    admin.reassign(moving.into_keys().map(|at| (at, None)).collect()).await?,
+                    admin.reassign(moving.into_keys().map(|at| (at, None)).collect_ordered()).await?,
                 );
                 unthrottle(admin, &partitions).await?;
             }
@@ -310,8 +311,13 @@ impl Reassign {
             replicas.retain(|id| !moving.get(at).is_some_and(|it| it.adding.contains(id)))
         });
         if self.plan.is_none() {
-            let alive =
-                admin.describe_cluster().await?.brokers.into_iter().map(|it| (it.id, Ok(it.rack))).collect();
+            let alive = admin
+                .describe_cluster()
+                .await?
+                .brokers
+                .into_iter()
+                .map(|it| (it.id, Ok(it.rack)))
+                .collect_ordered();
             plan = moves::spread(current.clone(), &only(Each(alive), &self.brokers)?.all()?)?;
         }
         plan.retain(|at, replicas| current.get(at) != Some(replicas) || moving.contains_key(at));
@@ -347,7 +353,9 @@ impl Reassign {
         }
         session.report.done(
             "moving",
-            admin.reassign(plan.into_iter().map(|(at, replicas)| (at, Some(replicas))).collect()).await?,
+            admin
+                .reassign(plan.into_iter().map(|(at, replicas)| (at, Some(replicas))).collect_ordered())
+                .await?,
         );
         let _ = session.report.show();
         // A broker moves between its directories only what it has.
@@ -366,7 +374,7 @@ impl Reassign {
             );
         }
         if self.throttle.is_some() {
-            unthrottle(admin, &current.keys().cloned().collect()).await
+            unthrottle(admin, &current.keys().cloned().collect_ordered()).await
         } else {
             Ok(())
         }

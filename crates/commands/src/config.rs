@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::report::row;
 use crate::session::{Options, Session, key_value};
@@ -91,7 +92,7 @@ impl ConfigCommand {
                 Self::Unset(Unset { what, keys, .. }) => {
                     change(
                         resource(what.kind, &what.name),
-                        keys.into_iter().map(|key| (key, ConfigChange::Delete)).collect(),
+                        keys.into_iter().map(|key| (key, ConfigChange::Delete)).collect_ordered(),
                         what.dry_run,
                         &admin,
                         session,
@@ -159,7 +160,7 @@ pub(crate) fn changes(values: &[(String, String)]) -> BTreeMap<String, ConfigCha
             (_, Some(key)) => (key.to_owned(), ConfigChange::Subtract(value)),
             _ => (key, ConfigChange::Set(value)),
         });
-    changes.collect()
+    changes.collect_ordered()
 }
 
 async fn change(
@@ -169,7 +170,7 @@ async fn change(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    let changes = [(resource, changes)].into();
+    let changes = singleton((resource, changes));
     match is_dry {
         true => session.report.done("would change", admin.dry_run().alter_configs(changes).await?),
         false => session.report.done("changed", admin.alter_configs(changes).await?),

@@ -8,6 +8,7 @@ use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
 use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{told, wrong_use};
 use crate::monitor;
@@ -222,7 +223,7 @@ async fn show(
                 let members = groups[name].members.iter().filter(|member| member.assignment.contains(at));
                 // A share group may have hundreds on one partition.
                 let of_all = |field: fn(&GroupMember) -> &str| {
-                    let all = Vec::from_iter(BTreeSet::from_iter(members.clone().map(field)));
+                    let all = Vec::from_iter(members.clone().map(field).collect_ordered::<BTreeSet<_>>());
                     (!all.is_empty()).then(|| all.join(","))
                 };
                 row![
@@ -267,10 +268,10 @@ async fn lags(
         let begun = begun.map(|(at, it)| {
             (at.clone(), Lag { committed: it.start_offset, records: it.lag, ..Lag::default() })
         });
-        (name.clone(), assigned.chain(committed).chain(begun).collect())
+        (name.clone(), assigned.chain(committed).chain(begun).collect_ordered())
     };
-    let mut lags: BTreeMap<_, BTreeMap<_, _>> = groups.iter().map(of_group).collect();
-    let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect();
+    let mut lags: BTreeMap<_, BTreeMap<_, _>> = groups.iter().map(of_group).collect_ordered();
+    let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect_ordered();
     let (starts, ends) = tokio::try_join!(
         admin.offsets(partitions.clone(), Position::Beginning),
         admin.offsets(partitions, Position::End)
@@ -316,9 +317,15 @@ impl Reset {
         }
         let current: BTreeMap<_, _> = if is_share {
             let all = admin.share_group_offsets([group]).await?.one()?;
-            all.into_iter().filter_map(|(at, it)| Some((at, it.start_offset?))).collect()
+            all.into_iter().filter_map(|(at, it)| Some((at, it.start_offset?))).collect_ordered()
         } else {
-            admin.group_offsets([group]).await?.one()?.into_iter().map(|(at, it)| (at, it.offset)).collect()
+            admin
+                .group_offsets([group])
+                .await?
+                .one()?
+                .into_iter()
+                .map(|(at, it)| (at, it.offset))
+                .collect_ordered()
         };
         if current.is_empty() {
             tracing::warn!("group {group} has no offsets yet");
@@ -326,8 +333,8 @@ impl Reset {
         let of_file =
             self.from_file.as_ref().map(|path| read_offsets(&read_text(path)?, group)).transpose()?;
         let partitions: Partitions = match &of_file {
-            Some(all) => all.keys().cloned().collect(),
-            None if self.topics.is_empty() => current.keys().cloned().collect(),
+            Some(all) => all.keys().cloned().collect_ordered(),
+            None if self.topics.is_empty() => current.keys().cloned().collect_ordered(),
             None => partitions_of(admin, &self.topics).await?,
         };
         if partitions.is_empty()
@@ -354,7 +361,10 @@ impl Reset {
                 admin.alter_share_group_offsets(group, new).await?
             } else {
                 admin
-                    .alter_group_offsets(group, new.into_iter().map(|(at, it)| (at, it.into())).collect())
+                    .alter_group_offsets(
+                        group,
+                        new.into_iter().map(|(at, it)| (at, it.into())).collect_ordered(),
+                    )
                     .await?
             };
             session.report.done("reset", done);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::{Admin, Partitions, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 use serde_json::Value;
 
 use crate::exit::wrong_use;
@@ -44,13 +45,13 @@ pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Pl
     let topics =
         admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
     let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
-    Ok(all.filter(|(at, _)| partitions.contains(at)).map(|(at, it)| (at, it.replicas)).collect())
+    Ok(all.filter(|(at, _)| partitions.contains(at)).map(|(at, it)| (at, it.replicas)).collect_ordered())
 }
 
 /// Onto `racks`' brokers, evenly, with few moves; no move puts more copies of a partition into one rack than must be.
 pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> Result<Plan> {
     let mut loads: BTreeMap<_, _> =
-        racks.keys().map(|id| (*id, plan.values().filter(|all| all.contains(id)).count())).collect();
+        racks.keys().map(|id| (*id, plan.values().filter(|all| all.contains(id)).count())).collect_ordered();
     let slot_count = plan.values().map(Vec::len).max().unwrap_or(0);
     ensure!(slot_count <= racks.len(), "{slot_count} replicas need as many brokers");
     // First what must go, then what evens out, until nothing does.
@@ -110,8 +111,9 @@ pub(crate) async fn throttle(
         (format!("{side}.replication.throttled.rate"), ConfigChange::Set(bytes_per_second.to_string()))
     });
     let alive = admin.describe_cluster().await?.brokers.into_iter().filter(|it| brokers.contains(&it.id));
-    let mut changes: BTreeMap<_, BTreeMap<_, _>> =
-        alive.map(|it| (ConfigResource::new(ConfigKind::Broker, it.id), rates.clone().into())).collect();
+    let mut changes: BTreeMap<_, BTreeMap<_, _>> = alive
+        .map(|it| (ConfigResource::new(ConfigKind::Broker, it.id), rates.clone().into()))
+        .collect_ordered();
     for ((topic, side), list) in lists {
         changes
             .entry(ConfigResource::new(ConfigKind::Topic, topic))
@@ -129,7 +131,7 @@ pub(crate) async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result
         admin.list_config_resources(ConfigKind::Broker).await?.into_iter().map(|it| (it, keys("rate")));
     let topics =
         partitions.iter().map(|at| (ConfigResource::new(ConfigKind::Topic, &at.topic), keys("replicas")));
-    Ok(admin.alter_configs(brokers.chain(topics).collect()).await?.all().map(drop)?)
+    Ok(admin.alter_configs(brokers.chain(topics).collect_ordered()).await?.all().map(drop)?)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use klamm_client::admin::QuotaEntity;
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::exit::wrong_use;
 use crate::report::row;
@@ -56,7 +57,7 @@ impl Who {
                 .filter_map(|(kind, name)| {
                     Some((kind.to_owned(), Some(name?).filter(|name| name != "default")))
                 })
-                .collect(),
+                .collect_ordered(),
         )
     }
 }
@@ -80,17 +81,17 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             );
             return Ok(());
         }
-        Verb::Set { who, values, dry_run } => (who.entity(), values.into_iter().collect(), dry_run),
+        Verb::Set { who, values, dry_run } => (who.entity(), values.into_iter().collect_ordered(), dry_run),
         Verb::Unset { who, keys, dry_run } => {
-            (who.entity(), keys.into_iter().map(|key| (key, None)).collect(), dry_run)
+            (who.entity(), keys.into_iter().map(|key| (key, None)).collect_ordered(), dry_run)
         }
     };
     match is_dry {
         _ if entity.0.is_empty() => return Err(wrong_use("say for whom: --user, --client or --ip")),
         true => session
             .report
-            .done("would change", admin.dry_run().alter_quotas([(entity, changes)].into()).await?),
-        false => session.report.done("changed", admin.alter_quotas([(entity, changes)].into()).await?),
+            .done("would change", admin.dry_run().alter_quotas(singleton((entity, changes))).await?),
+        false => session.report.done("changed", admin.alter_quotas(singleton((entity, changes))).await?),
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
 use klamm_client::admin::Each;
+use klamm_protocol::ordered::singleton;
 use serde_json::{Value, json};
 
 use crate::exit::{FAILED, IN_PART, say};
@@ -76,7 +77,7 @@ impl Report {
     }
 
     pub(crate) fn done_one(&mut self, verb: &str, name: impl Display + Ord) {
-        self.done(verb, Each([(name, Ok(()))].into()));
+        self.done(verb, Each(singleton((name, Ok(())))));
     }
 
     /// What there is so far, for a person who is about to be asked.

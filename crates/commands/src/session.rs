@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 use klamm_client::{Admin, Partitions, Properties, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
 use crate::contexts::{Contexts, variable};
@@ -217,7 +218,12 @@ impl std::str::FromStr for Selection {
 /// The partitions that are selected, each of which exists; without a selection those of all topics.
 pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Result<Partitions> {
     if selections.is_empty() {
-        return Ok(admin.list_topics().await?.values().flat_map(|topic| topic.topic_partitions()).collect());
+        return Ok(admin
+            .list_topics()
+            .await?
+            .values()
+            .flat_map(|topic| topic.topic_partitions())
+            .collect_ordered());
     }
     let (topics, mut all) =
         (admin.describe_topics(selections.iter().map(|it| &it.topic)).await?.all()?, Partitions::new());

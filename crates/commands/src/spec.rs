@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use klamm_client::{Admin, Error, Partitions, Position, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 /// `beginning`, `end`, `N`, `-N`, `@TIME`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +67,7 @@ pub(crate) async fn within(
         .all()?
         .into_iter()
         .map(|(at, start)| (at.clone(), wanted(&at, ends[&at]).min(ends[&at]).max(start)))
-        .collect())
+        .collect_ordered())
 }
 
 /// `FROM`, `FROM..TO`, `..TO`.

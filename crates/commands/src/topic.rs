@@ -8,6 +8,7 @@ use klamm_client::admin::{
     ConfigKind, ConfigResource, ConfigSource, Each, NewPartitions, PartitionDescription, TopicDescription,
 };
 use klamm_client::{Admin, ErrorCode, NewTopic, Partitions, Position, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
 use crate::report::row;
@@ -238,7 +239,7 @@ async fn spans(
             .into_iter()
             .zip(ends)
             .map(|((at, start), (_, end))| (at, start.and_then(|start| Ok((start, end?)))))
-            .collect(),
+            .collect_ordered(),
     )))
 }
 
@@ -336,7 +337,7 @@ impl Look {
             .filter(|_| self.offsets)
             .flat_map(|it| it.topic_partitions().zip(&it.partitions))
             .filter(|(_, it)| it.leader.is_some());
-        let spans = spans(admin, led.map(|(at, _)| at).collect(), session).await?;
+        let spans = spans(admin, led.map(|(at, _)| at).collect_ordered(), session).await?;
         let dirs =
             if self.sizes { session.report.sift(admin.describe_log_dirs().await?) } else { BTreeMap::new() };
         let size = |at: &TopicPartition, leader: Option<i32>| {
@@ -366,7 +367,7 @@ impl Look {
                 .flatten()
                 .filter(|(_, it)| it.source == ConfigSource::Topic)
                 .map(|(key, it)| (key, &it.value))
-                .collect();
+                .collect_ordered();
             let mut cells = self.chosen(
                 row![name, topic.partitions.len(), topic.partitions.first().map(|it| it.replicas.len())],
                 row![records],

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use klamm_client::{Admin, TopicPartition};
+use klamm_protocol::ordered::singleton;
 
 use crate::report::{row, texts};
 use crate::session::{Consent, Selection, Session, partitions_of};
@@ -110,7 +111,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         Verb::Abort { topic, partition, start_offset, consent, .. } => {
             let at = TopicPartition::new(topic.unwrap_or_default(), partition.unwrap_or_default());
             let open = admin
-                .describe_producers([at.clone()].into())
+                .describe_producers(singleton(at.clone()))
                 .await?
                 .one()?
                 .into_iter()
@@ -118,7 +119,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             let producer =
                 open.with_context(|| format!("no open transaction of {at} begins at that offset"))?;
             let does_hang = admin
-                .hanging_transactions([at.clone()].into(), i64::MIN)
+                .hanging_transactions(singleton(at.clone()), i64::MIN)
                 .await?
                 .iter()
                 .any(|it| it.producer == producer);

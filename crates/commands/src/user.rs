@@ -6,6 +6,7 @@ use std::io::IsTerminal;
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use klamm_client::admin::{Each, ScramChange, ScramMechanism};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::report::row;
 use crate::session::{Consent, Session};
@@ -47,7 +48,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             .await?
             .into_iter()
             .map(|(name, result)| (format!("{name} ({mechanism})"), result));
-        session.report.done(verb, Each(each.collect()));
+        session.report.done(verb, Each(each.collect_ordered()));
         anyhow::Ok(())
     };
     match verb {
@@ -67,7 +68,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 change(
                     "set",
                     it,
-                    [(name.clone(), ScramChange::Set(it, password.clone(), iterations))].into(),
+                    singleton((name.clone(), ScramChange::Set(it, password.clone(), iterations))),
                     session,
                 )
                 .await?;
@@ -90,7 +91,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 change(
                     "deleted",
                     it,
-                    concerned.map(|name| (name.clone(), ScramChange::Delete(it))).collect(),
+                    concerned.map(|name| (name.clone(), ScramChange::Delete(it))).collect_ordered(),
                     session,
                 )
                 .await?;

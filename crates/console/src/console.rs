@@ -12,6 +12,7 @@ use futures_util::future::{OptionFuture, join_all};
 use klamm_client::Bootstrap;
 use klamm_client::wire::{Runtime, Tokio};
 use klamm_gate::{Door, Port, Seal};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_registry::Remote;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{MissedTickBehavior, timeout};
@@ -91,7 +92,7 @@ impl Console {
                 ((own.bootstrap, own.node_id), own.facts)
             })
             .unzip();
-        let lags = clusters.iter().map(|(name, it)| (name.clone(), it.lag.clone())).collect();
+        let lags = clusters.iter().map(|(name, it)| (name.clone(), it.lag.clone())).collect_ordered();
         let (watches, failed_notices) = (settings.grain.interval_ms > 0, Arc::<AtomicU64>::default());
         let site = port.map(|port| {
             Arc::new(Site {
@@ -209,7 +210,7 @@ impl Watch {
 
     fn save(&self) {
         let clusters: BTreeMap<_, _> =
-            self.lags.iter().map(|(name, lag)| (name.clone(), lag.get())).collect();
+            self.lags.iter().map(|(name, lag)| (name.clone(), lag.get())).collect_ordered();
         self.state_file.iter().for_each(|path| state::save(path, &clusters));
     }
 }

@@ -6,6 +6,7 @@ use axum::http::{HeaderName, HeaderValue};
 use klamm_client::wire::Http;
 use klamm_client::{Bootstrap, Properties};
 use klamm_gate::{Door, Rules};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_registry::Remote;
 use regex::Regex;
 
@@ -136,7 +137,7 @@ impl Settings {
             webhook: read.webhook()?,
         };
         let mut clusters: BTreeMap<_, _> =
-            read.list("klamm.clusters").map(|name| (name, Properties::new())).collect();
+            read.list("klamm.clusters").map(|name| (name, Properties::new())).collect_ordered();
         let own_name = read.text("klamm.cluster.name");
         if clusters.insert(own_name, Properties::new()).is_some() {
             return Err(format!(

@@ -10,6 +10,7 @@ pub mod error_code;
 pub mod ids;
 pub mod messages;
 pub mod nearest;
+pub mod ordered;
 pub mod otlp;
 pub mod properties;
 pub mod records;

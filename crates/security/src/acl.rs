@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use klamm_cluster::acl::{ALLOW, LITERAL, Operation, PREFIXED, ResourceType};
 use klamm_cluster::image::AclEntry;
 use klamm_protocol::ids::Uuid;
+use klamm_protocol::ordered::CollectOrdered;
 
 /// ACLs by their id, as the metadata has them.
 pub type Acls = OrdMap<Uuid, Arc<AclEntry>>;
@@ -94,7 +95,7 @@ impl Authorizer {
         let super_users =
             super_users.split(';').map(|user| user.trim().to_owned()).filter(|user| !user.is_empty());
         Self {
-            super_users: Arc::new(super_users.collect()),
+            super_users: Arc::new(super_users.collect_ordered()),
             allows_without_acl,
             acls: Acls::new(),
             index: OrdMap::new(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 use x509_parser::asn1_rs::{Tag, ToDer};
 use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate, X509Name};
@@ -40,7 +41,7 @@ impl Certificate {
         Some(Self {
             subject: distinguished(parsed.subject()),
             common_name: parsed.subject().iter_common_name().last().and_then(text_of),
-            names: names.collect(),
+            names: names.collect_ordered(),
             issuer: distinguished(parsed.issuer()),
             public_key: parsed.public_key().raw.to_vec(),
             not_before: parsed.validity().not_before,

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use klamm_protocol::ordered::TryCollectOrdered;
 use regex::Regex;
 
 /// The login modules that are known, which are never loaded.
@@ -69,7 +70,7 @@ fn modules(tokens: &[&str]) -> Result<Vec<Module>, Malformed> {
             [key, "=", text] => Ok((value(key)?, value(text)?)),
             _ => Err(Malformed),
         });
-        Ok(Module { class: value(class)?, options: options.collect::<Result<_, _>>()? })
+        Ok(Module { class: value(class)?, options: options.try_collect_ordered()? })
     };
     tokens.split_inclusive(|token| *token == ";").map(module).collect()
 }

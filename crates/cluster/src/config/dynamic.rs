@@ -8,6 +8,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use klamm_protocol::ordered::CollectOrdered;
+
 use super::{
     definition::{
         UpdateMode, Visibility, broker_definition, broker_definitions, group_definitions, topic_definitions,
@@ -187,7 +189,7 @@ fn validate_group_names(configs: &Values) -> Result<(), ConfigError> {
         ));
     }
     let tags = split_list(text(TAGS).unwrap_or_default());
-    if tags.iter().collect::<BTreeSet<_>>().len() < tags.len() {
+    if tags.iter().collect_ordered::<BTreeSet<_>>().len() < tags.len() {
         return refused(format!("{TAGS} must not contain duplicate tag keys."));
     }
     if text(DEAD_LETTERS).is_some_and(|topic| topic.starts_with("__")) {

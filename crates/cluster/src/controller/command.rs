@@ -8,6 +8,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{
     BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, PartitionIndex, ProducerId, TopicId, Uuid,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 
 use super::{AclFilter, QuotaChange, ScramChange, TokenChange};
@@ -388,5 +389,5 @@ pub struct ProducerIdBlock {
 /// Names that appear more than once.
 pub(super) fn duplicates<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
-    names.filter(|name| !seen.insert(*name)).collect()
+    names.filter(|name| !seen.insert(*name)).collect_ordered()
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::metadata_records::{ClearElrRecord, ConfigRecord};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::decision::Decision;
 use super::{AlterConfigs, ApiError, Controller, ControllerReply, check_topic_name};
@@ -34,7 +35,7 @@ impl Controller {
 
     pub(super) fn alter_configs(&self, command: AlterConfigs<Vec<(String, Option<String>)>>) -> Decision {
         self.alter_each(command, |stored, given| {
-            let kept: BTreeSet<&str> = given.iter().map(|(name, _)| name.as_str()).collect();
+            let kept: BTreeSet<&str> = given.iter().map(|(name, _)| name.as_str()).collect_ordered();
             let dropped = stored.keys().filter(|name| !kept.contains(name.as_str()));
             let mut changes: Vec<ConfigChange> = dropped
                 .map(|name| ConfigChange { name: name.clone(), op: AlterOp::Delete, value: None })
@@ -198,7 +199,7 @@ impl Controller {
 
     fn stored(&self, resource: &ConfigResource) -> Values {
         let values = self.image().config(resource).into_iter().flatten();
-        values.map(|(name, value)| (name.to_string(), value.to_string())).collect()
+        values.map(|(name, value)| (name.to_string(), value.to_string())).collect_ordered()
     }
 
     fn layers(&self) -> ConfigLayers {

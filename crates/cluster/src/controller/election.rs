@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, NodeId, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::metadata_records::PartitionChangeRecord;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::Controller;
 use crate::image::{MetadataImage, NO_LEADER_CHANGE, PartitionImage, RecoveryState, TopicImage};
@@ -393,7 +394,7 @@ impl<'a> Elector<'a> {
         if is_unclean || target.isr.len() >= self.min_insync_replicas.min(partition.replicas.len()) {
             return (Vec::new(), Vec::new());
         }
-        let isr: BTreeSet<NodeId> = target.isr.iter().copied().collect();
+        let isr: BTreeSet<NodeId> = target.isr.iter().copied().collect_ordered();
         let mut elr: Vec<NodeId> = partition.elr.clone();
         elr.extend(partition.isr.iter().filter(|node| !partition.elr.contains(node)));
         elr.retain(|node| !isr.contains(node) && target.unclean != Some(*node));

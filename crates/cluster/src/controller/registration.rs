@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::BrokerEpoch;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::decision::{Decision, DecisionContext};
 use super::election::{NodeEvent, partition_changes_by};
@@ -35,7 +36,11 @@ impl Controller {
             epoch: same.map_or(BrokerEpoch(cx.next_offset.0), |same| same.epoch),
             incarnation_id: node.incarnation_id,
             endpoints: node.endpoints.clone(),
-            features: node.features.iter().map(|(name, range)| (Arc::from(name.as_str()), *range)).collect(),
+            features: node
+                .features
+                .iter()
+                .map(|(name, range)| (Arc::from(name.as_str()), *range))
+                .collect_ordered(),
             rack: command.rack.as_deref().map(Arc::from),
             is_fenced: same.is_none_or(|same| same.is_fenced),
             in_controlled_shutdown: same.is_some_and(|same| same.in_controlled_shutdown),

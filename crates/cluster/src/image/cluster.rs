@@ -7,6 +7,7 @@ use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, Offset, Uuid};
 use klamm_protocol::messages::metadata_records::{
     BrokerRegistrationChangeRecord, RegisterBrokerRecord, RegisterControllerRecord,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::features::{FeatureDefinition, SUPPORTED_FEATURES};
 
@@ -46,7 +47,7 @@ impl FeatureRange {
             let range = Self { level_min: feature.level_min, level_max: feature.level_max };
             (feature.name.to_owned(), range)
         };
-        SUPPORTED_FEATURES.iter().map(range).collect()
+        SUPPORTED_FEATURES.iter().map(range).collect_ordered()
     }
 }
 
@@ -121,7 +122,7 @@ impl BrokerRegistration {
                 .map(|listed| {
                     feature(&listed.name, listed.min_supported_version, listed.max_supported_version)
                 })
-                .collect(),
+                .collect_ordered(),
             rack: record.rack.as_deref().map(Arc::from),
             is_fenced: record.fenced,
             in_controlled_shutdown: record.in_controlled_shutdown,
@@ -183,7 +184,7 @@ impl ControllerRegistration {
                 .map(|listed| {
                     feature(&listed.name, listed.min_supported_version, listed.max_supported_version)
                 })
-                .collect(),
+                .collect_ordered(),
         }
     }
 }

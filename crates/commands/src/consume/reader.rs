@@ -10,6 +10,7 @@ use anyhow::Result;
 use klamm_client::{
     ConsumedRecord, Consumer, Error, Event, Partitions, Position, Properties, Records, TopicPartition,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use tokio::time::Instant;
 
 use super::args::Consume;
@@ -149,7 +150,7 @@ impl Reader {
     async fn place(&mut self, assigned: Partitions) -> Result<()> {
         let (admin, new) = (
             self.consumer.admin(),
-            assigned.iter().filter(|at| !self.ends.contains_key(at)).cloned().collect::<Partitions>(),
+            assigned.iter().filter(|at| !self.ends.contains_key(at)).cloned().collect_ordered::<Partitions>(),
         );
         // All of a partition that was made while reading is new.
         let is_late = self.args.group.is_none() && std::mem::replace(&mut self.is_placed, true);

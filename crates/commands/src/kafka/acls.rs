@@ -6,6 +6,7 @@ use std::io::IsTerminal;
 use anyhow::{Result, ensure};
 use klamm_client::Admin;
 use klamm_client::admin::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::Tool;
 use super::exception::Exception;
@@ -142,7 +143,7 @@ fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
         };
         Some(Resource { resource_type, name, pattern_type })
     });
-    Ok(all.collect())
+    Ok(all.collect_ordered())
 }
 
 fn operations(options: &Options, on: ResourceType) -> Result<Vec<Operation>> {

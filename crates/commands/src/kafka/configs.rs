@@ -7,6 +7,7 @@ use klamm_client::admin::{
     ConfigChange, ConfigKind, ConfigResource, QuotaEntity, ScramChange, ScramMechanism,
 };
 use klamm_client::{Admin, Error, ErrorCode, Properties};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use super::exception::Exception;
 use super::options::{NO_CONTROLLERS, Options, Syntax};
@@ -109,7 +110,7 @@ async fn run(options: &Options) -> Result<()> {
                 .into_iter()
                 .map(|(key, value)| (key, value.map_or(ConfigChange::Delete, ConfigChange::Set)));
             admin
-                .alter_configs([(ConfigResource::new(kind, name), changes.collect())].into())
+                .alter_configs(singleton((ConfigResource::new(kind, name), changes.collect_ordered())))
                 .await?
                 .one()?;
         }
@@ -191,7 +192,7 @@ async fn names(admin: &Admin, kind: ConfigKind) -> Result<Vec<String>> {
         Err(
             Error::Unsupported { .. } | Error::Refused { code: ErrorCode::CLUSTER_AUTHORIZATION_FAILED, .. },
         ) if kind == ConfigKind::Group => BTreeSet::new(),
-        listed => listed?.into_iter().map(|it| it.name).collect(),
+        listed => listed?.into_iter().map(|it| it.name).collect_ordered(),
     };
     if kind == ConfigKind::Group {
         all.extend(groups::list(admin).await?.into_iter().map(|it| it.group_id));
@@ -240,11 +241,11 @@ fn quota_entity(entities: &[Entity<'_>]) -> QuotaEntity {
     let part = |it: &Entity<'_>| {
         Some((it.quota_type().to_owned(), Some(it.name?.to_owned()).filter(|it| !it.is_empty())))
     };
-    QuotaEntity(entities.iter().filter_map(part).collect())
+    QuotaEntity(entities.iter().filter_map(part).collect_ordered())
 }
 
 async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
-    let types: BTreeSet<_> = entities.iter().map(Entity::quota_type).collect();
+    let types: BTreeSet<_> = entities.iter().map(Entity::quota_type).collect_ordered();
     let all = admin.describe_quotas(&quota_entity(entities)).await?;
     for (entity, quotas) in all.into_iter().filter(|(entity, _)| entity.0.keys().eq(&types)) {
         let parts = entity.0.iter().rev().map(|(kind, name)| {
@@ -284,7 +285,7 @@ async fn alter_quotas(admin: &Admin, entity: QuotaEntity, changes: Changes) -> R
         });
         new.insert(key, number.transpose()?);
     }
-    Ok(admin.alter_quotas([(entity, new)].into()).await?.one()?)
+    Ok(admin.alter_quotas(singleton((entity, new))).await?.one()?)
 }
 
 async fn alter_user(admin: &Admin, entities: &[Entity<'_>], changes: Changes) -> Result<()> {
@@ -294,7 +295,7 @@ async fn alter_user(admin: &Admin, entities: &[Entity<'_>], changes: Changes) ->
     let changes: Result<Vec<_>> =
         changes.iter().map(|(key, value)| credential(key, value.as_deref())).collect();
     for change in changes? {
-        admin.alter_users([(user.to_owned(), change)].into()).await?.one()?;
+        admin.alter_users(singleton((user.to_owned(), change))).await?.one()?;
     }
     Ok(())
 }

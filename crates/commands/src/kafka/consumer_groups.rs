@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use klamm_client::admin::{Each, GroupDescription, GroupListing};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::connect::patiently;
 use super::exception::Exception;
@@ -195,7 +196,7 @@ async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions
     let topics =
         admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
     let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
-    Ok(all.filter(|(at, it)| it.leader.is_some() && partitions.contains(at)).map(|it| it.0).collect())
+    Ok(all.filter(|(at, it)| it.leader.is_some() && partitions.contains(at)).map(|it| it.0).collect_ordered())
 }
 
 async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use klamm_client::admin::Upgrade;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::Tool;
 use super::exception::Exception;
@@ -150,7 +151,7 @@ async fn update(options: &Options, verb: &str) -> Result<()> {
         _ => Upgrade::SafeDown,
     };
     let (wanted, admin) = (wanted(options, verb)?, options.admin().await?);
-    let levels = wanted.iter().map(|(name, level)| (name.clone(), (*level, way))).collect();
+    let levels = wanted.iter().map(|(name, level)| (name.clone(), (*level, way))).collect_ordered();
     let (outcome, done, not_done) = if options.has("dry-run") {
         (admin.dry_run().update_features(levels).await, "can be", "Can not")
     } else {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
+use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
 use super::exception::Exception;
@@ -54,7 +55,7 @@ async fn run(options: &Options) -> Result<()> {
         rules.iter().any(|(pattern, range)| pattern.is_match(&at.topic) && range.contains(&at.partition))
             && (numbers.is_empty() || numbers.contains(&at.partition))
     });
-    let times: BTreeMap<_, _> = partitions.map(|at| (at, time)).collect();
+    let times: BTreeMap<_, _> = partitions.map(|at| (at, time)).collect_ordered();
     ensure!(
         !times.is_empty(),
         wrong_use("Error occurred: Could not match any topic-partitions with the specified filters")

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use klamm_client::{ErrorCode, TopicPartition};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use super::exception::Exception;
 use super::options::{Options, Syntax};
@@ -37,10 +38,10 @@ async fn run(options: &Options) -> Result<()> {
     );
     let partitions = match scope {
         "topic" => {
-            [TopicPartition::new(options.required::<String>(scope)?, options.required("partition")?)].into()
+            singleton(TopicPartition::new(options.required::<String>(scope)?, options.required("partition")?))
         }
         "all-topic-partitions" => partitions_of(&admin, &[]).await?,
-        _ => json::partitions(&json::read(options, scope)?)?.into_keys().collect(),
+        _ => json::partitions(&json::read(options, scope)?)?.into_keys().collect_ordered(),
     };
     let (mut elected, mut unchanged, mut failed) = (Vec::new(), Vec::new(), Vec::new());
     for (at, result) in admin.elect_leaders(partitions, kind == "UNCLEAN").await? {

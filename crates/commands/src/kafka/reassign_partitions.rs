@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, Each, LogDir};
 use klamm_client::{Admin, Class, Partitions, TopicPartition};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 use serde_json::json;
 
 use super::exception::Exception;
@@ -148,7 +149,8 @@ async fn generate(options: &Options, admin: &Admin) -> Result<()> {
         topics.filter(|all| !all.is_empty()).context(r#"the file is not {"topics":[{"topic":"t"}]}"#)?;
     let current = moves::current(admin, &partitions_of(admin, &topics).await?).await?;
     let brokers = admin.describe_cluster().await?.brokers.into_iter().filter(|it| ids.contains(&it.id));
-    let racks = brokers.map(|it| (it.id, it.rack.filter(|_| !options.has("disable-rack-aware")))).collect();
+    let racks =
+        brokers.map(|it| (it.id, it.rack.filter(|_| !options.has("disable-rack-aware")))).collect_ordered();
     let proposed = moves::spread(current.clone(), &racks)?;
     out!("Current partition replica assignment\n{}\n", Dirs::of(admin).await?.json(&current));
     out!("Proposed partition reassignment configuration\n{}", Dirs::default().json(&proposed));
@@ -177,7 +179,9 @@ async fn execute(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -
         out!("The replica-alter-dir throttle limit was set to {rate} B/s");
     }
     let refused = failures(
-        admin.reassign(plan.iter().map(|(at, ids)| (at.clone(), Some(ids.clone()))).collect()).await?,
+        admin
+            .reassign(plan.iter().map(|(at, ids)| (at.clone(), Some(ids.clone()))).collect_ordered())
+            .await?,
     );
     ensure!(refused.is_empty(), terse(format!("Error reassigning partition(s):\n{refused}")));
     out!(
@@ -199,7 +203,7 @@ async fn check(options: &Options, admin: &Admin, plan: &Plan) -> Result<Plan> {
     if let Some(id) = plan.values().flatten().find(|id| !brokers.iter().any(|it| it.id == **id)) {
         bail!(Exception::new("tools.AdminCommandFailed", format!("Unknown broker id {id}")));
     }
-    let mut current = moves::current(admin, &plan.keys().cloned().collect()).await?;
+    let mut current = moves::current(admin, &plan.keys().cloned().collect_ordered()).await?;
     for (at, wanted) in plan {
         let ids = current.get_mut(at).with_context(|| format!("Unable to find partition: {at}"))?;
         ids.retain(|id| moving.get(at).is_none_or(|it| !it.adding.contains(id)));
@@ -238,8 +242,10 @@ async fn move_to_dirs(options: &Options, admin: &Admin, goals: &Goals) -> Result
 
 /// Whether no partition moves any more, of this plan or another.
 async fn verify(admin: &Admin, plan: &Plan) -> Result<bool> {
-    let (moving, current) =
-        (admin.list_reassignments().await?, moves::current(admin, &plan.keys().cloned().collect()).await?);
+    let (moving, current) = (
+        admin.list_reassignments().await?,
+        moves::current(admin, &plan.keys().cloned().collect_ordered()).await?,
+    );
     out!("Status of partition reassignment:");
     for (at, wanted) in plan {
         match current.get(at) {
@@ -285,7 +291,8 @@ async fn verify_dirs(admin: &Admin, goals: &Goals) -> Result<bool> {
 async fn cancel(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -> Result<()> {
     let moving: Vec<_> =
         admin.list_reassignments().await?.into_keys().filter(|at| plan.contains_key(at)).collect();
-    let refused = failures(admin.reassign(moving.iter().map(|at| (at.clone(), None)).collect()).await?);
+    let refused =
+        failures(admin.reassign(moving.iter().map(|at| (at.clone(), None)).collect_ordered()).await?);
     ensure!(
         refused.is_empty(),
         terse(format!(
@@ -315,16 +322,18 @@ async fn cancel(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) ->
 
 async fn throttle_dirs(admin: &Admin, ids: Vec<i32>, change: ConfigChange) -> Result<()> {
     let change = |id| {
-        (ConfigResource::new(ConfigKind::Broker, id), [(DIR_THROTTLE.to_owned(), change.clone())].into())
+        (ConfigResource::new(ConfigKind::Broker, id), singleton((DIR_THROTTLE.to_owned(), change.clone())))
     };
-    Ok(admin.alter_configs(ids.iter().map(change).collect()).await?.all().map(drop)?)
+    Ok(admin.alter_configs(ids.iter().map(change).collect_ordered()).await?.all().map(drop)?)
 }
 
 async fn unthrottle(admin: &Admin, plan: &Plan) -> Result<()> {
     let ids: Vec<_> = admin.describe_cluster().await?.brokers.iter().map(|it| it.id).collect();
-    let topics = java::hash_order(BTreeSet::from_iter(plan.keys().map(|at| &at.topic)), |it| java::hash(it));
+    let topics = java::hash_order(plan.keys().map(|at| &at.topic).collect_ordered::<BTreeSet<_>>(), |it| {
+        java::hash(it)
+    });
     out!("Clearing broker-level throttles on broker{} {}", plural(ids.len()), joined(&ids, ","));
     throttle_dirs(admin, ids, ConfigChange::Delete).await?;
     out!("Clearing topic-level throttles on topic{} {}", plural(topics.len()), joined(&topics, ","));
-    moves::unthrottle(admin, &plan.keys().cloned().collect()).await
+    moves::unthrottle(admin, &plan.keys().cloned().collect_ordered()).await
 }

@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use klamm_client::admin::ProducerState;
 use klamm_client::{Admin, TopicPartition};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use super::Tool;
 use super::options::{Options, Syntax};
@@ -96,7 +97,7 @@ async fn describe(admin: &Admin, id: String) -> Result<()> {
 
 async fn describe_producers(options: &Options, admin: &Admin) -> Result<()> {
     let all = admin
-        .describe_producers_on(options.parsed("broker-id")?, [partition(options)?].into())
+        .describe_producers_on(options.parsed("broker-id")?, singleton(partition(options)?))
         .await?
         .one()?;
     let rows = all.iter().map(|it| {
@@ -128,14 +129,16 @@ async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
     replicas.retain(|_, ids| broker.is_none_or(|id| ids.contains(&id)));
     let age_ms = MINUTE_MS.saturating_mul(options.parsed("max-transaction-timeout")?.unwrap_or(15));
     let rows =
-        admin.hanging_transactions(replicas.into_keys().collect(), age_ms).await?.into_iter().map(|it| {
-            let (at, it) = (it.partition, it.producer);
-            let mut row =
-                cells![at.topic, at.partition, it.producer_id, it.producer_epoch, it.coordinator_epoch];
-            let minutes = now_ms().saturating_sub(it.last_timestamp_ms) / MINUTE_MS;
-            row.extend(cells![or(it.transaction_start_offset, "-1"), it.last_timestamp_ms, minutes]);
-            row
-        });
+        admin.hanging_transactions(replicas.into_keys().collect_ordered(), age_ms).await?.into_iter().map(
+            |it| {
+                let (at, it) = (it.partition, it.producer);
+                let mut row =
+                    cells![at.topic, at.partition, it.producer_id, it.producer_epoch, it.coordinator_epoch];
+                let minutes = now_ms().saturating_sub(it.last_timestamp_ms) / MINUTE_MS;
+                row.extend(cells![or(it.transaction_start_offset, "-1"), it.last_timestamp_ms, minutes]);
+                row
+            },
+        );
     let headings =
         "Topic Partition ProducerId ProducerEpoch CoordinatorEpoch StartOffset LastTimestamp Duration(min)";
     out!("{}", tabbed(headings, &Vec::from_iter(rows)));
@@ -147,7 +150,7 @@ async fn abort(options: &Options, admin: &Admin) -> Result<()> {
     let at = partition(options)?;
     let producer = match options.parsed("start-offset")? {
         Some(offset) => {
-            let all = admin.describe_producers([at.clone()].into()).await?.one()?;
+            let all = admin.describe_producers(singleton(at.clone())).await?.one()?;
             let open = all.into_iter().find(|it| it.transaction_start_offset == Some(offset));
             open.with_context(|| {
                 format!("Could not find any open transactions starting at offset {offset} on partition {at}")

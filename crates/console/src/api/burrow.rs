@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use klamm_protocol::ordered::CollectOrdered;
 use serde_json::{Value, json};
 
 use super::{Lags, unescaped};
@@ -20,7 +21,8 @@ pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
     let lag = parts.get(1).and_then(|name| lags.get(*name)).cloned();
     let found = match &parts[..] {
         ["kafka"] => {
-            let ids: BTreeMap<_, _> = lags.iter().map(|(name, lag)| (name, &lag.cluster_id)).collect();
+            let ids: BTreeMap<_, _> =
+                lags.iter().map(|(name, lag)| (name, &lag.cluster_id)).collect_ordered();
             Some(Ok((
                 "cluster list returned",
                 json!({"clusters": Vec::from_iter(ids.keys()), "cluster_ids": ids}),
@@ -75,7 +77,7 @@ fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<
             let statuses: BTreeMap<_, _> = lag
                 .shown_groups()
                 .map(|(name, it)| (name, json!({"status": it.status(), "reason": it.words()})))
-                .collect();
+                .collect_ordered();
             (
                 "consumer list returned",
                 json!({"consumers": Vec::from_iter(statuses.keys()), "statuses": statuses}),

@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use klamm_gate::{Credential, Refusal};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::lag::cluster::ClusterLag;
 use crate::page::input::Input;
@@ -71,7 +72,7 @@ async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Ref
             Some(name) => burrow::answer(&of(Some(&unescaped(name))).await?, path, host),
             // Names and ids alone.
             None => burrow::answer(
-                &site.clusters.iter().map(|(name, it)| (name.clone(), it.lag.get())).collect(),
+                &site.clusters.iter().map(|(name, it)| (name.clone(), it.lag.get())).collect_ordered(),
                 path,
                 host,
             ),

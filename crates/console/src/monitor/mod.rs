@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use klamm_client::admin::{Each, FoundOffset, GroupDescription, GroupListing, ShareOffset, TopicDescription};
 use klamm_client::wire::Runtime;
 use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Offsets, Position, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 pub(crate) use self::commit_log::OFFSETS_TOPIC;
 use self::commit_log::{CommitLog, Commits};
@@ -168,7 +169,7 @@ impl Monitor {
             .into_iter()
             .flatten()
             .filter(|(_, result)| !result.as_ref().is_err_and(is_gone));
-        all.filter_map(|(key, result)| Some((key, self.note(what, result)?))).collect()
+        all.filter_map(|(key, result)| Some((key, self.note(what, result)?))).collect_ordered()
     }
 
     async fn ask(&mut self, admin: &Admin, log: &mut CommitLog) -> Result<(), Error> {
@@ -187,17 +188,22 @@ impl Monitor {
             "starts",
             admin.offsets(led.iter().filter(|_| is_full).map(|it| it.0.clone()), Position::Beginning).await,
         );
-        let ends = self
-            .note_each("ends", admin.offsets_for_times(led.into_iter().map(|it| (it.0, -1)).collect()).await);
+        let ends = self.note_each(
+            "ends",
+            admin.offsets_for_times(led.into_iter().map(|it| (it.0, -1)).collect_ordered()).await,
+        );
         let (now, sees_all_commits) = (self.now().max(self.lag.get().time + 1), groups.commits.is_some());
         let (ahead_ms, states) = (
             now - self.runtime.wall().0,
-            groups.listed.iter().map(|(name, it)| (name.clone(), it.state.clone())).collect(),
+            groups.listed.iter().map(|(name, it)| (name.clone(), it.state.clone())).collect_ordered(),
         );
         let places = self.lag.change(|lag| {
             lag.cluster_id = cluster.cluster_id;
-            lag.brokers =
-                cluster.brokers.iter().map(|it| (it.id, format!("{}:{}", it.host, it.port))).collect();
+            lag.brokers = cluster
+                .brokers
+                .iter()
+                .map(|it| (it.id, format!("{}:{}", it.host, it.port)))
+                .collect_ordered();
             lag.handle_topics(topics.into_values().map(placed));
             groups.place_shared(lag, &ends);
             for (at, found) in ends {
@@ -222,7 +228,7 @@ impl Monitor {
         is_full: bool,
     ) -> Groups {
         let listed = self.note_each("groups", admin.list_groups().await).into_values().flatten();
-        let listed: BTreeMap<_, _> = listed.map(|it| (it.group_id.clone(), it)).collect();
+        let listed: BTreeMap<_, _> = listed.map(|it| (it.group_id.clone(), it)).collect_ordered();
         let is_led = topic.is_none_or(|topic| topic.partitions.iter().all(|it| it.leader.is_some()));
         // Whoever stands still is asked for too: a transaction that hangs in the log hides all commits behind it.
         let lag = self.lag.get();
@@ -262,7 +268,7 @@ impl Monitor {
         self.described = states
             .into_iter()
             .map(|(name, state)| (name.clone(), (state, lag.groups[&name].pairs.len())))
-            .collect();
+            .collect_ordered();
         let is_due = |(name, own): &(&String, &(String, usize))| {
             before.get(*name) != Some(own)
                 || own.0 != "Empty" && (is_full || lag.groups[*name].status() > Status::Ok)
@@ -316,7 +322,7 @@ impl Monitor {
             };
             (place, probe)
         };
-        found.into_iter().flatten().map(probe).collect()
+        found.into_iter().flatten().map(probe).collect_ordered()
     }
 }
 
@@ -332,7 +338,7 @@ impl Groups {
                 let ends = [lag.ends(&at).and_then(|ends| ends.end()), end];
                 Some((at, done_to(start_offset?, open, ends, before).into()))
             });
-            self.offsets.insert(name.clone(), offsets.collect());
+            self.offsets.insert(name.clone(), offsets.collect_ordered());
         }
     }
 

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use klamm_protocol::ordered::CollectOrdered;
+
 #[derive(Default)]
 pub(crate) struct Input(BTreeMap<String, String>);
 
@@ -18,7 +20,13 @@ impl Input {
         // Browsers end each line of a form with CR LF, whatever was typed.
         let form = form_urlencoded::parse(form)
             .map(|(name, value)| (name.into_owned(), value.replace("\r\n", "\n")));
-        Self(form_urlencoded::parse(query.as_bytes()).into_owned().chain(form).take(PARAMETERS_MAX).collect())
+        Self(
+            form_urlencoded::parse(query.as_bytes())
+                .into_owned()
+                .chain(form)
+                .take(PARAMETERS_MAX)
+                .collect_ordered(),
+        )
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {

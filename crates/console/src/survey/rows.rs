@@ -7,6 +7,7 @@ use klamm_client::admin::{
     Broker, ConfigEntry, ConfigKind, ConfigResource, GroupListing, LogDir, TopicDescription,
 };
 use klamm_client::{Admin, Error, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::risk::{DAY_MS, Retention, Risk};
 use super::sight::{Missing, Sight};
@@ -117,7 +118,7 @@ impl Survey {
                 .brokers
                 .into_iter()
                 .map(|it| (it.id, BrokerRow { broker: Some(it), ..BrokerRow::default() }))
-                .collect(),
+                .collect_ordered(),
         };
         for (at, replica) in directories.values().flatten().flat_map(|it| &it.replicas) {
             let size = facts.sizes_bytes.entry(at.clone()).or_default();

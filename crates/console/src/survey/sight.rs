@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use klamm_client::admin::{Each, GroupListing, TopicDescription};
 use klamm_client::{Admin, Error, ErrorCode};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::lag::cluster::ClusterLag;
 
@@ -29,7 +30,7 @@ impl Missing {
         each: Result<Each<K, T>, Error>,
     ) -> BTreeMap<K, T> {
         let all = self.note(what, each).into_iter().flatten();
-        all.filter_map(|(key, result)| Some((key, self.note(what, result)?))).collect()
+        all.filter_map(|(key, result)| Some((key, self.note(what, result)?))).collect_ordered()
     }
 }
 
@@ -49,7 +50,11 @@ impl Sight {
         let ((topics, groups), mut missing) =
             (tokio::join!(admin.list_topics(), admin.list_groups()), Missing::default());
         let groups = missing.note_each("groups", groups).into_values().flatten();
-        Ok(Self { topics: topics?, groups: groups.map(|it| (it.group_id.clone(), it)).collect(), missing })
+        Ok(Self {
+            topics: topics?,
+            groups: groups.map(|it| (it.group_id.clone(), it)).collect_ordered(),
+            missing,
+        })
     }
 
     /// What the visitor may have of it. Who may describe the cluster is listed all groups, but told the offsets of few.

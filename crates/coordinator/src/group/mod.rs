@@ -54,6 +54,7 @@ use klamm_protocol::messages::streams_group_describe;
 use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use crate::contract::{At, Coordinator, Ctx, Outcome, ReplyKey};
@@ -470,7 +471,8 @@ impl Coordinator for GroupCoordinator {
                 // Offsets have nothing beside their records, and what was to be deleted stays.
                 Subject::Offset | Subject::Classic => {}
                 Subject::Consumer => {
-                    let members: BTreeSet<_> = records.into_iter().filter_map(consumer::member_of).collect();
+                    let members: BTreeSet<_> =
+                        records.into_iter().filter_map(consumer::member_of).collect_ordered();
                     self.refused_consumer(cx, id, members, out);
                 }
                 Subject::Share => self.refused_share(cx, id, &records, out),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_protocol::ids::{PartitionIndex, ProducerEpoch, ProducerId};
+use klamm_protocol::ordered::singleton;
 
 use super::TransactionCtx;
 
@@ -57,7 +58,7 @@ impl Partitions {
                 of_topic.insert(partition);
             }
             None => {
-                self.0.insert(topic.into(), BTreeSet::from([partition]));
+                self.0.insert(topic.into(), singleton(partition));
             }
         }
     }

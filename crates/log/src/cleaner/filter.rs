@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::{
     BATCH_HEADER_BYTES, BatchHeader, BatchRewriter, Codec, Record, RecordIter, Selection, StoredBatchError,
     write_empty_batch,
@@ -73,7 +74,7 @@ pub(super) fn last_of_producers(
         let last_offset = last_offsets.find(|offset| *offset < high_watermark);
         (id, LastOfProducer { last_offset, epoch: entry.producer_epoch })
     });
-    last.collect()
+    last.collect_ordered()
 }
 
 impl Filter<'_> {

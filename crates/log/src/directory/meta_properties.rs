@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use klamm_protocol::ids::{DirectoryId, NodeId, Uuid};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::disk::Disk;
 use crate::error::LogError;
@@ -64,7 +65,7 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
             Some(DirectoryId(Uuid::parse(&text).map_err(|error| malformed(line, error.to_string()))?))
         }
     };
-    let others = found.into_iter().map(|(key, (_, value))| (key, value)).collect();
+    let others = found.into_iter().map(|(key, (_, value))| (key, value)).collect_ordered();
     Ok(Some(MetaProperties { cluster_id, node_id, directory_id, others }))
 }
 

@@ -7,7 +7,7 @@
 //! **Invariants:** a damaged index, snapshot or checkpoint costs time and nothing else, for each is believed only as
 //! far as the batches say the same (`log/tests/damaged_files.rs`, `log/tests/opening.rs`); whatever lies in the
 //! directory, opening it neither panics nor hangs, and a second time finds no more faults
-//! (`fuzz/fuzz_targets/recovery.rs`).
+//! (`crates/fuzz-targets/src/recovery.rs`).
 
 mod contract;
 mod leftovers;

@@ -19,6 +19,7 @@ use klamm_log::directory::{
 use klamm_log::disk::{Disk, DiskMutex};
 use klamm_log::{LogError, Reserve};
 use klamm_protocol::ids::{DirectoryId, NodeId, TopicId, Uuid};
+use klamm_protocol::ordered::CollectOrdered;
 use tokio::sync::Notify;
 
 use super::checkpoints::Checkpoints;
@@ -160,7 +161,7 @@ impl LogDirs {
         // A move that a stop or a kill interrupted begins anew.
         let unfinished = found.futures.into_iter().filter(|(key, _)| found.places.contains_key(key));
         *self.moves.lock().expect("nothing panics in here") =
-            unfinished.map(|(key, to)| (key, Move::to(to))).collect();
+            unfinished.map(|(key, to)| (key, Move::to(to))).collect_ordered();
         *self.places.lock().expect("nothing panics in here") = found.places;
         // Logs that are opened next may need the room.
         let short_of_room = self.short_of_room();

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory, partition_metadata};
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::places::Place;
 use super::{Dir, LogDirs, io_error};
@@ -112,7 +113,7 @@ impl LogDirs {
         let has_no_room = |dir: &Dir| {
             self.disk.available_bytes(dir.directory.path()).is_ok_and(|free| free < ROOM_BYTES_MIN)
         };
-        (0..self.dirs.len()).filter(|place| has_no_room(&self.dirs[*place])).collect()
+        (0..self.dirs.len()).filter(|place| has_no_room(&self.dirs[*place])).collect_ordered()
     }
 
     /// Removes the files of a partition that was marked.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use klamm_client::admin::{Broker, GroupDescription};
 use klamm_client::{Admin, Offsets, Partitions, Position, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::say;
 use crate::kafka::options::Options;
@@ -18,7 +19,8 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
     if !options.has("members") && !options.has("state") {
         committed = admin.group_offsets(ids).await?.all()?;
         let assigned = groups.values().flat_map(|it| &it.members).flat_map(|it| &it.assignment);
-        let partitions = committed.values().flat_map(Offsets::keys).chain(assigned).cloned().collect();
+        let partitions =
+            committed.values().flat_map(Offsets::keys).chain(assigned).cloned().collect_ordered();
         ends = admin.offsets(super::with_leader(admin, partitions).await?, Position::End).await?.all()?;
     }
     for (id, group) in &groups {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{say, wrong_use};
 use crate::group::read_offsets;
@@ -55,7 +56,10 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
         rows.extend(plan.iter().map(|(at, offset)| cells![id, at.topic, at.partition, offset]));
         if options.has("execute") {
             admin
-                .alter_group_offsets(&id, plan.into_iter().map(|(at, offset)| (at, offset.into())).collect())
+                .alter_group_offsets(
+                    &id,
+                    plan.into_iter().map(|(at, offset)| (at, offset.into())).collect_ordered(),
+                )
                 .await?
                 .all()?;
         }
@@ -85,13 +89,13 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
         if wanted.is_empty() {
             out!("\nError: No reset plan for group {id} found.");
         }
-        return Ok(spec::within(admin, &wanted.keys().cloned().collect(), |at, _| wanted[at]).await?);
+        return Ok(spec::within(admin, &wanted.keys().cloned().collect_ordered(), |at, _| wanted[at]).await?);
     }
     let current = admin.group_offsets([id]).await?.one()?;
     let partitions = if options.has("topic") {
         selected(options, admin).await?
     } else {
-        current.keys().cloned().collect()
+        current.keys().cloned().collect_ordered()
     };
     let offline = joined(&partitions - &super::with_leader(admin, partitions.clone()).await?, ",");
     ensure!(offline.is_empty(), "The partitions \"{offline}\" have no leader");
@@ -145,8 +149,9 @@ async fn selected(options: &Options, admin: &Admin) -> Result<Partitions> {
 async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<Plan> {
     // The ends first: a record that comes between the two questions is not passed over.
     let mut plan = admin.offsets(partitions.clone(), Position::End).await?.all()?;
-    let found =
-        admin.offsets_for_times(partitions.into_iter().map(|at| (at, time_ms.max(0))).collect()).await?;
+    let found = admin
+        .offsets_for_times(partitions.into_iter().map(|at| (at, time_ms.max(0))).collect_ordered())
+        .await?;
     for (at, found) in java::hash_order(found.all()?, |it| java::partition_hash(&it.0)) {
         match found {
             Some(found) => _ = plan.insert(at, found.offset),

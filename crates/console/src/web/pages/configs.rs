@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use klamm_client::Error;
 use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
+use klamm_protocol::ordered::singleton;
 
 use crate::page::form::Form;
 use crate::page::input::Mistake;
@@ -151,7 +152,7 @@ pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name:
     } else {
         (ConfigChange::Set(value.to_owned()), shown(Some(value)))
     };
-    let changes = BTreeMap::from([(of.clone(), [(key.to_owned(), change)].into())]);
+    let changes = BTreeMap::from([(of.clone(), singleton((key.to_owned(), change)))]);
     visit
         .admin
         .dry_run()

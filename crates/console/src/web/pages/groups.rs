@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use klamm_client::admin::GroupDescription;
 use klamm_client::{Error, Offsets, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::pieces::{Order, joined, say_missing};
 use crate::lag::history::{GRAINS, History};
@@ -57,7 +58,7 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
     visit.head(page, "Groups", None, name);
     page.is_live = true;
     let ((group, offsets), mut missing) = (ask(visit, name).await?, Missing::default());
-    let mut owners: BTreeMap<_, _> = offsets.keys().map(|at| (at, None)).collect();
+    let mut owners: BTreeMap<_, _> = offsets.keys().map(|at| (at, None)).collect_ordered();
     owners.extend(
         group.members.iter().flat_map(|member| member.assignment.iter().map(move |at| (at, Some(member)))),
     );

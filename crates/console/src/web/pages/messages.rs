@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use klamm_client::{ConsumedRecord, Position, TopicPartition};
+use klamm_protocol::ordered::{CollectOrdered, TryCollectOrdered};
 
 use super::pieces::{Bounds, joined, say_missing};
 use crate::page::form::Form;
@@ -57,7 +58,7 @@ fn resumed(text: &str) -> Result<BTreeMap<i32, i64>, &'static str> {
     each.map(|(partition, text)| {
         Ok((partition, i64::from_str_radix(text, 16).or(Err("it is not that of a search"))?))
     })
-    .collect()
+    .try_collect_ordered()
 }
 
 fn from(bounds: &Bounds, goes_back: bool, place: impl Fn(&TopicPartition) -> Option<i64>) -> Offsets {
@@ -65,7 +66,7 @@ fn from(bounds: &Bounds, goes_back: bool, place: impl Fn(&TopicPartition) -> Opt
         let offset = place(at)?.clamp(it.start, it.end);
         Some((at.partition, if goes_back { it.start..offset } else { offset..it.end }))
     });
-    each.collect()
+    each.collect_ordered()
 }
 
 fn count(offsets: &Offsets) -> i64 {

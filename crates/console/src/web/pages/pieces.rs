@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use klamm_client::admin::TopicDescription;
 use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::lag::pair::Status;
@@ -190,7 +191,8 @@ impl Visit<'_> {
 
     /// From the first offset to the end. A partition without a leader is not waited for.
     pub(super) async fn bounds(&self, mut partitions: Vec<TopicPartition>, missing: &mut Missing) -> Bounds {
-        let names = std::collections::BTreeSet::from_iter(partitions.iter().map(|at| at.topic.clone()));
+        let names =
+            partitions.iter().map(|at| at.topic.clone()).collect_ordered::<std::collections::BTreeSet<_>>();
         let topics = missing.note_each("offsets", self.admin.describe_topics(names).await);
         for at in partitions.extract_if(.., |at| {
             topics.get(&*at.topic).and_then(|it| it.partitions.get(at.partition as usize)?.leader).is_none()
@@ -202,7 +204,7 @@ impl Visit<'_> {
             "offsets",
             self.admin.offsets(Vec::from_iter(starts.keys().cloned()), Position::End).await,
         );
-        ends.into_iter().map(|(at, end)| (at.clone(), starts[&at].min(end)..end)).collect()
+        ends.into_iter().map(|(at, end)| (at.clone(), starts[&at].min(end)..end)).collect_ordered()
     }
 
     /// The same for a change, which is not planned on a part.
@@ -231,7 +233,7 @@ impl Visit<'_> {
         while offset < i64::MAX {
             let mut fetched = self
                 .admin
-                .fetch([(at.clone(), (offset..i64::MAX, 64 << 10))].into(), !self.input.is_set("aborted"))
+                .fetch(singleton((at.clone(), (offset..i64::MAX, 64 << 10))), !self.input.is_set("aborted"))
                 .await?
                 .one()?;
             if let Some(record) = fetched.next().transpose()?.iter().flatten().next() {

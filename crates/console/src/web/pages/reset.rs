@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use klamm_client::{Offsets, Position};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::groups;
 use super::pieces::{all_done, joined, pinned};
@@ -18,9 +19,13 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
     visit.head(page, "Groups", Some(name), "Reset offsets");
     let (group, old) = groups::ask(visit, name).await?;
     let assigned = group.members.iter().flat_map(|it| &it.assignment);
-    let topics = BTreeSet::from_iter(
-        old.keys().chain(assigned).map(|at| &*at.topic).chain([""]).chain(visit.input.text("topic")),
-    );
+    let topics = old
+        .keys()
+        .chain(assigned)
+        .map(|at| &*at.topic)
+        .chain([""])
+        .chain(visit.input.text("topic"))
+        .collect_ordered::<BTreeSet<_>>();
     page.form(
         Form::ask(visit.here(), "Preview")
             .choice("topic", "Topic", topics)
@@ -73,7 +78,7 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
         return Ok(());
     }
     let new: Offsets =
-        bounds.keys().cloned().zip(pinned(visit, plan.len())?.into_iter().map(Into::into)).collect();
+        bounds.keys().cloned().zip(pinned(visit, plan.len())?.into_iter().map(Into::into)).collect_ordered();
     let moves = joined(
         plan.iter().map(|&(at, old, ..)| {
             format!("{at} from {} to {}", old.map_or("none".to_owned(), |it| it.to_string()), new[at].offset)

@@ -3,6 +3,7 @@
 use klamm_client::admin::{NewPartitions, TopicDescription};
 use klamm_client::{NewTopic, Position};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::pieces::{all_done, joined, pinned, say_missing};
 use crate::page::form::Form;
@@ -136,7 +137,7 @@ pub(super) async fn delete_records(visit: &Visit<'_>, page: &mut Page, name: &st
         return Ok(());
     }
     let before: std::collections::BTreeMap<_, _> =
-        bounds.keys().cloned().zip(pinned(visit, plan.len())?).collect();
+        bounds.keys().cloned().zip(pinned(visit, plan.len())?).collect_ordered();
     let words = joined(before.iter().map(|(at, offset)| format!("{at} begins at {offset}")), ", ");
     all_done(visit.admin.delete_records(before).await?)?;
     Err(Stop::Done(

@@ -1,6 +1,7 @@
 //! The users of SCRAM.
 
 use klamm_client::admin::{ScramChange, ScramMechanism};
+use klamm_protocol::ordered::singleton;
 
 use super::pieces::joined;
 use crate::page::form::Form;
@@ -74,7 +75,7 @@ pub(super) async fn set(visit: &Visit<'_>, page: &mut Page) -> Shown {
         let change = ScramChange::Set(mechanism, password.to_owned(), iterations);
         visit
             .admin
-            .alter_users([(name.to_owned(), change)].into())
+            .alter_users(singleton((name.to_owned(), change)))
             .await?
             .one()
             .map_err(|error| Stop::blame("name", error))?;
@@ -99,7 +100,7 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
         return Ok(());
     }
     for mechanism in mechanisms.into_keys() {
-        visit.admin.alter_users([(name.to_owned(), ScramChange::Delete(mechanism))].into()).await?.one()?;
+        visit.admin.alter_users(singleton((name.to_owned(), ScramChange::Delete(mechanism)))).await?.one()?;
     }
     settle(|| async { !visit.admin.list_users().await.is_ok_and(|all| all.contains_key(name)) }).await;
     Err(Stop::Done(visit.link(&["users"]), format!("The user {name} is deleted.")))

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::member::{Member, protocols_of, text, unsigned};
 use super::record::{empty_value, fits_a_batch, group_record};
@@ -236,7 +237,8 @@ impl ClassicGroup {
             self.update(turn, new_id, protocols, timeouts_ms, Some(joiner.key));
             return self.rebalance_or_complete(turn);
         }
-        let assignments = self.members.iter().map(|(id, member)| (&**id, &*member.assignment)).collect();
+        let assignments =
+            self.members.iter().map(|(id, member)| (&**id, &*member.assignment)).collect_ordered();
         let record = group_record(turn.id, self.to_value(&assignments));
         if !fits_a_batch(&record, turn.cx.batch_bytes_max) {
             // What it says is more than the topic takes: its predecessor stays.

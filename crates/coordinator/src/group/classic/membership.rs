@@ -11,6 +11,7 @@ use std::sync::Arc;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupResponse};
 use klamm_protocol::messages::sync_group::SyncGroupResponse;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::member::{Member, Protocol, text};
 use super::{ClassicGroup, ClassicTimer, State, Turn};
@@ -184,7 +185,7 @@ impl ClassicGroup {
             .supporters
             .iter()
             .filter_map(|(name, count)| (*count == self.members.len()).then_some(name))
-            .collect();
+            .collect_ordered();
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
             let liked = member.protocols.iter().find(|protocol| candidates.contains(&protocol.name));

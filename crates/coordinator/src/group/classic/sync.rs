@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::record::{fits_a_batch, group_record};
@@ -89,7 +90,7 @@ impl ClassicGroup {
         let by_member: BTreeMap<&str, &[u8]> = assignments
             .iter()
             .map(|assignment| (assignment.member_id.as_str(), &*assignment.assignment))
-            .collect();
+            .collect_ordered();
         let record = group_record(turn.id, self.to_value(&by_member));
         if !fits_a_batch(&record, turn.cx.batch_bytes_max) {
             return self.refuse_assignments(turn);

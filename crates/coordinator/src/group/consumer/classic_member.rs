@@ -15,6 +15,7 @@ use klamm_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 use klamm_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberResponse};
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::super::settings::MigrationPolicy;
@@ -245,7 +246,7 @@ impl GroupCoordinator {
             return Err(ErrorCode::RebalanceInProgress);
         }
         let assigned = found.member.assigned.iter();
-        let assigned = assigned.map(|(id, of)| (*id, of.keys().copied().collect())).collect();
+        let assigned = assigned.map(|(id, of)| (*id, of.keys().copied().collect_ordered())).collect_ordered();
         let assignment = embedded::assignment_for(cx.image, metadata, &assigned)
             .map_err(|_| ErrorCode::UnknownServerError)?;
         let timer = ConsumerTimer::Sync(found.member_id.clone());

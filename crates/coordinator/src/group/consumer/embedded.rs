@@ -11,6 +11,7 @@ use klamm_protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use klamm_protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolAssignmentTopicPartition, ConsumerProtocolSubscription,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::{self, DecodeError, Decoder, Message, Source};
 
 use super::super::assignor::Assignment;
@@ -65,14 +66,14 @@ pub(super) fn owned(
 pub(super) fn with_ids(image: &MetadataImage, assignment: &ConsumerProtocolAssignment) -> Assignment {
     let topics = assignment.assigned_partitions.iter().filter_map(|assigned| {
         let id: TopicId = image.topic_by_name(&assigned.topic)?.id;
-        Some((id, assigned.partitions.iter().copied().collect()))
+        Some((id, assigned.partitions.iter().copied().collect_ordered()))
     });
-    topics.collect()
+    topics.collect_ordered()
 }
 
 /// The names of a subscription's topics, copied.
 pub(super) fn names(subscription: &ConsumerProtocolSubscription) -> std::collections::BTreeSet<Arc<str>> {
-    subscription.topics.iter().map(|name| Arc::from(&**name)).collect()
+    subscription.topics.iter().map(|name| Arc::from(&**name)).collect_ordered()
 }
 
 fn read<M: Message>(bytes: &[u8]) -> Result<M, DecodeError> {

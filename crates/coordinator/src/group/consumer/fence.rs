@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use klamm_protocol::ordered::{CollectOrdered, singleton};
+
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use super::heartbeat::cancel_timers;
 use super::member::{Member, MemberState};
@@ -45,7 +47,7 @@ impl GroupCoordinator {
             ConsumerTimer::Downgraded => return self.start_downgraded(cx, id, out),
         };
         if self.consumer_member(id, &member_id).is_some() {
-            self.fence_members(cx, id, &BTreeSet::from([member_id]), out);
+            self.fence_members(cx, id, &singleton(member_id), out);
         }
     }
 
@@ -67,7 +69,7 @@ impl GroupCoordinator {
             out.records.extend(records::member_tombstones(id, member_id));
         }
         members().flat_map(|member| member.subscribed.iter()).for_each(|name| names.remove(name));
-        let regexes: BTreeSet<&Arc<str>> = members().filter_map(Member::regex).collect();
+        let regexes: BTreeSet<&Arc<str>> = members().filter_map(Member::regex).collect_ordered();
         for regex in regexes {
             let leaving_count = members().filter(|member| member.regex() == Some(regex)).count();
             if group.regexes().of(regex) == leaving_count {

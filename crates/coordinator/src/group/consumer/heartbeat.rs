@@ -4,7 +4,6 @@
 //!
 //! Invariant: a heartbeat that changes nothing writes nothing.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use klamm_cluster::image::MetadataImage;
@@ -14,6 +13,7 @@ use klamm_protocol::messages::consumer_group_heartbeat::{
     Assignment as WireAssignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
     RequestTopicPartitions, ResponseTopicPartitions,
 };
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 use klamm_protocol::wire::WireStr;
 
 use super::super::{Client, Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
@@ -166,7 +166,7 @@ impl GroupCoordinator {
                 member_id.clone()
             }
         };
-        self.fence_members(cx, &id, &BTreeSet::from([member_id]), out);
+        self.fence_members(cx, &id, &singleton(member_id), out);
         Ok(response)
     }
 }
@@ -411,13 +411,14 @@ pub(super) fn cancel_timers(group_id: &Arc<str>, member_id: &Arc<str>, out: &mut
 
 /// A static member that left keeps its partitions for whoever comes with its instance id.
 fn left_static(member: &Member) -> Member {
-    let at_zero =
-        |partitions: &std::collections::BTreeMap<i32, i32>| partitions.keys().map(|one| (*one, 0)).collect();
+    let at_zero = |partitions: &std::collections::BTreeMap<i32, i32>| {
+        partitions.keys().map(|one| (*one, 0)).collect_ordered()
+    };
     Member {
         member_epoch: STATIC_LEAVE_EPOCH,
         pending_revocation: Arc::default(),
         assigned: Arc::new(
-            member.assigned.iter().map(|(topic, partitions)| (*topic, at_zero(partitions))).collect(),
+            member.assigned.iter().map(|(topic, partitions)| (*topic, at_zero(partitions))).collect_ordered(),
         ),
         ..member.clone()
     }

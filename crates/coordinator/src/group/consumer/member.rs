@@ -12,6 +12,7 @@ use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::group_records::{
     ConsumerGroupCurrentMemberAssignmentValue, ConsumerGroupMemberMetadataValue, TopicPartitions,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::Client;
 
@@ -161,7 +162,7 @@ impl Member {
         self.client_id = Arc::from(&*value.client_id);
         self.client_host = Arc::from(&*value.client_host);
         self.subscribed =
-            Arc::new(value.subscribed_topic_names.iter().map(|name| Arc::from(&**name)).collect());
+            Arc::new(value.subscribed_topic_names.iter().map(|name| Arc::from(&**name)).collect_ordered());
         self.regex = value.subscribed_topic_regex.as_deref().map(Arc::from);
         self.rebalance_timeout_ms = value.rebalance_timeout_ms;
         self.assignor = value.server_assignor.as_deref().map(Arc::from);
@@ -211,10 +212,10 @@ fn partitions_of(topics: &[TopicPartitions], member_epoch: i32) -> Partitions {
             let partitions = topic.partitions.iter().enumerate();
             (
                 TopicId(topic.topic_id),
-                partitions.map(|(index, partition)| (*partition, epoch_at(index))).collect(),
+                partitions.map(|(index, partition)| (*partition, epoch_at(index))).collect_ordered(),
             )
         })
-        .collect()
+        .collect_ordered()
 }
 
 fn topic_partitions(partitions: &Partitions) -> Vec<TopicPartitions> {

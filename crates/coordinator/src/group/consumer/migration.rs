@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::group_records::{GroupMetadataKey, GroupMetadataValue, MemberMetadata};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::DecodeError;
 
 use super::super::assignor::Assignment;
@@ -92,8 +93,9 @@ impl GroupCoordinator {
                 }
                 embedded::with_ids(cx.image, &assignment)
             };
-            let with_epoch =
-                |partitions: &BTreeSet<i32>| partitions.iter().map(|one| (*one, generation)).collect();
+            let with_epoch = |partitions: &BTreeSet<i32>| {
+                partitions.iter().map(|one| (*one, generation)).collect_ordered()
+            };
             let rack_id = subscription.rack_id.as_deref().filter(|rack| !rack.is_empty());
             upgraded.insert(
                 member.member_id,
@@ -106,7 +108,9 @@ impl GroupCoordinator {
                     client_id: member.client_id,
                     client_host: member.client_host,
                     subscribed: Arc::new(embedded::names(&subscription)),
-                    assigned: Arc::new(assigned.iter().map(|(id, of)| (*id, with_epoch(of))).collect()),
+                    assigned: Arc::new(
+                        assigned.iter().map(|(id, of)| (*id, with_epoch(of))).collect_ordered(),
+                    ),
                     classic: Some(Arc::new(ClassicMember {
                         session_timeout_ms: member.session_timeout_ms,
                         protocols: member.protocols,
@@ -127,7 +131,7 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) -> Box<ConsumerGroup> {
         let names: BTreeSet<Arc<str>> =
-            members.values().flat_map(|member| member.subscribed.iter().cloned()).collect();
+            members.values().flat_map(|member| member.subscribed.iter().cloned()).collect_ordered();
         let hash = self.topics.hash(cx.image, names.iter());
         let start = out.records.len();
         for (member_id, member) in &members {
@@ -136,7 +140,8 @@ impl GroupCoordinator {
         out.write(records::epoch(id, epoch, hash));
         for (member_id, member) in &members {
             let assigned = member.assigned.iter();
-            let target = assigned.map(|(id, of)| (*id, of.keys().copied().collect())).collect();
+            let target =
+                assigned.map(|(id, of)| (*id, of.keys().copied().collect_ordered())).collect_ordered();
             out.write(records::target(id, member_id, &target));
         }
         out.write(records::target_epoch(id, epoch, 0));

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::assignor::Assignment;
 use super::Refusal;
@@ -99,7 +100,8 @@ impl Step<'_> {
         let mut added = BTreeMap::<TopicId, BTreeSet<i32>>::new();
         let mut has_unreleased = false;
         let nothing = (BTreeSet::new(), BTreeMap::new());
-        let topics: BTreeSet<TopicId> = self.target.keys().chain(member.assigned.keys()).copied().collect();
+        let topics: BTreeSet<TopicId> =
+            self.target.keys().chain(member.assigned.keys()).copied().collect_ordered();
         for topic in topics {
             let target =
                 self.target.get(&topic).filter(|_| (self.is_subscribed)(topic)).unwrap_or(&nothing.0);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
@@ -119,7 +120,7 @@ impl GroupCoordinator {
 /// read, finds none.
 fn resolve(image: &MetadataImage, regex: &str, now: i64) -> ResolvedRegex {
     let topics = match compile(regex) {
-        Ok(regex) => image.topic_ids().keys().filter(|name| regex.is_match(name)).cloned().collect(),
+        Ok(regex) => image.topic_ids().keys().filter(|name| regex.is_match(name)).cloned().collect_ordered(),
         Err(_) => std::collections::BTreeSet::new(),
     };
     ResolvedRegex { topics, version: version_of(image), timestamp: now }

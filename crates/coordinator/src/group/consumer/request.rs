@@ -9,6 +9,7 @@ use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, RequestTopicPartitions,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::{Client, GroupCtx};
 use super::Refusal;
@@ -119,7 +120,7 @@ pub(super) fn updated_member(
         member.rebalance_timeout_ms = request.rebalance_timeout_ms;
     }
     if let Some(names) = &request.subscribed_topic_names {
-        let names: BTreeSet<Arc<str>> = names.iter().map(|name| Arc::from(&**name)).collect();
+        let names: BTreeSet<Arc<str>> = names.iter().map(|name| Arc::from(&**name)).collect_ordered();
         if names != *member.subscribed {
             member.subscribed = Arc::new(names);
         }

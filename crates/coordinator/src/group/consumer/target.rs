@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::TopicId;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::GroupCtx;
 use super::super::assignor::{Assignment, Assignor, GroupSpec, MemberSpec};
@@ -147,7 +148,7 @@ impl Subscriptions<'_> {
                     partition_counts.insert(topic.id, count);
                     topic.id
                 });
-                let ids = Arc::new(ids.collect());
+                let ids = Arc::new(ids.collect_ordered());
                 self.known.insert(key, Arc::clone(&ids));
                 ids
             }

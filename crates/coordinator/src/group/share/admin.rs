@@ -16,6 +16,7 @@ use klamm_protocol::messages::delete_groups::DeletableGroupResult;
 use klamm_protocol::messages::delete_share_group_offsets::{
     DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeleteShareGroupOffsetsResponseTopic,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::super::record::wire;
@@ -138,7 +139,7 @@ impl Turn<'_, '_> {
         request: &DeleteShareGroupOffsetsRequest,
         out: &mut GroupOutcome,
     ) -> (Option<Change>, Answer) {
-        let known: BTreeSet<TopicId> = self.group.partitions.topics().collect();
+        let known: BTreeSet<TopicId> = self.group.partitions.topics().collect_ordered();
         let topics = request.topics.iter().map(|topic| {
             let told = DeleteShareGroupOffsetsResponseTopic {
                 topic_name: topic.topic_name.clone(),

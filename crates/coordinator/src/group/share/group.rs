@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::TopicId;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::assignor::Assignment;
 
@@ -124,5 +125,5 @@ pub(super) fn partitions_of(image: &MetadataImage, topic: TopicId) -> impl Itera
 pub(super) fn subscribed_by<'a>(
     members: impl Iterator<Item = (&'a Arc<str>, &'a Member)>,
 ) -> BTreeSet<&'a Arc<str>> {
-    members.flat_map(|(_, member)| member.subscribed.iter()).collect()
+    members.flat_map(|(_, member)| member.subscribed.iter()).collect_ordered()
 }

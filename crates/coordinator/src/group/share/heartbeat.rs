@@ -13,6 +13,7 @@ use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::share_group_heartbeat::{
     Assignment, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, TopicPartitions,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::record::wire;
 use super::super::refusal::Refusal;
@@ -197,7 +198,7 @@ impl<'a> Turn<'a, '_> {
         let partitions = topics.flat_map(|topic| partitions_of(cx.image, topic.id));
         let (ready, stateless): (Vec<_>, _) =
             partitions.partition(|one| group.partitions.is_initialized(*one));
-        let assigned: BTreeSet<_> = group.targets.values().flat_map(each).collect();
+        let assigned: BTreeSet<_> = group.targets.values().flat_map(each).collect_ordered();
         (stateless, group.assignment_epoch >= group.epoch && !ready.iter().all(|one| assigned.contains(one)))
     }
 }
@@ -228,7 +229,7 @@ fn updated(old: Option<&Member>, request: &ShareGroupHeartbeatRequest, client: &
     member.rack_id = request.rack_id.as_deref().map(Arc::from).or(member.rack_id);
     (member.client_id, member.client_host) = (Arc::from(&*client.id), Arc::from(&*client.host));
     if let Some(names) = &request.subscribed_topic_names {
-        member.subscribed = Arc::new(names.iter().map(|name| Arc::from(&**name)).collect());
+        member.subscribed = Arc::new(names.iter().map(|name| Arc::from(&**name)).collect_ordered());
     }
     member
 }

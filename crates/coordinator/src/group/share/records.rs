@@ -12,6 +12,7 @@ use klamm_protocol::messages::share_group_records::{
     ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue, TopicInfo,
     TopicPartition, TopicPartitions, TopicPartitionsInfo,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::assignor::Assignment;
 use super::super::record::{GroupRecord, wire};
@@ -98,7 +99,9 @@ pub(super) fn listed(assignment: &Assignment) -> impl Iterator<Item = (Uuid, Vec
 
 fn gathered<'a>(topics: impl Iterator<Item = (Uuid, &'a Vec<i32>)>) -> Assignment {
     let topics = topics.filter(|(_, partitions)| !partitions.is_empty());
-    topics.map(|(id, partitions)| (TopicId(id), partitions.iter().copied().collect())).collect()
+    topics
+        .map(|(id, partitions)| (TopicId(id), partitions.iter().copied().collect_ordered()))
+        .collect_ordered()
 }
 
 impl GroupCoordinator {
@@ -131,8 +134,9 @@ impl ShareGroup {
                 member.rack_id = value.rack_id.as_deref().map(Arc::from);
                 member.client_id = Arc::from(&*value.client_id);
                 member.client_host = Arc::from(&*value.client_host);
-                member.subscribed =
-                    Arc::new(value.subscribed_topic_names.iter().map(|name| Arc::from(&**name)).collect());
+                member.subscribed = Arc::new(
+                    value.subscribed_topic_names.iter().map(|name| Arc::from(&**name)).collect_ordered(),
+                );
             }
             GroupRecord::ShareGroupMemberMetadata(key, None) => {
                 self.members.remove(&*key.member_id);
@@ -176,7 +180,7 @@ fn read_partitions(value: &ShareGroupStatePartitionMetadataValue) -> StatePartit
     let mut state = StatePartitions {
         initializing: read(&value.initializing_topics),
         initialized: Assignment::new(),
-        deleting: value.deleting_topics.iter().map(|topic| TopicId(topic.topic_id)).collect(),
+        deleting: value.deleting_topics.iter().map(|topic| TopicId(topic.topic_id)).collect_ordered(),
     };
     // What is in both lists has state, and must not begin anew.
     each(&read(&value.initialized_topics)).for_each(|partition| state.note_initialized(partition));

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use klamm_cluster::image::MetadataDelta;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::refusal::Refusal;
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupEffect, GroupOutcome};
@@ -65,7 +66,7 @@ impl Turn<'_, '_> {
         partitions: impl IntoIterator<Item = (TopicId, i32)>,
     ) -> BTreeMap<(TopicId, i32), i64> {
         let start = |topic| if self.group.partitions.initialized.contains_key(&topic) { 0 } else { BY_RESET };
-        partitions.into_iter().map(|partition| (partition, start(partition.0))).collect()
+        partitions.into_iter().map(|partition| (partition, start(partition.0))).collect_ordered()
     }
 
     /// Writes the next epoch of the group.
@@ -88,7 +89,8 @@ impl Turn<'_, '_> {
                 state.initializing.entry(topic).or_default().insert(partition);
             }
         }
-        let (ticket, partitions) = (self.intend(&state, out), start_offsets.keys().copied().collect());
+        let (ticket, partitions) =
+            (self.intend(&state, out), start_offsets.keys().copied().collect_ordered());
         let group_id = self.id.clone();
         out.effects.push(GroupEffect::InitializeShareState { group_id, ticket, state_epoch, start_offsets });
         Change { ticket, is_deletion: false, partitions }
@@ -98,7 +100,7 @@ impl Turn<'_, '_> {
     pub fn delete(self, topics: impl Iterator<Item = TopicId>, out: &mut GroupOutcome) -> Option<Change> {
         let mut state = self.group.partitions.clone();
         let mut partitions = BTreeSet::new();
-        for topic in topics.collect::<BTreeSet<_>>() {
+        for topic in topics.collect_ordered::<BTreeSet<_>>() {
             state.initializing.remove(&topic);
             state.initialized.remove(&topic);
             state.deleting.insert(topic);
@@ -148,7 +150,7 @@ impl Change {
     /// What it has made of `state`. Unless somebody is told of each partition a topic counts as a whole: partitions
     /// that lag behind would be taken for added ones.
     fn settle(&self, mut state: StatePartitions, failed: &Failures, is_told: bool) -> StatePartitions {
-        let failed_topics: BTreeSet<TopicId> = failed.keys().map(|(topic, _)| *topic).collect();
+        let failed_topics: BTreeSet<TopicId> = failed.keys().map(|(topic, _)| *topic).collect_ordered();
         for partition in &self.partitions {
             let is_topic_done = !failed_topics.contains(&partition.0);
             if self.is_deletion && is_topic_done {
@@ -199,7 +201,8 @@ impl GroupCoordinator {
     pub(super) fn go_on_with_state(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let work = self.share_work.entry(id.clone()).or_default();
         if let Some((change, _)) = &work.running {
-            let failed = change.partitions.iter().map(|one| (*one, ErrorCode::RequestTimedOut)).collect();
+            let failed =
+                change.partitions.iter().map(|one| (*one, ErrorCode::RequestTimedOut)).collect_ordered();
             let outcome = ShareStateOutcome { group_id: id.clone(), ticket: change.ticket, failed };
             self.share_state_changed(cx, outcome, out);
         } else if let Some((key, admin)) = work.queue.pop_front() {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use klamm_protocol::ordered::CollectOrdered;
+
 use super::super::assignor::Assignment;
 use super::super::{GroupCtx, GroupOutcome};
 use super::assignor::{self, Subscriber};
@@ -34,12 +36,12 @@ impl Turn<'_, '_> {
     ) -> NewTarget {
         let subscriber = |(id, member): (&Arc<str>, &Member)| {
             let topics = member.subscribed.iter().filter_map(|name| self.cx.image.topic_by_name(name));
-            let topics = topics.map(|topic| topic.id).collect();
+            let topics = topics.map(|topic| topic.id).collect_ordered();
             (id.clone(), Subscriber { topics, had: self.group.targets.get(id) })
         };
         let (ids, subscribers): (Vec<_>, Vec<_>) = members.map(subscriber).unzip();
         let by_member: BTreeMap<_, _> =
-            ids.into_iter().zip(assignor::assign(&subscribers, assignable)).collect();
+            ids.into_iter().zip(assignor::assign(&subscribers, assignable)).collect_ordered();
         for (id, target) in &by_member {
             if self.group.targets.get(id) != Some(target) {
                 out.write(records::target(self.id, id, Some(target)));

@@ -10,6 +10,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_protocol::ordered::CollectOrdered;
+
 use super::tasks::{Role, Task, Tasks};
 
 /// As StreamsGroupDescribe tells it.
@@ -113,7 +115,7 @@ impl<'a> Table<'a> {
             processes[place].workers.insert((0, index));
             process_of.push(place);
         }
-        let by_load = (0..processes.len()).map(|place| (0, place)).collect();
+        let by_load = (0..processes.len()).map(|place| (0, place)).collect_ordered();
         let hands = vec![Tasks::new(); workers.len()];
         Self { workers, hands, process_of, processes, by_load, quota: 0, extra_count: 0 }
     }

@@ -9,6 +9,7 @@ use klamm_cluster::controller::NewTopic;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_records::{CopartitionGroup, Subtopology, TopicInfo};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::refusal::Refusal;
 use super::status::StatusCode;
@@ -36,7 +37,7 @@ impl Layout {
         counts.decide_repartitions(&parts)?;
         let external = parts.iter().flat_map(|part| &part.source_topics).map(|name| &**name);
         let missing: BTreeSet<&str> =
-            external.filter(|name| partition_count(image, name).is_none()).collect();
+            external.filter(|name| partition_count(image, name).is_none()).collect_ordered();
         if !missing.is_empty() {
             let detail = format!("Source topics {} are missing.", summary(missing.into_iter()));
             return Ok(Self::hindered(StatusCode::MissingSourceTopics, detail));
@@ -56,7 +57,7 @@ impl Layout {
             return Ok(Self { missing_topics, ..Self::hindered(StatusCode::MissingInternalTopics, detail) });
         }
         let task_counts = parts.iter().map(|part| (part.subtopology_id.to_string(), counts.tasks_of(part)));
-        Ok(Self { task_counts: task_counts.collect(), ..Self::default() })
+        Ok(Self { task_counts: task_counts.collect_ordered(), ..Self::default() })
     }
 
     pub fn is_ready(&self) -> bool {
@@ -109,7 +110,7 @@ impl<'a> Counts<'a> {
                 }
             }
         }
-        let mut due: BTreeSet<(usize, usize)> = (0..parts.len()).map(|place| (0, place)).collect();
+        let mut due: BTreeSet<(usize, usize)> = (0..parts.len()).map(|place| (0, place)).collect_ordered();
         let mut is_done = vec![false; parts.len()];
         while let Some((round, place)) = due.pop_first() {
             let part = parts[place];

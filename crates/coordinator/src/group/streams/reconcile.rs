@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use klamm_protocol::ordered::CollectOrdered;
+
 use super::tasks::{ROLES, Role, Task, Tasks};
 
 /// The epoch of a member that leaves.
@@ -64,7 +66,7 @@ impl Progress {
 
     pub fn date_active_tasks(&mut self, since: impl Fn(&Task) -> i32) {
         let active = self.held().filter(|(_, role)| *role == Role::Active);
-        self.active_since = active.map(|(task, _)| (task.clone(), since(task))).collect();
+        self.active_since = active.map(|(task, _)| (task.clone(), since(task))).collect_ordered();
     }
 }
 
@@ -80,7 +82,7 @@ impl Step<'_> {
         let (free, blocked): (Tasks, Tasks) = wanted.partition(|(task, role)| (self.is_free)(task, *role));
         // A copy of the state is kept up until its task comes in the new role.
         let is_kept_up = |(task, role): &(Task, Role)| *role != Role::Active && has(self.target, task);
-        let kept_up: Tasks = revoking.extract_if(.., is_kept_up).collect();
+        let kept_up: Tasks = revoking.extract_if(.., is_kept_up).collect_ordered();
         let (state, epoch) = if self.may_have(&revoking, &free) {
             assigned.extend(
                 free.into_iter().filter(|(task, role)| *role != Role::Active && has(&from.assigned, task)),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_protocol::messages::streams_group_records::StreamsGroupCurrentMemberAssignmentValue;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::{self, Message};
 
 use super::super::record::GroupRecord;
@@ -57,7 +58,9 @@ impl StreamsGroup {
                 self.basis = Basis {
                     metadata_hash: value.metadata_hash,
                     validated_topology_epoch: value.validated_topology_epoch,
-                    configs: configs.map(|one| (one.key.to_string(), one.value.to_string())).collect(),
+                    configs: configs
+                        .map(|one| (one.key.to_string(), one.value.to_string()))
+                        .collect_ordered(),
                 };
             }
             GroupRecord::StreamsGroupTopology(_, value) => {

@@ -9,6 +9,7 @@ use klamm_protocol::messages::streams_group_heartbeat::{
     self as sent, StreamsGroupHeartbeatRequest as Request, TaskOffset,
 };
 use klamm_protocol::messages::streams_group_records::{Endpoint, KeyValue};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::super::Client;
@@ -147,7 +148,7 @@ impl<'a> Sender<'a> {
         // The answer with its new epoch may have been lost; by that one a copy may have changed its role. An active
         // task that is not its any more may run elsewhere, and with the new epoch it could commit for it.
         let is_held = |owned: &Tasks| {
-            let held: BTreeSet<&Task> = progress.held().map(|(task, _)| task).collect();
+            let held: BTreeSet<&Task> = progress.held().map(|(task, _)| task).collect_ordered();
             owned.iter().all(|(task, role)| match role {
                 Role::Active => progress.active_since.contains_key(task),
                 _ => held.contains(task),
@@ -169,8 +170,12 @@ impl<'a> Sender<'a> {
     /// It may own tasks that there are, and those that it was given before a topic became narrower.
     pub fn check_owned(&self, layout: &Layout) -> Result<(), Refusal> {
         let Some(owned) = self.owned.as_ref().filter(|_| layout.is_ready()) else { return Ok(()) };
-        let given: BTreeSet<&Task> =
-            self.known.iter().flat_map(|(_, member)| member.progress.held()).map(|(task, _)| task).collect();
+        let given: BTreeSet<&Task> = self
+            .known
+            .iter()
+            .flat_map(|(_, member)| member.progress.held())
+            .map(|(task, _)| task)
+            .collect_ordered();
         for (Task { subtopology: id, partition }, _) in owned.iter().filter(|(task, _)| !given.contains(task))
         {
             let message = match layout.task_counts.get(&**id) {
@@ -261,7 +266,7 @@ pub(super) fn profile(old: Profile, request: &Request, client: &Client) -> Profi
 
 /// Tags as a [`Profile`] has them.
 pub(super) fn in_order<'a>(tags: impl Iterator<Item = (&'a WireStr, &'a WireStr)>) -> Vec<KeyValue> {
-    let by_key: BTreeMap<_, _> = tags.collect();
+    let by_key: BTreeMap<_, _> = tags.collect_ordered();
     by_key.into_iter().map(|(key, value)| KeyValue { key: key.clone(), value: value.clone() }).collect()
 }
 
@@ -277,7 +282,7 @@ impl Restored {
             [(&mut self.offsets, &request.task_offsets), (&mut self.end_offsets, &request.task_end_offsets)]
         {
             if let Some(sent) = sent {
-                *known = sent.iter().filter_map(read).collect();
+                *known = sent.iter().filter_map(read).collect_ordered();
             }
         }
     }

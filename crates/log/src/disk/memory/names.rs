@@ -10,6 +10,8 @@ use std::io;
 use std::path::{Component, Path};
 use std::sync::{Arc, Mutex};
 
+use klamm_protocol::ordered::CollectOrdered;
+
 use super::content::Content;
 use super::draw::Draw;
 
@@ -210,7 +212,7 @@ impl Names {
             };
         }
         for change in &self.pending {
-            let touched: BTreeSet<DirId> = change.places().map(|(dir, _)| *dir).collect();
+            let touched: BTreeSet<DirId> = change.places().map(|(dir, _)| *dir).collect_ordered();
             if touched.iter().all(|dir| dirs[dir] > 0) {
                 change.apply(&mut tree);
                 for (dir, _) in change.places() {
@@ -295,7 +297,8 @@ impl<F: FnMut(&Content) -> Content> Copies<F> {
     fn tree(&mut self, tree: &Tree) -> Tree {
         let mut copied = Tree::new();
         for (dir, entries) in tree {
-            let entries = entries.iter().map(|(name, node)| (name.clone(), self.node(node))).collect();
+            let entries =
+                entries.iter().map(|(name, node)| (name.clone(), self.node(node))).collect_ordered();
             copied.insert(*dir, entries);
         }
         copied
