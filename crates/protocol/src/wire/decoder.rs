@@ -154,7 +154,8 @@ impl Decoder {
 
     #[inline]
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        match self.frame[self.position..self.end].first_chunk::<N>() {
+        // `get` cannot panic, so the callers need no code to unwind from here.
+        match self.frame.get(self.position..self.end).and_then(<[u8]>::first_chunk::<N>) {
             Some(bytes) => {
                 self.position += N;
                 Ok(*bytes)
@@ -188,6 +189,21 @@ impl Decoder {
             return Ok((self.uvarint()? as usize).checked_sub(1));
         }
         checked_length(self.i32()?)
+    }
+
+    /// Reads an array's count and charges its memory to the budget; `None` is null.
+    #[inline(never)]
+    fn array_count(
+        &mut self,
+        flexible: bool,
+        size_min: usize,
+        size_of: usize,
+    ) -> Result<Option<usize>, DecodeError> {
+        let count = self.length(flexible)?;
+        if let Some(count @ 1..) = count {
+            self.charge(count, size_min, size_of)?;
+        }
+        Ok(count)
     }
 
     #[inline]
@@ -256,7 +272,8 @@ impl Source for Decoder {
         Ok(Uuid::from_bytes(self.fixed()?))
     }
 
-    #[inline]
+    // The readers of variable length are large, and hundreds of messages use them: each is compiled once.
+    #[inline(never)]
     fn nullable_string(&mut self, flexible: bool) -> Result<Option<WireStr>, DecodeError> {
         let length = if flexible { self.length(true)? } else { checked_length(i32::from(self.i16()?))? };
         let Some(length) = length else { return Ok(None) };
@@ -266,7 +283,7 @@ impl Source for Decoder {
         WireStr::from_utf8(self.slice(length)?).map(Some).ok_or(DecodeError::InvalidUtf8)
     }
 
-    #[inline]
+    #[inline(never)]
     fn nullable_bytes(&mut self, flexible: bool) -> Result<Option<Bytes>, DecodeError> {
         match self.length(flexible)? {
             Some(length) => self.slice(length).map(Some),
@@ -280,11 +297,7 @@ impl Source for Decoder {
         flexible: bool,
         version: i16,
     ) -> Result<Option<Vec<T>>, DecodeError> {
-        let Some(count) = self.length(flexible)? else { return Ok(None) };
-        if count == 0 {
-            return Ok(Some(Vec::new()));
-        }
-        self.charge(count, T::SIZE_MIN, size_of::<T>())?;
+        let Some(count) = self.array_count(flexible, T::SIZE_MIN, size_of::<T>())? else { return Ok(None) };
         T::get_many(self, count, flexible, version).map(Some)
     }
 
@@ -293,7 +306,7 @@ impl Source for Decoder {
         if in_tag { Ok(self.uvarint()? > 0) } else { Ok(self.i8()? >= 0) }
     }
 
-    #[inline]
+    #[inline(never)]
     fn i32_many(&mut self, count: usize) -> Result<Vec<i32>, DecodeError> {
         let size = count.saturating_mul(4);
         let Some(bytes) = self.frame[self.position..self.end].get(..size) else {
@@ -303,6 +316,11 @@ impl Source for Decoder {
         let all = all.iter().map(|bytes| i32::from_be_bytes(*bytes)).collect();
         self.position += size;
         Ok(all)
+    }
+
+    #[inline(never)]
+    fn no_tagged_fields(&mut self) -> Result<(), DecodeError> {
+        self.tagged_fields(|_, _| Ok(false))
     }
 
     #[inline]

@@ -140,7 +140,7 @@ impl Sink for Encoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    #[inline]
+    #[inline(never)]
     fn uvarint(&mut self, mut value: u32) {
         while value >= 0x80 {
             self.buffer.push(value as u8 | 0x80);
@@ -149,12 +149,12 @@ impl Sink for Encoder {
         self.buffer.push(value as u8);
     }
 
-    #[inline]
+    #[inline(never)]
     fn i32_many(&mut self, all: &[i32]) {
         self.buffer.extend(all.iter().flat_map(|value| value.to_be_bytes()));
     }
 
-    #[inline]
+    #[inline(never)]
     fn records_content(&mut self, records: &Records) {
         if !(self.splits && goes_beside(records)) {
             // External ones are of zero bytes here, or `in_one_buffer` had refused them.

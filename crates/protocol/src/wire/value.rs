@@ -245,7 +245,7 @@ pub trait Sink: Sized {
         self.fixed(value.to_bytes());
     }
 
-    #[inline]
+    #[inline(never)]
     fn string(&mut self, value: &WireStr, flexible: bool) -> Result<(), EncodeError> {
         let length = i16::try_from(value.len())
             .map_err(|_| EncodeError::StringTooLong { length_bytes: value.len() })?;
@@ -258,7 +258,7 @@ pub trait Sink: Sized {
         Ok(())
     }
 
-    #[inline]
+    #[inline(never)]
     fn nullable_string(&mut self, value: Option<&WireStr>, flexible: bool) -> Result<(), EncodeError> {
         match value {
             Some(value) => return self.string(value, flexible),
@@ -269,7 +269,7 @@ pub trait Sink: Sized {
     }
 
     /// The count of an array or the length of a byte string; `None` is null.
-    #[inline]
+    #[inline(never)]
     fn length(&mut self, length: Option<usize>, flexible: bool) -> Result<(), EncodeError> {
         let Some(length) = length else {
             if flexible {
