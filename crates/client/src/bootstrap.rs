@@ -6,7 +6,7 @@ use crate::config::{Properties, Role, Values};
 use crate::driver::cluster::Cluster;
 use crate::driver::oauth::TokenSource;
 use crate::driver::provide;
-use crate::driver::runtime::{Runtime, Tokio};
+use crate::driver::runtime::{BoxFuture, Runtime, Tokio};
 use crate::error::Error;
 
 /// Where a cluster is and how to log in. Every `connect` and `builder` takes what turns into one:
@@ -90,9 +90,11 @@ impl Bootstrap {
         (self.runtime.unwrap_or_else(|| Arc::new(Tokio::current())), self.tokens)
     }
 
-    pub(crate) async fn connect(self, values: Values) -> Result<Arc<Cluster>, Error> {
-        let (runtime, tokens) = self.into_world();
-        Cluster::connect(values, runtime, tokens).await
+    pub(crate) fn connect(self, values: Values) -> BoxFuture<'static, Result<Arc<Cluster>, Error>> {
+        Box::pin(async move {
+            let (runtime, tokens) = self.into_world();
+            Cluster::connect(values, runtime, tokens).await
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use crate::consumer::{Consumer, ConsumerHandle};
 use crate::core::consumer::state::Ending;
 use crate::core::producer::receipt::Delivery;
 use crate::core::producer::transaction::{Transactions, Verdict};
+use crate::driver::runtime::BoxFuture;
 use crate::encoding::Encode;
 use crate::error::{Class, Error};
 use crate::producer::{Producer, ProducerBuilder};
@@ -79,11 +80,13 @@ impl TransactionalProducer {
         self.wait(&self.change(|transactions| transactions.ready.clone())).await
     }
 
-    async fn wait(&self, verdict: &Verdict) -> Result<(), Error> {
-        let (runtime, limit_ms) = (&self.0.shared().cluster.runtime, self.0.shared().block_ms_max);
-        let given = runtime.until(runtime.mono().plus_ms(limit_ms), verdict.wait()).await.cloned();
-        given.unwrap_or_else(|| {
-            Err(Error::timed_out("max.block.ms", limit_ms, self.0.change(|sender| sender.last_error())))
+    fn wait<'a>(&'a self, verdict: &'a Verdict) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let (runtime, limit_ms) = (&self.0.shared().cluster.runtime, self.0.shared().block_ms_max);
+            let given = runtime.until(runtime.mono().plus_ms(limit_ms), verdict.wait()).await.cloned();
+            given.unwrap_or_else(|| {
+                Err(Error::timed_out("max.block.ms", limit_ms, self.0.change(|sender| sender.last_error())))
+            })
         })
     }
 

@@ -19,7 +19,7 @@ impl Connection {
         let to = to.into();
         let (values, (runtime, tokens)) = (to.values(Role::Any)?, to.into_world());
         let (address, dialer) = (Metadata::new(&values, 0)?.source, Dialer::new(&values, runtime, tokens)?);
-        Ok(Box::pin(dialer.dial(&address, None)).await?.connection)
+        Ok(dialer.dial(&address, None).await?.connection)
     }
 }
 

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use klamm_client::wire::BoxFuture;
 use klamm_client::{Admin, Bootstrap, Error, Properties};
 
 use crate::credential::{Credential, Seal};
@@ -163,41 +164,44 @@ impl Door {
         turn
     }
 
-    async fn log_in(&self, credential: Option<Credential>, ip: IpAddr) -> Result<Admin, Refusal> {
-        let limits = ["default.api.timeout.ms", "request.timeout.ms", "socket.connection.setup.timeout.ms"];
-        let to = limits
-            .into_iter()
-            .fold((self.0.way)(ip), |to, key| to.set(key, CALL_MS_MAX))
-            .set("client.id", "klamm-http");
-        // These separate the fields of a login.
-        let is_word = |text: &str| !text.is_empty() && !text.contains(['\0', '\x01']);
-        let mechanisms = self.0.wants.mechanisms.iter();
-        let tries = match credential {
-            None => return Admin::connect(to).await.map_err(Refusal::Unreachable),
-            Some(Credential::Token(token)) if is_word(&token) => {
-                vec![to.tokens(move || std::future::ready(Ok(token.clone())))]
+    fn log_in(&self, credential: Option<Credential>, ip: IpAddr) -> BoxFuture<'_, Result<Admin, Refusal>> {
+        Box::pin(async move {
+            let limits =
+                ["default.api.timeout.ms", "request.timeout.ms", "socket.connection.setup.timeout.ms"];
+            let to = limits
+                .into_iter()
+                .fold((self.0.way)(ip), |to, key| to.set(key, CALL_MS_MAX))
+                .set("client.id", "klamm-http");
+            // These separate the fields of a login.
+            let is_word = |text: &str| !text.is_empty() && !text.contains(['\0', '\x01']);
+            let mechanisms = self.0.wants.mechanisms.iter();
+            let tries = match credential {
+                None => return Admin::connect(to).await.map_err(Refusal::Unreachable),
+                Some(Credential::Token(token)) if is_word(&token) => {
+                    vec![to.tokens(move || std::future::ready(Ok(token.clone())))]
+                }
+                Some(Credential::Password(user, password)) if is_word(&user) && is_word(&password) => {
+                    let to = to.and(
+                        &Properties::new()
+                            .set_verbatim("sasl.username", user)
+                            .set_verbatim("sasl.password", password),
+                    );
+                    mechanisms
+                        .filter(|it| *it != OAUTHBEARER)
+                        .map(|it| to.clone().set("sasl.mechanism", it))
+                        .collect()
+                }
+                Some(_) => Vec::new(),
+            };
+            for to in tries {
+                match Admin::connect(to).await {
+                    Err(Error::NotLetIn { .. }) => {}
+                    connected => return connected.map_err(Refusal::Unreachable),
+                }
             }
-            Some(Credential::Password(user, password)) if is_word(&user) && is_word(&password) => {
-                let to = to.and(
-                    &Properties::new()
-                        .set_verbatim("sasl.username", user)
-                        .set_verbatim("sasl.password", password),
-                );
-                mechanisms
-                    .filter(|it| *it != OAUTHBEARER)
-                    .map(|it| to.clone().set("sasl.mechanism", it))
-                    .collect()
-            }
-            Some(_) => Vec::new(),
-        };
-        for to in tries {
-            match Admin::connect(to).await {
-                Err(Error::NotLetIn { .. }) => {}
-                connected => return connected.map_err(Refusal::Unreachable),
-            }
-        }
-        tracing::info!(target: "klamm::audit", host = %ip, "a login over HTTP was refused");
-        Err(Refusal::Wrong)
+            tracing::info!(target: "klamm::audit", host = %ip, "a login over HTTP was refused");
+            Err(Refusal::Wrong)
+        })
     }
 
     fn remember(self, key: String, visitor: Arc<Visitor>) -> Arc<Visitor> {

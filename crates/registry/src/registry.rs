@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use klamm_client::Bootstrap;
+use klamm_client::wire::BoxFuture;
 use klamm_client::wire::Tokio;
 use klamm_gate::{Door, Port};
 
@@ -80,15 +81,21 @@ impl Registry {
     /// # Errors
     /// The cluster does not answer or refuses; the topic is not fit for schemas, and the text says how to mend it.
     pub async fn load(&self) -> Result<(), NotReady> {
-        let view = self.0.reader.round().await;
-        let view =
-            view.map_err(|fault| NotReady { message: fault.to_string(), can_pass: fault.can_pass() })?;
-        if view.topic_id.is_some()
-            && let Some(why) = self.0.writer.rival().await
-        {
-            tracing::warn!("{why}");
-        }
-        Ok(())
+        self.load_boxed().await
+    }
+
+    fn load_boxed(&self) -> BoxFuture<'_, Result<(), NotReady>> {
+        Box::pin(async move {
+            let view = self.0.reader.round().await;
+            let view =
+                view.map_err(|fault| NotReady { message: fault.to_string(), can_pass: fault.can_pass() })?;
+            if view.topic_id.is_some()
+                && let Some(why) = self.0.writer.rival().await
+            {
+                tracing::warn!("{why}");
+            }
+            Ok(())
+        })
     }
 
     /// Its routes, under the rules of a port. Each request has a [`klamm_gate::Peer`].

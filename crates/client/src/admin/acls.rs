@@ -3,7 +3,7 @@
 use klamm_protocol::messages::{create_acls, delete_acls, describe_acls};
 
 use super::scatter::{Route, item};
-use super::{Admin, Each, coded};
+use super::{Admin, Call, Each, coded};
 use crate::error::Error;
 use crate::partition::text;
 
@@ -127,45 +127,57 @@ macro_rules! acl {
 impl Admin {
     /// The ACLs that a filter picks, sorted.
     pub async fn describe_acls(&self, filter: &AclFilter) -> Result<Vec<Acl>, Error> {
-        use describe_acls::DescribeAclsRequest;
-        self.one(Route::Any, filter!(DescribeAclsRequest, filter), |answer| {
-            let mut all: Vec<_> = answer
-                .resources
-                .iter()
-                .flat_map(|resource| resource.acls.iter().map(|it| acl!(resource, it)))
-                .collect();
-            all.sort();
-            item("ACLs", answer.error_code, answer.error_message.as_deref(), all).1
+        self.describe_acls_boxed(filter).await
+    }
+
+    fn describe_acls_boxed<'a>(&'a self, filter: &'a AclFilter) -> Call<'a, Vec<Acl>> {
+        Box::pin(async move {
+            use describe_acls::DescribeAclsRequest;
+            self.one(Route::Any, filter!(DescribeAclsRequest, filter), |answer| {
+                let mut all: Vec<_> = answer
+                    .resources
+                    .iter()
+                    .flat_map(|resource| resource.acls.iter().map(|it| acl!(resource, it)))
+                    .collect();
+                all.sort();
+                item("ACLs", answer.error_code, answer.error_message.as_deref(), all).1
+            })
+            .await
         })
-        .await
     }
 
     /// Adds ACLs; one that is there already is no error.
     pub async fn create_acls(&self, acls: impl IntoIterator<Item = Acl>) -> Result<Each<Acl, ()>, Error> {
-        let creation = |it: &Acl| create_acls::AclCreation {
-            resource_type: it.resource_type as i8,
-            resource_name: text(&it.name),
-            resource_pattern_type: it.pattern_type as i8,
-            principal: text(&it.principal),
-            host: text(&it.host),
-            operation: it.operation as i8,
-            permission_type: it.permission as i8,
-        };
-        let build =
-            |all: &[_]| create_acls::CreateAclsRequest { creations: all.iter().map(creation).collect() };
-        self.each(
-            acls.into_iter().collect(),
-            |_| Route::Any,
-            build,
-            |asked, answer| {
-                Ok(asked
-                    .iter()
-                    .zip(answer.results)
-                    .map(|(acl, it)| item(acl.clone(), it.error_code, it.error_message.as_deref(), ()))
-                    .collect())
-            },
-        )
-        .await
+        self.create_acls_boxed(acls.into_iter().collect()).await
+    }
+
+    fn create_acls_boxed(&self, acls: Vec<Acl>) -> Call<'_, Each<Acl, ()>> {
+        Box::pin(async move {
+            let creation = |it: &Acl| create_acls::AclCreation {
+                resource_type: it.resource_type as i8,
+                resource_name: text(&it.name),
+                resource_pattern_type: it.pattern_type as i8,
+                principal: text(&it.principal),
+                host: text(&it.host),
+                operation: it.operation as i8,
+                permission_type: it.permission as i8,
+            };
+            let build =
+                |all: &[_]| create_acls::CreateAclsRequest { creations: all.iter().map(creation).collect() };
+            self.each(
+                acls,
+                |_| Route::Any,
+                build,
+                |asked, answer| {
+                    Ok(asked
+                        .iter()
+                        .zip(answer.results)
+                        .map(|(acl, it)| item(acl.clone(), it.error_code, it.error_message.as_deref(), ()))
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 
     /// Deletes what the filters pick, and gives that.
@@ -173,26 +185,34 @@ impl Admin {
         &self,
         filters: impl IntoIterator<Item = AclFilter>,
     ) -> Result<Each<AclFilter, Vec<Acl>>, Error> {
-        use delete_acls::*;
-        let build = |all: &[AclFilter]| DeleteAclsRequest {
-            filters: all.iter().map(|it| filter!(DeleteAclsFilter, it)).collect(),
-        };
-        let deleted = |result: &DeleteAclsFilterResult| {
-            Error::check(result.error_code, "ACLs", result.error_message.as_deref())?;
-            result
-                .matching_acls
-                .iter()
-                .map(|it| item(&it.resource_name, it.error_code, it.error_message.as_deref(), acl!(it, it)).1)
-                .collect()
-        };
-        self.each(
-            filters.into_iter().collect(),
-            |_| Route::Any,
-            build,
-            |asked, answer| {
-                Ok(asked.iter().cloned().zip(answer.filter_results.iter().map(deleted)).collect())
-            },
-        )
-        .await
+        self.delete_acls_boxed(filters.into_iter().collect()).await
+    }
+
+    fn delete_acls_boxed(&self, filters: Vec<AclFilter>) -> Call<'_, Each<AclFilter, Vec<Acl>>> {
+        Box::pin(async move {
+            use delete_acls::*;
+            let build = |all: &[AclFilter]| DeleteAclsRequest {
+                filters: all.iter().map(|it| filter!(DeleteAclsFilter, it)).collect(),
+            };
+            let deleted = |result: &DeleteAclsFilterResult| {
+                Error::check(result.error_code, "ACLs", result.error_message.as_deref())?;
+                result
+                    .matching_acls
+                    .iter()
+                    .map(|it| {
+                        item(&it.resource_name, it.error_code, it.error_message.as_deref(), acl!(it, it)).1
+                    })
+                    .collect()
+            };
+            self.each(
+                filters,
+                |_| Route::Any,
+                build,
+                |asked, answer| {
+                    Ok(asked.iter().cloned().zip(answer.filter_results.iter().map(deleted)).collect())
+                },
+            )
+            .await
+        })
     }
 }

@@ -5,8 +5,8 @@ use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use klamm_protocol::records::Scratch;
 
-use super::Admin;
 use super::scatter::Route;
+use super::{Admin, Call};
 use crate::core::consumer::Settings;
 use crate::core::consumer::chunk::{Chunk, Mark};
 use crate::error::Error;
@@ -20,66 +20,79 @@ impl Admin {
     /// The records of some whole batches from `offset` on, without waiting for any, and the offset behind them.
     /// Outside semver.
     pub async fn read_batches(&self, at: &TopicPartition, offset: i64) -> Result<(Records, i64), Error> {
-        let settings = Settings::of(&self.cluster.values)?;
-        let partition = FetchPartition {
-            partition: at.partition,
-            fetch_offset: offset,
-            partition_max_bytes: FETCH_BYTES,
-            ..Default::default()
-        };
-        let request = FetchRequest {
-            max_bytes: FETCH_BYTES,
-            isolation_level: settings.reads_committed.into(),
-            topics: vec![FetchTopic {
-                topic: text(&at.topic),
-                partitions: vec![partition],
+        self.read_batches_boxed(at, offset).await
+    }
+
+    fn read_batches_boxed<'a>(&'a self, at: &'a TopicPartition, offset: i64) -> Call<'a, (Records, i64)> {
+        Box::pin(async move {
+            let settings = Settings::of(&self.cluster.values)?;
+            let partition = FetchPartition {
+                partition: at.partition,
+                fetch_offset: offset,
+                partition_max_bytes: FETCH_BYTES,
                 ..Default::default()
-            }],
-            ..Default::default()
-        };
-        let fetching = self.one(Route::Leader(at.clone()), request, |mut answer| {
-            Error::check(answer.error_code, at, None)?;
-            // A broker that throttles answers with no partition.
-            let data =
-                answer.responses.pop().and_then(|mut topic| topic.partitions.pop()).unwrap_or_default();
-            Error::check(data.error_code, at, None).map(|()| data)
-        });
-        let data = fetching.await?;
-        let bytes =
-            data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
-        let mut chunk = Chunk::new(at.clone(), (0, 0), bytes, data.aborted_transactions.unwrap_or_default());
-        let (mut next, mut records, mut scratch) =
-            (Mark { offset, epoch: -1 }, Records::default(), Scratch::new());
-        while !chunk.is_done() {
-            if let Some(run) = chunk.read(&mut next, i64::MAX, usize::MAX, &settings, &mut scratch)? {
-                records.push(run);
+            };
+            let request = FetchRequest {
+                max_bytes: FETCH_BYTES,
+                isolation_level: settings.reads_committed.into(),
+                topics: vec![FetchTopic {
+                    topic: text(&at.topic),
+                    partitions: vec![partition],
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            let fetching = self.one(Route::Leader(at.clone()), request, |mut answer| {
+                Error::check(answer.error_code, at, None)?;
+                // A broker that throttles answers with no partition.
+                let data =
+                    answer.responses.pop().and_then(|mut topic| topic.partitions.pop()).unwrap_or_default();
+                Error::check(data.error_code, at, None).map(|()| data)
+            });
+            let data = fetching.await?;
+            let bytes =
+                data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
+            let mut chunk =
+                Chunk::new(at.clone(), (0, 0), bytes, data.aborted_transactions.unwrap_or_default());
+            let (mut next, mut records, mut scratch) =
+                (Mark { offset, epoch: -1 }, Records::default(), Scratch::new());
+            while !chunk.is_done() {
+                if let Some(run) = chunk.read(&mut next, i64::MAX, usize::MAX, &settings, &mut scratch)? {
+                    records.push(run);
+                }
             }
-        }
-        Ok((records, next.offset))
+            Ok((records, next.offset))
+        })
     }
 
     /// Produces one batch as it is, with acks=all. It may be sent several times, so it should have a producer id.
     /// Outside semver.
     pub async fn append_batch(&self, at: &TopicPartition, batch: Bytes) -> Result<(), Error> {
-        let records = Some(klamm_protocol::wire::Records::Inline(batch));
-        let partition_data =
-            vec![PartitionProduceData { index: at.partition, records, ..Default::default() }];
-        let request = ProduceRequest {
-            transactional_id: None,
-            acks: -1,
-            timeout_ms: self.timeout_ms(),
-            topic_data: vec![TopicProduceData {
-                name: text(&at.topic),
-                partition_data,
+        self.append_batch_boxed(at, batch).await
+    }
+
+    fn append_batch_boxed<'a>(&'a self, at: &'a TopicPartition, batch: Bytes) -> Call<'a, ()> {
+        Box::pin(async move {
+            let records = Some(klamm_protocol::wire::Records::Inline(batch));
+            let partition_data =
+                vec![PartitionProduceData { index: at.partition, records, ..Default::default() }];
+            let request = ProduceRequest {
+                transactional_id: None,
+                acks: -1,
+                timeout_ms: self.timeout_ms(),
+                topic_data: vec![TopicProduceData {
+                    name: text(&at.topic),
+                    partition_data,
+                    ..Default::default()
+                }],
                 ..Default::default()
-            }],
-            ..Default::default()
-        };
-        self.one(Route::Leader(at.clone()), request, |answer| {
-            let partition = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-            let partition = partition.ok_or_else(|| Error::left_out(at))?;
-            Error::check(partition.error_code, at, partition.error_message.as_deref())
+            };
+            self.one(Route::Leader(at.clone()), request, |answer| {
+                let partition = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+                let partition = partition.ok_or_else(|| Error::left_out(at))?;
+                Error::check(partition.error_code, at, partition.error_message.as_deref())
+            })
+            .await
         })
-        .await
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use klamm_protocol::messages::{describe_configs, incremental_alter_configs, list_config_resources};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item};
-use super::{Admin, DryRun, Each, coded};
+use super::{Admin, Call, DryRun, Each, coded};
 use crate::error::Error;
 use crate::partition::text;
 
@@ -124,43 +125,58 @@ impl Admin {
         resources: Vec<ConfigResource>,
         keys: &[&str],
     ) -> Result<Each<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
-        use describe_configs::*;
-        let resource = |it: &ConfigResource| DescribeConfigsResource {
-            resource_type: it.kind as i8,
-            resource_name: text(&it.name),
-            configuration_keys: (!keys.is_empty()).then(|| keys.iter().map(text).collect()),
-        };
-        let entry = |it: &DescribeConfigsResourceResult| ConfigEntry {
-            value: it.value.as_ref().map(String::from),
-            source: ConfigSource::of(it.config_source),
-            is_sensitive: it.is_sensitive,
-            is_read_only: it.read_only,
-            synonyms: it
-                .synonyms
-                .iter()
-                .map(|it| {
-                    (ConfigSource::of(it.source), it.name.to_string(), it.value.as_ref().map(String::from))
-                })
-                .collect(),
-        };
-        let build = |all: &[_]| DescribeConfigsRequest {
-            resources: all.iter().map(resource).collect(),
-            include_synonyms: keys.is_empty(),
-            ..Default::default()
-        };
-        self.each(resources, ConfigResource::route, build, |_, answer| {
-            let all = answer.results.iter().map(|it| {
-                let entries = it.configs.iter().map(|it| (it.name.to_string(), entry(it))).collect();
-                item(
-                    ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
-                    it.error_code,
-                    it.error_message.as_deref(),
-                    entries,
-                )
-            });
-            Ok(all.collect())
+        self.describe_config_keys_boxed(resources, keys).await
+    }
+
+    fn describe_config_keys_boxed<'a>(
+        &'a self,
+        resources: Vec<ConfigResource>,
+        keys: &'a [&'a str],
+    ) -> Call<'a, Each<ConfigResource, BTreeMap<String, ConfigEntry>>> {
+        Box::pin(async move {
+            use describe_configs::*;
+            let resource = |it: &ConfigResource| DescribeConfigsResource {
+                resource_type: it.kind as i8,
+                resource_name: text(&it.name),
+                configuration_keys: (!keys.is_empty()).then(|| keys.iter().map(text).collect()),
+            };
+            let entry = |it: &DescribeConfigsResourceResult| ConfigEntry {
+                value: it.value.as_ref().map(String::from),
+                source: ConfigSource::of(it.config_source),
+                is_sensitive: it.is_sensitive,
+                is_read_only: it.read_only,
+                synonyms: it
+                    .synonyms
+                    .iter()
+                    .map(|it| {
+                        (
+                            ConfigSource::of(it.source),
+                            it.name.to_string(),
+                            it.value.as_ref().map(String::from),
+                        )
+                    })
+                    .collect(),
+            };
+            let build = |all: &[_]| DescribeConfigsRequest {
+                resources: all.iter().map(resource).collect(),
+                include_synonyms: keys.is_empty(),
+                ..Default::default()
+            };
+            self.each(resources, ConfigResource::route, build, |_, answer| {
+                let all = answer.results.iter().map(|it| {
+                    let entries =
+                        it.configs.iter().map(|it| (it.name.to_string(), entry(it))).collect_ordered();
+                    item(
+                        ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
+                        it.error_code,
+                        it.error_message.as_deref(),
+                        entries,
+                    )
+                });
+                Ok(all.collect())
+            })
+            .await
         })
-        .await
     }
 
     /// Changes these keys and leaves the others; for each resource all or nothing.
@@ -168,70 +184,75 @@ impl Admin {
         self.configure(changes, false).await
     }
 
-    async fn configure(
-        &self,
-        changes: Changes,
-        validate_only: bool,
-    ) -> Result<Each<ConfigResource, ()>, Error> {
-        use incremental_alter_configs::*;
-        let config = |(name, change): (&String, &ConfigChange)| {
-            let (config_operation, value) = match change {
-                ConfigChange::Set(value) => (0, Some(value)),
-                ConfigChange::Delete => (1, None),
-                ConfigChange::Append(value) => (2, Some(value)),
-                ConfigChange::Subtract(value) => (3, Some(value)),
+    fn configure(&self, changes: Changes, validate_only: bool) -> Call<'_, Each<ConfigResource, ()>> {
+        Box::pin(async move {
+            use incremental_alter_configs::*;
+            let config = |(name, change): (&String, &ConfigChange)| {
+                let (config_operation, value) = match change {
+                    ConfigChange::Set(value) => (0, Some(value)),
+                    ConfigChange::Delete => (1, None),
+                    ConfigChange::Append(value) => (2, Some(value)),
+                    ConfigChange::Subtract(value) => (3, Some(value)),
+                };
+                AlterableConfig { name: text(name), config_operation, value: value.map(text) }
             };
-            AlterableConfig { name: text(name), config_operation, value: value.map(text) }
-        };
-        let resource = |it: &ConfigResource| AlterConfigsResource {
-            resource_type: it.kind as i8,
-            resource_name: text(&it.name),
-            configs: changes[it].iter().map(config).collect(),
-        };
-        let build = |all: &[_]| IncrementalAlterConfigsRequest {
-            resources: all.iter().map(resource).collect(),
-            validate_only,
-        };
-        self.each(changes.keys().cloned().collect(), ConfigResource::route, build, |_, answer| {
-            Ok(answer
-                .responses
-                .iter()
-                .map(|it| {
-                    item(
-                        ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
-                        it.error_code,
-                        it.error_message.as_deref(),
-                        (),
-                    )
-                })
-                .collect())
+            let resource = |it: &ConfigResource| AlterConfigsResource {
+                resource_type: it.kind as i8,
+                resource_name: text(&it.name),
+                configs: changes[it].iter().map(config).collect(),
+            };
+            let build = |all: &[_]| IncrementalAlterConfigsRequest {
+                resources: all.iter().map(resource).collect(),
+                validate_only,
+            };
+            self.each(changes.keys().cloned().collect(), ConfigResource::route, build, |_, answer| {
+                Ok(answer
+                    .responses
+                    .iter()
+                    .map(|it| {
+                        item(
+                            ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
+                            it.error_code,
+                            it.error_message.as_deref(),
+                            (),
+                        )
+                    })
+                    .collect())
+            })
+            .await
         })
-        .await
     }
 
     /// All of one kind: topics, brokers, or those groups and subscriptions that have settings.
     pub async fn list_config_resources(&self, kind: ConfigKind) -> Result<Vec<ConfigResource>, Error> {
-        let names: Vec<_> = match kind {
-            ConfigKind::Topic => self.list_topics().await?.into_keys().collect(),
-            ConfigKind::Broker | ConfigKind::BrokerLogger => {
-                self.describe_cluster().await?.brokers.iter().map(|it| it.id.to_string()).collect()
-            }
-            _ => {
-                let request =
-                    list_config_resources::ListConfigResourcesRequest { resource_types: vec![kind as i8] };
-                self.one(Route::Any, request, |answer| {
-                    item(
-                        kind,
-                        answer.error_code,
-                        None,
-                        answer.config_resources.iter().map(|it| it.resource_name.to_string()).collect(),
-                    )
-                    .1
-                })
-                .await?
-            }
-        };
-        Ok(names.into_iter().map(|name| ConfigResource { kind, name }).collect())
+        self.list_config_resources_boxed(kind).await
+    }
+
+    fn list_config_resources_boxed(&self, kind: ConfigKind) -> Call<'_, Vec<ConfigResource>> {
+        Box::pin(async move {
+            let names: Vec<_> = match kind {
+                ConfigKind::Topic => self.list_topics().await?.into_keys().collect(),
+                ConfigKind::Broker | ConfigKind::BrokerLogger => {
+                    self.describe_cluster().await?.brokers.iter().map(|it| it.id.to_string()).collect()
+                }
+                _ => {
+                    let request = list_config_resources::ListConfigResourcesRequest {
+                        resource_types: vec![kind as i8],
+                    };
+                    self.one(Route::Any, request, |answer| {
+                        item(
+                            kind,
+                            answer.error_code,
+                            None,
+                            answer.config_resources.iter().map(|it| it.resource_name.to_string()).collect(),
+                        )
+                        .1
+                    })
+                    .await?
+                }
+            };
+            Ok(names.into_iter().map(|name| ConfigResource { kind, name }).collect())
+        })
     }
 }
 

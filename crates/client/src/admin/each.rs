@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, btree_map};
 
+use klamm_protocol::ordered::{CollectOrdered, TryCollectOrdered};
+
 use crate::error::Error;
 
 /// A result for each item that was asked about, as a map; half of a batch may be refused.
@@ -15,7 +17,7 @@ impl<K: Ord, T> Each<K, T> {
     /// # Errors
     /// That of the first item that has.
     pub fn all(self) -> Result<BTreeMap<K, T>, Error> {
-        self.into_iter().map(|(key, result)| Ok((key, result?))).collect()
+        self.into_iter().map(|(key, result)| Ok((key, result?))).try_collect_ordered()
     }
 
     /// The value of a call for one item.
@@ -29,7 +31,7 @@ impl<K: Ord, T> Each<K, T> {
     /// The values of those that have not failed.
     #[must_use]
     pub fn successes(self) -> BTreeMap<K, T> {
-        self.into_iter().filter_map(|(key, result)| Some((key, result.ok()?))).collect()
+        self.into_iter().filter_map(|(key, result)| Some((key, result.ok()?))).collect_ordered()
     }
 }
 

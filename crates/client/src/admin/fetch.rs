@@ -8,7 +8,7 @@ use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, 
 use klamm_protocol::records::{BatchHeader, Scratch};
 
 use super::scatter::{Route, partitions};
-use super::{Admin, Each};
+use super::{Admin, Call, Each};
 use crate::core::consumer::Settings;
 use crate::core::consumer::chunk::{Chunk, Mark};
 use crate::error::Error;
@@ -38,66 +38,80 @@ impl Admin {
         wanted: BTreeMap<TopicPartition, (Range<i64>, i32)>,
         reads_committed: bool,
     ) -> Result<Each<TopicPartition, Fetched>, Error> {
-        let settings = Arc::new(Settings::of(&self.cluster.values)?);
-        let build = |all: &[TopicPartition]| {
-            let partitions = all.iter().map(|at| {
-                (
-                    at,
-                    FetchPartition {
-                        partition: at.partition,
-                        fetch_offset: wanted[at].0.start,
-                        partition_max_bytes: wanted[at].1,
-                        ..Default::default()
-                    },
-                )
-            });
-            FetchRequest {
-                max_bytes: 16 << 20,
-                isolation_level: reads_committed.into(),
-                topics: by_topic(partitions, |topic, partitions| FetchTopic {
-                    topic,
-                    partitions,
-                    ..Default::default()
-                }),
-                ..Default::default()
-            }
-        };
-        let fetched = |at: &TopicPartition, is_first, data: &PartitionData| {
-            let bytes =
-                data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
-            let is_whole =
-                BatchHeader::parse(&bytes).is_ok_and(|first| first.batch_bytes as usize <= bytes.len());
-            Fetched {
-                chunk: (is_whole || is_first).then(|| {
-                    Chunk::new(
-                        at.clone(),
-                        (0, 0),
-                        bytes,
-                        data.aborted_transactions.clone().unwrap_or_default(),
+        self.fetch_boxed(wanted, reads_committed).await
+    }
+
+    fn fetch_boxed(
+        &self,
+        wanted: BTreeMap<TopicPartition, (Range<i64>, i32)>,
+        reads_committed: bool,
+    ) -> Call<'_, Each<TopicPartition, Fetched>> {
+        Box::pin(async move {
+            let settings = Arc::new(Settings::of(&self.cluster.values)?);
+            let build = |all: &[TopicPartition]| {
+                let partitions = all.iter().map(|at| {
+                    (
+                        at,
+                        FetchPartition {
+                            partition: at.partition,
+                            fetch_offset: wanted[at].0.start,
+                            partition_max_bytes: wanted[at].1,
+                            ..Default::default()
+                        },
                     )
-                }),
-                settings: settings.clone(),
-                wanted: wanted[at].0.clone(),
-                next: Mark { offset: wanted[at].0.start, epoch: -1 },
-                readable_end: if reads_committed { data.last_stable_offset } else { data.high_watermark },
-                is_first,
-            }
-        };
-        self.each(
-            wanted.keys().cloned().collect(),
-            |at| Route::Leader(at.clone()),
-            build,
-            |asked, answer| {
-                Error::check(answer.error_code, "a fetch", None)?;
-                let all: Result<Vec<_>, Error> =
-                    partitions!(answer.responses, topic, partitions, |it| it.partition_index, None, it);
-                let own = all?.into_iter().filter(|(at, _)| wanted.contains_key(at));
-                Ok(own
-                    .map(|(at, data)| (at.clone(), data.map(|data| fetched(&at, at == asked[0], data))))
-                    .collect())
-            },
-        )
-        .await
+                });
+                FetchRequest {
+                    max_bytes: 16 << 20,
+                    isolation_level: reads_committed.into(),
+                    topics: by_topic(partitions, |topic, partitions| FetchTopic {
+                        topic,
+                        partitions,
+                        ..Default::default()
+                    }),
+                    ..Default::default()
+                }
+            };
+            let fetched = |at: &TopicPartition, is_first, data: &PartitionData| {
+                let bytes = data
+                    .records
+                    .as_ref()
+                    .and_then(|records| records.as_inline())
+                    .cloned()
+                    .unwrap_or_default();
+                let is_whole =
+                    BatchHeader::parse(&bytes).is_ok_and(|first| first.batch_bytes as usize <= bytes.len());
+                Fetched {
+                    chunk: (is_whole || is_first).then(|| {
+                        Chunk::new(
+                            at.clone(),
+                            (0, 0),
+                            bytes,
+                            data.aborted_transactions.clone().unwrap_or_default(),
+                        )
+                    }),
+                    settings: settings.clone(),
+                    wanted: wanted[at].0.clone(),
+                    next: Mark { offset: wanted[at].0.start, epoch: -1 },
+                    readable_end: if reads_committed { data.last_stable_offset } else { data.high_watermark },
+                    is_first,
+                }
+            };
+            self.each(
+                wanted.keys().cloned().collect(),
+                |at| Route::Leader(at.clone()),
+                build,
+                |asked, answer| {
+                    Error::check(answer.error_code, "a fetch", None)?;
+                    let all: Result<Vec<_>, Error> =
+                        partitions!(answer.responses, topic, partitions, |it| it.partition_index, None, it);
+                    let own = all?.into_iter().filter(|(at, _)| wanted.contains_key(at));
+                    Ok(own
+                        .map(|(at, data)| (at.clone(), data.map(|data| fetched(&at, at == asked[0], data))))
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 }
 

@@ -7,10 +7,12 @@ use klamm_protocol::messages::{
     consumer_group_describe, delete_groups, describe_groups, find_coordinator, list_groups, offset_delete,
     offset_fetch, share_group_describe, streams_group_describe,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
-use super::scatter::{Route, Told, item, partitions};
-use super::{Admin, Broker, Each, owned};
+use super::items::Told;
+use super::scatter::{Route, item, partitions};
+use super::{Admin, Broker, Call, Each, owned};
 use crate::core::api::Ask;
 use crate::core::consumer::{commits, embedded};
 use crate::driver::cluster::KeyType;
@@ -75,21 +77,27 @@ const USUAL_BATCH_BYTES: i32 = 20 << 10;
 impl Admin {
     /// All groups that the caller may see, by the broker that coordinates them.
     pub async fn list_groups(&self) -> Result<Each<i32, Vec<GroupListing>>, Error> {
-        self.everywhere(list_groups::ListGroupsRequest::default(), |id, answer| {
-            Error::check(answer.error_code, format_args!("broker {id}"), None)?;
-            let listing = |it: &list_groups::ListedGroup| GroupListing {
-                group_id: it.group_id.to_string(),
-                group_type: if it.group_type.is_empty() {
-                    "classic".to_owned()
-                } else {
-                    it.group_type.to_lowercase()
-                },
-                protocol_type: it.protocol_type.to_string(),
-                state: it.group_state.to_string(),
-            };
-            Ok(answer.groups.iter().map(listing).collect())
+        self.list_groups_boxed().await
+    }
+
+    fn list_groups_boxed(&self) -> Call<'_, Each<i32, Vec<GroupListing>>> {
+        Box::pin(async move {
+            self.everywhere(list_groups::ListGroupsRequest::default(), |id, answer| {
+                Error::check(answer.error_code, format_args!("broker {id}"), None)?;
+                let listing = |it: &list_groups::ListedGroup| GroupListing {
+                    group_id: it.group_id.to_string(),
+                    group_type: if it.group_type.is_empty() {
+                        "classic".to_owned()
+                    } else {
+                        it.group_type.to_lowercase()
+                    },
+                    protocol_type: it.protocol_type.to_string(),
+                    state: it.group_state.to_string(),
+                };
+                Ok(answer.groups.iter().map(listing).collect())
+            })
+            .await
         })
-        .await
     }
 
     /// The broker that coordinates a group, whether or not it exists.
@@ -97,23 +105,25 @@ impl Admin {
         self.coordinator(KeyType::Group, group_id).await
     }
 
-    pub(super) async fn coordinator(&self, key_type: KeyType, key: &str) -> Result<Broker, Error> {
-        let request = find_coordinator::FindCoordinatorRequest {
-            key_type: key_type as i8,
-            coordinator_keys: vec![text(key)],
-            ..Default::default()
-        };
-        self.one(Route::Any, request, |answer| {
-            let it = answer.coordinators.first().ok_or_else(|| Error::left_out(key))?;
-            item(
-                key,
-                it.error_code,
-                it.error_message.as_deref(),
-                Broker { id: it.node_id, host: it.host.to_string(), port: it.port, rack: None },
-            )
-            .1
+    pub(super) fn coordinator<'a>(&'a self, key_type: KeyType, key: &'a str) -> Call<'a, Broker> {
+        Box::pin(async move {
+            let request = find_coordinator::FindCoordinatorRequest {
+                key_type: key_type as i8,
+                coordinator_keys: vec![text(key)],
+                ..Default::default()
+            };
+            self.one(Route::Any, request, |answer| {
+                let it = answer.coordinators.first().ok_or_else(|| Error::left_out(key))?;
+                item(
+                    key,
+                    it.error_code,
+                    it.error_message.as_deref(),
+                    Broker { id: it.node_id, host: it.host.to_string(), port: it.port, rack: None },
+                )
+                .1
+            })
+            .await
         })
-        .await
     }
 
     /// These groups with their members.
@@ -121,35 +131,49 @@ impl Admin {
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, GroupDescription>, Error> {
-        let build = |ids: &[String]| describe_groups::DescribeGroupsRequest {
-            groups: ids.iter().map(text).collect(),
-            ..Default::default()
-        };
-        let mut all = self
-            .each(
-                owned(ids),
-                |id| Route::group(id),
-                build,
-                |_, answer| Ok(answer.groups.into_iter().map(classic).collect()),
-            )
+        self.describe_groups_boxed(owned(ids)).await
+    }
+
+    fn describe_groups_boxed(&self, ids: Vec<String>) -> Call<'_, Each<String, GroupDescription>> {
+        Box::pin(async move {
+            let build = |ids: &[String]| describe_groups::DescribeGroupsRequest {
+                groups: ids.iter().map(text).collect(),
+                ..Default::default()
+            };
+            let mut all = self
+                .each(
+                    ids,
+                    |id| Route::group(id),
+                    build,
+                    |_, answer| Ok(answer.groups.into_iter().map(classic).collect()),
+                )
+                .await?;
+            let build = |group_ids| consumer_group_describe::ConsumerGroupDescribeRequest {
+                group_ids,
+                ..Default::default()
+            };
+            self.describe_absent(&mut all, build, |answer| {
+                Ok(answer.groups.into_iter().map(consumer).collect())
+            })
             .await?;
-        let build = |group_ids| consumer_group_describe::ConsumerGroupDescribeRequest {
-            group_ids,
-            ..Default::default()
-        };
-        self.describe_absent(&mut all, build, |answer| Ok(answer.groups.into_iter().map(consumer).collect()))
+            let build = |group_ids| share_group_describe::ShareGroupDescribeRequest {
+                group_ids,
+                ..Default::default()
+            };
+            self.describe_absent(&mut all, build, |answer| {
+                Ok(answer.groups.into_iter().map(share).collect())
+            })
             .await?;
-        let build =
-            |group_ids| share_group_describe::ShareGroupDescribeRequest { group_ids, ..Default::default() };
-        self.describe_absent(&mut all, build, |answer| Ok(answer.groups.into_iter().map(share).collect()))
+            let build = |group_ids| streams_group_describe::StreamsGroupDescribeRequest {
+                group_ids,
+                ..Default::default()
+            };
+            self.describe_absent(&mut all, build, |answer| {
+                Ok(answer.groups.into_iter().map(streams).collect())
+            })
             .await?;
-        let build = |group_ids| streams_group_describe::StreamsGroupDescribeRequest {
-            group_ids,
-            ..Default::default()
-        };
-        self.describe_absent(&mut all, build, |answer| Ok(answer.groups.into_iter().map(streams).collect()))
-            .await?;
-        Ok(all)
+            Ok(all)
+        })
     }
 
     /// Each type of group has an API of its own, to which the others do not exist.
@@ -179,22 +203,30 @@ impl Admin {
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, ()>, Error> {
-        let build = |ids: &[String]| delete_groups::DeleteGroupsRequest {
-            groups_names: ids.iter().map(text).collect(),
-        };
-        self.each(
-            owned(ids),
-            |id| Route::group(id),
-            build,
-            |_, answer| {
-                Ok(answer
-                    .results
-                    .iter()
-                    .map(|it| item(it.group_id.to_string(), it.error_code, it.error_message.as_deref(), ()))
-                    .collect())
-            },
-        )
-        .await
+        self.delete_groups_boxed(owned(ids)).await
+    }
+
+    fn delete_groups_boxed(&self, ids: Vec<String>) -> Call<'_, Each<String, ()>> {
+        Box::pin(async move {
+            let build = |ids: &[String]| delete_groups::DeleteGroupsRequest {
+                groups_names: ids.iter().map(text).collect(),
+            };
+            self.each(
+                ids,
+                |id| Route::group(id),
+                build,
+                |_, answer| {
+                    Ok(answer
+                        .results
+                        .iter()
+                        .map(|it| {
+                            item(it.group_id.to_string(), it.error_code, it.error_message.as_deref(), ())
+                        })
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 
     /// What these groups have committed.
@@ -202,26 +234,32 @@ impl Admin {
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, Offsets>, Error> {
-        let build = |ids: &[String]| offset_fetch::OffsetFetchRequest {
-            groups: ids.iter().map(|id| commits::lookup(text(id), None)).collect(),
-            ..Default::default()
-        };
-        self.each(
-            owned(ids),
-            |id| Route::group(id),
-            build,
-            |ids, answer| {
-                let groups = answer.groups.iter().map(|group| {
-                    let id = if ids.len() == 1 { ids[0].clone() } else { group.group_id.to_string() };
-                    let offsets = commits::found(&id, group).map(|found| {
-                        found.into_iter().filter_map(|(at, it)| Some((at, it.ok()??))).collect()
+        self.group_offsets_boxed(owned(ids)).await
+    }
+
+    fn group_offsets_boxed(&self, ids: Vec<String>) -> Call<'_, Each<String, Offsets>> {
+        Box::pin(async move {
+            let build = |ids: &[String]| offset_fetch::OffsetFetchRequest {
+                groups: ids.iter().map(|id| commits::lookup(text(id), None)).collect(),
+                ..Default::default()
+            };
+            self.each(
+                ids,
+                |id| Route::group(id),
+                build,
+                |ids, answer| {
+                    let groups = answer.groups.iter().map(|group| {
+                        let id = if ids.len() == 1 { ids[0].clone() } else { group.group_id.to_string() };
+                        let offsets = commits::found(&id, group).map(|found| {
+                            found.into_iter().filter_map(|(at, it)| Some((at, it.ok()??))).collect_ordered()
+                        });
+                        (id, offsets)
                     });
-                    (id, offsets)
-                });
-                Ok(groups.collect())
-            },
-        )
-        .await
+                    Ok(groups.collect())
+                },
+            )
+            .await
+        })
     }
 
     /// Commits for a group that has no members.
@@ -230,21 +268,39 @@ impl Admin {
         group_id: &str,
         offsets: Offsets,
     ) -> Result<Each<TopicPartition, ()>, Error> {
-        let build = |all: &[TopicPartition]| {
-            commits::commit_request(text(group_id), all.iter().map(|at| (at, &offsets[at])))
-        };
-        self.each(
-            offsets.keys().cloned().collect(),
-            |_| Route::group(group_id),
-            build,
-            |_, answer| {
-                let why = |code| {
-                    (code == Code::UnknownMemberId.code()).then_some("the group has members; stop them first")
-                };
-                partitions!(answer.topics, name, partitions, |it| it.partition_index, why(it.error_code), ())
-            },
-        )
-        .await
+        self.alter_group_offsets_boxed(group_id, offsets).await
+    }
+
+    fn alter_group_offsets_boxed<'a>(
+        &'a self,
+        group_id: &'a str,
+        offsets: Offsets,
+    ) -> Call<'a, Each<TopicPartition, ()>> {
+        Box::pin(async move {
+            let build = |all: &[TopicPartition]| {
+                commits::commit_request(text(group_id), all.iter().map(|at| (at, &offsets[at])))
+            };
+            self.each(
+                offsets.keys().cloned().collect(),
+                |_| Route::group(group_id),
+                build,
+                |_, answer| {
+                    let why = |code| {
+                        (code == Code::UnknownMemberId.code())
+                            .then_some("the group has members; stop them first")
+                    };
+                    partitions!(
+                        answer.topics,
+                        name,
+                        partitions,
+                        |it| it.partition_index,
+                        why(it.error_code),
+                        ()
+                    )
+                },
+            )
+            .await
+        })
     }
 
     /// Forgets offsets of topics that no member of the group subscribes to.
@@ -253,28 +309,38 @@ impl Admin {
         group_id: &str,
         partitions: Partitions,
     ) -> Result<Each<TopicPartition, ()>, Error> {
-        use offset_delete::*;
-        let build = |all: &[TopicPartition]| {
-            let partitions =
-                all.iter().map(|at| (at, OffsetDeleteRequestPartition { partition_index: at.partition }));
-            OffsetDeleteRequest {
-                group_id: text(group_id),
-                topics: by_topic(partitions, |name, partitions| OffsetDeleteRequestTopic {
-                    name,
-                    partitions,
-                }),
-            }
-        };
-        self.each(
-            partitions.into_iter().collect(),
-            |_| Route::group(group_id),
-            build,
-            |_, answer| {
-                Error::check(answer.error_code, group_id, None)?;
-                partitions!(answer.topics, name, partitions, |it| it.partition_index, None, ())
-            },
-        )
-        .await
+        self.delete_group_offsets_boxed(group_id, partitions).await
+    }
+
+    fn delete_group_offsets_boxed<'a>(
+        &'a self,
+        group_id: &'a str,
+        partitions: Partitions,
+    ) -> Call<'a, Each<TopicPartition, ()>> {
+        Box::pin(async move {
+            use offset_delete::*;
+            let build = |all: &[TopicPartition]| {
+                let partitions =
+                    all.iter().map(|at| (at, OffsetDeleteRequestPartition { partition_index: at.partition }));
+                OffsetDeleteRequest {
+                    group_id: text(group_id),
+                    topics: by_topic(partitions, |name, partitions| OffsetDeleteRequestTopic {
+                        name,
+                        partitions,
+                    }),
+                }
+            };
+            self.each(
+                partitions.into_iter().collect(),
+                |_| Route::group(group_id),
+                build,
+                |_, answer| {
+                    Error::check(answer.error_code, group_id, None)?;
+                    partitions!(answer.topics, name, partitions, |it| it.partition_index, None, ())
+                },
+            )
+            .await
+        })
     }
 
     /// For each offset the time of the first record from there on, by one small fetch; `None` where only markers of
@@ -283,29 +349,41 @@ impl Admin {
         &self,
         places: Vec<(TopicPartition, i64)>,
     ) -> Result<Each<(TopicPartition, i64), Option<i64>>, Error> {
-        let mut open: BTreeMap<_, _> = places.into_iter().map(|place| (place.clone(), place.1)).collect();
-        let mut times = BTreeMap::new();
-        while !open.is_empty() {
-            // A request names a partition once.
-            let round: BTreeMap<_, _> =
-                open.iter().map(|(place, from)| (place.0.clone(), (place.1, *from))).collect();
-            let wanted =
-                round.iter().map(|(at, it)| (at.clone(), (it.1..i64::MAX, USUAL_BATCH_BYTES))).collect();
-            for (at, fetched) in self.fetch(wanted, self.reads_committed()).await? {
-                let place = (at.clone(), round[&at].0);
-                open.remove(&place);
-                match fetched.and_then(|mut it| Ok((it.next().transpose()?, it.next_offset()))) {
-                    Ok((None, next)) if next < i64::MAX => _ = open.insert(place, next),
-                    found => {
-                        _ = times.insert(
-                            place,
-                            found.map(|(records, _)| Some(records?.iter().next()?.timestamp())),
-                        )
+        self.record_times_boxed(places).await
+    }
+
+    fn record_times_boxed(
+        &self,
+        places: Vec<(TopicPartition, i64)>,
+    ) -> Call<'_, Each<(TopicPartition, i64), Option<i64>>> {
+        Box::pin(async move {
+            let mut open: BTreeMap<_, _> =
+                places.into_iter().map(|place| (place.clone(), place.1)).collect_ordered();
+            let mut times = BTreeMap::new();
+            while !open.is_empty() {
+                // A request names a partition once.
+                let round: BTreeMap<_, _> =
+                    open.iter().map(|(place, from)| (place.0.clone(), (place.1, *from))).collect_ordered();
+                let wanted = round
+                    .iter()
+                    .map(|(at, it)| (at.clone(), (it.1..i64::MAX, USUAL_BATCH_BYTES)))
+                    .collect_ordered();
+                for (at, fetched) in self.fetch(wanted, self.reads_committed()).await? {
+                    let place = (at.clone(), round[&at].0);
+                    open.remove(&place);
+                    match fetched.and_then(|mut it| Ok((it.next().transpose()?, it.next_offset()))) {
+                        Ok((None, next)) if next < i64::MAX => _ = open.insert(place, next),
+                        found => {
+                            _ = times.insert(
+                                place,
+                                found.map(|(records, _)| Some(records?.iter().next()?.timestamp())),
+                            )
+                        }
                     }
                 }
             }
-        }
-        Ok(Each(times))
+            Ok(Each(times))
+        })
     }
 }
 
@@ -340,7 +418,10 @@ fn classic(group: describe_groups::DescribedGroup) -> (String, Result<GroupDescr
 
 fn consumer(group: consumer_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
     let flat = |it: consumer_group_describe::Assignment| {
-        it.topic_partitions.into_iter().flat_map(|it| of_topic(&it.topic_name, it.partitions)).collect()
+        it.topic_partitions
+            .into_iter()
+            .flat_map(|it| of_topic(&it.topic_name, it.partitions))
+            .collect_ordered()
     };
     let members = group.members.into_iter().map(|it| GroupMember {
         member_id: it.member_id.to_string(),
@@ -374,7 +455,7 @@ fn share(group: share_group_describe::DescribedGroup) -> (String, Result<GroupDe
             .topic_partitions
             .into_iter()
             .flat_map(|it| of_topic(&it.topic_name, it.partitions))
-            .collect(),
+            .collect_ordered(),
         target: None,
         epoch: Some(it.member_epoch),
         is_classic: false,
@@ -391,7 +472,7 @@ fn share(group: share_group_describe::DescribedGroup) -> (String, Result<GroupDe
 
 fn streams(group: streams_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
     let subtopologies = group.topology.iter().flat_map(|it| &it.subtopologies).flatten();
-    let subtopologies: BTreeMap<_, _> = subtopologies.map(|it| (&*it.subtopology_id, it)).collect();
+    let subtopologies: BTreeMap<_, _> = subtopologies.map(|it| (&*it.subtopology_id, it)).collect_ordered();
     let read_by = |assignment: streams_group_describe::Assignment| {
         let mut all = Partitions::new();
         for tasks in assignment.active_tasks {

@@ -1,4 +1,7 @@
 //! Administration: one call is one request to each broker that it concerns, and has a result for each item.
+//!
+//! The body of an `async fn` is compiled again in every crate that awaits it. Each public method therefore only converts
+//! its arguments and awaits a private, non-generic function that returns a boxed future, which is compiled once, here.
 
 mod acls;
 #[cfg(feature = "wire")]
@@ -8,6 +11,7 @@ mod configs;
 mod each;
 mod fetch;
 mod groups;
+mod items;
 mod operations;
 mod quotas;
 mod replicas;
@@ -36,7 +40,11 @@ pub use self::users::{ScramChange, ScramMechanism};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
 use crate::driver::cluster::Cluster;
+use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
+
+/// The boxed future behind a public method.
+type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
 /// Looks at a cluster and changes it. Clones share their connections.
 ///

@@ -3,7 +3,7 @@
 use klamm_protocol::messages::metadata::MetadataRequest;
 
 use super::scatter::{Route, metadata_of};
-use super::{Admin, Each, Operation, owned};
+use super::{Admin, Call, Each, Operation, owned};
 use crate::error::Error;
 
 impl Admin {
@@ -12,33 +12,46 @@ impl Admin {
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, Vec<Operation>>, Error> {
-        let build = |names: &[String]| MetadataRequest {
-            include_topic_authorized_operations: true,
-            ..metadata_of(names)
-        };
-        self.each(
-            owned(names),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                let all = answer.topics.into_iter();
-                Ok(all
-                    .map(|it| {
-                        (
-                            it.name.unwrap_or_default().to_string(),
-                            Ok(operations(it.topic_authorized_operations)),
-                        )
-                    })
-                    .collect())
-            },
-        )
-        .await
+        self.topic_operations_boxed(owned(names)).await
+    }
+
+    fn topic_operations_boxed(&self, names: Vec<String>) -> Call<'_, Each<String, Vec<Operation>>> {
+        Box::pin(async move {
+            let build = |names: &[String]| MetadataRequest {
+                include_topic_authorized_operations: true,
+                ..metadata_of(names)
+            };
+            self.each(
+                names,
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    let all = answer.topics.into_iter();
+                    Ok(all
+                        .map(|it| {
+                            (
+                                it.name.unwrap_or_default().to_string(),
+                                Ok(operations(it.topic_authorized_operations)),
+                            )
+                        })
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 
     /// With the cluster. To a caller who may not describe it, nothing is told.
     pub async fn cluster_operations(&self) -> Result<Vec<Operation>, Error> {
-        let request = MetadataRequest { include_cluster_authorized_operations: true, ..metadata_of([""; 0]) };
-        self.one(Route::Any, request, |answer| Ok(operations(answer.cluster_authorized_operations))).await
+        self.cluster_operations_boxed().await
+    }
+
+    fn cluster_operations_boxed(&self) -> Call<'_, Vec<Operation>> {
+        Box::pin(async move {
+            let request =
+                MetadataRequest { include_cluster_authorized_operations: true, ..metadata_of([""; 0]) };
+            self.one(Route::Any, request, |answer| Ok(operations(answer.cluster_authorized_operations))).await
+        })
     }
 }
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use klamm_protocol::messages::{alter_client_quotas, describe_client_quotas};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::scatter::{Route, item};
-use super::{Admin, DryRun, Each};
+use super::{Admin, Call, DryRun, Each};
 use crate::error::Error;
 use crate::partition::text;
 
@@ -16,7 +17,7 @@ pub struct QuotaEntity(pub BTreeMap<String, Option<String>>);
 
 impl QuotaEntity {
     fn of<'a>(parts: impl Iterator<Item = (&'a WireStr, &'a Option<WireStr>)>) -> Self {
-        Self(parts.map(|(kind, name)| (kind.into(), name.as_ref().map(String::from))).collect())
+        Self(parts.map(|(kind, name)| (kind.into(), name.as_ref().map(String::from))).collect_ordered())
     }
 }
 
@@ -39,32 +40,41 @@ impl Admin {
         &self,
         filter: &QuotaEntity,
     ) -> Result<BTreeMap<QuotaEntity, BTreeMap<String, f64>>, Error> {
-        use describe_client_quotas::*;
-        let components = filter
-            .0
-            .iter()
-            .map(|(kind, name)| ComponentData {
-                entity_type: text(kind),
-                match_type: name.is_none().into(),
-                r#match: name.as_ref().map(text),
-            })
-            .collect();
-        self.one(Route::Any, DescribeClientQuotasRequest { components, strict: false }, |answer| {
-            let entry = |it: &EntryData| {
-                (
-                    QuotaEntity::of(it.entity.iter().map(|it| (&it.entity_type, &it.entity_name))),
-                    it.values.iter().map(|it| (it.key.to_string(), it.value)).collect(),
+        self.describe_quotas_boxed(filter).await
+    }
+
+    fn describe_quotas_boxed<'a>(
+        &'a self,
+        filter: &'a QuotaEntity,
+    ) -> Call<'a, BTreeMap<QuotaEntity, BTreeMap<String, f64>>> {
+        Box::pin(async move {
+            use describe_client_quotas::*;
+            let components = filter
+                .0
+                .iter()
+                .map(|(kind, name)| ComponentData {
+                    entity_type: text(kind),
+                    match_type: name.is_none().into(),
+                    r#match: name.as_ref().map(text),
+                })
+                .collect();
+            self.one(Route::Any, DescribeClientQuotasRequest { components, strict: false }, |answer| {
+                let entry = |it: &EntryData| {
+                    (
+                        QuotaEntity::of(it.entity.iter().map(|it| (&it.entity_type, &it.entity_name))),
+                        it.values.iter().map(|it| (it.key.to_string(), it.value)).collect_ordered(),
+                    )
+                };
+                item(
+                    "quotas",
+                    answer.error_code,
+                    answer.error_message.as_deref(),
+                    answer.entries.iter().flatten().map(entry).collect_ordered(),
                 )
-            };
-            item(
-                "quotas",
-                answer.error_code,
-                answer.error_message.as_deref(),
-                answer.entries.iter().flatten().map(entry).collect(),
-            )
-            .1
+                .1
+            })
+            .await
         })
-        .await
     }
 
     /// Sets quotas, and removes those that are `None`.
@@ -72,48 +82,54 @@ impl Admin {
         self.limit(changes, false).await
     }
 
-    async fn limit(&self, changes: Changes, validate_only: bool) -> Result<Each<QuotaEntity, ()>, Error> {
-        use alter_client_quotas::*;
-        let entry = |it: &QuotaEntity| RequestEntryData {
-            entity: it
-                .0
-                .iter()
-                .map(|(kind, name)| RequestEntityData {
-                    entity_type: text(kind),
-                    entity_name: name.as_ref().map(text),
-                })
-                .collect(),
-            ops: changes[it]
-                .iter()
-                .map(|(key, value)| OpData {
-                    key: text(key),
-                    value: value.unwrap_or(0.0),
-                    remove: value.is_none(),
-                })
-                .collect(),
-        };
-        let build =
-            |all: &[_]| AlterClientQuotasRequest { entries: all.iter().map(entry).collect(), validate_only };
-        self.each(
-            changes.keys().cloned().collect(),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                Ok(answer
-                    .entries
+    fn limit(&self, changes: Changes, validate_only: bool) -> Call<'_, Each<QuotaEntity, ()>> {
+        Box::pin(async move {
+            use alter_client_quotas::*;
+            let entry = |it: &QuotaEntity| RequestEntryData {
+                entity: it
+                    .0
                     .iter()
-                    .map(|it| {
-                        item(
-                            QuotaEntity::of(it.entity.iter().map(|it| (&it.entity_type, &it.entity_name))),
-                            it.error_code,
-                            it.error_message.as_deref(),
-                            (),
-                        )
+                    .map(|(kind, name)| RequestEntityData {
+                        entity_type: text(kind),
+                        entity_name: name.as_ref().map(text),
                     })
-                    .collect())
-            },
-        )
-        .await
+                    .collect(),
+                ops: changes[it]
+                    .iter()
+                    .map(|(key, value)| OpData {
+                        key: text(key),
+                        value: value.unwrap_or(0.0),
+                        remove: value.is_none(),
+                    })
+                    .collect(),
+            };
+            let build = |all: &[_]| AlterClientQuotasRequest {
+                entries: all.iter().map(entry).collect(),
+                validate_only,
+            };
+            self.each(
+                changes.keys().cloned().collect(),
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    Ok(answer
+                        .entries
+                        .iter()
+                        .map(|it| {
+                            item(
+                                QuotaEntity::of(
+                                    it.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
+                                ),
+                                it.error_code,
+                                it.error_message.as_deref(),
+                                (),
+                            )
+                        })
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 }
 

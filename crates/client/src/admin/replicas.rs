@@ -6,9 +6,10 @@ use klamm_protocol::messages::{
     alter_partition_reassignments, alter_replica_log_dirs, describe_log_dirs, elect_leaders,
     list_partition_reassignments,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Each, known};
+use super::{Admin, Call, Each, known};
 use crate::error::Error;
 use crate::partition::{Partitions, TopicPartition, by_topic, numbers_by_topic, text};
 
@@ -55,38 +56,44 @@ pub struct Reassignment {
 impl Admin {
     /// The directories of each broker.
     pub async fn describe_log_dirs(&self) -> Result<Each<i32, Vec<LogDir>>, Error> {
-        use describe_log_dirs::*;
-        let size = |it: &DescribeLogDirsPartition| ReplicaSize {
-            size_bytes: it.partition_size,
-            offset_lag: it.offset_lag,
-            is_future: it.is_future_key,
-        };
-        let dir = |it: &DescribeLogDirsResult| LogDir {
-            path: it.log_dir.to_string(),
-            error: Error::check(it.error_code, &it.log_dir, None).err(),
-            total_bytes: known(it.total_bytes),
-            usable_bytes: known(it.usable_bytes),
-            replicas: it
-                .topics
-                .iter()
-                .flat_map(|topic| {
-                    topic
-                        .partitions
-                        .iter()
-                        .map(|it| (TopicPartition::new(&topic.name, it.partition_index), size(it)))
-                })
-                .collect(),
-        };
-        self.everywhere(DescribeLogDirsRequest { topics: None }, |id, answer| {
-            item(
-                format_args!("broker {id}"),
-                answer.error_code,
-                None,
-                answer.results.iter().map(dir).collect(),
-            )
-            .1
+        self.describe_log_dirs_boxed().await
+    }
+
+    fn describe_log_dirs_boxed(&self) -> Call<'_, Each<i32, Vec<LogDir>>> {
+        Box::pin(async move {
+            use describe_log_dirs::*;
+            let size = |it: &DescribeLogDirsPartition| ReplicaSize {
+                size_bytes: it.partition_size,
+                offset_lag: it.offset_lag,
+                is_future: it.is_future_key,
+            };
+            let dir = |it: &DescribeLogDirsResult| LogDir {
+                path: it.log_dir.to_string(),
+                error: Error::check(it.error_code, &it.log_dir, None).err(),
+                total_bytes: known(it.total_bytes),
+                usable_bytes: known(it.usable_bytes),
+                replicas: it
+                    .topics
+                    .iter()
+                    .flat_map(|topic| {
+                        topic
+                            .partitions
+                            .iter()
+                            .map(|it| (TopicPartition::new(&topic.name, it.partition_index), size(it)))
+                    })
+                    .collect_ordered(),
+            };
+            self.everywhere(DescribeLogDirsRequest { topics: None }, |id, answer| {
+                item(
+                    format_args!("broker {id}"),
+                    answer.error_code,
+                    None,
+                    answer.results.iter().map(dir).collect(),
+                )
+                .1
+            })
+            .await
         })
-        .await
     }
 
     /// Moves a broker's copies into one of its directories.
@@ -96,21 +103,32 @@ impl Admin {
         path: &str,
         partitions: Partitions,
     ) -> Result<Each<TopicPartition, ()>, Error> {
-        use alter_replica_log_dirs::*;
-        let build = |all: &[TopicPartition]| {
-            let topics =
-                numbers_by_topic(all, |name, partitions| AlterReplicaLogDirTopic { name, partitions });
-            AlterReplicaLogDirsRequest { dirs: vec![AlterReplicaLogDir { path: text(path), topics }] }
-        };
-        self.each(
-            partitions.into_iter().collect(),
-            |_| Route::Broker(broker_id),
-            build,
-            |_, answer| {
-                partitions!(answer.results, topic_name, partitions, |it| it.partition_index, None, ())
-            },
-        )
-        .await
+        self.move_to_log_dir_boxed(broker_id, path, partitions).await
+    }
+
+    fn move_to_log_dir_boxed<'a>(
+        &'a self,
+        broker_id: i32,
+        path: &'a str,
+        partitions: Partitions,
+    ) -> Call<'a, Each<TopicPartition, ()>> {
+        Box::pin(async move {
+            use alter_replica_log_dirs::*;
+            let build = |all: &[TopicPartition]| {
+                let topics =
+                    numbers_by_topic(all, |name, partitions| AlterReplicaLogDirTopic { name, partitions });
+                AlterReplicaLogDirsRequest { dirs: vec![AlterReplicaLogDir { path: text(path), topics }] }
+            };
+            self.each(
+                partitions.into_iter().collect(),
+                |_| Route::Broker(broker_id),
+                build,
+                |_, answer| {
+                    partitions!(answer.results, topic_name, partitions, |it| it.partition_index, None, ())
+                },
+            )
+            .await
+        })
     }
 
     /// Lets the preferred replica lead; or, unclean, any that lives where none in sync does, which loses records.
@@ -119,33 +137,43 @@ impl Admin {
         partitions: Partitions,
         is_unclean: bool,
     ) -> Result<Each<TopicPartition, ()>, Error> {
-        use elect_leaders::*;
-        let build = |all: &[TopicPartition]| {
-            let topic_partitions =
-                Some(numbers_by_topic(all, |topic, partitions| TopicPartitions { topic, partitions }));
-            ElectLeadersRequest {
-                election_type: is_unclean.into(),
-                topic_partitions,
-                timeout_ms: self.timeout_ms(),
-            }
-        };
-        self.each(
-            partitions.into_iter().collect(),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                Error::check(answer.error_code, "the election", None)?;
-                partitions!(
-                    answer.replica_election_results,
-                    topic,
-                    partition_result,
-                    |it| it.partition_id,
-                    it.error_message.as_deref(),
-                    ()
-                )
-            },
-        )
-        .await
+        self.elect_leaders_boxed(partitions, is_unclean).await
+    }
+
+    fn elect_leaders_boxed(
+        &self,
+        partitions: Partitions,
+        is_unclean: bool,
+    ) -> Call<'_, Each<TopicPartition, ()>> {
+        Box::pin(async move {
+            use elect_leaders::*;
+            let build = |all: &[TopicPartition]| {
+                let topic_partitions =
+                    Some(numbers_by_topic(all, |topic, partitions| TopicPartitions { topic, partitions }));
+                ElectLeadersRequest {
+                    election_type: is_unclean.into(),
+                    topic_partitions,
+                    timeout_ms: self.timeout_ms(),
+                }
+            };
+            self.each(
+                partitions.into_iter().collect(),
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    Error::check(answer.error_code, "the election", None)?;
+                    partitions!(
+                        answer.replica_election_results,
+                        topic,
+                        partition_result,
+                        |it| it.partition_id,
+                        it.error_message.as_deref(),
+                        ()
+                    )
+                },
+            )
+            .await
+        })
     }
 
     /// Begins to move partitions to these brokers; `None` takes a move back.
@@ -153,57 +181,84 @@ impl Admin {
         &self,
         replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
     ) -> Result<Each<TopicPartition, ()>, Error> {
-        use alter_partition_reassignments::*;
-        let build = |all: &[TopicPartition]| {
-            let partitions = all.iter().map(|at| {
-                (at, ReassignablePartition { partition_index: at.partition, replicas: replicas[at].clone() })
-            });
-            AlterPartitionReassignmentsRequest {
-                timeout_ms: self.timeout_ms(),
-                topics: by_topic(partitions, |name, partitions| ReassignableTopic { name, partitions }),
-                ..Default::default()
-            }
-        };
-        self.each(
-            replicas.keys().cloned().collect(),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                Error::check(answer.error_code, "the reassignment", answer.error_message.as_deref())?;
-                partitions!(
-                    answer.responses,
-                    name,
-                    partitions,
-                    |it| it.partition_index,
-                    it.error_message.as_deref(),
-                    ()
-                )
-            },
-        )
-        .await
+        self.reassign_boxed(replicas).await
+    }
+
+    fn reassign_boxed(
+        &self,
+        replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
+    ) -> Call<'_, Each<TopicPartition, ()>> {
+        Box::pin(async move {
+            use alter_partition_reassignments::*;
+            let build = |all: &[TopicPartition]| {
+                let partitions = all.iter().map(|at| {
+                    (
+                        at,
+                        ReassignablePartition {
+                            partition_index: at.partition,
+                            replicas: replicas[at].clone(),
+                        },
+                    )
+                });
+                AlterPartitionReassignmentsRequest {
+                    timeout_ms: self.timeout_ms(),
+                    topics: by_topic(partitions, |name, partitions| ReassignableTopic { name, partitions }),
+                    ..Default::default()
+                }
+            };
+            self.each(
+                replicas.keys().cloned().collect(),
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    Error::check(answer.error_code, "the reassignment", answer.error_message.as_deref())?;
+                    partitions!(
+                        answer.responses,
+                        name,
+                        partitions,
+                        |it| it.partition_index,
+                        it.error_message.as_deref(),
+                        ()
+                    )
+                },
+            )
+            .await
+        })
     }
 
     /// The moves that are under way.
     pub async fn list_reassignments(&self) -> Result<BTreeMap<TopicPartition, Reassignment>, Error> {
-        self.one(
-            Route::Any,
-            list_partition_reassignments::ListPartitionReassignmentsRequest::default(),
-            |answer| {
-                let all = answer.topics.into_iter().flat_map(|topic| {
-                    topic.partitions.into_iter().map(move |it| {
-                        (
-                            TopicPartition::new(&topic.name, it.partition_index),
-                            Reassignment {
-                                replicas: it.replicas,
-                                adding: it.adding_replicas,
-                                removing: it.removing_replicas,
-                            },
-                        )
-                    })
-                });
-                item("reassignments", answer.error_code, answer.error_message.as_deref(), all.collect()).1
-            },
-        )
-        .await
+        self.list_reassignments_boxed().await
+    }
+
+    fn list_reassignments_boxed(&self) -> Call<'_, BTreeMap<TopicPartition, Reassignment>> {
+        Box::pin(async move {
+            self.one(
+                Route::Any,
+                list_partition_reassignments::ListPartitionReassignmentsRequest::default(),
+                |answer| {
+                    let all = answer.topics.into_iter().flat_map(|topic| {
+                        topic.partitions.into_iter().map(move |it| {
+                            (
+                                TopicPartition::new(&topic.name, it.partition_index),
+                                Reassignment {
+                                    replicas: it.replicas,
+                                    adding: it.adding_replicas,
+                                    removing: it.removing_replicas,
+                                },
+                            )
+                        })
+                    });
+                    item(
+                        "reassignments",
+                        answer.error_code,
+                        answer.error_message.as_deref(),
+                        all.collect_ordered(),
+                    )
+                    .1
+                },
+            )
+            .await
+        })
     }
 }

@@ -7,7 +7,9 @@ use futures_util::future::join_all;
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+use klamm_protocol::ordered::CollectOrdered;
 
+use super::items::{Items, Told};
 use super::{Admin, Each};
 use crate::core::api::Ask;
 use crate::core::metadata::{Address, Hints};
@@ -33,9 +35,6 @@ impl Route {
     }
 }
 
-/// What one answer says of its items; an error is for all of them.
-pub(super) type Told<K, T> = Result<Vec<(K, Result<T, Error>)>, Error>;
-
 /// Asks one broker about the items with these indexes, and gives the errors among them.
 type Attempt<'a> = dyn Fn(Target, Vec<usize>) -> BoxFuture<'a, Vec<Option<Error>>> + Sync + 'a;
 
@@ -56,30 +55,19 @@ impl Admin {
         build: impl Fn(&[K]) -> R + Sync,
         read: impl Fn(&[K], R::Response) -> Told<K, T> + Sync,
     ) -> Result<Each<K, T>, Error> {
-        let (keys, results) = (Vec::from_iter(BTreeSet::from_iter(keys)), Mutex::new(BTreeMap::new()));
+        let items = Items::new(keys);
+        let routes: Vec<_> = items.keys.iter().map(route).collect();
         let attempt = |target, indexes: Vec<usize>| -> BoxFuture<'_, _> {
-            let (asked, read, results) =
-                (indexes.iter().map(|index| keys[*index].clone()).collect::<Vec<_>>(), &read, &results);
-            let answer = self.cluster.ask(target, Lane::Other, build(&asked));
+            let keys = items.keys_at(&indexes);
+            let response = self.cluster.ask(target, Lane::Other, build(&keys));
+            let (items, read) = (&items, &read);
             Box::pin(async move {
-                let mut told = answer.await.and_then(|answer| read(&asked, answer)).map(BTreeMap::from_iter);
-                let mut of = |key: &K| {
-                    told.as_mut()
-                        .map_err(|error| error.clone())?
-                        .remove(key)
-                        .unwrap_or_else(|| Err(Error::left_out("an item")))
-                };
-                asked
-                    .into_iter()
-                    .map(|key| of(&key).map(|value| lock(results).insert(key, Ok(value))).err())
-                    .collect()
+                let results = response.await.and_then(|response| read(&keys, response));
+                items.record(&indexes, results)
             })
         };
-        let routes: Vec<_> = keys.iter().map(route).collect();
         let failures = self.scatter(&routes, &attempt).await?;
-        let mut results = std::mem::take(&mut *lock(&results));
-        results.extend(failures.into_iter().map(|(index, error)| (keys[index].clone(), Err(error))));
-        Ok(Each(results))
+        Ok(items.finish(failures))
     }
 
     pub(super) async fn one<T: Send, R: Ask + Clone + Sync>(
@@ -88,9 +76,18 @@ impl Admin {
         request: R,
         read: impl Fn(R::Response) -> Result<T, Error> + Sync,
     ) -> Result<T, Error> {
-        self.each(vec![()], |()| route.clone(), |_| request.clone(), |_, answer| Ok(vec![((), read(answer))]))
-            .await?
-            .one()
+        let value = Mutex::new(None);
+        let attempt = |target, _| -> BoxFuture<'_, _> {
+            let response = self.cluster.ask(target, Lane::Other, request.clone());
+            let (value, read) = (&value, &read);
+            Box::pin(
+                async move { vec![response.await.and_then(read).map(|it| *lock(value) = Some(it)).err()] },
+            )
+        };
+        if let Some(error) = self.scatter(&[route], &attempt).await?.remove(&0) {
+            return Err(error);
+        }
+        Ok(lock(&value).take().expect("an item without an error has a value"))
     }
 
     /// Asks each broker that lives.
@@ -117,7 +114,7 @@ impl Admin {
         Box::pin(async move {
             let (runtime, limit_ms) =
                 (&self.cluster.runtime, self.cluster.values.number("default.api.timeout.ms"));
-            let open = Mutex::new((0..routes.len()).map(|index| (index, None)).collect());
+            let open = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
             runtime.until(runtime.mono().plus_ms(limit_ms), self.rounds(routes, attempt, &open)).await;
             let at_last = |last: Option<Error>| match last {
                 Some(error) if !can_pass(&error) => error,
@@ -130,7 +127,7 @@ impl Admin {
             let failures: BTreeMap<_, _> = std::mem::take(&mut *lock(&open))
                 .into_iter()
                 .map(|(index, last)| (index, at_last(last)))
-                .collect();
+                .collect_ordered();
             let is_whole =
                 failures.len() == routes.len() && failures.values().all(|error| error.code().is_none());
             failures.values().next().filter(|_| is_whole).cloned().map_or(Ok(failures), Err)
@@ -159,7 +156,7 @@ impl Admin {
                 Some(_) => self.cluster.runtime.sleep_until(backoff.fail(self.cluster.runtime.mono())).await,
             }
             let (found, mut batches) = (
-                self.find(items.iter().map(|item| routes[item.0].clone()).collect()).await,
+                self.find(items.iter().map(|item| routes[item.0].clone()).collect_ordered()).await,
                 BTreeMap::<_, Vec<_>>::new(),
             );
             for (index, last) in items {
@@ -221,14 +218,14 @@ impl Admin {
     }
 
     async fn find_leaders(&self, partitions: Vec<TopicPartition>) -> BTreeMap<Route, Result<Address, Error>> {
-        let request = metadata_of(partitions.iter().map(|at| &at.topic).collect::<BTreeSet<_>>());
+        let request = metadata_of(partitions.iter().map(|at| &at.topic).collect_ordered::<BTreeSet<_>>());
         let answer = self.cluster.ask(Target::Any, Lane::Other, request).await;
         let topics = answer.iter().flat_map(|answer| &answer.topics).map(|topic| {
             let leaders: BTreeMap<_, _> =
-                topic.partitions.iter().map(|it| (it.partition_index, it.leader_id)).collect();
+                topic.partitions.iter().map(|it| (it.partition_index, it.leader_id)).collect_ordered();
             (topic.name.as_deref().unwrap_or_default(), (topic.error_code, leaders))
         });
-        let topics: BTreeMap<_, _> = topics.collect();
+        let topics: BTreeMap<_, _> = topics.collect_ordered();
         let leader = |at: &TopicPartition| {
             let brokers = &answer.as_ref().map_err(Clone::clone)?.brokers;
             let (code, leaders) = topics.get(&*at.topic).ok_or_else(|| Error::left_out(at))?;
@@ -242,7 +239,7 @@ impl Admin {
                 .ok_or_else(|| Error::refused(Code::LeaderNotAvailable, at, None))?;
             Ok(Address::new(&broker.host, broker.port))
         };
-        partitions.iter().map(|at| (Route::Leader(at.clone()), leader(at))).collect()
+        partitions.iter().map(|at| (Route::Leader(at.clone()), leader(at))).collect_ordered()
     }
 
     async fn find_coordinators(&self, key_type: KeyType, keys: &[String]) -> Vec<Result<Address, Error>> {
@@ -253,7 +250,7 @@ impl Admin {
         };
         let answer = self.cluster.ask(Target::Any, Lane::Other, request).await;
         let all: BTreeMap<_, _> =
-            answer.iter().flat_map(|answer| &answer.coordinators).map(|it| (&*it.key, it)).collect();
+            answer.iter().flat_map(|answer| &answer.coordinators).map(|it| (&*it.key, it)).collect_ordered();
         let address = |key: &String| {
             answer.as_ref().map_err(Clone::clone)?;
             let found = all.get(&**key).or(all.get("")).ok_or_else(|| Error::left_out(key))?;

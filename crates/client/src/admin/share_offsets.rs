@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use klamm_protocol::messages::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
+use klamm_protocol::ordered::TryCollectOrdered;
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Each, known, owned};
+use super::{Admin, Call, Each, known, owned};
 use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic, text};
 
@@ -27,28 +28,37 @@ impl Admin {
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, BTreeMap<TopicPartition, ShareOffset>>, Error> {
-        use describe_share_group_offsets::*;
-        let build = |ids: &[String]| DescribeShareGroupOffsetsRequest {
-            groups: ids
-                .iter()
-                .map(|id| DescribeShareGroupOffsetsRequestGroup { group_id: text(id), topics: None })
-                .collect(),
-        };
-        let offsets = |group: &DescribeShareGroupOffsetsResponseGroup| {
-            Error::check(group.error_code, &group.group_id, group.error_message.as_deref())?;
-            let all =
-                group.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-            all.map(|(topic, it)| {
-                let at = TopicPartition::new(&topic.topic_name, it.partition_index);
-                Error::check(it.error_code, &at, it.error_message.as_deref())?;
-                Ok((at, ShareOffset { start_offset: known(it.start_offset), lag: known(it.lag) }))
-            })
-            .collect()
-        };
-        let read = |_: &[String], answer: DescribeShareGroupOffsetsResponse| {
-            Ok(answer.groups.iter().map(|group| (group.group_id.to_string(), offsets(group))).collect())
-        };
-        self.each(owned(ids), |id| Route::group(id), build, read).await
+        self.share_group_offsets_boxed(owned(ids)).await
+    }
+
+    fn share_group_offsets_boxed(
+        &self,
+        ids: Vec<String>,
+    ) -> Call<'_, Each<String, BTreeMap<TopicPartition, ShareOffset>>> {
+        Box::pin(async move {
+            use describe_share_group_offsets::*;
+            let build = |ids: &[String]| DescribeShareGroupOffsetsRequest {
+                groups: ids
+                    .iter()
+                    .map(|id| DescribeShareGroupOffsetsRequestGroup { group_id: text(id), topics: None })
+                    .collect(),
+            };
+            let offsets = |group: &DescribeShareGroupOffsetsResponseGroup| {
+                Error::check(group.error_code, &group.group_id, group.error_message.as_deref())?;
+                let all =
+                    group.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+                all.map(|(topic, it)| {
+                    let at = TopicPartition::new(&topic.topic_name, it.partition_index);
+                    Error::check(it.error_code, &at, it.error_message.as_deref())?;
+                    Ok((at, ShareOffset { start_offset: known(it.start_offset), lag: known(it.lag) }))
+                })
+                .try_collect_ordered()
+            };
+            let read = |_: &[String], answer: DescribeShareGroupOffsetsResponse| {
+                Ok(answer.groups.iter().map(|group| (group.group_id.to_string(), offsets(group))).collect())
+            };
+            self.each(ids, |id| Route::group(id), build, read).await
+        })
     }
 
     /// Has a share group without members begin anew at these offsets; makes the group if it is not there.
@@ -57,35 +67,44 @@ impl Admin {
         group_id: &str,
         offsets: BTreeMap<TopicPartition, i64>,
     ) -> Result<Each<TopicPartition, ()>, Error> {
-        use alter_share_group_offsets::*;
-        let build = |all: &[TopicPartition]| {
-            let partitions = all.iter().map(|at| {
-                (
-                    at,
-                    AlterShareGroupOffsetsRequestPartition {
-                        partition_index: at.partition,
-                        start_offset: offsets[at],
-                    },
+        self.alter_share_group_offsets_boxed(group_id, offsets).await
+    }
+
+    fn alter_share_group_offsets_boxed<'a>(
+        &'a self,
+        group_id: &'a str,
+        offsets: BTreeMap<TopicPartition, i64>,
+    ) -> Call<'a, Each<TopicPartition, ()>> {
+        Box::pin(async move {
+            use alter_share_group_offsets::*;
+            let build = |all: &[TopicPartition]| {
+                let partitions = all.iter().map(|at| {
+                    (
+                        at,
+                        AlterShareGroupOffsetsRequestPartition {
+                            partition_index: at.partition,
+                            start_offset: offsets[at],
+                        },
+                    )
+                });
+                let topics = by_topic(partitions, |topic_name, partitions| {
+                    AlterShareGroupOffsetsRequestTopic { topic_name, partitions }
+                });
+                AlterShareGroupOffsetsRequest { group_id: text(group_id), topics }
+            };
+            let read = |_: &[TopicPartition], answer: AlterShareGroupOffsetsResponse| {
+                Error::check(answer.error_code, group_id, answer.error_message.as_deref())?;
+                partitions!(
+                    answer.responses,
+                    topic_name,
+                    partitions,
+                    |it| it.partition_index,
+                    it.error_message.as_deref(),
+                    ()
                 )
-            });
-            let topics = by_topic(partitions, |topic_name, partitions| AlterShareGroupOffsetsRequestTopic {
-                topic_name,
-                partitions,
-            });
-            AlterShareGroupOffsetsRequest { group_id: text(group_id), topics }
-        };
-        let read = |_: &[TopicPartition], answer: AlterShareGroupOffsetsResponse| {
-            Error::check(answer.error_code, group_id, answer.error_message.as_deref())?;
-            partitions!(
-                answer.responses,
-                topic_name,
-                partitions,
-                |it| it.partition_index,
-                it.error_message.as_deref(),
-                ()
-            )
-        };
-        self.each(offsets.keys().cloned().collect(), |_| Route::group(group_id), build, read).await
+            };
+            self.each(offsets.keys().cloned().collect(), |_| Route::group(group_id), build, read).await
+        })
     }
 
     /// Has a share group without members forget these topics.
@@ -94,21 +113,31 @@ impl Admin {
         group_id: &str,
         topics: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, ()>, Error> {
-        use delete_share_group_offsets::*;
-        let build = |all: &[String]| DeleteShareGroupOffsetsRequest {
-            group_id: text(group_id),
-            topics: all
-                .iter()
-                .map(|name| DeleteShareGroupOffsetsRequestTopic { topic_name: text(name) })
-                .collect(),
-        };
-        let read = |_: &[String], answer: DeleteShareGroupOffsetsResponse| {
-            Error::check(answer.error_code, group_id, answer.error_message.as_deref())?;
-            let topics = answer.responses.iter();
-            Ok(topics
-                .map(|it| item(it.topic_name.to_string(), it.error_code, it.error_message.as_deref(), ()))
-                .collect())
-        };
-        self.each(owned(topics), |_| Route::group(group_id), build, read).await
+        self.delete_share_group_offsets_boxed(group_id, owned(topics)).await
+    }
+
+    fn delete_share_group_offsets_boxed<'a>(
+        &'a self,
+        group_id: &'a str,
+        topics: Vec<String>,
+    ) -> Call<'a, Each<String, ()>> {
+        Box::pin(async move {
+            use delete_share_group_offsets::*;
+            let build = |all: &[String]| DeleteShareGroupOffsetsRequest {
+                group_id: text(group_id),
+                topics: all
+                    .iter()
+                    .map(|name| DeleteShareGroupOffsetsRequestTopic { topic_name: text(name) })
+                    .collect(),
+            };
+            let read = |_: &[String], answer: DeleteShareGroupOffsetsResponse| {
+                Error::check(answer.error_code, group_id, answer.error_message.as_deref())?;
+                let topics = answer.responses.iter();
+                Ok(topics
+                    .map(|it| item(it.topic_name.to_string(), it.error_code, it.error_message.as_deref(), ()))
+                    .collect())
+            };
+            self.each(topics, |_| Route::group(group_id), build, read).await
+        })
     }
 }

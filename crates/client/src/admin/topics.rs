@@ -6,9 +6,10 @@ use klamm_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use klamm_protocol::messages::{
     create_partitions, create_topics, delete_records, delete_topics, describe_topic_partitions, list_offsets,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item, metadata_of, partitions};
-use super::{Admin, DryRun, Each, known, owned};
+use super::{Admin, Call, DryRun, Each, known, owned};
 use crate::error::Error;
 use crate::partition::{Position, TopicPartition, by_topic, of_topic, text};
 
@@ -118,73 +119,81 @@ impl Admin {
         &self,
         topics: impl IntoIterator<Item = NewTopic>,
     ) -> Result<Each<String, String>, Error> {
-        let created = self.create(topics.into_iter().collect(), false).await?;
-        let names: Vec<_> = created.clone().successes().into_keys().collect();
-        for ms in VISIBLE_WITHIN_MS {
-            if !self
-                .describe_topics(&names)
-                .await
-                .and_then(Each::all)
-                .is_err_and(|error| error.code().is_some() && error.is_retriable())
-            {
-                break;
-            }
-            self.cluster.runtime.sleep_until(self.cluster.runtime.mono().plus_ms(ms)).await;
-        }
-        Ok(created)
+        self.create_topics_boxed(topics.into_iter().collect()).await
     }
 
-    async fn create(
-        &self,
-        topics: Vec<NewTopic>,
-        validate_only: bool,
-    ) -> Result<Each<String, String>, Error> {
-        use create_topics::*;
-        let topic = |it: NewTopic| CreatableTopic {
-            name: it.name.into(),
-            num_partitions: it.partitions.unwrap_or(-1),
-            replication_factor: it.replication_factor.unwrap_or(-1),
-            assignments: it
-                .replicas
-                .into_iter()
-                .zip(0..)
-                .map(|(broker_ids, partition_index)| CreatableReplicaAssignment {
-                    partition_index,
-                    broker_ids,
-                })
-                .collect(),
-            configs: it
-                .configs
-                .into_iter()
-                .map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) })
-                .collect(),
-        };
-        let all: BTreeMap<_, _> = topics.into_iter().map(|it| (it.name.clone(), topic(it))).collect();
-        let build = |names: &[String]| CreateTopicsRequest {
-            topics: names.iter().map(|name| all[name].clone()).collect(),
-            timeout_ms: self.timeout_ms(),
-            validate_only,
-        };
-        self.each(
-            all.keys().cloned().collect(),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                Ok(answer
-                    .topics
-                    .iter()
-                    .map(|it| {
-                        item(
-                            it.name.to_string(),
-                            it.error_code,
-                            it.error_message.as_deref(),
-                            it.topic_id.to_string(),
-                        )
+    fn create_topics_boxed(&self, topics: Vec<NewTopic>) -> Call<'_, Each<String, String>> {
+        Box::pin(async move {
+            let created = self.create(topics, false).await?;
+            let names: Vec<_> = created.clone().successes().into_keys().collect();
+            for ms in VISIBLE_WITHIN_MS {
+                if !self
+                    .describe_topics(&names)
+                    .await
+                    .and_then(Each::all)
+                    .is_err_and(|error| error.code().is_some() && error.is_retriable())
+                {
+                    break;
+                }
+                self.cluster.runtime.sleep_until(self.cluster.runtime.mono().plus_ms(ms)).await;
+            }
+            Ok(created)
+        })
+    }
+
+    fn create(&self, topics: Vec<NewTopic>, validate_only: bool) -> Call<'_, Each<String, String>> {
+        Box::pin(async move {
+            use create_topics::*;
+            let topic = |it: NewTopic| CreatableTopic {
+                name: it.name.into(),
+                num_partitions: it.partitions.unwrap_or(-1),
+                replication_factor: it.replication_factor.unwrap_or(-1),
+                assignments: it
+                    .replicas
+                    .into_iter()
+                    .zip(0..)
+                    .map(|(broker_ids, partition_index)| CreatableReplicaAssignment {
+                        partition_index,
+                        broker_ids,
                     })
-                    .collect())
-            },
-        )
-        .await
+                    .collect(),
+                configs: it
+                    .configs
+                    .into_iter()
+                    .map(|(name, value)| CreatableTopicConfig {
+                        name: name.into(),
+                        value: Some(value.into()),
+                    })
+                    .collect(),
+            };
+            let all: BTreeMap<_, _> =
+                topics.into_iter().map(|it| (it.name.clone(), topic(it))).collect_ordered();
+            let build = |names: &[String]| CreateTopicsRequest {
+                topics: names.iter().map(|name| all[name].clone()).collect(),
+                timeout_ms: self.timeout_ms(),
+                validate_only,
+            };
+            self.each(
+                all.keys().cloned().collect(),
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    Ok(answer
+                        .topics
+                        .iter()
+                        .map(|it| {
+                            item(
+                                it.name.to_string(),
+                                it.error_code,
+                                it.error_message.as_deref(),
+                                it.topic_id.to_string(),
+                            )
+                        })
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 
     /// Deletes topics with all their records.
@@ -192,31 +201,37 @@ impl Admin {
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, ()>, Error> {
-        let build = |names: &[String]| delete_topics::DeleteTopicsRequest {
-            topic_names: names.iter().map(text).collect(),
-            timeout_ms: self.timeout_ms(),
-            ..Default::default()
-        };
-        self.each(
-            owned(names),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                Ok(answer
-                    .responses
-                    .into_iter()
-                    .map(|it| {
-                        item(
-                            it.name.unwrap_or_default().to_string(),
-                            it.error_code,
-                            it.error_message.as_deref(),
-                            (),
-                        )
-                    })
-                    .collect())
-            },
-        )
-        .await
+        self.delete_topics_boxed(owned(names)).await
+    }
+
+    fn delete_topics_boxed(&self, names: Vec<String>) -> Call<'_, Each<String, ()>> {
+        Box::pin(async move {
+            let build = |names: &[String]| delete_topics::DeleteTopicsRequest {
+                topic_names: names.iter().map(text).collect(),
+                timeout_ms: self.timeout_ms(),
+                ..Default::default()
+            };
+            self.each(
+                names,
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    Ok(answer
+                        .responses
+                        .into_iter()
+                        .map(|it| {
+                            item(
+                                it.name.unwrap_or_default().to_string(),
+                                it.error_code,
+                                it.error_message.as_deref(),
+                                (),
+                            )
+                        })
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 
     /// Adds partitions. Keys go to other partitions afterwards.
@@ -227,42 +242,54 @@ impl Admin {
         self.grow(topics.into_iter().collect(), false).await
     }
 
-    async fn grow(&self, topics: Vec<NewPartitions>, validate_only: bool) -> Result<Each<String, ()>, Error> {
-        use create_partitions::*;
-        let topic = |it: NewPartitions| CreatePartitionsTopic {
-            name: it.topic.into(),
-            count: it.count,
-            assignments: (!it.replicas.is_empty()).then(|| {
-                it.replicas.into_iter().map(|broker_ids| CreatePartitionsAssignment { broker_ids }).collect()
-            }),
-        };
-        let all: BTreeMap<_, _> = topics.into_iter().map(|it| (it.topic.clone(), topic(it))).collect();
-        let build = |names: &[String]| CreatePartitionsRequest {
-            topics: names.iter().map(|name| all[name].clone()).collect(),
-            timeout_ms: self.timeout_ms(),
-            validate_only,
-        };
-        self.each(
-            all.keys().cloned().collect(),
-            |_| Route::Any,
-            build,
-            |_, answer| {
-                Ok(answer
-                    .results
-                    .iter()
-                    .map(|it| item(it.name.to_string(), it.error_code, it.error_message.as_deref(), ()))
-                    .collect())
-            },
-        )
-        .await
+    fn grow(&self, topics: Vec<NewPartitions>, validate_only: bool) -> Call<'_, Each<String, ()>> {
+        Box::pin(async move {
+            use create_partitions::*;
+            let topic = |it: NewPartitions| CreatePartitionsTopic {
+                name: it.topic.into(),
+                count: it.count,
+                assignments: (!it.replicas.is_empty()).then(|| {
+                    it.replicas
+                        .into_iter()
+                        .map(|broker_ids| CreatePartitionsAssignment { broker_ids })
+                        .collect()
+                }),
+            };
+            let all: BTreeMap<_, _> =
+                topics.into_iter().map(|it| (it.topic.clone(), topic(it))).collect_ordered();
+            let build = |names: &[String]| CreatePartitionsRequest {
+                topics: names.iter().map(|name| all[name].clone()).collect(),
+                timeout_ms: self.timeout_ms(),
+                validate_only,
+            };
+            self.each(
+                all.keys().cloned().collect(),
+                |_| Route::Any,
+                build,
+                |_, answer| {
+                    Ok(answer
+                        .results
+                        .iter()
+                        .map(|it| item(it.name.to_string(), it.error_code, it.error_message.as_deref(), ()))
+                        .collect())
+                },
+            )
+            .await
+        })
     }
 
     /// All topics that the caller may see, internal ones too.
     pub async fn list_topics(&self) -> Result<BTreeMap<String, TopicDescription>, Error> {
-        self.one(Route::Any, MetadataRequest { topics: None, ..Default::default() }, |answer| {
-            Ok(Each(described(answer).collect()).successes())
+        self.list_topics_boxed().await
+    }
+
+    fn list_topics_boxed(&self) -> Call<'_, BTreeMap<String, TopicDescription>> {
+        Box::pin(async move {
+            self.one(Route::Any, MetadataRequest { topics: None, ..Default::default() }, |answer| {
+                Ok(Each(described(answer).collect_ordered()).successes())
+            })
+            .await
         })
-        .await
     }
 
     /// These topics; none is created by it.
@@ -270,13 +297,19 @@ impl Admin {
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, TopicDescription>, Error> {
-        self.each(
-            owned(names),
-            |_| Route::Any,
-            |names| metadata_of(names),
-            |_, answer| Ok(described(answer).collect()),
-        )
-        .await
+        self.describe_topics_boxed(owned(names)).await
+    }
+
+    fn describe_topics_boxed(&self, names: Vec<String>) -> Call<'_, Each<String, TopicDescription>> {
+        Box::pin(async move {
+            self.each(
+                names,
+                |_| Route::Any,
+                |names| metadata_of(names),
+                |_, answer| Ok(described(answer).collect()),
+            )
+            .await
+        })
     }
 
     /// For each partition of these topics the eligible leader replicas, and the last known ones (KIP-966).
@@ -284,25 +317,36 @@ impl Admin {
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<BTreeMap<TopicPartition, [Vec<i32>; 2]>, Error> {
-        use describe_topic_partitions::*;
-        let topics = names.into_iter().map(|name| TopicRequest { name: text(name) }).collect();
-        let (mut request, mut all) =
-            (DescribeTopicPartitionsRequest { topics, ..Default::default() }, BTreeMap::new());
-        loop {
-            let (answer, before) = (self.one(Route::Any, request.clone(), Ok).await?, all.len());
-            for topic in answer.topics {
-                let at = |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
-                all.extend(topic.partitions.into_iter().map(|it| {
-                    (
-                        at(it.partition_index),
-                        [it.eligible_leader_replicas, it.last_known_elr].map(Option::unwrap_or_default),
-                    )
-                }));
+        self.eligible_leaders_boxed(owned(names)).await
+    }
+
+    fn eligible_leaders_boxed(
+        &self,
+        names: Vec<String>,
+    ) -> Call<'_, BTreeMap<TopicPartition, [Vec<i32>; 2]>> {
+        Box::pin(async move {
+            use describe_topic_partitions::*;
+            let topics = names.into_iter().map(|name| TopicRequest { name: text(name) }).collect();
+            let (mut request, mut all) =
+                (DescribeTopicPartitionsRequest { topics, ..Default::default() }, BTreeMap::new());
+            loop {
+                let (answer, before) = (self.one(Route::Any, request.clone(), Ok).await?, all.len());
+                for topic in answer.topics {
+                    let at = |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
+                    all.extend(topic.partitions.into_iter().map(|it| {
+                        (
+                            at(it.partition_index),
+                            [it.eligible_leader_replicas, it.last_known_elr].map(Option::unwrap_or_default),
+                        )
+                    }));
+                }
+                let Some(next) = answer.next_cursor.filter(|_| all.len() > before) else { return Ok(all) };
+                request.cursor = Some(RequestCursor {
+                    topic_name: next.topic_name,
+                    partition_index: next.partition_index,
+                });
             }
-            let Some(next) = answer.next_cursor.filter(|_| all.len() > before) else { return Ok(all) };
-            request.cursor =
-                Some(RequestCursor { topic_name: next.topic_name, partition_index: next.partition_index });
-        }
+        })
     }
 
     /// The offset of one place in each of these partitions.
@@ -311,20 +355,35 @@ impl Admin {
         partitions: impl IntoIterator<Item = TopicPartition>,
         place: Position,
     ) -> Result<Each<TopicPartition, i64>, Error> {
-        let time = match place {
-            Position::Offset(offset) => {
-                return Ok(Each(partitions.into_iter().map(|at| (at, Ok(offset))).collect()));
-            }
-            Position::Beginning => -2,
-            Position::End => -1,
-            Position::Time(ms) => ms.max(0),
-        };
-        let mut found =
-            self.offsets_for_times(partitions.into_iter().map(|at| (at, time)).collect()).await?.0;
-        let without =
-            found.iter().filter(|(_, it)| **it == Ok(None)).map(|(at, _)| (at.clone(), -1)).collect();
-        found.extend(self.offsets_for_times(without).await?);
-        Ok(bare(Each(found)))
+        self.offsets_boxed(partitions.into_iter().collect(), place).await
+    }
+
+    fn offsets_boxed(
+        &self,
+        partitions: Vec<TopicPartition>,
+        place: Position,
+    ) -> Call<'_, Each<TopicPartition, i64>> {
+        Box::pin(async move {
+            let time = match place {
+                Position::Offset(offset) => {
+                    return Ok(Each(partitions.into_iter().map(|at| (at, Ok(offset))).collect_ordered()));
+                }
+                Position::Beginning => -2,
+                Position::End => -1,
+                Position::Time(ms) => ms.max(0),
+            };
+            let mut found = self
+                .offsets_for_times(partitions.into_iter().map(|at| (at, time)).collect_ordered())
+                .await?
+                .0;
+            let without = found
+                .iter()
+                .filter(|(_, it)| **it == Ok(None))
+                .map(|(at, _)| (at.clone(), -1))
+                .collect_ordered();
+            found.extend(self.offsets_for_times(without).await?);
+            Ok(bare(Each(found)))
+        })
     }
 
     /// In each partition the first record of its time or later, if there is one. Times are milliseconds since 1970, or
@@ -341,56 +400,66 @@ impl Admin {
         &self,
         partitions: Vec<TopicPartition>,
     ) -> Result<Each<TopicPartition, i64>, Error> {
-        Ok(bare(self.list_offsets(partitions.into_iter().map(|at| (at, -1)).collect(), true).await?))
+        self.stable_offsets_boxed(partitions).await
     }
 
-    async fn list_offsets(
+    fn stable_offsets_boxed(&self, partitions: Vec<TopicPartition>) -> Call<'_, Each<TopicPartition, i64>> {
+        Box::pin(async move {
+            Ok(bare(
+                self.list_offsets(partitions.into_iter().map(|at| (at, -1)).collect_ordered(), true).await?,
+            ))
+        })
+    }
+
+    fn list_offsets(
         &self,
         times: BTreeMap<TopicPartition, i64>,
         reads_committed: bool,
-    ) -> Result<Each<TopicPartition, Option<FoundOffset>>, Error> {
-        use list_offsets::*;
-        let build = |all: &[TopicPartition]| {
-            let partitions = all.iter().map(|at| {
-                (
-                    at,
-                    ListOffsetsPartition {
-                        partition_index: at.partition,
-                        timestamp: times[at],
-                        ..Default::default()
-                    },
-                )
-            });
-            ListOffsetsRequest {
-                replica_id: -1,
-                isolation_level: reads_committed.into(),
-                topics: by_topic(partitions, |name, partitions| ListOffsetsTopic { name, partitions }),
-                timeout_ms: self.timeout_ms(),
-            }
-        };
-        self.each(
-            times.keys().cloned().collect(),
-            |at| Route::Leader(at.clone()),
-            build,
-            |_, answer| {
-                let found = |offset, time, epoch| {
-                    Some(FoundOffset {
-                        offset: known(offset)?,
-                        timestamp_ms: known(time),
-                        leader_epoch: known(epoch),
-                    })
-                };
-                partitions!(
-                    answer.topics,
-                    name,
-                    partitions,
-                    |it| it.partition_index,
-                    None,
-                    found(it.offset, it.timestamp, it.leader_epoch)
-                )
-            },
-        )
-        .await
+    ) -> Call<'_, Each<TopicPartition, Option<FoundOffset>>> {
+        Box::pin(async move {
+            use list_offsets::*;
+            let build = |all: &[TopicPartition]| {
+                let partitions = all.iter().map(|at| {
+                    (
+                        at,
+                        ListOffsetsPartition {
+                            partition_index: at.partition,
+                            timestamp: times[at],
+                            ..Default::default()
+                        },
+                    )
+                });
+                ListOffsetsRequest {
+                    replica_id: -1,
+                    isolation_level: reads_committed.into(),
+                    topics: by_topic(partitions, |name, partitions| ListOffsetsTopic { name, partitions }),
+                    timeout_ms: self.timeout_ms(),
+                }
+            };
+            self.each(
+                times.keys().cloned().collect(),
+                |at| Route::Leader(at.clone()),
+                build,
+                |_, answer| {
+                    let found = |offset, time, epoch| {
+                        Some(FoundOffset {
+                            offset: known(offset)?,
+                            timestamp_ms: known(time),
+                            leader_epoch: known(epoch),
+                        })
+                    };
+                    partitions!(
+                        answer.topics,
+                        name,
+                        partitions,
+                        |it| it.partition_index,
+                        None,
+                        found(it.offset, it.timestamp, it.leader_epoch)
+                    )
+                },
+            )
+            .await
+        })
     }
 
     /// Deletes the records before an offset, or with -1 all; gives where each partition begins then.
@@ -398,25 +467,41 @@ impl Admin {
         &self,
         before: BTreeMap<TopicPartition, i64>,
     ) -> Result<Each<TopicPartition, i64>, Error> {
-        use delete_records::*;
-        let build = |all: &[TopicPartition]| {
-            let partitions = all
-                .iter()
-                .map(|at| (at, DeleteRecordsPartition { partition_index: at.partition, offset: before[at] }));
-            DeleteRecordsRequest {
-                topics: by_topic(partitions, |name, partitions| DeleteRecordsTopic { name, partitions }),
-                timeout_ms: self.timeout_ms(),
-            }
-        };
-        self.each(
-            before.keys().cloned().collect(),
-            |at| Route::Leader(at.clone()),
-            build,
-            |_, answer| {
-                partitions!(answer.topics, name, partitions, |it| it.partition_index, None, it.low_watermark)
-            },
-        )
-        .await
+        self.delete_records_boxed(before).await
+    }
+
+    fn delete_records_boxed(
+        &self,
+        before: BTreeMap<TopicPartition, i64>,
+    ) -> Call<'_, Each<TopicPartition, i64>> {
+        Box::pin(async move {
+            use delete_records::*;
+            let build = |all: &[TopicPartition]| {
+                let partitions = all.iter().map(|at| {
+                    (at, DeleteRecordsPartition { partition_index: at.partition, offset: before[at] })
+                });
+                DeleteRecordsRequest {
+                    topics: by_topic(partitions, |name, partitions| DeleteRecordsTopic { name, partitions }),
+                    timeout_ms: self.timeout_ms(),
+                }
+            };
+            self.each(
+                before.keys().cloned().collect(),
+                |at| Route::Leader(at.clone()),
+                build,
+                |_, answer| {
+                    partitions!(
+                        answer.topics,
+                        name,
+                        partitions,
+                        |it| it.partition_index,
+                        None,
+                        it.low_watermark
+                    )
+                },
+            )
+            .await
+        })
     }
 }
 
@@ -467,6 +552,6 @@ fn bare(found: Each<TopicPartition, Option<FoundOffset>>) -> Each<TopicPartition
         found
             .into_iter()
             .map(|(at, it)| (at.clone(), it.and_then(|it| Ok(it.ok_or_else(|| Error::left_out(at))?.offset))))
-            .collect(),
+            .collect_ordered(),
     )
 }

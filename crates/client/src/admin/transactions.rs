@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use klamm_protocol::messages::{
     describe_producers, describe_transactions, init_producer_id, list_transactions, write_txn_markers,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Broker, Each, known, owned};
+use super::{Admin, Broker, Call, Each, known, owned};
 use crate::driver::cluster::KeyType;
 use crate::error::{Error, ErrorCode};
 use crate::partition::{Partitions, TopicPartition, numbers_by_topic, of_topic, text};
@@ -76,19 +77,25 @@ fn coordinator(id: &str) -> Route {
 impl Admin {
     /// All transactional ids that the caller may see, by the broker that coordinates them.
     pub async fn list_transactions(&self) -> Result<Each<i32, Vec<TransactionListing>>, Error> {
-        self.everywhere(list_transactions::ListTransactionsRequest::default(), |id, answer| {
-            Error::check(answer.error_code, format_args!("broker {id}"), None)?;
-            Ok(answer
-                .transaction_states
-                .iter()
-                .map(|it| TransactionListing {
-                    transactional_id: it.transactional_id.to_string(),
-                    producer_id: it.producer_id,
-                    state: it.transaction_state.to_string(),
-                })
-                .collect())
+        self.list_transactions_boxed().await
+    }
+
+    fn list_transactions_boxed(&self) -> Call<'_, Each<i32, Vec<TransactionListing>>> {
+        Box::pin(async move {
+            self.everywhere(list_transactions::ListTransactionsRequest::default(), |id, answer| {
+                Error::check(answer.error_code, format_args!("broker {id}"), None)?;
+                Ok(answer
+                    .transaction_states
+                    .iter()
+                    .map(|it| TransactionListing {
+                        transactional_id: it.transactional_id.to_string(),
+                        producer_id: it.producer_id,
+                        state: it.transaction_state.to_string(),
+                    })
+                    .collect())
+            })
+            .await
         })
-        .await
     }
 
     /// The broker that coordinates a transactional id, whether or not it exists.
@@ -101,33 +108,42 @@ impl Admin {
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Each<String, TransactionDescription>, Error> {
-        let build = |ids: &[String]| describe_transactions::DescribeTransactionsRequest {
-            transactional_ids: ids.iter().map(text).collect(),
-        };
-        self.each(
-            owned(ids),
-            |id| coordinator(id),
-            build,
-            |_, answer| {
-                let all = answer.transaction_states.into_iter().map(|it| {
-                    let described = TransactionDescription {
-                        state: it.transaction_state.to_string(),
-                        producer_id: it.producer_id,
-                        producer_epoch: it.producer_epoch,
-                        timeout_ms: it.transaction_timeout_ms,
-                        start_time_ms: known(it.transaction_start_time_ms),
-                        partitions: it
-                            .topics
-                            .into_iter()
-                            .flat_map(|it| of_topic(&it.topic, it.partitions))
-                            .collect(),
-                    };
-                    item(it.transactional_id.to_string(), it.error_code, None, described)
-                });
-                Ok(all.collect())
-            },
-        )
-        .await
+        self.describe_transactions_boxed(owned(ids)).await
+    }
+
+    fn describe_transactions_boxed(
+        &self,
+        ids: Vec<String>,
+    ) -> Call<'_, Each<String, TransactionDescription>> {
+        Box::pin(async move {
+            let build = |ids: &[String]| describe_transactions::DescribeTransactionsRequest {
+                transactional_ids: ids.iter().map(text).collect(),
+            };
+            self.each(
+                ids,
+                |id| coordinator(id),
+                build,
+                |_, answer| {
+                    let all = answer.transaction_states.into_iter().map(|it| {
+                        let described = TransactionDescription {
+                            state: it.transaction_state.to_string(),
+                            producer_id: it.producer_id,
+                            producer_epoch: it.producer_epoch,
+                            timeout_ms: it.transaction_timeout_ms,
+                            start_time_ms: known(it.transaction_start_time_ms),
+                            partitions: it
+                                .topics
+                                .into_iter()
+                                .flat_map(|it| of_topic(&it.topic, it.partitions))
+                                .collect_ordered(),
+                        };
+                        item(it.transactional_id.to_string(), it.error_code, None, described)
+                    });
+                    Ok(all.collect())
+                },
+            )
+            .await
+        })
     }
 
     /// The producers that these partitions remember.
@@ -144,34 +160,47 @@ impl Admin {
         broker_id: Option<i32>,
         partitions: Partitions,
     ) -> Result<Each<TopicPartition, Vec<ProducerState>>, Error> {
-        use describe_producers::{DescribeProducersRequest, TopicRequest};
-        let build = |all: &[TopicPartition]| DescribeProducersRequest {
-            topics: numbers_by_topic(all, |name, partition_indexes| TopicRequest { name, partition_indexes }),
-        };
-        let state = |it: &describe_producers::ProducerState| ProducerState {
-            producer_id: it.producer_id,
-            producer_epoch: it.producer_epoch,
-            last_sequence: it.last_sequence,
-            last_timestamp_ms: it.last_timestamp,
-            coordinator_epoch: it.coordinator_epoch,
-            transaction_start_offset: known(it.current_txn_start_offset),
-        };
-        self.each(
-            partitions.into_iter().collect(),
-            |at| broker_id.map_or_else(|| Route::Leader(at.clone()), Route::Broker),
-            build,
-            |_, answer| {
-                partitions!(
-                    answer.topics,
+        self.describe_producers_on_boxed(broker_id, partitions).await
+    }
+
+    fn describe_producers_on_boxed(
+        &self,
+        broker_id: Option<i32>,
+        partitions: Partitions,
+    ) -> Call<'_, Each<TopicPartition, Vec<ProducerState>>> {
+        Box::pin(async move {
+            use describe_producers::{DescribeProducersRequest, TopicRequest};
+            let build = |all: &[TopicPartition]| DescribeProducersRequest {
+                topics: numbers_by_topic(all, |name, partition_indexes| TopicRequest {
                     name,
-                    partitions,
-                    |it| it.partition_index,
-                    it.error_message.as_deref(),
-                    it.active_producers.iter().map(state).collect()
-                )
-            },
-        )
-        .await
+                    partition_indexes,
+                }),
+            };
+            let state = |it: &describe_producers::ProducerState| ProducerState {
+                producer_id: it.producer_id,
+                producer_epoch: it.producer_epoch,
+                last_sequence: it.last_sequence,
+                last_timestamp_ms: it.last_timestamp,
+                coordinator_epoch: it.coordinator_epoch,
+                transaction_start_offset: known(it.current_txn_start_offset),
+            };
+            self.each(
+                partitions.into_iter().collect(),
+                |at| broker_id.map_or_else(|| Route::Leader(at.clone()), Route::Broker),
+                build,
+                |_, answer| {
+                    partitions!(
+                        answer.topics,
+                        name,
+                        partitions,
+                        |it| it.partition_index,
+                        it.error_message.as_deref(),
+                        it.active_producers.iter().map(state).collect()
+                    )
+                },
+            )
+            .await
+        })
     }
 
     /// Transactions in these partitions that have been silent for `age_ms` and that their coordinator does not know of.
@@ -181,37 +210,52 @@ impl Admin {
         partitions: Partitions,
         age_ms: i64,
     ) -> Result<Vec<HangingTransaction>, Error> {
-        let (before_ms, mut open) = (self.cluster.runtime.wall().0.saturating_sub(age_ms), Vec::new());
-        for (partition, producers) in self.describe_producers(partitions).await?.all()? {
-            let old = producers
-                .into_iter()
-                .filter(|it| it.transaction_start_offset.is_some() && it.last_timestamp_ms <= before_ms);
-            open.extend(old.map(|producer| HangingTransaction { partition: partition.clone(), producer }));
-        }
-        let ids: BTreeMap<_, _> = self
-            .list_transactions()
-            .await?
-            .all()?
-            .into_values()
-            .flatten()
-            .map(|it| (it.producer_id, it.transactional_id))
-            .collect();
-        let suspects: Vec<_> =
-            open.iter().filter_map(|it| ids.get(&it.producer.producer_id).cloned()).collect();
-        for (_, described) in self.describe_transactions(suspects).await? {
-            match described {
-                Ok(known) => open.retain(|it| {
-                    it.producer.producer_id != known.producer_id || !known.partitions.contains(&it.partition)
-                }),
-                Err(error) if error.code() == Some(ErrorCode::TRANSACTIONAL_ID_NOT_FOUND) => {}
-                Err(error) => return Err(error),
+        self.hanging_transactions_boxed(partitions, age_ms).await
+    }
+
+    fn hanging_transactions_boxed(
+        &self,
+        partitions: Partitions,
+        age_ms: i64,
+    ) -> Call<'_, Vec<HangingTransaction>> {
+        Box::pin(async move {
+            let (before_ms, mut open) = (self.cluster.runtime.wall().0.saturating_sub(age_ms), Vec::new());
+            for (partition, producers) in self.describe_producers(partitions).await?.all()? {
+                let old = producers
+                    .into_iter()
+                    .filter(|it| it.transaction_start_offset.is_some() && it.last_timestamp_ms <= before_ms);
+                open.extend(
+                    old.map(|producer| HangingTransaction { partition: partition.clone(), producer }),
+                );
             }
-        }
-        // What has ended meanwhile is unknown to its coordinator too.
-        let still =
-            self.describe_producers(open.iter().map(|it| it.partition.clone()).collect()).await?.all()?;
-        open.retain(|it| still[&it.partition].contains(&it.producer));
-        Ok(open)
+            let ids: BTreeMap<_, _> = self
+                .list_transactions()
+                .await?
+                .all()?
+                .into_values()
+                .flatten()
+                .map(|it| (it.producer_id, it.transactional_id))
+                .collect_ordered();
+            let suspects: Vec<_> =
+                open.iter().filter_map(|it| ids.get(&it.producer.producer_id).cloned()).collect();
+            for (_, described) in self.describe_transactions(suspects).await? {
+                match described {
+                    Ok(known) => open.retain(|it| {
+                        it.producer.producer_id != known.producer_id
+                            || !known.partitions.contains(&it.partition)
+                    }),
+                    Err(error) if error.code() == Some(ErrorCode::TRANSACTIONAL_ID_NOT_FOUND) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            // What has ended meanwhile is unknown to its coordinator too.
+            let still = self
+                .describe_producers(open.iter().map(|it| it.partition.clone()).collect_ordered())
+                .await?
+                .all()?;
+            open.retain(|it| still[&it.partition].contains(&it.producer));
+            Ok(open)
+        })
     }
 
     /// Writes an abort marker past the coordinator. For a hanging transaction only: any other would be torn.
@@ -220,39 +264,55 @@ impl Admin {
         partition: &TopicPartition,
         producer: ProducerState,
     ) -> Result<(), Error> {
-        use write_txn_markers::*;
-        let marker = WritableTxnMarker {
-            producer_id: producer.producer_id,
-            producer_epoch: producer.producer_epoch as i16,
-            coordinator_epoch: producer.coordinator_epoch.max(0),
-            topics: numbers_by_topic([partition], |name, partition_indexes| WritableTxnMarkerTopic {
-                name,
-                partition_indexes,
-            }),
-            ..Default::default()
-        };
-        self.one(
-            Route::Leader(partition.clone()),
-            WriteTxnMarkersRequest { markers: vec![marker] },
-            |answer| {
-                let own =
-                    answer.markers.iter().flat_map(|it| &it.topics).flat_map(|it| &it.partitions).next();
-                Error::check(own.ok_or_else(|| Error::left_out(partition))?.error_code, partition, None)
-            },
-        )
-        .await
+        self.abort_transaction_boxed(partition, producer).await
+    }
+
+    fn abort_transaction_boxed<'a>(
+        &'a self,
+        partition: &'a TopicPartition,
+        producer: ProducerState,
+    ) -> Call<'a, ()> {
+        Box::pin(async move {
+            use write_txn_markers::*;
+            let marker = WritableTxnMarker {
+                producer_id: producer.producer_id,
+                producer_epoch: producer.producer_epoch as i16,
+                coordinator_epoch: producer.coordinator_epoch.max(0),
+                topics: numbers_by_topic([partition], |name, partition_indexes| WritableTxnMarkerTopic {
+                    name,
+                    partition_indexes,
+                }),
+                ..Default::default()
+            };
+            self.one(
+                Route::Leader(partition.clone()),
+                WriteTxnMarkersRequest { markers: vec![marker] },
+                |answer| {
+                    let own =
+                        answer.markers.iter().flat_map(|it| &it.topics).flat_map(|it| &it.partitions).next();
+                    Error::check(own.ok_or_else(|| Error::left_out(partition))?.error_code, partition, None)
+                },
+            )
+            .await
+        })
     }
 
     /// Fences the producer that has this id, and so aborts its open transaction.
     pub async fn fence_producer(&self, transactional_id: &str) -> Result<(), Error> {
-        let request = init_producer_id::InitProducerIdRequest {
-            transactional_id: Some(text(transactional_id)),
-            transaction_timeout_ms: self.timeout_ms(),
-            ..Default::default()
-        };
-        self.one(coordinator(transactional_id), request, |answer| {
-            Error::check(answer.error_code, transactional_id, None)
+        self.fence_producer_boxed(transactional_id).await
+    }
+
+    fn fence_producer_boxed<'a>(&'a self, transactional_id: &'a str) -> Call<'a, ()> {
+        Box::pin(async move {
+            let request = init_producer_id::InitProducerIdRequest {
+                transactional_id: Some(text(transactional_id)),
+                transaction_timeout_ms: self.timeout_ms(),
+                ..Default::default()
+            };
+            self.one(coordinator(transactional_id), request, |answer| {
+                Error::check(answer.error_code, transactional_id, None)
+            })
+            .await
         })
-        .await
     }
 }

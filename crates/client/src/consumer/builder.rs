@@ -5,6 +5,7 @@ use super::{Consumer, ConsumerHandle};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
 use crate::core::consumer::Settings;
+use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
 /// Makes a [`Consumer`].
@@ -46,11 +47,17 @@ impl ConsumerBuilder {
     /// # Errors
     /// A wrong property or name; no broker answers, or none lets the client in.
     pub async fn connect(self) -> Result<Consumer, Error> {
-        let values = self.bootstrap.values(Role::Consumer)?;
-        let settings = Settings::of(&values)?;
-        let handle = ConsumerHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
-        let mut consumer = Consumer { handle, scratch: Default::default() };
-        self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;
-        Ok(consumer)
+        self.connect_boxed().await
+    }
+
+    fn connect_boxed(self) -> BoxFuture<'static, Result<Consumer, Error>> {
+        Box::pin(async move {
+            let values = self.bootstrap.values(Role::Consumer)?;
+            let settings = Settings::of(&values)?;
+            let handle = ConsumerHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
+            let mut consumer = Consumer { handle, scratch: Default::default() };
+            self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;
+            Ok(consumer)
+        })
     }
 }

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::task::Shared;
@@ -58,7 +59,7 @@ impl ConsumerHandle {
     /// The partitions that it reads.
     #[must_use]
     pub fn assignment(&self) -> Partitions {
-        self.0.quietly(|core| core.positions().cursors.keys().cloned().collect())
+        self.0.quietly(|core| core.positions().cursors.keys().cloned().collect_ordered())
     }
 
     /// Offsets between the position and the end, as of the last fetch; asks nobody.
@@ -69,7 +70,7 @@ impl ConsumerHandle {
                 .cursors
                 .iter()
                 .filter_map(|(at, it)| Some((at.clone(), (it.log_end? - it.next?.offset).max(0))))
-                .collect()
+                .collect_ordered()
         })
     }
 
@@ -92,7 +93,7 @@ impl ConsumerHandle {
                 ("fetch-total", fetcher.fetch_count),
                 ("bytes-consumed-total", fetcher.fetched_bytes),
             ];
-            core.counts.clone().into_iter().chain(more).collect()
+            core.counts.clone().into_iter().chain(more).collect_ordered()
         })
     }
 

@@ -5,6 +5,7 @@ mod handle;
 mod task;
 
 use futures_util::Stream;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::Scratch;
 
 pub use self::builder::ConsumerBuilder;
@@ -12,6 +13,7 @@ pub use self::handle::{Commit, ConsumerHandle};
 use crate::bootstrap::Bootstrap;
 use crate::core::consumer::member::Subscription;
 use crate::core::consumer::state::Event;
+use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 use crate::partition::{Position, TopicPartition};
 use crate::records::Records;
@@ -91,7 +93,7 @@ impl Consumer {
     /// # Errors
     /// A name is no topic's name; partitions were assigned by hand.
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Result<(), Error> {
-        let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect();
+        let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect_ordered();
         self.change(|core, _| core.subscribe(Subscription { topics, pattern: None }))
     }
 
@@ -112,7 +114,7 @@ impl Consumer {
     /// # Errors
     /// It has subscribed.
     pub fn assign(&mut self, partitions: impl IntoIterator<Item = TopicPartition>) -> Result<(), Error> {
-        let partitions = partitions.into_iter().collect();
+        let partitions = partitions.into_iter().collect_ordered();
         self.change(|core, now| core.assign(now, partitions))
     }
 
@@ -142,27 +144,33 @@ impl Consumer {
     /// # Errors
     /// It is not assigned, or has no position within `default.api.timeout.ms`.
     pub async fn position(&mut self, partition: &TopicPartition) -> Result<i64, Error> {
-        let shared = &self.handle.0;
-        let (runtime, limit_ms) = (&shared.cluster.runtime, shared.settings.api_timeout_ms);
-        let deadline = runtime.mono().plus_ms(limit_ms);
-        loop {
-            let known = shared.quietly(|core| {
-                core.place();
-                let next = core.positions().cursor(partition)?.next;
-                core.positions().errors.pop_front_if(|_| next.is_none()).map_or(Ok(next), Err)
-            });
-            if let Some(mark) = known? {
-                return Ok(mark.offset);
+        self.position_boxed(partition).await
+    }
+
+    fn position_boxed<'a>(&'a mut self, partition: &'a TopicPartition) -> BoxFuture<'a, Result<i64, Error>> {
+        Box::pin(async move {
+            let shared = &self.handle.0;
+            let (runtime, limit_ms) = (&shared.cluster.runtime, shared.settings.api_timeout_ms);
+            let deadline = runtime.mono().plus_ms(limit_ms);
+            loop {
+                let known = shared.quietly(|core| {
+                    core.place();
+                    let next = core.positions().cursor(partition)?.next;
+                    core.positions().errors.pop_front_if(|_| next.is_none()).map_or(Ok(next), Err)
+                });
+                if let Some(mark) = known? {
+                    return Ok(mark.offset);
+                }
+                let late = || {
+                    Error::timed_out(
+                        "default.api.timeout.ms",
+                        limit_ms,
+                        Some(shared.cluster.view().obstacle(partition)),
+                    )
+                };
+                runtime.until(deadline, shared.news.raised()).await.ok_or_else(late)?;
             }
-            let late = || {
-                Error::timed_out(
-                    "default.api.timeout.ms",
-                    limit_ms,
-                    Some(shared.cluster.view().obstacle(partition)),
-                )
-            };
-            runtime.until(deadline, shared.news.raised()).await.ok_or_else(late)?;
-        }
+        })
     }
 
     /// To commit, pause and stop from other tasks.

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::*;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::Request;
 
 use crate::error::Error;
@@ -285,17 +286,27 @@ impl Served {
                 .api_keys
                 .iter()
                 .map(|api| (api.api_key, api.min_version..=api.max_version))
-                .collect(),
+                .collect_ordered(),
             transaction_version: feature.map_or(0, |feature| feature.max_version_level),
         }
     }
 
     /// The highest version that both sides have, up to `version_max`.
     pub(crate) fn choose<R: Ask>(&self, request: &R, version_max: i16) -> Result<i16, Error> {
-        let unsupported = |reason| Error::Unsupported { api: R::API_KEY.name(), reason };
-        let served = self.versions.get(&R::API_KEY.code());
-        let served = served.ok_or_else(|| unsupported(format!(", which Kafka has since {}", R::SINCE)))?;
-        let (known, fitting) = (R::API_KEY.versions(), request.versions());
+        self.choose_among(R::API_KEY, R::SINCE, request.versions(), version_max)
+    }
+
+    fn choose_among(
+        &self,
+        api: ApiKey,
+        since: &str,
+        fitting: RangeInclusive<i16>,
+        version_max: i16,
+    ) -> Result<i16, Error> {
+        let unsupported = |reason| Error::Unsupported { api: api.name(), reason };
+        let served = self.versions.get(&api.code());
+        let served = served.ok_or_else(|| unsupported(format!(", which Kafka has since {since}")))?;
+        let known = api.versions();
         let (least, most) =
             (*known.start().max(fitting.start()), version_max.min(*known.end().min(fitting.end())));
         let version = most.min(*served.end());

@@ -10,6 +10,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::timing::{Backoff, Timer};
@@ -288,7 +289,8 @@ impl Metadata {
             Err(error) => return self.handle_failure(now, error),
         };
         (self.answered_at, self.failing_since) = (now, None);
-        let brokers = answer.brokers.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))).collect();
+        let brokers =
+            answer.brokers.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))).collect_ordered();
         let mut view = View {
             brokers,
             controller: answer.controller_id,

@@ -166,14 +166,16 @@ impl Cluster {
         })
     }
 
-    pub(crate) async fn link(
-        self: &Arc<Self>,
-        target: &Target,
+    pub(crate) fn link<'a>(
+        self: &'a Arc<Self>,
+        target: &'a Target,
         lane: Lane,
-    ) -> Result<(Address, Link), Error> {
-        let address = self.address_of(target).await?;
-        let link = self.link_to(&address, lane).await.inspect_err(|error| self.doubt(&address, error))?;
-        Ok((address, link))
+    ) -> BoxFuture<'a, Result<(Address, Link), Error>> {
+        Box::pin(async move {
+            let address = self.address_of(target).await?;
+            let link = self.link_to(&address, lane).await.inspect_err(|error| self.doubt(&address, error))?;
+            Ok((address, link))
+        })
     }
 
     /// Whatever was known to be at `address` may be elsewhere.

@@ -7,8 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
+use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::produce::ProduceRequest;
-use klamm_protocol::wire::{EncodeError, Part, Request, WireStr, decode_response, encode_request_parts};
+use klamm_protocol::wire::{
+    DecodeError, EncodeError, Part, Request, WireStr, decode_response, encode_request_parts,
+};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
 use super::calls::{Alarm, Signal};
@@ -21,6 +24,9 @@ use crate::error::Error;
 
 /// Parts of one write: a request for 64 partitions, or several for fewer.
 const SLICES_MAX: usize = 128;
+
+/// Encodes one request, given its correlation id and the client id.
+type EncodeParts<'a> = dyn Fn(i32, &WireStr) -> Result<Vec<Part>, EncodeError> + 'a;
 
 #[derive(Clone)]
 pub(crate) struct Settings {
@@ -126,19 +132,33 @@ impl Connection {
         patience_ms: u64,
         has_answer: bool,
     ) -> Result<Reply, Error> {
+        let encode = |correlation_id, client_id: &WireStr| {
+            encode_request_parts(request, version, correlation_id, client_id)
+        };
+        self.send_encoded(R::API_KEY, version, patience_ms, has_answer, &encode)
+    }
+
+    fn send_encoded(
+        &self,
+        api: ApiKey,
+        version: i16,
+        patience_ms: u64,
+        has_answer: bool,
+        encode_parts: &EncodeParts<'_>,
+    ) -> Result<Reply, Error> {
         let Shared { runtime, settings, .. } = self.shared();
         let encode = |correlation_id| {
             let bytes = |part| match part {
                 Part::Bytes(bytes) => Ok(bytes),
                 Part::External { .. } => Err(EncodeError::ExternalRecords),
             };
-            let parts = encode_request_parts(request, version, correlation_id, &settings.client_id);
+            let parts = encode_parts(correlation_id, &settings.client_id);
             parts.and_then(|parts| parts.into_iter().map(bytes).collect()).map_err(|error| match error {
                 EncodeError::FieldNotInVersion { field, .. } => Error::Unsupported {
-                    api: R::API_KEY.name(),
+                    api: api.name(),
                     reason: format!(" with {field}, only up to version {version}"),
                 },
-                error => Error::Invalid(format!("{} cannot carry {error}", R::API_KEY.name())),
+                error => Error::Invalid(format!("{} cannot carry {error}", api.name())),
             })
         };
         self.shared()
@@ -146,12 +166,18 @@ impl Connection {
     }
 
     pub(crate) fn decode<R: Request>(&self, frame: Bytes, version: i16) -> Result<R::Response, Error> {
-        decode_response(frame, R::API_KEY, version).map(|(_, answer)| answer).map_err(|error| {
-            self.shared().change(|core| {
-                let error = core.malformed(format!("{} {version}: {error}", R::API_KEY.name()));
-                core.end(error.clone());
-                error
-            })
+        match decode_response(frame, R::API_KEY, version) {
+            Ok((_, response)) => Ok(response),
+            Err(error) => Err(self.close_malformed(R::API_KEY, version, error)),
+        }
+    }
+
+    #[cold]
+    fn close_malformed(&self, api: ApiKey, version: i16, error: DecodeError) -> Error {
+        self.shared().change(|core| {
+            let error = core.malformed(format!("{} {version}: {error}", api.name()));
+            core.end(error.clone());
+            error
         })
     }
 

@@ -10,7 +10,7 @@ use klamm_protocol::time::MonoMs;
 use super::connection::{Connection, Settings};
 use super::login::Login;
 use super::oauth::TokenSource;
-use super::runtime::{Runtime, SocketBuffers};
+use super::runtime::{BoxFuture, Runtime, SocketBuffers};
 use super::tls::Tls;
 use crate::config::Values;
 use crate::core::api::{Ask, Served, greeting};
@@ -86,25 +86,31 @@ impl Dialer {
     }
 
     /// A new link, or `old` logged in again if it is still open.
-    pub(crate) async fn dial(&self, address: &Address, old: Option<Link>) -> Result<Link, Error> {
-        self.refused.get().cloned().map_or(Ok(()), Err)?;
-        let mut link = match old.filter(|old| old.connection.is_open()) {
-            Some(old) => old,
-            None => self.open(address).await?,
-        };
-        if let Some(login) = &self.login {
-            let began = self.runtime.mono();
-            let lifetime_ms =
-                login.run(&link.connection, &link.served, &*self.runtime).await.inspect_err(|error| {
-                    if !error.is_retriable() && matches!(login, Login::Password(_)) {
-                        self.refused.get_or_init(|| error.clone());
-                    }
-                })?;
-            // Kafka closes a connection that logs in again within a second.
-            link.renew_at = lifetime_ms
-                .map_or(NEVER, |ms| began.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000)));
-        }
-        Ok(link)
+    pub(crate) fn dial<'a>(
+        &'a self,
+        address: &'a Address,
+        old: Option<Link>,
+    ) -> BoxFuture<'a, Result<Link, Error>> {
+        Box::pin(async move {
+            self.refused.get().cloned().map_or(Ok(()), Err)?;
+            let mut link = match old.filter(|old| old.connection.is_open()) {
+                Some(old) => old,
+                None => self.open(address).await?,
+            };
+            if let Some(login) = &self.login {
+                let began = self.runtime.mono();
+                let lifetime_ms =
+                    login.run(&link.connection, &link.served, &*self.runtime).await.inspect_err(|error| {
+                        if !error.is_retriable() && matches!(login, Login::Password(_)) {
+                            self.refused.get_or_init(|| error.clone());
+                        }
+                    })?;
+                // Kafka closes a connection that logs in again within a second.
+                link.renew_at = lifetime_ms
+                    .map_or(NEVER, |ms| began.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000)));
+            }
+            Ok(link)
+        })
     }
 
     async fn open(&self, address: &Address) -> Result<Link, Error> {

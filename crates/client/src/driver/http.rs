@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::{Request, Uri};
 use klamm_protocol::time::WallMs;
 
-use super::runtime::{Runtime, SocketBuffers};
+use super::runtime::{BoxFuture, Runtime, SocketBuffers};
 use super::tls::Tls;
 use crate::config::{Properties, Role, Values};
 use crate::core::metadata::Address;
@@ -96,22 +96,24 @@ impl Http {
             .map_err(|error| Error::Network { address: self.address.to_string(), reason: error.to_string() })
     }
 
-    async fn exchange(
-        &self,
-        runtime: &dyn Runtime,
+    fn exchange<'a>(
+        &'a self,
+        runtime: &'a dyn Runtime,
         request: Request<String>,
         answer_bytes_max: usize,
-    ) -> Result<(u16, Bytes), AnyError> {
-        let mut stream =
-            runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
-        if let Some(tls) = &self.tls {
-            stream = tls.wrap(stream, &self.address).await?;
-        }
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
-        runtime.spawn(Box::pin(async { drop(connection.await) }));
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok((head.status.as_u16(), Limited::new(body, answer_bytes_max).collect().await?.to_bytes()))
+    ) -> BoxFuture<'a, Result<(u16, Bytes), AnyError>> {
+        Box::pin(async move {
+            let mut stream =
+                runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
+            if let Some(tls) = &self.tls {
+                stream = tls.wrap(stream, &self.address).await?;
+            }
+            let (mut sender, connection) =
+                hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
+            runtime.spawn(Box::pin(async { drop(connection.await) }));
+            let (head, body) = sender.send_request(request).await?.into_parts();
+            Ok((head.status.as_u16(), Limited::new(body, answer_bytes_max).collect().await?.to_bytes()))
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use super::work::{Handler, Work};
 use crate::consumer::{Commit, Consumer};
 use crate::core::consumer::state::Event;
 use crate::core::timing::Timer;
+use crate::driver::runtime::BoxFuture;
 use crate::error::{Error, ErrorCode};
 use crate::partition::{Offsets, Partitions, TopicPartition};
 use crate::records::ConsumedRecord;
@@ -57,34 +58,36 @@ impl Run {
         })
     }
 
-    pub(super) async fn until_stopped(mut self) -> Result<(), Error> {
-        let mut commits_at = self.work.runtime.mono().plus_ms(self.commit_interval_ms);
-        while self.work.failure.is_none() {
-            let mut timer = Timer::at(self.work.runtime.mono());
-            while timer.is_due(commits_at) {
-                commits_at = timer.now.plus_ms(self.commit_interval_ms);
-                self.name_what_blocks();
-                let commit = self.commit();
-                self.commits.push(commit);
+    pub(super) fn until_stopped(mut self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(async move {
+            let mut commits_at = self.work.runtime.mono().plus_ms(self.commit_interval_ms);
+            while self.work.failure.is_none() {
+                let mut timer = Timer::at(self.work.runtime.mono());
+                while timer.is_due(commits_at) {
+                    commits_at = timer.now.plus_ms(self.commit_interval_ms);
+                    self.name_what_blocks();
+                    let commit = self.commit();
+                    self.commits.push(commit);
+                }
+                self.work.start_handlers(&mut timer);
+                self.regulate(&mut timer);
+                tokio::select! {
+                    biased;
+                    event = self.consumer.next() => match event {
+                        Ok(Some(event)) => self.handle_event(event).await,
+                        Ok(None) => break,
+                        Err(error) if error.is_retriable() => tracing::warn!("{error}"),
+                        Err(error) => self.work.failure = Some(error),
+                    },
+                    Some(finished) = self.work.under_way.next() => self.work.handle_finished(finished),
+                    Some(committed) = self.commits.next() => self.handle_committed(committed),
+                    () = self.work.runtime.sleep_until(timer.next) => {}
+                }
             }
-            self.work.start_handlers(&mut timer);
-            self.regulate(&mut timer);
-            tokio::select! {
-                biased;
-                event = self.consumer.next() => match event {
-                    Ok(Some(event)) => self.handle_event(event).await,
-                    Ok(None) => break,
-                    Err(error) if error.is_retriable() => tracing::warn!("{error}"),
-                    Err(error) => self.work.failure = Some(error),
-                },
-                Some(finished) = self.work.under_way.next() => self.work.handle_finished(finished),
-                Some(committed) = self.commits.next() => self.handle_committed(committed),
-                () = self.work.runtime.sleep_until(timer.next) => {}
-            }
-        }
-        let committed = self.drain(&self.owned.clone()).await;
-        let closed = self.consumer.close().await;
-        self.work.failure.map_or(committed.and(closed), Err)
+            let committed = self.drain(&self.owned.clone()).await;
+            let closed = self.consumer.close().await;
+            self.work.failure.map_or(committed.and(closed), Err)
+        })
     }
 
     async fn handle_event(&mut self, event: Event) {

@@ -9,6 +9,7 @@ use crate::config::Role;
 use crate::core::producer::Settings;
 use crate::core::producer::partitioner::{Own, Partitioner};
 use crate::core::producer::receipt::BatchReport;
+use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 use crate::record::EncodedRecord;
 
@@ -63,16 +64,17 @@ impl ProducerBuilder {
         self.start(false).await
     }
 
-    pub(crate) async fn start(self, is_transactional: bool) -> Result<Producer, Error> {
-        let values = self.bootstrap.values(Role::Producer)?;
-        let mut settings = Settings::of(&values)?;
-        if settings.transactional_id.is_some() != is_transactional {
-            return Err(
-                values.error("transactional.id", "a TransactionalProducer needs one, and no other takes one")
-            );
-        }
-        settings.partitioner = self.partitioner.map_or(settings.partitioner, Partitioner::Own);
-        let shared = Shared::start(self.bootstrap.connect(values).await?, settings, self.hooks);
-        Ok(Producer { owner: Arc::new(Owner(shared)), known_failures: 0.into() })
+    pub(crate) fn start(self, is_transactional: bool) -> BoxFuture<'static, Result<Producer, Error>> {
+        Box::pin(async move {
+            let values = self.bootstrap.values(Role::Producer)?;
+            let mut settings = Settings::of(&values)?;
+            if settings.transactional_id.is_some() != is_transactional {
+                return Err(values
+                    .error("transactional.id", "a TransactionalProducer needs one, and no other takes one"));
+            }
+            settings.partitioner = self.partitioner.map_or(settings.partitioner, Partitioner::Own);
+            let shared = Shared::start(self.bootstrap.connect(values).await?, settings, self.hooks);
+            Ok(Producer { owner: Arc::new(Owner(shared)), known_failures: 0.into() })
+        })
     }
 }

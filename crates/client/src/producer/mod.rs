@@ -15,6 +15,7 @@ use crate::bootstrap::Bootstrap;
 use crate::core::producer::receipt::{Delivery, Outcome};
 use crate::core::producer::sender::{Refusal, Sender};
 use crate::core::promise::lock;
+use crate::driver::runtime::BoxFuture;
 use crate::encoding::Encode;
 use crate::error::{DeliveryError, Error, FlushError};
 use crate::record::{EncodedRecord, Record, RecordMetadata};
@@ -82,7 +83,7 @@ impl Producer {
         let (record, more) = self.encode(&record, &mut scratch)?;
         let (delivery, has_woken) = match self.append(&record, &more) {
             (Ok(delivery), has_woken) => (delivery, has_woken),
-            (Err(_), _) => (Box::pin(self.wait_for(|| self.append(&record, &more).0)).await?, false),
+            (Err(_), _) => (self.append_when_ready(&record, &more).await?, false),
         };
         drop(scratch);
         // On a runtime of one thread nothing would leave before the buffer is full.
@@ -107,10 +108,16 @@ impl Producer {
     /// # Errors
     /// It does not exist and is not created.
     pub async fn partition_count(&self, topic: &str) -> Result<i32, Error> {
-        self.wait_for(|| {
-            self.change(|sender| sender.partition_count(topic, self.shared().cluster.runtime.mono()))
+        self.partition_count_boxed(topic).await
+    }
+
+    fn partition_count_boxed<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<i32, Error>> {
+        Box::pin(async move {
+            self.wait_for(|| {
+                self.change(|sender| sender.partition_count(topic, self.shared().cluster.runtime.mono()))
+            })
+            .await
         })
-        .await
     }
 
     /// Sends all that was enqueued so far, and waits until each record is acknowledged or has failed.
@@ -139,11 +146,17 @@ impl Producer {
     /// # Errors
     /// As [`flush`](Self::flush).
     pub async fn close(self, within: Duration) -> Result<(), FlushError> {
-        let runtime = &self.shared().cluster.runtime;
-        let flushed = runtime.until(runtime.after(within), self.flush()).await;
-        self.change(Sender::give_up);
-        self.shared().abandon();
-        flushed.unwrap_or(Ok(())).and(self.flush().await)
+        self.close_boxed(within).await
+    }
+
+    fn close_boxed(self, within: Duration) -> BoxFuture<'static, Result<(), FlushError>> {
+        Box::pin(async move {
+            let runtime = &self.shared().cluster.runtime;
+            let flushed = runtime.until(runtime.after(within), self.flush()).await;
+            self.change(Sender::give_up);
+            self.shared().abandon();
+            flushed.unwrap_or(Ok(())).and(self.flush().await)
+        })
     }
 
     /// Counts under Kafka's names: `record-send-total`, `record-error-total`, `buffer-available-bytes` and others.
@@ -195,6 +208,15 @@ impl Producer {
             );
         }
         self.shared().change(|sender| sender.append(record, || self.shared().cluster.runtime.mono()))
+    }
+
+    /// The slow path of `enqueue`. It is boxed so that it is not compiled again for every type of key and value.
+    fn append_when_ready<'a>(
+        &'a self,
+        record: &'a EncodedRecord<'_>,
+        more: &'a [(String, Vec<u8>)],
+    ) -> BoxFuture<'a, Result<Delivery, Error>> {
+        Box::pin(self.wait_for(|| self.append(record, more).0))
     }
 
     async fn wait_for<T>(&self, attempt: impl Fn() -> Result<T, Refusal>) -> Result<T, Error> {

@@ -5,6 +5,7 @@ use super::{ShareConsumer, ShareHandle};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
 use crate::core::share::Settings;
+use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
 /// Makes a [`ShareConsumer`].
@@ -41,11 +42,17 @@ impl ShareConsumerBuilder {
     /// # Errors
     /// A wrong property or name; no broker answers, or none lets the client in.
     pub async fn connect(self) -> Result<ShareConsumer, Error> {
-        let values = self.bootstrap.values(Role::Consumer)?;
-        let settings = Settings::of(&values)?;
-        let handle = ShareHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
-        let mut consumer = ShareConsumer { handle, scratch: Default::default() };
-        self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;
-        Ok(consumer)
+        self.connect_boxed().await
+    }
+
+    fn connect_boxed(self) -> BoxFuture<'static, Result<ShareConsumer, Error>> {
+        Box::pin(async move {
+            let values = self.bootstrap.values(Role::Consumer)?;
+            let settings = Settings::of(&values)?;
+            let handle = ShareHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
+            let mut consumer = ShareConsumer { handle, scratch: Default::default() };
+            self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;
+            Ok(consumer)
+        })
     }
 }

@@ -4,6 +4,7 @@ mod builder;
 mod handle;
 mod task;
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::Scratch;
 
 pub use self::builder::ShareConsumerBuilder;
@@ -63,7 +64,7 @@ impl ShareConsumer {
     /// # Errors
     /// There is none, or a name is no topic's name.
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Result<(), Error> {
-        let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect();
+        let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect_ordered();
         self.0.change(|core, _| core.subscribe(topics))
     }
 

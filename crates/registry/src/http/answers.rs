@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use klamm_client::admin::Operation;
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 use serde_json::{Value, json};
 
 use super::call::{Action, Call, OfId, Route, Verb};
@@ -60,7 +61,7 @@ impl Call {
             Route::Contexts | Route::Subjects | Route::Schemas => self.listed(state).collect(),
             Route::Id(id, _) => state.with_id(*id).collect(),
             Route::Guid(guid) | Route::IdsOfGuid(guid) => state.with_guid(*guid).collect(),
-            Route::Associations { name, .. } => return BTreeSet::from([topic_of(name).to_owned()]),
+            Route::Associations { name, .. } => return singleton(topic_of(name).to_owned()),
             Route::Subject(subject, action) => {
                 subjects.push(subject.clone());
                 subjects.extend(self.imports(state).then(|| CLUSTER.to_owned()));
@@ -78,7 +79,7 @@ impl Call {
             versions.extend(Vec::from_iter(all.map(|(_, version)| version)));
         }
         let all = versions.iter().map(|it| &*it.subject).chain(subjects.iter().map(String::as_str));
-        all.map(|subject| topic_of(subject).to_owned()).collect()
+        all.map(|subject| topic_of(subject).to_owned()).collect_ordered()
     }
 
     /// Ids are everybody's: who picks them can use them up, or give that of a deleted schema to another.
@@ -108,10 +109,14 @@ impl<'a> Asked<'a> {
                 let declared = state
                     .contexts()
                     .filter(|it| *it == DEFAULT_CONTEXT || matches!(self.rights, Rights::All));
-                call.page(BTreeSet::from_iter(listed().map(Version::context).chain(declared)))?.collect()
+                call.page(listed().map(Version::context).chain(declared).collect_ordered::<BTreeSet<_>>())?
+                    .collect()
             }
             Route::Subjects => {
-                let mut all = BTreeSet::from_iter(listed().filter(|it| shown.has(it)).map(|it| &*it.subject));
+                let mut all = listed()
+                    .filter(|it| shown.has(it))
+                    .map(|it| &*it.subject)
+                    .collect_ordered::<BTreeSet<_>>();
                 all.retain(|it| shown != Shown::Deleted || state.versions(it, Shown::Live).next().is_none());
                 call.page(all)?.collect()
             }
@@ -129,7 +134,11 @@ impl<'a> Asked<'a> {
             Route::Id(id, what) => self.of_id(*id, *what)?,
             Route::Guid(guid) => self.schema(self.with_guid(*guid)?[0])?,
             Route::IdsOfGuid(guid) => {
-                let all = BTreeSet::from_iter(self.with_guid(*guid)?.iter().map(|it| (it.context(), it.id)));
+                let all = self
+                    .with_guid(*guid)?
+                    .iter()
+                    .map(|it| (it.context(), it.id))
+                    .collect_ordered::<BTreeSet<_>>();
                 call.page(all)?.map(|(context, id)| json!({ "context": context, "id": id })).collect()
             }
             Route::Associations { namespace, name } => self.associations(namespace, name)?,
@@ -179,9 +188,11 @@ impl<'a> Asked<'a> {
             Action::Text(wanted) => self.schema(state.version(subject, wanted, shown)?)?["schema"].take(),
             Action::ReferencedBy(wanted) => {
                 let all = state.referrers(state.version(subject, wanted, Shown::All)?);
-                call.page(BTreeSet::from_iter(
-                    all.filter(|it| shown.has(it) && rights.sees(&it.subject)).map(|it| it.id),
-                ))?
+                call.page(
+                    all.filter(|it| shown.has(it) && rights.sees(&it.subject))
+                        .map(|it| it.id)
+                        .collect_ordered::<BTreeSet<_>>(),
+                )?
                 .collect()
             }
             Action::WithMetadata => self.with_metadata(subject)?,
@@ -241,7 +252,9 @@ impl<'a> Asked<'a> {
                 answer
             }
             OfId::Text => self.schema(best)?["schema"].take(),
-            OfId::Subjects => call.page(BTreeSet::from_iter(shown.map(|it| &*it.subject)))?.collect(),
+            OfId::Subjects => {
+                call.page(shown.map(|it| &*it.subject).collect_ordered::<BTreeSet<_>>())?.collect()
+            }
             OfId::Versions => {
                 call.page(shown)?.map(|it| json!({ "subject": &*it.subject, "version": it.number })).collect()
             }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::Extensions;
 use klamm_client::Properties;
+use klamm_client::wire::BoxFuture;
 use klamm_schema::{Dependency, Schema, SchemaId, SchemaType, Validation};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -138,17 +139,31 @@ impl Remote {
         path_and_query: &str,
         body: Option<Value>,
     ) -> Result<Value, RemoteError> {
-        let body = body.map(|body| body.to_string());
-        let answer = self.0.way.send(self.0.caller.as_ref(), method, path_and_query, body).await;
-        let (status, bytes) = answer.map_err(RemoteError::Unreachable)?;
-        let answer: Value =
-            serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
-        if (200..300).contains(&status) {
-            return Ok(answer);
-        }
-        Err(RemoteError::Refused {
-            code: answer["error_code"].as_u64().and_then(|it| it.try_into().ok()).unwrap_or(status.into()),
-            message: answer["message"].as_str().unwrap_or("the schema registry refuses").to_owned(),
+        self.call_boxed(method, path_and_query, body).await
+    }
+
+    fn call_boxed<'a>(
+        &'a self,
+        method: &'a str,
+        path_and_query: &'a str,
+        body: Option<Value>,
+    ) -> BoxFuture<'a, Result<Value, RemoteError>> {
+        Box::pin(async move {
+            let body = body.map(|body| body.to_string());
+            let answer = self.0.way.send(self.0.caller.as_ref(), method, path_and_query, body).await;
+            let (status, bytes) = answer.map_err(RemoteError::Unreachable)?;
+            let answer: Value =
+                serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
+            if (200..300).contains(&status) {
+                return Ok(answer);
+            }
+            Err(RemoteError::Refused {
+                code: answer["error_code"]
+                    .as_u64()
+                    .and_then(|it| it.try_into().ok())
+                    .unwrap_or(status.into()),
+                message: answer["message"].as_str().unwrap_or("the schema registry refuses").to_owned(),
+            })
         })
     }
 
@@ -174,10 +189,19 @@ impl Remote {
     /// # Errors
     /// 40401 for an unknown subject; those of [`Remote::call`]; the schema does not parse.
     pub async fn latest(&self, subject: &str) -> Result<(SchemaId, Arc<Schema>), RemoteError> {
-        let target = format!("/subjects/{}/versions/latest", Self::escaped(subject));
-        let answer = self.call("GET", &target, None).await?;
-        let id = answer["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| lacks("id"))?;
-        Ok((SchemaId::Id(id), self.parsed(subject, &answer).await?.0))
+        self.latest_boxed(subject).await
+    }
+
+    fn latest_boxed<'a>(
+        &'a self,
+        subject: &'a str,
+    ) -> BoxFuture<'a, Result<(SchemaId, Arc<Schema>), RemoteError>> {
+        Box::pin(async move {
+            let target = format!("/subjects/{}/versions/latest", Self::escaped(subject));
+            let answer = self.call("GET", &target, None).await?;
+            let id = answer["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| lacks("id"))?;
+            Ok((SchemaId::Id(id), self.parsed(subject, &answer).await?.0))
+        })
     }
 
     /// The schema of an id, with all that it refers to; `subject` tells the context.
@@ -185,33 +209,44 @@ impl Remote {
     /// # Errors
     /// 40403 for an unknown id; those of [`Remote::call`]; the schema does not parse. They stand for 10 s.
     pub async fn schema(&self, subject: &str, id: SchemaId) -> Result<Arc<Schema>, RemoteError> {
-        let key = (subject.to_owned(), id.prefix());
-        if let Some(schema) = self.0.schemas.get(&key) {
-            return Ok(schema);
-        }
-        let (of_id, of_subject) = (Failed::Id(key.clone()), Failed::Subject(subject.to_owned()));
-        if let Some(failure) = self.failure(&of_id).or_else(|| self.failure(&Failed::Registry)) {
-            return Err(failure.error);
-        }
-        if self.failure(&of_subject).is_some_and(|failure| failure.count >= MISSES_MAX) {
-            let why =
-                format!("the schema was not asked for: {MISSES_MAX} other ids of {subject} have just failed");
-            return Err(RemoteError::Unusable(why));
-        }
-        let target = match id {
-            SchemaId::Id(id) => format!("/schemas/ids/{id}?subject={}", Self::escaped(subject)),
-            SchemaId::Guid(guid) => format!("/schemas/guids/{}", guid_text(guid)),
-        };
-        let fetching = async { self.parsed(subject, &self.call("GET", &target, None).await?).await };
-        let (schema, size_bytes) = Box::pin(fetching).await.inspect_err(|error| match error {
-            RemoteError::Unreachable(_)
-            | RemoteError::Refused { code: 401 | 429 | 500..600 | 40100..40200 | 42900.., .. } => {
-                self.remember(Failed::Registry, error);
+        self.schema_boxed(subject, id).await
+    }
+
+    fn schema_boxed<'a>(
+        &'a self,
+        subject: &'a str,
+        id: SchemaId,
+    ) -> BoxFuture<'a, Result<Arc<Schema>, RemoteError>> {
+        Box::pin(async move {
+            let key = (subject.to_owned(), id.prefix());
+            if let Some(schema) = self.0.schemas.get(&key) {
+                return Ok(schema);
             }
-            _ => [of_id, of_subject].into_iter().for_each(|what| self.remember(what, error)),
-        })?;
-        self.0.schemas.insert(key, schema.clone(), size_bytes.max(SCHEMA_BYTES_MIN));
-        Ok(schema)
+            let (of_id, of_subject) = (Failed::Id(key.clone()), Failed::Subject(subject.to_owned()));
+            if let Some(failure) = self.failure(&of_id).or_else(|| self.failure(&Failed::Registry)) {
+                return Err(failure.error);
+            }
+            if self.failure(&of_subject).is_some_and(|failure| failure.count >= MISSES_MAX) {
+                let why = format!(
+                    "the schema was not asked for: {MISSES_MAX} other ids of {subject} have just failed"
+                );
+                return Err(RemoteError::Unusable(why));
+            }
+            let target = match id {
+                SchemaId::Id(id) => format!("/schemas/ids/{id}?subject={}", Self::escaped(subject)),
+                SchemaId::Guid(guid) => format!("/schemas/guids/{}", guid_text(guid)),
+            };
+            let fetching = async { self.parsed(subject, &self.call("GET", &target, None).await?).await };
+            let (schema, size_bytes) = Box::pin(fetching).await.inspect_err(|error| match error {
+                RemoteError::Unreachable(_)
+                | RemoteError::Refused { code: 401 | 429 | 500..600 | 40100..40200 | 42900.., .. } => {
+                    self.remember(Failed::Registry, error);
+                }
+                _ => [of_id, of_subject].into_iter().for_each(|what| self.remember(what, error)),
+            })?;
+            self.0.schemas.insert(key, schema.clone(), size_bytes.max(SCHEMA_BYTES_MIN));
+            Ok(schema)
+        })
     }
 
     fn by(way: Arc<Way>, caller: Option<Caller>) -> Self {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_schema::{Policy, Schema};
 
 use super::content::Content;
@@ -91,5 +92,5 @@ fn reserved(content: &Content) -> BTreeSet<&str> {
         .split(',')
         .map(str::trim)
         .filter(|it| !it.is_empty())
-        .collect()
+        .collect_ordered()
 }

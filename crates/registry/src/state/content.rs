@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
+use klamm_protocol::ordered::CollectOrdered;
 use md5::{Digest as _, Md5};
 use serde_json::{Map, Value, json};
 
@@ -202,7 +203,8 @@ fn rule_set(given: &Value) -> Result<Value> {
         let Some(rules) = list(&given[name]) else { refuse!(InvalidSchema, "ruleSet.{name} must be a list") };
         let rules = rules.iter().map(|rule| shaped(name, rule, &RULE)).collect::<Result<Vec<_>>>()?;
         let whole = rules.iter().filter(|rule| rule["type"].is_string());
-        if whole.filter_map(|rule| rule["name"].as_str()).collect::<BTreeSet<_>>().len() < rules.len() {
+        if whole.filter_map(|rule| rule["name"].as_str()).collect_ordered::<BTreeSet<_>>().len() < rules.len()
+        {
             refuse!(InvalidSchema, "each of ruleSet.{name} needs a type, and a name of its own");
         }
         if !rules.is_empty() {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_schema::{Schema, SchemaType, Validation};
 use serde_json::{Value, json};
 
@@ -182,7 +183,7 @@ impl<'a> Desk<'a> {
         let places = |content: &Content| {
             let place =
                 |it: &Reference| (it.name.clone(), qualified(version.context(), &it.subject), it.version);
-            content.references.iter().map(place).collect::<std::collections::BTreeSet<_>>()
+            content.references.iter().map(place).collect_ordered::<std::collections::BTreeSet<_>>()
         };
         version.stored.structure_hash.get().is_none_or(|hash| *hash == candidate.structure_hash)
             && new.schema_type == old.schema_type

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use klamm_protocol::ordered::CollectOrdered;
 use serde_json::{Map, Value, json};
 
 use super::desk::Decision;
@@ -84,7 +85,10 @@ impl State {
 
     /// Settings in the topic that change nothing here.
     pub fn not_honoured(&self) -> BTreeSet<&'static str> {
-        NOT_HONOURED.into_iter().filter(|name| self.values.values().any(|it| !it[name].is_null())).collect()
+        NOT_HONOURED
+            .into_iter()
+            .filter(|name| self.values.values().any(|it| !it[name].is_null()))
+            .collect_ordered()
     }
 
     /// What is in force for a scope.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use klamm_client::{Admin, ErrorCode, Position};
+use klamm_protocol::ordered::{CollectOrdered, singleton};
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
@@ -137,7 +138,7 @@ impl Task {
         let (admin, at) = (self.topic.admin(&mut self.admin).await?, self.topic.partition());
         let topic_id @ Some(_) = self.topic.id(&admin).await? else { return Ok(Arc::default()) };
         // A new leader names no end before that covers all that was committed (KIP-207); a fetch would.
-        let end = admin.offsets_for_times([(at.clone(), -1)].into()).await?.one()?.ok_or(Fault::Moved)?;
+        let end = admin.offsets_for_times(singleton((at.clone(), -1))).await?.one()?.ok_or(Fault::Moved)?;
         let (leader_epoch, end) = (end.leader_epoch, end.offset);
         let mut view = None;
         if topic_id == known.topic_id {
@@ -199,8 +200,8 @@ impl Task {
         let name = &self.topic.name;
         let ids = || state.all().map(|version| version.id);
         if is_first && let Some((lowest, highest)) = ids().min().zip(ids().max()) {
-            let subject_count = BTreeSet::from_iter(state.all().map(|it| &it.subject)).len();
-            let context_count = BTreeSet::from_iter(state.all().map(|it| it.context())).len();
+            let subject_count = state.all().map(|it| &it.subject).collect_ordered::<BTreeSet<_>>().len();
+            let context_count = state.all().map(|it| it.context()).collect_ordered::<BTreeSet<_>>().len();
             let count = ids().count();
             tracing::info!(
                 "{name} holds {count} versions of {subject_count} subjects in {context_count} contexts, ids {lowest} to {highest}"

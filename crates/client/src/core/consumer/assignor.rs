@@ -5,6 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_protocol::ordered::CollectOrdered;
+
 use crate::partition::{Partitions, TopicPartition, of_topic};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,7 +140,7 @@ fn sticky(
         .iter()
         .enumerate()
         .map(|(taker, share)| {
-            share.iter().map(|seat| seat.0).filter(|at| is_free(*at, taker)).cloned().collect()
+            share.iter().map(|seat| seat.0).filter(|at| is_free(*at, taker)).cloned().collect_ordered()
         })
         .collect()
 }

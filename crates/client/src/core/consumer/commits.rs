@@ -11,6 +11,7 @@ use klamm_protocol::messages::offset_commit::{
 use klamm_protocol::messages::offset_fetch::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponseGroup,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
@@ -169,5 +170,5 @@ pub(crate) fn found(group_id: &str, answer: &OffsetFetchResponseGroup) -> Result
             .filter(|it| it.offset >= 0);
         (at.clone(), Error::check(it.error_code, at, None).map(|()| offset))
     });
-    Ok(each.collect())
+    Ok(each.collect_ordered())
 }

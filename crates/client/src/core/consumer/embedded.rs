@@ -5,6 +5,7 @@ use klamm_protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment as Assignment, ConsumerProtocolAssignmentTopicPartition as Assigned,
     ConsumerProtocolSubscription as Subscription, ConsumerProtocolSubscriptionTopicPartition as Owned,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::{Decoder, Message, Source, WireStr, encode_versioned};
 
 use super::assignor::{Applicant, Assignor};
@@ -42,7 +43,7 @@ pub(crate) fn encode_subscription(
 pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> Applicant {
     let it: Subscription = decode(bytes).unwrap_or_default();
     let mut claims: Partitions =
-        it.owned_partitions.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect();
+        it.owned_partitions.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect_ordered();
     let data = it.user_data.unwrap_or_default();
     if assignor == Assignor::Sticky {
         claims = flat(decoder(data.clone()).array(false, 0).unwrap_or_default());
@@ -50,7 +51,7 @@ pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> Applicant
     // Before version 2 it ends the user data, in Java's and in librdkafka's.
     let of_data = data.last_chunk().filter(|_| it.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
     Applicant {
-        topics: it.topics.iter().map(|topic| topic.as_str().into()).collect(),
+        topics: it.topics.iter().map(|topic| topic.as_str().into()).collect_ordered(),
         claims,
         generation: of_data.unwrap_or(it.generation_id),
         ..Applicant::default()
@@ -73,7 +74,7 @@ pub(crate) fn decode_assignment(bytes: Bytes) -> Option<Partitions> {
 }
 
 fn flat(topics: Vec<Assigned>) -> Partitions {
-    topics.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect()
+    topics.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect_ordered()
 }
 
 /// Later versions only add fields at the end.

@@ -14,6 +14,7 @@ use klamm_protocol::messages::list_offsets::{
 use klamm_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::Records;
 
@@ -152,7 +153,7 @@ impl Fetcher {
         if paused.clone().map(|chunk| chunk.size_bytes).sum::<usize>() > settings.buffer_bytes / 2 {
             paused
                 .map(|chunk| chunk.partition.clone())
-                .collect::<BTreeSet<_>>()
+                .collect_ordered::<BTreeSet<_>>()
                 .iter()
                 .for_each(|at| self.positions.refetch(at));
         }
@@ -232,7 +233,7 @@ impl Fetcher {
         let share_bytes = settings.buffer_bytes.div_ceil(ANSWERS_AHEAD_MAX * broker_count);
         let room_bytes = settings.buffer_bytes.saturating_sub(taken_bytes).min(share_bytes);
         if room_bytes == 0
-            || ahead.map(|chunk| chunk.source).collect::<BTreeSet<_>>().len() >= ANSWERS_AHEAD_MAX
+            || ahead.map(|chunk| chunk.source).collect_ordered::<BTreeSet<_>>().len() >= ANSWERS_AHEAD_MAX
         {
             self.is_held_back = true;
             return None;
@@ -251,7 +252,7 @@ impl Fetcher {
             .sessions
             .entry(node)
             .or_default()
-            .request(wanted.into_iter().collect(), settings.partition_bytes_max);
+            .request(wanted.into_iter().collect_ordered(), settings.partition_bytes_max);
         self.in_flight.insert(node, max_bytes);
         self.fetch_count += 1;
         let request = FetchRequest {
@@ -282,7 +283,7 @@ impl Fetcher {
         let topics = answer.iter().flat_map(|answer| &answer.topics);
         let found: BTreeMap<_, _> = topics
             .flat_map(|topic| topic.partitions.iter().map(|it| ((&*topic.name, it.partition_index), it)))
-            .collect();
+            .collect_ordered();
         for at in self.positions.answered(number) {
             match found.get(&(&*at.topic, at.partition)) {
                 Some(it) if it.error_code != 0 => {
@@ -309,7 +310,7 @@ impl Fetcher {
         let topics = answer.iter().flat_map(|answer| &answer.topics);
         let found: BTreeMap<_, _> = topics
             .flat_map(|topic| topic.partitions.iter().map(|it| ((&*topic.topic, it.partition), it)))
-            .collect();
+            .collect_ordered();
         for at in self.positions.answered(number) {
             let cursor = self.positions.cursors.get_mut(&at).expect("its own");
             match found.get(&(&*at.topic, at.partition)) {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::{consumer_group_heartbeat, heartbeat, join_group, leave_group, sync_group};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
@@ -159,7 +160,7 @@ impl Member {
         let matching = visible
             .map(|(name, _)| name)
             .filter(|name| pattern.as_ref().is_some_and(|it| it.1.is_match(name)));
-        self.topics = topics.iter().chain(matching).cloned().collect();
+        self.topics = topics.iter().chain(matching).cloned().collect_ordered();
         match self.settings.group_id {
             None if self.knows_topics(view) => {
                 let all =
@@ -167,7 +168,7 @@ impl Member {
                 // A broker that lags may not know a topic yet: that must not cost its positions.
                 self.aim_at(
                     all.chain(self.owned.iter().filter(|at| self.topics.contains(&at.topic)).cloned())
-                        .collect(),
+                        .collect_ordered(),
                 );
             }
             Some(_) if !self.settings.is_classic => self.resolve(view),

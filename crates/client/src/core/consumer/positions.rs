@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use klamm_protocol::ids::Uuid;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::chunk::{Chunk, Mark};
@@ -211,7 +212,10 @@ impl Positions {
             leader_epoch: Some(mark.epoch).filter(|epoch| *epoch >= 0),
             ..mark.offset.into()
         };
-        self.cursors.iter().filter_map(|(at, cursor)| Some((at.clone(), offset(pick(at, cursor)?)))).collect()
+        self.cursors
+            .iter()
+            .filter_map(|(at, cursor)| Some((at.clone(), offset(pick(at, cursor)?))))
+            .collect_ordered()
     }
 
     /// The oldest chunk that may be read; to be given back before the next.

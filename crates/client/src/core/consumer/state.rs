@@ -13,6 +13,7 @@ use klamm_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResp
 use klamm_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::WireStr;
 
@@ -150,7 +151,8 @@ impl Core {
         }
         partitions.iter().try_for_each(|at| check_topic_name(&at.topic))?;
         self.commit_handled(now);
-        let gone = self.positions().cursors.keys().filter(|at| !partitions.contains(at)).cloned().collect();
+        let gone =
+            self.positions().cursors.keys().filter(|at| !partitions.contains(at)).cloned().collect_ordered();
         self.remove(&gone);
         self.add(&partitions);
         Ok(())
@@ -391,8 +393,8 @@ impl Core {
         let waiting = self.positions().cursors.iter().filter(|(_, it)| {
             it.stage == Stage::Committed && it.asked.is_none() && timer.is_due(it.backoff.until)
         });
-        let waiting =
-            Some(waiting.map(|(at, _)| at.clone()).collect::<Partitions>()).filter(|all| !all.is_empty())?;
+        let waiting = Some(waiting.map(|(at, _)| at.clone()).collect_ordered::<Partitions>())
+            .filter(|all| !all.is_empty())?;
         let groups = vec![commits::lookup(self.settings.group_id.clone()?, Some(&waiting))];
         Some(Action::Lookup(
             self.positions().ask(&waiting),

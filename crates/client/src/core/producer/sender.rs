@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, Codec};
 use klamm_protocol::time::MonoMs;
 
@@ -205,7 +206,7 @@ impl Sender {
 
     fn want_used_topics(&mut self) {
         let used = self.topics.iter().filter(|topic| topic.used_at.is_some());
-        self.hints.wanted = Some((used.map(|topic| topic.name.clone()).collect(), false));
+        self.hints.wanted = Some((used.map(|topic| topic.name.clone()).collect_ordered(), false));
     }
 
     /// Stays until a batch's worth went there, changes at the end of a batch, at twice as much at the latest (KIP-794).

@@ -13,6 +13,7 @@ use klamm_protocol::messages::add_partitions_to_txn::{
 use klamm_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 use klamm_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use klamm_protocol::ordered::TryCollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
@@ -240,7 +241,7 @@ impl Transactions {
             let attempted = results.filter(|(_, code)| *code != Code::OperationNotAttempted.code());
             let added: Partitions = attempted
                 .map(|(at, code)| Error::check(code, &at, None).map(|()| at))
-                .collect::<Result<_, _>>()?;
+                .try_collect_ordered()?;
             if added.is_empty() { Err(Error::left_out("the transaction's partitions")) } else { Ok(added) }
         });
         self.handle_step(now, added, |open, added| {

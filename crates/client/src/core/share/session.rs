@@ -9,6 +9,7 @@ use std::sync::Arc;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::share_acknowledge::{self, ShareAcknowledgeRequest};
 use klamm_protocol::messages::share_fetch::{self, ShareFetchRequest};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
@@ -191,7 +192,7 @@ impl Session {
                 self.settled.iter_mut().for_each(|it| it.batches.retain(|other, _| other.topic != at.topic));
             }
         }
-        let named = wanted.iter().map(|at| (self.ids[&at.topic], at.partition)).collect();
+        let named = wanted.iter().map(|at| (self.ids[&at.topic], at.partition)).collect_ordered();
         let forgotten = Vec::from_iter(&std::mem::replace(&mut self.partitions, named) - &self.partitions);
         let forgotten = forgotten.chunk_by(|one, next| one.0 == next.0).map(|same| ForgottenTopic {
             topic_id: same[0].0,

@@ -12,6 +12,7 @@ use klamm_protocol::messages::share_fetch::{ShareFetchRequest, ShareFetchRespons
 use klamm_protocol::messages::share_group_heartbeat::{
     ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire;
 
@@ -113,7 +114,7 @@ impl Core {
     }
 
     pub(crate) fn assignment(&self) -> Partitions {
-        self.wanted.values().flatten().cloned().collect()
+        self.wanted.values().flatten().cloned().collect_ordered()
     }
 
     pub(crate) fn metrics(&self) -> BTreeMap<&'static str, u64> {
@@ -253,7 +254,8 @@ impl Core {
 
     fn find_leaders(&mut self) {
         let Self { member, view, wanted, .. } = self;
-        let names: BTreeMap<_, _> = member.topics.iter().map(|name| (view.id_of(name), name)).collect();
+        let names: BTreeMap<_, _> =
+            member.topics.iter().map(|name| (view.id_of(name), name)).collect_ordered();
         self.lacks_metadata = member.topics.iter().any(|topic| !view.topics.contains_key(topic));
         wanted.clear();
         for topic in &member.assignment {
@@ -381,7 +383,7 @@ impl Core {
             let all = topic.partitions.iter();
             all.map(|it| ((topic.topic_id, it.partition_index), (it.error_code, it.error_message.as_deref())))
         });
-        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect());
+        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
     }
 
     pub(crate) fn handle_fetched(
@@ -400,7 +402,7 @@ impl Core {
                 ((topic.topic_id, it.partition_index), verdict)
             })
         });
-        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect());
+        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
         let endpoints = answer.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
         self.hints.brokers.extend(endpoints);
         let session = self.sessions.get_mut(&node).expect("it has asked");

@@ -9,6 +9,7 @@ use klamm_protocol::messages::heartbeat::HeartbeatRequest;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 use klamm_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::{Member, Request, Target};
@@ -65,7 +66,8 @@ impl Member {
                 let is_cooperative =
                     self.settings.assignors.iter().all(|it| *it == Assignor::CooperativeSticky);
                 let kept = self.owned.iter().filter(|at| is_cooperative && self.topics.contains(&at.topic));
-                self.target = Some(Target { partitions: kept.cloned().collect(), is_assignment: false });
+                self.target =
+                    Some(Target { partitions: kept.cloned().collect_ordered(), is_assignment: false });
                 self.classic.phase = Phase::Preparing;
             }
             Phase::Preparing | Phase::Joining if is_settled => return Some(self.join()),
@@ -137,7 +139,8 @@ impl Member {
             ..embedded::decode_subscription(assignor, it.metadata)
         });
         let members: Vec<_> = members.collect();
-        self.classic.led = members.iter().flat_map(|it| &it.topics).map(|topic| (topic.clone(), 0)).collect();
+        self.classic.led =
+            members.iter().flat_map(|it| &it.topics).map(|topic| (topic.clone(), 0)).collect_ordered();
         // A static leader that is back watches the topics, and leaves the assignment as it is (KIP-814).
         self.classic.phase =
             Phase::Joined(assignor, if answer.skip_assignment { Vec::new() } else { members });

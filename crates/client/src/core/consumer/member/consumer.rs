@@ -7,6 +7,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest as Heartbeat, ConsumerGroupHeartbeatResponse, RequestTopicPartitions,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::{Member, Request};
 use crate::core::metadata::View;
@@ -97,8 +98,8 @@ impl Member {
                 assignment
                     .topic_partitions
                     .into_iter()
-                    .map(|it| (it.topic_id, it.partitions.into_iter().collect()))
-                    .collect(),
+                    .map(|it| (it.topic_id, it.partitions.into_iter().collect_ordered()))
+                    .collect_ordered(),
             );
             self.resolve(view);
         }
@@ -120,7 +121,7 @@ impl Member {
             ids.iter().filter_map(|(name, id)| Some(of_topic(name, assignment.get(id)?.clone()))).collect();
         *has_unknown_ids = named.len() < assignment.len();
         if !(named.is_empty() && *has_unknown_ids && self.assigned.is_none()) {
-            self.aim_at(named.into_iter().flatten().collect());
+            self.aim_at(named.into_iter().flatten().collect_ordered());
         }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::produce::{PartitionProduceResponse, ProduceResponse};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::{Place, Sender, Ticket};
@@ -126,8 +127,10 @@ impl Sender {
                     .iter()
                     .map(|it| (it.batch_index, refused(it.batch_index_error_message.as_deref())));
                 let words = answer.record_errors[0].batch_index_error_message.as_deref().unwrap_or_default();
-                let (own, others) =
-                    (own.collect(), refused(Some(&format!("a record of its batch was refused: {words}"))));
+                let (own, others) = (
+                    own.collect_ordered(),
+                    refused(Some(&format!("a record of its batch was refused: {words}"))),
+                );
                 self.fail(place, index, others, own);
             }
             Code::ConcurrentTransactions => {
