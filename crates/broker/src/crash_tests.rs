@@ -13,8 +13,8 @@ use klamm_protocol::messages::delete_topics::DeleteTopicsRequest;
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use klamm_protocol::time::MonoMs;
 
-use crate::Running;
 use crate::boot::StartError;
+use crate::node::Running;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, try_start, values};
 use klamm_host::Host;
 use klamm_host::sim::{self, SimHost};

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use klamm_host::{Host, Interest, OutPart, OutQueue, RealHost, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_security::acl::Asker;
@@ -69,8 +70,8 @@ impl MonitorDoor {
     ///
     /// # Errors
     /// Another node cannot be reached, or does not let this one in.
-    pub async fn open(self, name: String, port: u16) -> io::Result<DuplexStream> {
-        self.open_as(Asker::MONITOR, &READING, name, port).await
+    pub fn open(self, name: String, port: u16) -> BoxFuture<'static, io::Result<DuplexStream>> {
+        Box::pin(self.open_as(Asker::MONITOR, &READING, name, port))
     }
 
     async fn open_as(
@@ -118,8 +119,8 @@ impl RegistryDoor {
     ///
     /// # Errors
     /// Another node cannot be reached, or does not let this one in.
-    pub async fn open(self, name: String, port: u16) -> io::Result<DuplexStream> {
-        self.0.open_as(Asker::REGISTRY, &KEEPING_SCHEMAS, name, port).await
+    pub fn open(self, name: String, port: u16) -> BoxFuture<'static, io::Result<DuplexStream>> {
+        Box::pin(self.0.open_as(Asker::REGISTRY, &KEEPING_SCHEMAS, name, port))
     }
 }
 
@@ -149,29 +150,36 @@ impl VisitorDoor {
     ///
     /// # Errors
     /// Another node cannot be reached, or is not trusted.
-    pub async fn open(self, visitor: IpAddr, name: String, port: u16) -> io::Result<DuplexStream> {
-        let (Self { broker, stop, listener }, (near, far)) = (self, tokio::io::duplex(PIECE_BYTES));
-        let host = &broker.host;
-        let channel = if is_here(&broker, &name, port) {
-            let (outer, inner) = RealHost::pair()?;
-            host.spawn(
-                "connection",
-                connection::serve(broker.clone(), inner, (visitor, 0).into(), listener, stop, None),
-            );
-            Channel::plain(outer)
-        } else {
-            let tls = broker.security.caller(Some(&listener)).security().visitor.clone();
-            if tls.is_none() && broker.config.protocols[&*listener].has_tls() {
-                return Err(io::Error::other(format!(
-                    "ssl.truststore.location of {listener} must name who signs the other nodes' certificates"
-                )));
-            }
-            let connecting =
-                async { Ok(Channel::to(host, host.connect(&name, port).await?, &name, tls).await?) };
-            within(host, CONNECT_MS_MAX, connecting).await.map_err(io::Error::other)?
-        };
-        host.spawn("visitor", async { drop(relay(far, channel, None).await) });
-        Ok(near)
+    pub fn open(
+        self,
+        visitor: IpAddr,
+        name: String,
+        port: u16,
+    ) -> BoxFuture<'static, io::Result<DuplexStream>> {
+        Box::pin(async move {
+            let (Self { broker, stop, listener }, (near, far)) = (self, tokio::io::duplex(PIECE_BYTES));
+            let host = &broker.host;
+            let channel = if is_here(&broker, &name, port) {
+                let (outer, inner) = RealHost::pair()?;
+                host.spawn(
+                    "connection",
+                    connection::serve(broker.clone(), inner, (visitor, 0).into(), listener, stop, None),
+                );
+                Channel::plain(outer)
+            } else {
+                let tls = broker.security.caller(Some(&listener)).security().visitor.clone();
+                if tls.is_none() && broker.config.protocols[&*listener].has_tls() {
+                    return Err(io::Error::other(format!(
+                        "ssl.truststore.location of {listener} must name who signs the other nodes' certificates"
+                    )));
+                }
+                let connecting =
+                    async { Ok(Channel::to(host, host.connect(&name, port).await?, &name, tls).await?) };
+                within(host, CONNECT_MS_MAX, connecting).await.map_err(io::Error::other)?
+            };
+            host.spawn("visitor", async { drop(relay(far, channel, None).await) });
+            Ok(near)
+        })
     }
 }
 

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use klamm_storage::read::plan::{FetchKey, FetchWanted};
@@ -57,7 +58,7 @@ pub(crate) fn each_once(mut wanted: Vec<(FetchKey, FetchWanted)>) -> Vec<(FetchK
     let mut keys: Vec<&FetchKey> = wanted.iter().map(|(key, _)| key).collect();
     keys.sort_unstable();
     if !keys.is_sorted_by(|one, next| one < next) {
-        let mut last: BTreeMap<FetchKey, FetchWanted> = wanted.iter().cloned().collect();
+        let mut last: BTreeMap<FetchKey, FetchWanted> = wanted.iter().cloned().collect_ordered();
         wanted.retain_mut(|(key, wanted)| last.remove(key).map(|last| *wanted = last).is_some());
     }
     wanted

@@ -24,7 +24,7 @@ use klamm_host::{Host, Pool};
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The routes over a running broker.
-pub fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
+pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
     let of_metrics = Arc::new(Mutex::new(broker.clone()));
     let of_page = broker.clone();
     let of_ready = broker;
@@ -62,7 +62,7 @@ fn readiness(not_ready_because: Option<&str>) -> (StatusCode, String) {
 }
 
 /// The routes of a controller that is no broker.
-pub fn controller_router(observed: watch::Receiver<Observed>, node: NodeId) -> Router {
+pub(crate) fn controller_router(observed: watch::Receiver<Observed>, node: NodeId) -> Router {
     let of_metrics = observed.clone();
     Router::new()
         .route(
@@ -110,7 +110,7 @@ fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
 }
 
 /// What `/` says of the node, as names and values.
-pub fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
+pub(crate) fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
     let image = broker.image.load();
     let endpoints = image.broker(broker.config.node_id).into_iter().flat_map(|node| &node.endpoints);
     let endpoints: Vec<String> =

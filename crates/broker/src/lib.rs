@@ -10,7 +10,7 @@ mod audit;
 mod boot;
 mod broker;
 mod brokers;
-pub mod bundle;
+mod bundle;
 pub mod config;
 mod controller;
 mod coordinator;
@@ -40,7 +40,10 @@ mod replication;
 mod request;
 mod rights;
 mod security;
+mod server;
 mod share;
+#[cfg(feature = "sim")]
+mod simulated_server;
 #[cfg(test)]
 mod simulation;
 mod slots;
@@ -48,10 +51,13 @@ mod telemetry;
 mod topic_names;
 mod transactions;
 
-pub use boot::{Progress, RunningController, StartError, new_cluster_id};
-pub use broker::Broker;
+pub use boot::{Progress, StartError, new_cluster_id};
 pub use doors::{MonitorDoor, RegistryDoor, VisitorDoor};
 pub use klamm_host as host;
-pub use metadata::{member::observe, observed::Observed};
-pub use node::Running;
-pub use security::{SecurityError, check_security};
+pub use metadata::observed::Observed;
+pub use security::SecurityError;
+pub use server::{
+    BrokerServer, BrokerStatus, ControllerServer, check_security, debug_bundle_of_files, observe,
+};
+#[cfg(feature = "sim")]
+pub use simulated_server::SimulatedBroker;

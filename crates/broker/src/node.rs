@@ -21,7 +21,6 @@ use crate::brokers::Brokers;
 use crate::config::BrokerConfig;
 use crate::directories::moving;
 use crate::directories::watching;
-use crate::doors::{MonitorDoor, RegistryDoor, VisitorDoor};
 use crate::fetch_sessions::FetchSessions;
 use crate::handlers::delegation_tokens;
 use crate::limits::ip_overrides::IpOverrides;
@@ -35,7 +34,7 @@ use crate::replication::{fetching, isr};
 use crate::security::{Authorizing, Security};
 use crate::share;
 use crate::transactions;
-use klamm_host::{Host, Listener, Pool, RealHost};
+use klamm_host::{Host, Listener, Pool};
 use klamm_storage::checkpoints;
 use klamm_storage::cleaner;
 use klamm_storage::idle_files;
@@ -66,14 +65,15 @@ impl<H: Host> Broker<H> {
     ///
     /// # Errors
     /// [`StartError`] says what is wrong and what to do.
+    #[cfg(test)]
     pub async fn start(host: H, config: BrokerConfig) -> Result<Running<H>, StartError> {
         Self::start_with(host, config, &Progress::default()).await
     }
 
-    /// The same, and tells `progress` what it waits for.
+    /// Starts a broker, and reports to `progress` what it is waiting for. The broker is serving when this returns.
     ///
     /// # Errors
-    /// As [`Broker::start`].
+    /// [`StartError`] says what is wrong and what to do.
     pub async fn start_with(
         host: H,
         config: BrokerConfig,
@@ -201,33 +201,16 @@ impl<H: Host> Broker<H> {
     }
 }
 
-impl Running<RealHost> {
-    /// For the lag monitor in this process.
-    #[must_use]
-    pub fn monitor_door(&self) -> MonitorDoor {
-        MonitorDoor { broker: self.broker.clone(), stop: self.stop.subscribe() }
-    }
-
-    /// For the schema registry in this process.
-    #[must_use]
-    pub fn registry_door(&self) -> RegistryDoor {
-        RegistryDoor(self.monitor_door())
-    }
-
-    /// For users of the HTTP ports, who log in as on that listener; `None` if it is not open here.
-    #[must_use]
-    pub fn visitor_door(&self, listener: &str) -> Option<VisitorDoor> {
-        let listener =
-            self.broker.config.listeners.iter().find(|it| it.name == listener)?.name.as_str().into();
-        Some(VisitorDoor { broker: self.broker.clone(), stop: self.stop.subscribe(), listener })
-    }
-}
-
 impl<H: Host> Running<H> {
     /// The broker.
     #[must_use]
     pub fn broker(&self) -> &Arc<Broker<H>> {
         &self.broker
+    }
+
+    /// Becomes true when the broker begins to stop.
+    pub fn stop_signal(&self) -> watch::Receiver<bool> {
+        self.stop.subscribe()
     }
 
     /// Each listener's name and the address it is bound to.

@@ -15,6 +15,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{DecodeError, EncodeError, Request, decode_response, encode_request};
 use klamm_security::sasl::{Login, Mechanism};
@@ -184,11 +185,11 @@ impl<T: Transport> Peer<T> {
             return Err(PeerError::NoCommonVersion { api: ApiKey::ApiVersions });
         }
         let ranges = served.api_keys.iter().map(|api| (api.api_key, (api.min_version, api.max_version)));
-        this.versions = ranges.collect();
+        this.versions = ranges.collect_ordered();
         let supported = served.supported_features.iter().map(|feature| (feature.name.to_string(), 0));
         let finalized =
             served.finalized_features.iter().map(|it| (it.name.to_string(), it.max_version_level));
-        this.features = supported.chain(finalized).collect();
+        this.features = supported.chain(finalized).collect_ordered();
         Box::pin(this.log_in(Box::new((host.clone(), caller.clone())))).await?;
         Ok(this)
     }

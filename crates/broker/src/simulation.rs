@@ -54,8 +54,9 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{self, Records, Request};
 
 use crate::boot::StartError;
+use crate::broker::Broker;
 use crate::config::{self, Sources};
-use crate::{Broker, Running};
+use crate::node::Running;
 use klamm_host::sim::{self, SimHost, SimTransport};
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 

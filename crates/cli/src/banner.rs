@@ -70,6 +70,9 @@ impl Banner<'_> {
                 }
             },
         );
+        if cfg!(debug_assertions) {
+            line("build", "unoptimised: do not measure it; build with --release for that");
+        }
         if let Some(hints) = &self.hints {
             hints.iter().for_each(|(name, text)| line(name, text));
         } else if let Some((_, address)) = self.listeners.first() {

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Subcommand;
 use klamm_broker::config::{self, Loaded, Sources};
-use klamm_broker::host::RealHost;
 
 use crate::host_name;
 
@@ -34,7 +33,7 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     let Loaded { config, warnings } = load(&sources(Some(&file), &set)?)?;
     let warn = |warning| eprintln!("warning: {warning}");
     warnings.into_iter().for_each(warn);
-    klamm_broker::check_security(&RealHost::new(), &config)?.into_iter().for_each(warn);
+    klamm_broker::check_security(&config)?.into_iter().for_each(warn);
     crate::console::Planned::of(&config)?;
     crate::visitors::Visitors::of(&config)?;
     println!("{}: nothing in it would stop a start", file.display());

@@ -10,9 +10,8 @@ use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
 use axum::routing::get;
 use clap::Args;
-use klamm_broker::Running;
+use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
-use klamm_broker::host::RealHost;
 use klamm_client::Properties;
 use klamm_console::{Console, Own, Settings};
 use klamm_gate::{Door, Port, Rules};
@@ -142,7 +141,7 @@ impl Planned {
     /// On the broker's runtime.
     pub fn start(
         self,
-        running: &Running<RealHost>,
+        running: &BrokerServer,
         port: Option<Port>,
         door: Door,
         registry: Option<Router>,
@@ -150,8 +149,8 @@ impl Planned {
         let (of_monitor, of_broker) = (running.monitor_door(), tokio::runtime::Handle::current());
         let bootstrap =
             Box::new(|| through(of_broker, move |name, port| of_monitor.clone().open(name, port)));
-        let broker = running.broker().clone();
-        let facts = Box::new(move || klamm_broker::http::facts(&broker));
+        let status = running.status();
+        let facts = Box::new(move || status.facts());
         let own = Own {
             bootstrap,
             node_id: running.node_id().0,

@@ -14,8 +14,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse as _;
 use axum::{Extension, Router, routing::get};
 use clap::{Args, Subcommand};
-use klamm_broker::host::RealHost;
-use klamm_broker::{Running, bundle};
+use klamm_broker::BrokerServer;
 use klamm_client::admin::Operation;
 use klamm_client::wire::{Http, Tokio};
 use klamm_client::{Bootstrap, Properties};
@@ -70,7 +69,7 @@ pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
             "there is no {}; give --config or --set log.dirs=DIR as at the start",
             config.metadata_log_dir.display()
         );
-        bundle::of_files(&RealHost::new(), &config)
+        klamm_broker::debug_bundle_of_files(&config)
     } else {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(fetch(&args))?
     };
@@ -129,8 +128,9 @@ fn password(properties: &Properties) -> Option<Credential> {
 }
 
 /// The route, for the users behind `door`.
-pub fn router(running: &Running<RealHost>, port: Port, door: Door) -> Router {
-    let (broker, one_at_a_time) = (running.broker().clone(), Arc::new(tokio::sync::Mutex::new(())));
+pub fn router(running: &BrokerServer, port: Port, door: Door) -> Router {
+    let broker = running.status();
+    let one_at_a_time = Arc::new(tokio::sync::Mutex::new(()));
     let answer = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
         if let Err((status, why)) = admit(&port, &door, peer, &headers).await {
             return (status, [(header::WWW_AUTHENTICATE, "Basic realm=\"klamm\"")], why + "\n")
@@ -139,7 +139,7 @@ pub fn router(running: &Running<RealHost>, port: Port, door: Door) -> Router {
         let turn = one_at_a_time.lock_owned().await;
         let collect = move || {
             let _turn = turn;
-            bundle::of_running(&broker, &logging::kept())
+            broker.debug_bundle(&logging::kept())
         };
         let text = tokio::task::spawn_blocking(collect).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
         ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], text)

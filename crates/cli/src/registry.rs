@@ -8,9 +8,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use klamm_broker::Running;
+use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
-use klamm_broker::host::RealHost;
 use klamm_client::Properties;
 use klamm_gate::{Admission, Door, Rules};
 use klamm_registry::{Registry, Settings};
@@ -127,7 +126,7 @@ impl Planned {
     }
 
     /// On the broker's runtime. Nothing that is wrong with the registry stops the broker.
-    pub async fn start(self, running: &Running<RealHost>, visitors: Door) -> Started {
+    pub async fn start(self, running: &BrokerServer, visitors: Door) -> Started {
         let listener = match self.listener {
             Ok(listener) => listener,
             Err(line) => return Started { registry: None, line },

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Args;
 use klamm_broker::config::{self, BrokerConfig, HostPort, KeyFetcher, Listener, SecurityProtocol};
 use klamm_broker::host::{Host as _, RealHost};
-use klamm_broker::{Broker, Progress, RunningController, StartError, http};
+use klamm_broker::{BrokerServer, ControllerServer, Progress, StartError, http};
 use klamm_client::Properties;
 use klamm_client::wire::{Http, Tokio};
 use klamm_security::scram;
@@ -99,7 +98,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
     let is_open = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
     let running = tokio::select! { biased;
-        running = Broker::start_with(RealHost::new(), config, &progress) => {
+        running = BrokerServer::start(RealHost::new(), config, &progress) => {
             running.map_err(|error| with_free_port(error, &listeners))?
         }
         // What it has done so far is as after a kill.
@@ -119,7 +118,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
                     console
                         .router()
                         .merge(debug::router(&running, port.port(), visitors.door(&running)))
-                        .fallback_service(http::router(Arc::clone(running.broker()))),
+                        .fallback_service(running.status().router()),
                 )
                 .await
             {
@@ -191,14 +190,13 @@ async fn serve_controller(
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
     let running = tokio::select! { biased;
-        running = RunningController::start(RealHost::new(), config, progress) => running?,
+        running = ControllerServer::start(config, progress) => running?,
         () = ended(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before it had joined the cluster"),
     };
     let http = match http_port {
         None => "off".to_owned(),
         Some(mut port) => {
-            let router = http::controller_router(running.observed(), running.node_id());
-            port.serve(router).await?;
+            port.serve(running.router()).await?;
             format!("{}/metrics, /livez, /readyz", port.port().url())
         }
     };

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use klamm_broker::config::BrokerConfig;
-use klamm_broker::host::RealHost;
-use klamm_broker::{MonitorDoor, Running};
+use klamm_broker::{BrokerServer, MonitorDoor};
 use klamm_client::Bootstrap;
 use klamm_client::wire::{Stream, Tokio};
 use klamm_gate::{Door, Rules, Wants};
@@ -43,7 +42,7 @@ impl Visitors {
     }
 
     /// On the broker's runtime. Its visitors' clients live on the runtime of whoever lets them enter.
-    pub fn door(&self, running: &Running<RealHost>) -> Door {
+    pub fn door(&self, running: &BrokerServer) -> Door {
         let (door, of_broker) =
             (running.visitor_door(&self.listener).expect("one of its listeners"), Handle::current());
         let (mechanisms, certificate) = door.wants();

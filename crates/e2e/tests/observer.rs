@@ -1,6 +1,5 @@
 //! A node of ours follows the controllers of a running Kafka cluster, without a vote and without a part in it.
 
-use klamm_broker::host::RealHost;
 use klamm_broker::{Observed, observe};
 use klamm_e2e::java::Tools;
 use klamm_e2e::kafka_cluster::{KafkaCluster, NODES};
@@ -33,7 +32,7 @@ fn follow(runtime: &Runtime, cluster: &KafkaCluster<'_>, folder: &Path) -> watch
         fetch_snapshot_bytes_max: 1_000,
     };
     let dir = folder.join("__cluster_metadata-0");
-    runtime.block_on(observe(&RealHost::new(), settings, dir, SNAPSHOT_BYTES)).expect("opens its log")
+    runtime.block_on(observe(settings, dir, SNAPSHOT_BYTES)).expect("opens its log")
 }
 
 type Partitions = Vec<(i32, i32, Vec<i32>)>;
@@ -79,6 +78,7 @@ fn agree(cluster: &KafkaCluster<'_>, observed: &watch::Receiver<Observed>, what:
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn an_observer_has_the_metadata_of_kafkas_controllers() {
     let Some(tools) = Tools::need("an_observer_has_the_metadata_of_kafkas_controllers") else { return };
     let folder = broker::folder();

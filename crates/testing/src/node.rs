@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 use futures_util::future::{LocalBoxFuture, select};
-use klamm_broker::Broker;
-use klamm_broker::config::{self, BrokerConfig, Sources};
+use klamm_broker::config::{self, Sources};
+use klamm_broker::{BrokerServer, Progress, SimulatedBroker, StartError};
 use klamm_host::sim::{SimHost, SimWorld};
 use klamm_host::{Host, RealHost};
 use klamm_log::disk::MemoryDisk;
@@ -75,10 +75,22 @@ impl Node {
             self.process = Some(match world {
                 World::Simulated(machines, _) => {
                     let host = machines.start(&self.name, disk.clone());
-                    (Some(host.clone()), world.begin(|| live(host, config, disk, port, tell)))
+                    let process = Some(host.clone());
+                    let life = async move || {
+                        let broker = SimulatedBroker::start(host.clone(), config).await;
+                        let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
+                        live(host, started, disk, port, tell).await;
+                    };
+                    (process, world.begin(life))
                 }
                 World::Real => {
-                    (None, world.begin(|| live(RealHost::on(disk.clone()), config, disk, port, tell)))
+                    let life = async move || {
+                        let host = RealHost::on(disk.clone());
+                        let broker = BrokerServer::start(host.clone(), config, &Progress::default()).await;
+                        let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
+                        live(host, started, disk, port, tell).await;
+                    };
+                    (None, world.begin(life))
                 }
             });
         }
@@ -109,19 +121,19 @@ impl Node {
     }
 }
 
-/// `failure` is dropped when it serves.
-async fn live<H: Host>(
+/// Publishes the port of a broker that has started, and keeps the broker alive. `failure` is dropped once it serves.
+async fn live<H: Host, B>(
     host: H,
-    config: BrokerConfig,
+    started: Result<(u16, B), StartError>,
     disk: Arc<MemoryDisk>,
     port: Arc<AtomicU16>,
     failure: oneshot::Sender<String>,
 ) {
-    let running = match Box::pin(Broker::start(host.clone(), config)).await {
-        Ok(running) => running,
+    let (bound_port, _broker) = match started {
+        Ok(started) => started,
         Err(error) => return drop(failure.send(error.to_string())),
     };
-    port.store(running.addresses()[0].1.port(), Relaxed);
+    port.store(bound_port, Relaxed);
     drop(failure);
     loop {
         // The disk notes all that is done to it, which nobody reads here.

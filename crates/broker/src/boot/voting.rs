@@ -14,6 +14,7 @@ use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_quorum::member::messages::{Reply, Vote};
 use klamm_quorum::member::{MemberSettings, ReplicaKey};
 use tokio::sync::watch;
@@ -140,8 +141,8 @@ impl<H: Host> Starting<'_, H> {
         who: &dyn std::fmt::Display,
         known: impl Iterator<Item = NodeId>,
     ) -> Result<(), StartError> {
-        let known: BTreeSet<i32> = known.map(|node| node.0).collect();
-        let configured: BTreeSet<i32> = self.voter.voters.iter().map(|(node, _)| node.0).collect();
+        let known: BTreeSet<i32> = known.map(|node| node.0).collect_ordered();
+        let configured: BTreeSet<i32> = self.voter.voters.iter().map(|(node, _)| node.0).collect_ordered();
         if known == configured {
             Ok(())
         } else {

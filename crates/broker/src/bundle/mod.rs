@@ -11,6 +11,7 @@ use klamm_cluster::image::{ConfigResourceType, MetadataImage};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_host::Host;
 use klamm_log::disk::Disk;
+use klamm_protocol::ordered::CollectOrdered;
 
 use self::secrets::{Secrets, shown};
 use crate::broker::Broker;
@@ -167,8 +168,9 @@ fn listing(disk: &dyn Disk, dir: &Path) -> Vec<String> {
     /// Of a partition's files the newest are told.
     const FILES_MAX: usize = 12;
     let names = |dir: &Path| {
-        disk.list_dir(dir)
-            .map(|all| all.into_iter().map(|entry| entry.name).collect::<std::collections::BTreeSet<_>>())
+        disk.list_dir(dir).map(|all| {
+            all.into_iter().map(|entry| entry.name).collect_ordered::<std::collections::BTreeSet<_>>()
+        })
     };
     let size = |path: &Path| disk.metadata(path).map_or(0, |it| it.len_bytes);
     let line = |path: &Path| match names(path) {

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use klamm_cluster::config::{ConfigLayers, validate_log_times};
 use klamm_cluster::controller::ScramChange;
 use klamm_protocol::ids::NodeId;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::{
     consistency::{
@@ -142,7 +143,7 @@ impl BrokerConfig {
         host_name: Option<&str>,
     ) -> Result<(Self, Vec<String>), Problem> {
         let mut texts: BTreeMap<String, String> =
-            given.iter().map(|(key, given)| (key.clone(), given.value.clone())).collect();
+            given.iter().map(|(key, given)| (key.clone(), given.value.clone())).collect_ordered();
         let mut warnings = Vec::new();
         let node_id = node_id(&mut texts)?;
         let mut layers = ConfigLayers::new(texts);

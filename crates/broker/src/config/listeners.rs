@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
+use klamm_protocol::ordered::TryCollectOrdered;
+
 use super::problem::Problem;
 
 /// A listener that the broker opens.
@@ -279,7 +281,7 @@ pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, Secu
         }
         None => Err((key, format!("has no protocol for the listener {name}; add {name}:PLAINTEXT"))),
     });
-    mapped.collect()
+    mapped.try_collect_ordered()
 }
 
 #[cfg(test)]

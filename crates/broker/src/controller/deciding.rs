@@ -29,6 +29,7 @@ use klamm_protocol::messages::broker_registration::{BrokerRegistrationRequest, B
 use klamm_protocol::messages::controller_registration::{
     ControllerRegistrationRequest, ControllerRegistrationResponse,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::ControllerNode;
 use super::watching::{Found, attempt};
@@ -89,7 +90,7 @@ pub(super) async fn register_broker<H: Host>(
             node: NodeId(request.broker_id),
             incarnation_id: request.incarnation_id,
             endpoints: endpoints.collect(),
-            features: features.collect(),
+            features: features.collect_ordered(),
         },
         rack: request.rack.as_ref().map(ToString::to_string),
         directories: request.log_dirs.iter().copied().map(DirectoryId).collect(),
@@ -127,7 +128,7 @@ pub(super) async fn register_controller<H: Host>(
             let (level_min, level_max) = (feature.min_supported_version, feature.max_supported_version);
             (feature.name.to_string(), FeatureRange { level_min, level_max })
         })
-        .collect();
+        .collect_ordered();
     let registration = NodeRegistration {
         node: NodeId(request.controller_id),
         incarnation_id: request.incarnation_id,

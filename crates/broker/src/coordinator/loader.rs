@@ -14,6 +14,7 @@ use klamm_coordinator::contract::{At, Coordinator};
 use klamm_coordinator::record::{Codec, RecordError};
 use klamm_log::{PartitionView, ReadError, end_marker};
 use klamm_protocol::ids::{Offset, ProducerId};
+use klamm_protocol::ordered::singleton;
 use klamm_protocol::records::{
     BatchHeader, BatchRewriter, RecordError as BatchRecordError, Scanned, StoredBatchError, scan_batches,
 };
@@ -140,7 +141,7 @@ impl<C: Coordinator> Replay<C> {
                 Ok(Some(decoded)) => self.machine.apply(At { offset, transaction }, &decoded),
                 Ok(None) => {}
                 Err(source) => {
-                    let keys = Some(BTreeSet::from([key.to_vec()]));
+                    let keys = Some(singleton(key.to_vec()));
                     self.gaps.push(Gap::new(offset, Unreadable::Content { offset, source }, keys));
                 }
             }

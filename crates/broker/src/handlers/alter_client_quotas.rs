@@ -7,6 +7,7 @@ use klamm_host::Host;
 use klamm_protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, ResponseEntityData, ResponseEntryData,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
 use crate::request::{CloseReason, told};
@@ -22,7 +23,7 @@ pub(super) async fn handle<H: Host>(
             .iter()
             .map(|it| ((&*it.entity_type).into(), it.entity_name.as_deref().map(Into::into)));
         QuotaChange {
-            entity: parts.collect::<BTreeMap<_, _>>().into_iter().collect(),
+            entity: parts.collect_ordered::<BTreeMap<_, _>>().into_iter().collect(),
             values: entry
                 .ops
                 .iter()

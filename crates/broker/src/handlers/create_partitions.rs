@@ -8,6 +8,7 @@ use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::create_partitions::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
 use super::create_topics::possible;
@@ -37,7 +38,7 @@ pub(super) async fn handle<H: Host>(
     let (topics, refused): (Vec<_>, _) = topics.into_iter().partition(|topic| mutations.admit(added(topic)));
     let command = CreatePartitions { topics, validate_only: request.validate_only };
     let counts: BTreeMap<_, _> =
-        command.topics.iter().map(|topic| (topic.name.clone(), added(topic))).collect();
+        command.topics.iter().map(|topic| (topic.name.clone(), added(topic))).collect_ordered();
     let results = cx.controller.ask(questions::create_partitions(command)).await.unwrap_or_else(|_| {
         counts.keys().cloned().map(|name| (name, Err(ErrorCode::KafkaStorageError.into()))).collect()
     });

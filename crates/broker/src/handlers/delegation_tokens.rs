@@ -23,6 +23,7 @@ use klamm_protocol::messages::expire_delegation_token::{
 use klamm_protocol::messages::renew_delegation_token::{
     RenewDelegationTokenRequest, RenewDelegationTokenResponse,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 use klamm_protocol::wire::WireStr;
 use klamm_security::acl::Asker;
@@ -127,9 +128,9 @@ pub(super) async fn describe<H: Host>(
             return DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() };
         }
     };
-    let owners: Option<BTreeSet<_>> = request
-        .owners
-        .map(|all| all.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)).collect());
+    let owners: Option<BTreeSet<_>> = request.owners.map(|all| {
+        all.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)).collect_ordered()
+    });
     let shown = cx.image.tokens().iter().filter(|(id, token)| {
         let named = || token.renewers.iter().chain([&token.owner, &token.requester]);
         let has_right = cx.access.as_ref().is_none_or(|access| {

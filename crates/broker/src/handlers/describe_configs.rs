@@ -20,6 +20,7 @@ use klamm_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
     DescribeConfigsResult, DescribeConfigsSynonym,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::Context;
 use crate::broker::Broker;
@@ -140,7 +141,7 @@ fn describe_loggers() -> Vec<ConfigEntry> {
     let spellings = |(name, level): (&str, _)| [(name.to_owned(), level), (name.replace("::", "."), level)];
     loggers::levels()
         .flat_map(spellings)
-        .collect::<std::collections::BTreeMap<_, _>>()
+        .collect_ordered::<std::collections::BTreeMap<_, _>>()
         .into_iter()
         .map(entry)
         .collect()

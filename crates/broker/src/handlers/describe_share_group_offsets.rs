@@ -22,6 +22,7 @@ use klamm_protocol::messages::describe_share_group_offsets::{
     DescribeShareGroupOffsetsResponsePartition as Partition, DescribeShareGroupOffsetsResponseTopic as Topic,
 };
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::context::Context;
@@ -74,7 +75,7 @@ async fn describe_group<H: Host>(
             let named = |(id, partitions)| {
                 Some((WireStr::from(image.topic(id)?.name.to_string()), Vec::from_iter(partitions)))
             };
-            all.into_iter().filter_map(named).collect()
+            all.into_iter().filter_map(named).collect_ordered()
         }
     };
     let mut topics = Vec::new();

@@ -7,6 +7,7 @@ use klamm_protocol::messages::describe_user_scram_credentials::{
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::Context;
 use klamm_host::Host;
@@ -30,7 +31,7 @@ pub(super) async fn handle<H: Host>(
         *asked.entry(&user.name).or_default() += 1;
     }
     if asked.is_empty() {
-        asked = by_user.keys().map(|user| (*user, 1)).collect();
+        asked = by_user.keys().map(|user| (*user, 1)).collect_ordered();
     }
     let results = asked.into_iter().map(|(user, count)| {
         let (error, message) = match by_user.get(user) {

@@ -9,6 +9,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::list_config_resources::{
     ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::Context;
 use super::describe_configs::BROKER_LOGGER;
@@ -28,7 +29,7 @@ pub(super) async fn handle<H: Host>(
     let wanted: BTreeSet<i8> = match cx.version {
         0 => [ConfigResourceType::ClientMetrics.code()].into(),
         _ if request.resource_types.is_empty() => known.into(),
-        _ => request.resource_types.into_iter().collect(),
+        _ => request.resource_types.into_iter().collect_ordered(),
     };
     if wanted.iter().any(|code| !known.contains(code)) {
         let error_code = ErrorCode::UnsupportedVersion.code();

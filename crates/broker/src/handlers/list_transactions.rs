@@ -12,6 +12,7 @@ use klamm_protocol::ids::ProducerId;
 use klamm_protocol::messages::list_transactions::{
     ListTransactionsRequest, ListTransactionsResponse, TransactionState as ListedState,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::context::Context;
@@ -27,7 +28,7 @@ pub(super) async fn handle<H: Host>(
     let (known, unknown): (Vec<_>, Vec<_>) =
         request.state_filters.iter().cloned().partition(|name| is_kafkas(name));
     let mut response = ListTransactionsResponse { unknown_state_filters: unknown, ..Default::default() };
-    match filter(&request, known.iter().filter_map(state_of).collect()) {
+    match filter(&request, known.iter().filter_map(state_of).collect_ordered()) {
         Ok(filter) => match list(&cx.broker, &filter).await {
             Ok(listed) => response.transaction_states = listed.into_iter().map(described).collect(),
             Err(error) => response.error_code = error.code(),
@@ -50,7 +51,7 @@ fn filter(
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
     let pattern = pattern.map(TransactionFilter::whole).transpose();
     Ok(TransactionFilter {
-        producer_ids: request.producer_id_filters.iter().copied().map(ProducerId).collect(),
+        producer_ids: request.producer_id_filters.iter().copied().map(ProducerId).collect_ordered(),
         states: (!request.state_filters.is_empty()).then_some(states),
         longer_than_ms: (request.duration_filter >= 0).then_some(request.duration_filter),
         pattern: pattern.map_err(|_| ErrorCode::InvalidRegularExpression)?,

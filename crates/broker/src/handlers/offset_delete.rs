@@ -9,6 +9,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use klamm_protocol::messages::offset_delete::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::Context;
 use klamm_host::Host;
@@ -25,7 +26,7 @@ pub(super) async fn handle<H: Host>(
     if response.error_code == ErrorCode::None.code() {
         // A request may name millions.
         let places = response.topics.iter().enumerate().map(|(place, topic)| (topic.name.clone(), place));
-        let mut places: BTreeMap<_, _> = places.collect();
+        let mut places: BTreeMap<_, _> = places.collect_ordered();
         for topic in unknown {
             match places.entry(topic.name.clone()) {
                 Entry::Occupied(place) => {

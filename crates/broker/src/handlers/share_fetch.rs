@@ -23,6 +23,7 @@ use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::messages::share_fetch::{
     AcquiredRecords, PartitionData, ShareFetchRequest, ShareFetchResponse, ShareFetchableTopicResponse,
 };
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::Records;
 
 use super::context::Context;
@@ -105,7 +106,7 @@ fn enter_session<H: Host>(
     let (broker, epoch) = (&cx.broker, request.share_session_epoch);
     let member = member(broker, request.group_id.as_deref(), request.member_id.as_deref())?;
     let mut said = said!(request);
-    let named = said.batches.keys().copied().collect();
+    let named = said.batches.keys().copied().collect_ordered();
     said.batches.retain(|_, batches| !batches.is_empty());
     let wants_records =
         [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4];
@@ -123,7 +124,7 @@ fn enter_session<H: Host>(
         epoch,
         connection: cx.share_sessions.id(&broker.in_flight),
         named,
-        forgotten: forgotten.collect(),
+        forgotten: forgotten.collect_ordered(),
         session_count_max: usize::try_from(session_count_max).unwrap_or(0),
         partition_count_max: broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX,
     };
@@ -144,7 +145,7 @@ fn answer<H: Host>(
         records: Some(Records::Inline(Bytes::new())),
         ..Default::default()
     };
-    let mut answers: BTreeMap<_, _> = session.joined.iter().map(|of| (*of, empty(of))).collect();
+    let mut answers: BTreeMap<_, _> = session.joined.iter().map(|of| (*of, empty(of))).collect_ordered();
     for (of, result) in acknowledged {
         let data = answers.entry(of).or_insert_with_key(empty);
         (data.acknowledge_error_code, data.acknowledge_error_message) = told(result);

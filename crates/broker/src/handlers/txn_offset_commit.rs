@@ -31,6 +31,7 @@ use klamm_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::Context;
 use crate::broker::Broker;
@@ -142,7 +143,7 @@ fn response(
         .iter()
         .flat_map(|topic| topic.partitions.iter().map(move |partition| (&*topic.name, partition)))
         .map(|(topic, partition)| ((topic, partition.partition_index), partition.error_code))
-        .collect();
+        .collect_ordered();
     let topics = each_partition(asked, |topic, index| {
         let absent = match version >= TOPIC_ID_VERSION_MIN && topic.name.is_empty() {
             true => ErrorCode::UnknownTopicId,

@@ -9,7 +9,7 @@ use klamm_protocol::records::{BatchBuilder, Codec};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{self, Request};
 
-use crate::Running;
+use crate::node::Running;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, start_with, values};
 use crate::slots::SLOTS_MAX;
 use klamm_host::Host;

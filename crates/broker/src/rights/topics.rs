@@ -10,6 +10,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::{
     create_partitions, create_topics, delete_topics, describe_topic_partitions, metadata,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::Access;
@@ -18,8 +19,13 @@ impl Guarded for metadata::MetadataRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
         // Its handler creates only what may be created.
         let named = self.topics.iter().flatten().count() > 0;
-        let by_id: BTreeSet<Uuid> =
-            self.topics.iter().flatten().map(|topic| topic.topic_id).filter(|id| *id != Uuid::ZERO).collect();
+        let by_id: BTreeSet<Uuid> = self
+            .topics
+            .iter()
+            .flatten()
+            .map(|topic| topic.topic_id)
+            .filter(|id| *id != Uuid::ZERO)
+            .collect_ordered();
         amend(move |response: &mut Self::Response| {
             access.narrow(&mut response.cluster_authorized_operations, ResourceType::Cluster, CLUSTER_NAME);
             response

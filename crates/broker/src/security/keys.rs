@@ -5,6 +5,7 @@ use std::path::Path;
 
 use klamm_cluster::config::{ConfigLayers, broker_definitions, split_list};
 use klamm_log::disk::Disk;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_security::sasl::Mechanism;
 
 /// A system's whole bundle of authorities has a twentieth.
@@ -47,7 +48,7 @@ impl Keys {
                 disk.read_file(Path::new(path), FILE_BYTES_MAX).map_err(|error| error.to_string()),
             )
         };
-        this.files = paths.into_iter().flatten().map(read).collect();
+        this.files = paths.into_iter().flatten().map(read).collect_ordered();
         this
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use klamm_cluster::config::broker_definition;
 use klamm_cluster::image::ScramCredential;
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 use klamm_security::acl::Asker;
 use klamm_security::jaas::{self, Module, OAUTHBEARER_MODULE, PLAIN_MODULE, SCRAM_MODULE};
@@ -255,7 +256,7 @@ fn plain_users(
     let users = options
         .into_iter()
         .filter_map(|(key, password)| Some((key.strip_prefix("user_")?.to_owned(), password)));
-    let users: BTreeMap<_, _> = users.collect();
+    let users: BTreeMap<_, _> = users.collect_ordered();
     if users.is_empty() {
         return Err(jaas_error(
             keys,

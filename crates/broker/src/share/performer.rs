@@ -13,6 +13,7 @@ use klamm_host::Host;
 use klamm_log::LogError;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, PartitionIndex};
+use klamm_protocol::ordered::CollectOrdered;
 use klamm_storage::partition::Partition;
 use klamm_storage::retention::delete_delay_ms;
 use tokio::sync::watch;
@@ -63,7 +64,7 @@ async fn perform<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
         broker.in_flight.get(&key).inspect(|live| broker.in_flight.remove(live));
         Some((of, operated.err()?.code))
     });
-    let failed = in_chunks(failures).await.into_iter().flatten().collect();
+    let failed = in_chunks(failures).await.into_iter().flatten().collect_ordered();
     let outcome = ShareStateOutcome { group_id: group.clone(), ticket, failed };
     let _ = broker.coordinators.groups.ask(group, questions::share_state_changed(outcome)).await;
 }

@@ -15,8 +15,9 @@ use klamm_host::sim::{self, SimHost, SimWorld};
 use klamm_log::disk::MemoryDisk;
 use tokio::sync::Notify;
 
+use crate::Progress;
+use crate::broker::Broker;
 use crate::config::{self, Sources};
-use crate::{Broker, Progress};
 
 const NODES: [i32; 3] = [1, 2, 3];
 const STATIC: &str = "controller.quorum.voters=1@n1:9093,2@n2:9093,3@n3:9093";
