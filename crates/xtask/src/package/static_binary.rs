@@ -1,4 +1,4 @@
-//! The binary of all packages: release profile, linked with everything it needs, glibc included.
+//! The binary of all packages: the `dist` profile, linked with everything it needs, glibc included.
 //!
 //! glibc rather than musl: it comes with every C compiler here, and its allocator is the one that Klamm is tuned for.
 
@@ -23,13 +23,13 @@ pub fn build(root: &Path, machine: &str) -> Result<PathBuf> {
     }
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // Only with a target named do the flags spare build scripts and procedural macros, which cannot be static.
-    cargo.args(["build", "--release", "--locked", "--package", "klamm", "--target", &target]);
+    cargo.args(["build", "--profile", "dist", "--locked", "--package", "klamm", "--target", &target]);
     cargo.arg("--target-dir").arg(root.join("target")).current_dir(root);
     cargo.env_remove("RUSTFLAGS").env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // Or a copy that this machine happens to have is linked.
     cargo.env("AWS_LC_SYS_USE_SYSTEM", "0");
     ensure!(cargo.status().context("run cargo build")?.success(), "the static binary does not build");
-    Ok(root.join("target").join(target).join("release/klamm"))
+    Ok(root.join("target").join(target).join("dist/klamm"))
 }
 
 fn cargo_home() -> Option<PathBuf> {
