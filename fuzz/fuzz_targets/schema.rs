@@ -1,39 +1,4 @@
-//! Schemas of all three languages, and records: never a panic, and what is printed is read again as the same.
-//!
-//! A byte for the language, a schema, and after a line `----` what is tried as a record, as JSON and as another schema.
+//! Runs the target `schema` of `crates/fuzz-targets` under libFuzzer.
 #![no_main]
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use klamm_schema::{Policy, Schema, SchemaType, Validation};
-
-const SEPARATOR: &[u8] = b"\n----\n";
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    let Some((choice, data)) = data.split_first() else { return };
-    let (first, second) = match data.windows(SEPARATOR.len()).position(|window| window == SEPARATOR) {
-        Some(end) => (&data[..end], &data[end + SEPARATOR.len()..]),
-        None => (data, &[][..]),
-    };
-    let (language, text) = match choice % 4 {
-        0 => (SchemaType::Avro, String::from_utf8_lossy(first)),
-        1 => (SchemaType::Json, String::from_utf8_lossy(first)),
-        2 => (SchemaType::Protobuf, String::from_utf8_lossy(first)),
-        _ => (SchemaType::Protobuf, BASE64_STANDARD.encode(first).into()),
-    };
-    let parse = |text: &str| Schema::parse(language, text, &[], Validation::Lenient);
-    let Ok(schema) = Schema::parse(language, &text, &[], Validation::Strict).or_else(|_| parse(&text)) else {
-        return;
-    };
-    let stored = parse(schema.canonical()).expect("the canonical text is read");
-    assert_eq!(stored.canonical(), schema.canonical());
-    assert!(stored.is_same_as(&schema));
-    parse(&schema.normalized()).expect("the normal form is read");
-    drop(schema.formatted("serialized").map(|text| parse(&text)));
-
-    let second_text = String::from_utf8_lossy(second);
-    drop(schema.decode(second).map(|json| schema.encode(&json, None)));
-    drop(schema.encode(&second_text, None).map(|payload| schema.decode(&payload)));
-    if let Ok(other) = parse(&second_text) {
-        drop((schema.reads(&other, Policy::Strict), other.reads(&schema, Policy::Lenient)));
-    }
-});
+libfuzzer_sys::fuzz_target!(|data: &[u8]| klamm_fuzz_targets::schema::run(data));

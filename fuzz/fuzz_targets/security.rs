@@ -1,32 +1,4 @@
-//! Tokens of strangers, and files and settings of operators: refused or read, never a panic, and nobody is let in.
+//! Runs the target `security` of `crates/fuzz-targets` under libFuzzer.
 #![no_main]
 
-use klamm_security::certificate::Certificate;
-use klamm_security::mapping::MappingRules;
-use klamm_security::sasl::{Login, Mechanism, Server, Step, Users};
-use klamm_security::scram::{self, Hash};
-use klamm_security::{jaas, stores::Store};
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    let Some((parser, data)) = data.split_first() else { return };
-    let text = String::from_utf8_lossy(data);
-    let mechanism = Mechanism::Scram(Hash::Sha256);
-    match parser % 8 {
-        0 => drop(Store::read(data, None, Some("secret"))),
-        1 => drop(Certificate::parse(data)),
-        2 => drop((jaas::parse(&text), jaas::parse_file(&text))),
-        3 => drop(MappingRules::parse(&text).map(|rules| rules.name_of("CN=ä,O=b"))),
-        4 => drop(scram::parse_user(&text, 1)),
-        5 => {
-            let login = Login { mechanism, user: "a".to_owned(), password: "b".to_owned() };
-            drop(login.second(&login.first(1), data));
-        }
-        parser => {
-            let users = Users { plain: &Default::default(), image: &Default::default(), extra: None };
-            let mut server = Server::new(if parser == 6 { mechanism } else { Mechanism::Plain });
-            for token in data.splitn(2, |byte| *byte == b'\n') {
-                assert!(!matches!(server.step(token, users, 1), Step::Done(..)));
-            }
-        }
-    }
-});
+libfuzzer_sys::fuzz_target!(|data: &[u8]| klamm_fuzz_targets::security::run(data));

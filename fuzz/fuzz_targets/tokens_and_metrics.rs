@@ -1,47 +1,4 @@
-//! Signed tokens, their keys, and pushed metrics: refused or read, never a panic, and nobody is let in unsigned.
+//! Runs the target `tokens_and_metrics` of `crates/fuzz-targets` under libFuzzer.
 #![no_main]
 
-use std::sync::{Arc, LazyLock};
-
-use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine as _};
-use klamm_protocol::otlp;
-use klamm_protocol::time::WallMs;
-use klamm_security::jwt::{Expected, KeySet};
-use klamm_security::sasl::{Mechanism, Server, Step, Users};
-
-static PAIR: LazyLock<Ed25519KeyPair> =
-    LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap());
-const CLAIMS: &[u8] = br#"{"sub":"a","iat":0,"exp":9}"#;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    let Some((parser, data)) = data.split_first() else { return };
-    let key =
-        format!(r#"{{"keys":[{{"kty":"OKP","crv":"Ed25519","x":"{}"}}]}}"#, BASE64.encode(PAIR.public_key()));
-    let (keys, now) = (KeySet::parse(&key).unwrap(), WallMs(1));
-    let expected = Expected { subject_claim: "sub".to_owned(), ..Expected::default() };
-    let unsigned = |header: &[u8], claims: &[u8]| [header, claims].map(|part| BASE64.encode(part)).join(".");
-    match parser % 5 {
-        0 => drop(otlp::read(data, |point| assert!(point.value.is_finite()))),
-        1 => assert!(expected.check(&keys, &(unsigned(data, CLAIMS) + "."), now).is_err()),
-        2 => {
-            let text = unsigned(br#"{"alg":"EdDSA"}"#, data);
-            let token = format!("{text}.{}", BASE64.encode(PAIR.sign(text.as_bytes())));
-            assert!(
-                expected.check(&keys, &token, now).iter().all(|(user, end)| !user.is_empty() && *end > now)
-            );
-        }
-        3 => {
-            let keys = KeySet::parse(&String::from_utf8_lossy(data)).unwrap_or_default();
-            for header in [br#"{"alg":"RS256"}"#, br#"{"alg":"ES256"}"#] {
-                assert!(expected.check(&keys, &(unsigned(header, CLAIMS) + ".AQ"), now).is_err());
-            }
-        }
-        _ => {
-            let users = Users { plain: &Default::default(), image: &Default::default(), extra: None };
-            let mut server = Server::new(Mechanism::OAuthBearer);
-            server.tokens.signed = Some((Arc::new(keys), Arc::new(expected)));
-            assert!(!matches!(server.step(data, users, 1), Step::Done(..)));
-        }
-    }
-});
+libfuzzer_sys::fuzz_target!(|data: &[u8]| klamm_fuzz_targets::tokens_and_metrics::run(data));

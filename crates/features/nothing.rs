@@ -1,0 +1,3 @@
+//! The target that cargo requires. This package exists for its `Cargo.toml`.
+
+fn main() {}

@@ -1,0 +1,84 @@
+//! What the client and its commands parse: properties, format strings with their input, places, and what a commit's
+//! metadata says is done.
+
+use klamm_client::{Bootstrap, CommittedOffset, Properties, wire};
+use klamm_commands::format::Format;
+use klamm_commands::spec::Range;
+
+/// Runs one input, and panics if it breaks a rule.
+pub fn run(data: &[u8]) {
+    let Some((parser, data)) = data.split_first() else { return };
+    let text = String::from_utf8_lossy(data);
+    match parser % 4 {
+        0 => drop(Properties::parse("fuzz", data).and_then(|all| Bootstrap::from(all).check())),
+        1 => {
+            let (format, input) = text.split_once('\n').unwrap_or((&text, ""));
+            let formats = [Format::lines(Some(format), false), Format::lines(None, true)];
+            for format in formats.into_iter().chain(format.parse()) {
+                for (record, count) in
+                    [false, true].iter().filter_map(|is_all| format.read(input.as_bytes(), *is_all).ok()?)
+                {
+                    // Or `klamm produce` would send it for ever.
+                    assert!((1..=input.len()).contains(&count));
+                    format.write(&record, &mut Vec::new());
+                }
+            }
+        }
+        2 => drop(text.parse::<Range>()),
+        _ => {
+            let runs =
+                wire::parallel_progress(&CommittedOffset { metadata: text.into_owned(), ..300.into() });
+            assert!(
+                [300]
+                    .into_iter()
+                    .chain(runs.iter().flatten().flat_map(|run| [run.start, run.end]))
+                    .is_sorted()
+            );
+        }
+    }
+}
+
+/// Valid inputs for each parser. The first byte chooses the parser.
+#[must_use]
+pub fn seeds() -> Vec<Vec<u8>> {
+    let seeds: [&[u8]; 11] = [
+        b"\0bootstrap.servers=a:9092,\\\n  [::1]:9093\r\n# note\nacks : all\nlinger.ms 5\nclient.id=\\u00e4\\t\n",
+        b"\0bootstrap.servers=a\nsecurity.protocol=SASL_SSL\nsasl.mechanism=PLAIN\nsasl.jaas.config=M required username=\"a\" password=\"b\";\n",
+        b"\x01:\nkey:value\nno key\n",
+        b"\x01%k\\t%s\\n\nkey\tvalue\nnext\t\n",
+        b"\x01%t %p %k{hex} %s{base64}\\n\norders 3 6b6579 dmFsdWU=\n",
+        b"\x01\n{\"key\":\"a\",\"value\":\"\\u00e4\",\"partition\":1,\"headers\":[{\"key\":\"h\",\"value\":\"v\"}]}\n",
+        b"\x01%K %S %k%s %h\\n\n3 5 keyvalue a=b,c=d\n",
+        b"\x02beginning..end",
+        b"\x02-5..100",
+        b"\x02@2026-01-02T03:04:05Z..@1h30m",
+        b"\x03k1.rAIBBQKAAQ",
+    ];
+    seeds.map(<[u8]>::to_vec).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_seeds_are_valid_inputs() {
+        for seed in seeds() {
+            let text = std::str::from_utf8(&seed[1..]).unwrap();
+            let is_valid = match seed[0] {
+                0 => {
+                    Properties::parse("seed", &seed[1..]).and_then(|all| Bootstrap::from(all).check()).is_ok()
+                }
+                1 if text.starts_with('%') => {
+                    let (format, input) = text.split_once('\n').unwrap();
+                    matches!(format.parse::<Format>().unwrap().read(input.as_bytes(), true), Ok(Some(_)))
+                }
+                1 => continue,
+                2 => text.parse::<Range>().is_ok(),
+                _ => wire::parallel_progress(&CommittedOffset { metadata: text.to_owned(), ..300.into() })
+                    .is_some(),
+            };
+            assert!(is_valid, "{text}");
+        }
+    }
+}

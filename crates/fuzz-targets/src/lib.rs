@@ -1,0 +1,47 @@
+//! The fuzz targets, as plain functions that take one input and panic if it breaks a rule.
+//!
+//! The tests of this crate run each target on its seeds and on a fixed series of mutations, with the stable compiler and
+//! the ordinary test build. `fuzz/` wraps the same functions for coverage-guided runs with libFuzzer.
+
+pub mod client;
+pub mod record_batch;
+pub mod recovery;
+pub mod registry;
+pub mod request;
+pub mod response;
+pub mod schema;
+pub mod security;
+pub mod tokens_and_metrics;
+
+use std::path::{Path, PathBuf};
+
+/// A fuzz target.
+pub struct Target {
+    /// The name of its module, of its wrapper in `fuzz/fuzz_targets`, and of its folder in `fuzz/corpus`.
+    pub name: &'static str,
+    /// Runs one input.
+    pub run: fn(&[u8]),
+    /// Builds seeds in addition to the files `seed-*` in its corpus folder.
+    pub generated_seeds: fn() -> Vec<Vec<u8>>,
+}
+
+/// Every target.
+pub const TARGETS: [Target; 9] = [
+    Target { name: "client", run: client::run, generated_seeds: client::seeds },
+    Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },
+    Target { name: "recovery", run: recovery::run, generated_seeds: recovery::seeds },
+    Target { name: "registry", run: registry::run, generated_seeds: Vec::new },
+    Target { name: "request", run: request::run, generated_seeds: request::seeds },
+    Target { name: "response", run: response::run, generated_seeds: response::seeds },
+    Target { name: "schema", run: schema::run, generated_seeds: Vec::new },
+    Target { name: "security", run: security::run, generated_seeds: security::seeds },
+    Target { name: "tokens_and_metrics", run: tokens_and_metrics::run, generated_seeds: Vec::new },
+];
+
+impl Target {
+    /// The folder with its seed files, where libFuzzer also keeps the inputs that it finds.
+    #[must_use]
+    pub fn corpus(&self) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(self.name)
+    }
+}

@@ -1,0 +1,95 @@
+//! Runs each fuzz target on its seeds and on a fixed series of mutations.
+//!
+//! `KLAMM_FUZZ_CASES` sets the number of mutations for each target, and `KLAMM_FUZZ_SEED` chooses another series.
+
+mod mutator;
+
+use std::path::Path;
+
+use klamm_fuzz_targets::{TARGETS, Target};
+
+use crate::mutator::Mutator;
+
+/// No input of a few kilobytes may make the Rust code hold more than this.
+const MEMORY_BYTES_MAX: u64 = 1 << 30;
+
+macro_rules! fuzz_tests {
+    ($($name:ident: $cases:literal,)*) => {
+        const TESTED: &[&str] = &[$(stringify!($name)),*];
+        $(
+            #[test]
+            fn $name() {
+                fuzz(TARGETS.iter().find(|target| target.name == stringify!($name)).unwrap(), $cases);
+            }
+        )*
+    };
+}
+
+// Each count takes a few seconds in the test build.
+fuzz_tests! {
+    client: 20_000,
+    record_batch: 20_000,
+    recovery: 2_000,
+    registry: 2_000,
+    request: 200_000,
+    response: 200_000,
+    schema: 10_000,
+    security: 10_000,
+    tokens_and_metrics: 10_000,
+}
+
+#[test]
+fn every_target_has_a_test_and_a_libfuzzer_wrapper() {
+    assert_eq!(TARGETS.map(|target| target.name), TESTED);
+    let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz");
+    let manifest = std::fs::read_to_string(fuzz.join("Cargo.toml")).unwrap();
+    for name in TESTED {
+        let path = format!("fuzz_targets/{name}.rs");
+        assert!(manifest.contains(&path), "fuzz/Cargo.toml does not name {path}");
+        let wrapper = std::fs::read_to_string(fuzz.join(path)).unwrap();
+        assert!(wrapper.contains(&format!("klamm_fuzz_targets::{name}::run(data)")), "{wrapper}");
+    }
+}
+
+fn fuzz(target: &Target, default_cases: u64) {
+    let seeds = seeds_of(target);
+    assert!(!seeds.is_empty(), "{} has no seed", target.name);
+    seeds.iter().for_each(|seed| check(target, seed));
+    let mut mutator = Mutator(number_from("KLAMM_FUZZ_SEED").unwrap_or(1));
+    for _ in 0..number_from("KLAMM_FUZZ_CASES").unwrap_or(default_cases) {
+        check(target, &mutator.next_input(&seeds));
+    }
+}
+
+/// Runs one input, and saves it to a file if it fails.
+fn check(target: &Target, input: &[u8]) {
+    let result = std::panic::catch_unwind(|| {
+        let peak_bytes = allocation_counter::measure(|| (target.run)(input)).bytes_max;
+        assert!(peak_bytes <= MEMORY_BYTES_MAX, "the input made the target allocate {peak_bytes} bytes");
+    });
+    if result.is_err() {
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fuzz-failure-{}", target.name));
+        std::fs::write(&path, input).unwrap();
+        panic!(
+            "{} failed on the input in {}; to keep it as a test, copy it to fuzz/corpus/{0}/seed-NAME",
+            target.name,
+            path.display()
+        );
+    }
+}
+
+/// Leaves out the inputs that libFuzzer has added to the corpus, which differ between machines.
+fn seeds_of(target: &Target) -> Vec<Vec<u8>> {
+    let entries = std::fs::read_dir(target.corpus()).into_iter().flatten().map(|entry| entry.unwrap());
+    let mut files: Vec<_> = entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("seed-"))
+        .map(|it| it.path())
+        .collect();
+    files.sort();
+    files.iter().map(|path| std::fs::read(path).unwrap()).chain((target.generated_seeds)()).collect()
+}
+
+fn number_from(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
+}
