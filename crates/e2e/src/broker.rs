@@ -7,10 +7,10 @@ use crate::process::Lines;
 use crate::small_disk::SmallDisk;
 use crate::wait::DEADLINE;
 use rustix::process::{Pid, Signal, kill_process};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::Mutex;
 use std::time::Instant;
 use tempfile::TempDir;
 
@@ -324,13 +324,17 @@ pub fn folder() -> TempDir {
 /// # Panics
 /// When none is free.
 pub fn reserve_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
     const FIRST: u16 = 20_000;
     const COUNT: u16 = 10_000;
+    /// A UDP socket with the same number claims the port against other test processes until this one ends.
+    static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let start = u16::try_from(std::process::id() % u32::from(COUNT)).expect("below 10,000");
-    for _ in 0..COUNT {
-        let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+    for step in 0..COUNT {
+        let port = FIRST + (start + step) % COUNT;
+        if let Ok(claim) = UdpSocket::bind(("127.0.0.1", port))
+            && TcpListener::bind(("127.0.0.1", port)).is_ok()
+        {
+            CLAIMS.lock().expect("nothing panics with the lock").push(claim);
             return port;
         }
     }

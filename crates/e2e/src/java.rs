@@ -1,10 +1,10 @@
 //! Kafka's own command line tools, fetched once from Maven Central.
 
+use crate::kafka::{Layout, Node};
 use crate::process::{Finished, run};
-use crate::skip;
+use crate::{cache, skip};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The Kafka release whose tools are used.
@@ -39,15 +39,17 @@ impl Tools {
     /// As [`Tools::need`].
     pub fn need_version(name: &str, version: &str) -> Option<Self> {
         let java = skip::need(name, "java")?;
-        let cache =
-            std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from).join(".cache/klamm-test");
-        let home = cache.join(format!("kafka-{version}"));
-        static FETCH: Mutex<()> = Mutex::new(());
-        let _one_at_a_time = FETCH.lock().unwrap_or_else(PoisonError::into_inner);
-        if !home.join("complete").exists() {
-            fetch(&skip::need(name, "mvn")?, &home, version);
+        let home = cache::folder().join(format!("kafka-{version}"));
+        cache::fill_once(&home, || skip::need(name, "mvn").map(|mvn| fetch(&mvn, &home, version)))?;
+        let tools = Self { java, home };
+        // The older release runs too rarely to repay its archive.
+        if version == KAFKA_VERSION {
+            cache::fill_once(&tools.class_archive(), || {
+                tools.create_class_archive();
+                Some(())
+            });
         }
-        Some(Self { java, home })
+        Some(tools)
     }
 
     /// Kafka's jars and Apache Avro's, or `None` as [`Tools::need`].
@@ -68,34 +70,27 @@ impl Tools {
 
     fn class_path_with(&self, name: &str, group: &str, artifact: &str, version: &str) -> Option<String> {
         let jar = self.home.join(format!("{artifact}-{version}.jar"));
-        if !jar.exists() {
+        cache::fill_once(&jar, || {
+            // Maven would keep a file that an interrupted download has left.
+            let _ = std::fs::remove_file(&jar);
             let mut mvn = Command::new(skip::need(name, "mvn")?);
             mvn.args(["-q", "-B", "dependency:copy", "-DoutputDirectory=."]).current_dir(&self.home);
             run(mvn.arg(format!("-Dartifact={group}:{artifact}:{version}")), b"", FETCH_TIMEOUT).success();
-        }
+            Some(())
+        })?;
         Some(format!("{}/libs/*:{}", self.home.display(), jar.display()))
     }
 
     /// A shell script that does what the distribution's script of the same name does: runs `class`.
     pub fn script(&self, class: &str) -> String {
-        format!(
-            "#!/bin/sh\nexec '{}' -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 \
-             '-Dlog4j2.configurationFile={home}/log4j2.yaml' -cp '{home}/libs/*' {class} \"$@\"\n",
-            self.java.display(),
-            home = self.home.display(),
-        )
+        let options: Vec<String> = self.options().iter().map(|option| format!("'{option}'")).collect();
+        format!("#!/bin/sh\nexec '{}' {} {class} \"$@\"\n", self.java.display(), options.join(" "))
     }
 
     /// The command that runs the main class `class`, not yet started.
     pub fn command(&self, class: &str) -> Command {
         let mut command = Command::new(&self.java);
-        command
-            // Quick to start, small: a dozen of these run beside each other on two cores.
-            .args(["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto"])
-            .arg(format!("-Dlog4j2.configurationFile={}", self.home.join("log4j2.yaml").display()))
-            .arg("-cp")
-            .arg(format!("{}/*", self.home.join("libs").display()))
-            .arg(class);
+        command.args(self.options()).arg(class);
         command
     }
 
@@ -106,13 +101,47 @@ impl Tools {
     pub fn run(&self, class: &str, arguments: &[&str], stdin: &[u8]) -> Finished {
         run(self.command(class).args(arguments), stdin, TOOL_TIMEOUT)
     }
+
+    /// Options for a small JVM that starts quickly: a dozen of them share two cores.
+    fn options(&self) -> Vec<String> {
+        let home = self.home.display();
+        // A JVM ignores an archive that is missing or that another version of Java has written; it should not say so.
+        let fixed =
+            ["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-Xlog:cds*=off"];
+        let mut options: Vec<String> = fixed.map(str::to_owned).into();
+        if self.class_archive().exists() {
+            options.push(format!("-XX:SharedArchiveFile={}", self.class_archive().display()));
+        }
+        options.push(format!("-Dlog4j2.configurationFile={home}/log4j2.yaml"));
+        options.extend(["-cp".to_owned(), format!("{home}/libs/*")]);
+        options
+    }
+
+    /// Kafka's classes, already parsed and verified, which saves every JVM much of its start-up time.
+    fn class_archive(&self) -> PathBuf {
+        self.home.join("classes.jsa")
+    }
+
+    /// Runs a broker and its clients in one JVM, which archives the classes that they have loaded.
+    fn create_class_archive(&self) {
+        let _ = std::fs::remove_file(self.class_archive());
+        let folder = crate::broker::folder();
+        let data = folder.path().join("data").display().to_string();
+        let settings = [("log.dirs", data.as_str()), ("group.initial.rebalance.delay.ms", "0")];
+        let node = Node::new(self, folder.path(), Layout::Static, 1, &settings);
+        let source = folder.path().join("Warmup.java");
+        std::fs::write(&source, include_str!("Warmup.java")).expect("write Warmup.java");
+        let mut java = Command::new(&self.java);
+        java.args(self.options()).arg(format!("-XX:ArchiveClassesAtExit={}", self.class_archive().display()));
+        java.arg(source).arg(folder.path().join("server.properties")).arg(node.bootstrap());
+        run(&mut java, b"", FETCH_TIMEOUT).success();
+    }
 }
 
-/// Fetches into a folder of its own and renames it at the end, so that parallel test processes cannot mix.
+/// Downloads Kafka's jars into `home/libs`, replacing whatever an interrupted download has left.
 fn fetch(mvn: &Path, home: &Path, version: &str) {
-    let cache = home.parent().expect("a cache folder");
-    std::fs::create_dir_all(cache).expect("make the cache folder");
-    let staging = tempfile::Builder::new().prefix("fetch-").tempdir_in(cache).expect("make a folder");
+    let _ = std::fs::remove_dir_all(home);
+    std::fs::create_dir_all(home).expect("create a folder for Kafka");
     let dependency = |group: &str, name: &str, version: &str| {
         format!(
             "<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId><version>{version}</version></dependency>"
@@ -128,8 +157,8 @@ fn fetch(mvn: &Path, home: &Path, version: &str) {
     );
     let log = "Configuration:\n  Appenders:\n    Console: {name: STDERR, target: SYSTEM_ERR}\n  \
                Loggers:\n    Root: {level: WARN, AppenderRef: {ref: STDERR}}\n";
-    std::fs::write(staging.path().join("pom.xml"), pom).expect("write pom.xml");
-    std::fs::write(staging.path().join("log4j2.yaml"), log).expect("write log4j2.yaml");
+    std::fs::write(home.join("pom.xml"), pom).expect("write pom.xml");
+    std::fs::write(home.join("log4j2.yaml"), log).expect("write log4j2.yaml");
     let mut command = Command::new(mvn);
     command
         .args([
@@ -139,11 +168,6 @@ fn fetch(mvn: &Path, home: &Path, version: &str) {
             "-DoutputDirectory=libs",
             "-DincludeScope=runtime",
         ])
-        .current_dir(staging.path());
+        .current_dir(home);
     run(&mut command, b"", FETCH_TIMEOUT).success();
-    std::fs::write(staging.path().join("complete"), "").expect("mark as complete");
-    // Another process may have been first: then its folder is as good.
-    if std::fs::rename(staging.path(), home).is_ok() {
-        let _moved = staging.keep();
-    }
 }

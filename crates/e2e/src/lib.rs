@@ -11,6 +11,7 @@
 
 pub mod binary;
 pub mod broker;
+mod cache;
 pub mod clients;
 pub mod cluster;
 pub mod cut_produce;

@@ -1,10 +1,9 @@
 //! Clients in Python, each fetched once into an environment of its own.
 
 use crate::process::run;
-use crate::skip;
+use crate::{cache, skip};
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The release of kafka-python that is used.
@@ -25,18 +24,12 @@ pub fn need(name: &str) -> Option<PathBuf> {
 /// As [`need`].
 pub fn need_with(name: &str, packages: &[&str]) -> Option<PathBuf> {
     let python = skip::need(name, "python3")?;
-    let cache =
-        std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from).join(".cache/klamm-test");
-    let home = cache.join(packages.join("-").replace("==", "-").replace(['[', ']', ','], "-"));
-    static FETCH: Mutex<()> = Mutex::new(());
-    let _one_at_a_time = FETCH.lock().unwrap_or_else(PoisonError::into_inner);
-    let marker = home.join("complete");
-    if !marker.exists() {
-        std::fs::create_dir_all(&cache).expect("make the cache folder");
+    let home = cache::folder().join(packages.join("-").replace("==", "-").replace(['[', ']', ','], "-"));
+    cache::fill_once(&home, || {
         run(Command::new(python).args(["-m", "venv", "--clear"]).arg(&home), b"", FETCH_TIMEOUT).success();
         let mut pip = Command::new(home.join("bin/pip"));
         run(pip.args(["install", "--quiet"]).args(packages), b"", FETCH_TIMEOUT).success();
-        std::fs::write(&marker, "").expect("note that the environment is complete");
-    }
+        Some(())
+    })?;
     Some(home.join("bin/python"))
 }

@@ -1,9 +1,8 @@
 //! Tests that need an outside program, and what happens where it is missing.
 //!
-//! libtest cannot skip at run time. A test that lacks something returns early and leaves its name where
-//! `cargo xtask test` finds it, so that the summary tells the truth. With `CI=true` it fails instead.
+//! Such a test belongs to the interop tier, and is marked `#[ignore = "interop: …"]`. libtest cannot skip at run time, so a
+//! test that lacks a program prints a line that `cargo xtask test` counts, and returns. With `CI=true` it fails instead.
 
-use std::io::Write;
 use std::path::PathBuf;
 
 /// The path of `program`, or `None` after noting that the test `name` is skipped for want of it.
@@ -25,12 +24,8 @@ pub fn need(name: &str, program: &str) -> Option<PathBuf> {
 pub fn note(name: &str, reason: &str) {
     let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
     assert!(!is_ci, "{name}: {reason}, and with CI=true no test may be skipped");
-    eprintln!("skipped: {name}: {reason}");
-    if let Some(file) = std::env::var_os("KLAMM_SKIP_FILE") {
-        let mut file =
-            std::fs::OpenOptions::new().append(true).create(true).open(file).expect("open the skip file");
-        writeln!(file, "{name}: {reason}").expect("write the skip file");
-    }
+    // The line must begin at the margin, and libtest may have left its own unfinished.
+    eprintln!("\nskipped: {reason}");
 }
 
 fn find(program: &str) -> Option<PathBuf> {

@@ -21,11 +21,13 @@ macro_rules! against_both {
             use super::*;
 
             #[test]
+            #[ignore = "interop: needs Java, kcat and OpenSSL"]
             fn klamm() {
                 Desk::new().inspect(|desk| $test(desk, Product::Klamm));
             }
 
             #[test]
+            #[ignore = "interop: needs Java, kcat and OpenSSL"]
             fn kafka() {
                 Desk::new().inspect(|desk| $test(desk, Product::Kafka(&desk.tools)));
             }
@@ -201,6 +203,7 @@ fn endpoint(mut answer: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'stati
 
 /// With `KLAMM_CLIENT_LONG` set, on three of Kafka's too.
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn partitions_are_moved_and_nodes_restarted() {
     for is_kafka in
         [false, true].into_iter().take(if std::env::var_os("KLAMM_CLIENT_LONG").is_some() { 2 } else { 1 })
@@ -224,6 +227,7 @@ fn partitions_are_moved_and_nodes_restarted() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn the_quick_start_needs_klamm_alone() {
     let (Some(desk), broker) = (Desk::new(), Broker::start()) else { return };
     let said = desk.sh(&(head(&broker.bootstrap(), Product::Klamm)

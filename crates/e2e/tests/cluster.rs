@@ -51,6 +51,7 @@ fn wait_for_brokers(bootstrap: &str, count: usize) {
 
 /// A controller of ours that is nothing else, a broker of ours and two of Kafka's.
 #[test]
+#[ignore = "interop: needs Java"]
 fn c10_r14_kafkas_brokers_work_under_our_controller() {
     let Some(tools) = Tools::need("c10_r14_kafkas_brokers_work_under_our_controller") else { return };
     let folder = broker::folder();

@@ -32,6 +32,7 @@ fn key(number: usize) -> String {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn the_last_values_stay_and_kafka_finds_no_fault() {
     let data = broker::folder();
     let broker = Options::new(data.path()).set("log.cleaner.backoff.ms", 100).start();

@@ -29,6 +29,7 @@ fn run(desk: &Desk, variables: &str, script: &str) {
 }
 
 #[test]
+#[ignore = "interop: needs Java, Python and Chromium"]
 fn a_first_day_by_keyboard_on_pages_that_pass_axe() {
     let Some(desk) = desk(&["chromium", "chromedriver", "npm"]) else { return };
     desk.sh(&format!("tar xzf $(npm pack --silent --prefer-offline {AXE})"));
@@ -36,6 +37,7 @@ fn a_first_day_by_keyboard_on_pages_that_pass_axe() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, Python and Chromium"]
 fn the_same_beside_kafka_without_javascript() {
     let Some(desk) = desk(&["chromium", "chromedriver"]) else { return };
     let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];
@@ -45,16 +47,19 @@ fn the_same_beside_kafka_without_javascript() {
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn edges() {
     Desk::new().inspect(|desk| run(desk, "", "edges.py"));
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn rights_within_klamm() {
     Desk::new().inspect(|desk| rights(desk, false));
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn rights_beside_kafka() {
     Desk::new().inspect(|desk| rights(desk, true));
 }
@@ -82,6 +87,7 @@ fn rights(desk: &Desk, is_kafka: bool) {
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn the_first_line_follows_a_cluster_that_loses_a_node() {
     let Some(desk) = desk(&["curl"]) else { return };
     let mut cluster = Cluster::start(&[Product::Klamm; 3], desk.folder.path(), false, &[]);

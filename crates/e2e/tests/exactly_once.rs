@@ -14,11 +14,13 @@ use klamm_e2e::skip;
 use std::path::Path;
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn transactions_are_exactly_once_under_kills_and_suspensions() {
     run("transactions_are_exactly_once_under_kills_and_suspensions", false, 0, 2);
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn transactions_are_exactly_once_over_cut_connections() {
     run("transactions_are_exactly_once_over_cut_connections", true, 1, 1);
 }

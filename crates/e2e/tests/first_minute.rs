@@ -38,6 +38,20 @@ fn used_directory() -> (tempfile::TempDir, std::path::PathBuf) {
 }
 
 #[test]
+fn the_readmes_first_message_needs_no_klamm_on_the_path() {
+    let broker = Broker::start();
+    let checkout = broker::folder();
+    fs::create_dir_all(checkout.path().join("target/release")).unwrap();
+    std::os::unix::fs::symlink(klamm_e2e::binary::klamm(), checkout.path().join("target/release/klamm"))
+        .unwrap();
+    let script = klamm_e2e::pages::commands_of("README.md", "greetings").join(" && ");
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", &script]).current_dir(checkout.path());
+    shell.env("PATH", "/nonexistent").env("KLAMM_BOOTSTRAP_SERVER", broker.bootstrap());
+    assert_eq!(run(&mut shell, b"", LIMIT).success(), "hello\n");
+}
+
+#[test]
 fn a_taken_port_is_named() {
     let folder = broker::folder();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -58,8 +72,11 @@ fn a_taken_port_comes_with_a_line_to_copy() {
     let refused = run(&mut Options::new(&data).port(port).command(), b"", LIMIT);
     let (_, line) = refused.stderr.split_once("To use a free one: ").expect("a line to copy");
     assert!(line.contains(data.to_str().expect("UTF-8")) && !line.contains(&format!(":{port}")), "{line}");
-    let mut copied =
-        Command::new("sh").args(["-c", &format!("exec {line}")]).stdout(Stdio::piped()).spawn().expect("sh");
+    let mut copied = Command::new("/bin/sh")
+        .args(["-c", &format!("exec {line}")])
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("sh");
     let mut first = String::new();
     BufReader::new(copied.stdout.take().expect("piped")).read_line(&mut first).expect("a line");
     copied.kill().expect("kill");

@@ -31,6 +31,7 @@ fn produce(broker: &Broker, topic: &str, count: usize, timeout_ms: &str) -> usiz
 }
 
 #[test]
+#[ignore = "interop: needs unshare and nsenter"]
 fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
     const NAME: &str = "a_topic_is_deleted_on_a_full_disk_and_after_restarts_there";
     if broker::outside().is_some() {

@@ -117,6 +117,7 @@ impl Libraries {
 }
 
 #[test]
+#[ignore = "interop: needs Java, Python and kcat"]
 fn every_line_is_processed_while_members_come_and_go() {
     let name = "every_line_is_processed_while_members_come_and_go";
     let Some(tools) = Tools::need(name) else { return };

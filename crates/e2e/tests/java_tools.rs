@@ -30,6 +30,7 @@ fn tool(tools: &Tools, class: &str, broker: &Broker, arguments: &[&str], stdin: 
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn the_quick_start_works_as_written() {
     let Some(tools) = Tools::need("the_quick_start_works_as_written") else { return };
     let broker = Broker::start();
@@ -67,6 +68,7 @@ fn the_quick_start_works_as_written() {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn topics_and_configurations() {
     let Some(tools) = Tools::need("topics_and_configurations") else { return };
     let broker = Broker::start();
@@ -104,6 +106,7 @@ fn topics_and_configurations() {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn console_producer_and_consumer() {
     let Some(tools) = Tools::need("console_producer_and_consumer") else { return };
     let broker = Broker::start();
@@ -142,6 +145,7 @@ fn console_producer_and_consumer() {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn api_versions_are_understood() {
     let Some(tools) = Tools::need("api_versions_are_understood") else { return };
     let broker = Broker::start();
@@ -157,6 +161,7 @@ fn api_versions_are_understood() {
 
 /// Kafka's dump tool reads what a broker writes and what a stopped one leaves: a partition's log and the metadata log.
 #[test]
+#[ignore = "interop: needs Java"]
 fn the_dump_tool_reads_our_files() {
     let Some(tools) = Tools::need("the_dump_tool_reads_our_files") else { return };
     if broker::outside().is_some() {

@@ -14,6 +14,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const SOON: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\n";
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn nothing_is_lost_while_a_broker_of_ours_comes_and_goes_among_kafkas() {
     let name = "nothing_is_lost_while_a_broker_of_ours_comes_and_goes_among_kafkas";
     let Some(tools) = Tools::need(name) else { return };
@@ -65,6 +66,7 @@ fn refusal(options: &Options) -> String {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn who_cannot_join_is_told_why() {
     let Some(tools) = Tools::need("who_cannot_join_is_told_why") else { return };
     let folder = broker::folder();

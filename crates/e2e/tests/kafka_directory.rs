@@ -211,11 +211,13 @@ fn assert_dump_is_faultless(tools: &Tools, folder: &Path) {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn kafka_then_klamm_then_kafka_on_one_directory() {
     there_and_back("kafka_then_klamm_then_kafka_on_one_directory", KAFKA_VERSION);
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn kafka_4_3_then_klamm_then_kafka_on_one_directory() {
     there_and_back("kafka_4_3_then_klamm_then_kafka_on_one_directory", KAFKA_VERSION_BEFORE);
 }
@@ -302,11 +304,13 @@ fn there_and_back(name: &str, version: &str) {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn klamm_begins_a_formatted_directory_and_kafka_goes_on() {
     begun_here("klamm_begins_a_formatted_directory_and_kafka_goes_on", KAFKA_VERSION);
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn klamm_begins_a_directory_formatted_by_kafka_4_3_and_kafka_goes_on() {
     begun_here("klamm_begins_a_directory_formatted_by_kafka_4_3_and_kafka_goes_on", KAFKA_VERSION_BEFORE);
 }

@@ -15,6 +15,7 @@ fn shell(line: &str, stdin: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "interop: needs kcat"]
 fn the_quick_start_works_as_written() {
     let Some(_) = skip::need("the_quick_start_works_as_written", "kcat") else { return };
     let broker = Broker::start();
@@ -33,6 +34,7 @@ fn the_quick_start_works_as_written() {
 }
 
 #[test]
+#[ignore = "interop: needs kcat"]
 fn keys_headers_and_formats() {
     let Some(_) = skip::need("keys_headers_and_formats", "kcat") else { return };
     let broker = Broker::start();
@@ -54,6 +56,7 @@ fn keys_headers_and_formats() {
 }
 
 #[test]
+#[ignore = "interop: needs kcat"]
 fn the_listing_names_topics_and_their_leader() {
     let Some(_) = skip::need("the_listing_names_topics_and_their_leader", "kcat") else { return };
     let broker = Broker::start();

@@ -26,6 +26,7 @@ const EPOCH: i64 = 1_000_000_000;
 
 /// One test, because packaging a debug build takes longer than all that follows.
 #[test]
+#[ignore = "interop: needs ar, tar and git"]
 fn every_package_has_a_broker_that_works() {
     let folder = broker::folder();
     let packages = folder.path().join("packages");

@@ -20,6 +20,7 @@ fn head(address: &str, registry: &str) -> String {
 
 /// With `KLAMM_REGISTRY_LONG` set, those of Go and Node too.
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn serializers_read_each_other() {
     let name = "registry::serializers_read_each_other";
     let (Some(desk), Some(python)) = (Desk::new(), python::need_with(name, &PYTHON_PACKAGES)) else {
@@ -41,6 +42,7 @@ fn serializers_read_each_other() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn commands_write_and_read_by_schemas() {
     let Some(desk) = Desk::new() else { return };
     let broker = desk.options("PLAINTEXT").set("group.initial.rebalance.delay.ms", 0).start();
@@ -88,16 +90,19 @@ fn rights(is_kafka: bool) {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn rights_are_those_of_the_topics() {
     rights(false);
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn over_apache_kafka_rights_are_the_same_and_two_write_at_once() {
     rights(true);
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn no_id_is_given_twice_while_the_leader_is_killed() {
     let Some(desk) = Desk::new() else { return };
     let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];

@@ -70,6 +70,7 @@ const UNSTEADY: [&str; 8] = [
 ];
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn cve_2018_17196_every_api_is_checked_as_kafka_checks_it() {
     let Some(tools) = Tools::need("cve_2018_17196_every_api_is_checked_as_kafka_checks_it") else { return };
     let [ours, kafkas] = std::thread::scope(|scope| {

@@ -29,6 +29,7 @@ fn refusal(options: &Options) -> String {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn o1_secure_is_used_by_what_it_prints() {
     let Some(desk) = Desk::new() else { return };
     let secure = format!("--secure={}", desk.path("secure"));
@@ -63,6 +64,7 @@ fn o1_secure_is_used_by_what_it_prints() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn cve_2026_33558_every_client_logs_in_by_every_mechanism_and_no_secret_is_logged() {
     let Some((desk, python)) = Desk::new().zip(python::need("every_client_logs_in")) else { return };
     let users = desk.write("users", "SCRAM-SHA-256=[name=ann,password=ann-secret]\r\nSCRAM-SHA-512=[name=\"ann\",password=\"ann-secret\"]\n");
@@ -109,6 +111,7 @@ fn cve_2026_33558_every_client_logs_in_by_every_mechanism_and_no_secret_is_logge
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn p1_p3_s1_cve_2022_34917_a_stranger_gets_nothing_but_a_login() {
     let Some(desk) = Desk::new() else { return };
     let options = desk.options("SASL_PLAINTEXT").set("sasl.enabled.mechanisms", "PLAIN").set(
@@ -139,6 +142,7 @@ fn p1_p3_s1_cve_2022_34917_a_stranger_gets_nothing_but_a_login() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn p6_who_speaks_the_other_protocol_is_closed_without_a_byte() {
     let Some(desk) = Desk::new() else { return };
     let broker = desk.options("SSL").set("ssl.keystore.location", desk.path("server.pem")).start();
@@ -153,6 +157,7 @@ fn p6_who_speaks_the_other_protocol_is_closed_without_a_byte() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn who_loses_a_right_or_its_user_does_not_read_on() {
     let Some(desk) = Desk::new() else { return };
     let mut options = desk

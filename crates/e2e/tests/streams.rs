@@ -35,6 +35,7 @@ const SETTINGS: [(&str, &str); 9] = [
 ];
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn k10_an_application_counts_exactly_once_through_kills_and_both_protocols() {
     const NAME: &str = "k10_an_application_counts_exactly_once_through_kills_and_both_protocols";
     let Some(tools) = Tools::need(NAME) else { return };

@@ -23,21 +23,25 @@ pub fn run(script: &str) {
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn kafkas_tools_and_admin_client_are_told_the_same_as_by_kafka() {
     run("tenants/transcript.py");
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn clients_log_in_by_tokens_again_and_again_whatever_the_key_server_does() {
     run("tenants/logins.py");
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn an_operator_limits_a_user_sees_it_on_the_dashboard_and_sends_a_bundle() {
     skip::need("insight.py", "prometheus").inspect(|_| run("tenants/insight.py"));
 }
 
 #[test]
+#[ignore = "interop: needs Java and Python"]
 fn clients_over_each_quota_get_their_rate() {
     run("tenants/rates.py");
 }

@@ -38,12 +38,8 @@ enum Command {
     },
     /// Check the rules of style that no compiler knows
     Tidy,
-    /// Run every test and print one summary
-    Test {
-        /// Handed to `cargo test`, for example `-- --nocapture`
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        cargo_test: Vec<String>,
-    },
+    /// Run the tests and print one summary
+    Test(test_command::Options),
 }
 
 fn main() -> Result<ExitCode> {
@@ -54,7 +50,7 @@ fn main() -> Result<ExitCode> {
             package::run(&root, binary.as_deref(), to.as_deref()).map(|()| ExitCode::SUCCESS)
         }
         Command::Tidy => tidy::run(&root),
-        Command::Test { cargo_test } => test_command::run(&root, &cargo_test),
+        Command::Test(options) => Ok(test_command::run(&root, options)),
     }
 }
 

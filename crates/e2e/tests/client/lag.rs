@@ -39,12 +39,14 @@ fn watched_from_outside(desk: &Desk, product: Product<'_>) {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and Prometheus"]
 fn behind_logins() {
     let Some(desk) = Desk::new().filter(|_| has_programs()) else { return };
     desk.sh(&[include_str!("words.sh"), &words(&desk).0, "behind_logins"].concat());
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and Prometheus"]
 fn three_nodes_tell_one_incident_while_each_is_restarted() {
     let Some(desk) = Desk::new().filter(|_| has_programs()) else { return };
     let (words, hook) = words(&desk);

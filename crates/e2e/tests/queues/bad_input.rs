@@ -16,6 +16,7 @@ use klamm_protocol::messages::*;
 use crate::rights::request;
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
     let Some(tools) = Tools::need("bad_requests_of_share_groups_are_answered_as_by_kafka") else { return };
     let [ours, kafkas] = [false, true].map(|is_kafka| {

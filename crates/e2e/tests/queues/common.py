@@ -15,7 +15,7 @@ SETTINGS = {
 
 def java(name):
     """The command that runs one."""
-    sh(f"sh run-class com.sun.tools.javac.Main -proc:none -d . {FOLDER}/{name}.java; sed \"s/-cp '/-cp '.:/\" run-class > run-here")
+    sh(f"sh run-class com.sun.tools.javac.Main -proc:none -d . {FOLDER}/{name}.java; sed \"s|libs/[*]|&:.|\" run-class > run-here")
     return f"sh run-here {name}"
 
 

@@ -92,6 +92,7 @@ fn work(desk: &Desk, addresses: [&str; 2], replicas: &str) {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
     let Some(desk) = Desk::new() else { return };
     let [ours @ .., (properties, kafkas)] = &plan::<4>(&desk, 3, MECHANISM);
@@ -122,6 +123,7 @@ fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn users_and_acls_go_from_kafka_to_klamm_and_back_and_a_broker_joins_them() {
     let Some(desk) = Desk::new() else { return };
     let [(properties, first), (joining, second)] = &plan(&desk, 1, "PLAIN");
@@ -158,6 +160,7 @@ fn users_and_acls_go_from_kafka_to_klamm_and_back_and_a_broker_joins_them() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn b1_cve_2026_83525_a_controller_answers_nodes_alone_and_outlives_their_nonsense() {
     let Some(desk) = Desk::new() else { return };
     let address = std::net::SocketAddr::from(([127, 0, 0, 1], reserve_port()));

@@ -10,6 +10,7 @@ fn over_tls(broker: &Broker, authority: &str) -> String {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn t1_t2_t4_stores_are_read_as_keytool_and_openssl_write_them() {
     let Some(desk) = Desk::new() else { return };
     desk.sh("issue rsa ca /CN=server '-newkey rsa:2048'
@@ -36,6 +37,7 @@ fn t1_t2_t4_stores_are_read_as_keytool_and_openssl_write_them() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn o2_t3_t6_cve_2023_25194_what_would_not_be_safe_is_named_before_a_start() {
     let Some(desk) = Desk::new() else { return };
     desk.sh("cat ca.key server.crt > unfit.pem
@@ -74,6 +76,7 @@ fn o2_t3_t6_cve_2023_25194_what_would_not_be_safe_is_named_before_a_start() {
 }
 
 #[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_they_work() {
     let Some(desk) = Desk::new() else { return };
     desk.sh("issue ann ca '/O=A, B/CN=Ann'; issue bob ca '/O=A, B/CN=Bob'; authority new; issue later new '/O=A, B/CN=Ann'

@@ -21,6 +21,7 @@ use crate::desk::{AUTHORIZER, PLAIN};
 const GROUPS: [&str; 4] = ["g", "missing", "ordered", "new"];
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn streams_groups_answer_as_kafkas_and_move_here_and_back() {
     let Some(tools) = Tools::need("streams_groups_answer_as_kafkas_and_move_here_and_back") else { return };
     let settings = [

@@ -14,7 +14,7 @@ def steady(step):
 
 told = []
 sh("sh run-class com.sun.tools.javac.Main -proc:none -d . " + str(HERE / "Transcript.java"))
-sh("sed \"s/-cp '/-cp '.:/\" run-class > run-here")
+sh("sed \"s|libs/[*]|&:.|\" run-class > run-here")
 for make in "kafka", "klamm":
     node = Node(make).format().start()
     steps = sh(f"sh run-here Transcript {node.open} {node.logins} | tee {make}.txt; test $PIPESTATUS = 0").split("$ ")[1:]

@@ -1,5 +1,5 @@
-//! Other implementations judge generated schemas. They are downloaded, so these tests run when asked for:
-//! `cargo test -p klamm-schema -- --ignored --nocapture`.
+//! Other implementations judge generated schemas. They are downloaded, so these tests are in the interop tier:
+//! `cargo xtask test --interop -p schema --nocapture`.
 
 use crate::generate::{Dice, json_value, schema_and_record};
 use crate::protobuf::EVERYTHING;
@@ -49,7 +49,7 @@ impl Folder {
 }
 
 #[test]
-#[ignore = "downloads Apache Avro; needs java and mvn"]
+#[ignore = "interop: needs Java and Maven"]
 fn avro_agrees_with_java() {
     const PAIR_COUNT: u64 = 10_000;
     let folder = Folder::new();
@@ -84,7 +84,7 @@ fn avro_agrees_with_java() {
 }
 
 #[test]
-#[ignore = "downloads buf; needs npm"]
+#[ignore = "interop: needs npm"]
 fn descriptors_and_records_agree_with_buf() {
     const SCHEMA_COUNT: u64 = 200;
     let folder = Folder::with_buf();
@@ -142,7 +142,7 @@ fn descriptors_and_records_agree_with_buf() {
 }
 
 #[test]
-#[ignore = "downloads buf; needs npm"]
+#[ignore = "interop: needs npm"]
 fn compatibility_differs_from_bufs_only_where_it_is_meant_to() {
     const PAIR_COUNT: u64 = 2_000;
     let folder = Folder::with_buf();
@@ -203,7 +203,7 @@ fn allowed_by_registries(finding: &str) -> &'static str {
 }
 
 #[test]
-#[ignore = "downloads Python's jsonschema; needs python3"]
+#[ignore = "interop: needs Python"]
 fn json_schema_agrees_with_python() {
     const PAIR_COUNT: u64 = 3_000;
     const VALUE_COUNT: u64 = 80;

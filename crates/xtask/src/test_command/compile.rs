@@ -1,0 +1,88 @@
+//! Builds the test executables, and the `klamm` binary if the end-to-end tests need it.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::workspace::{Crate, Selection};
+
+/// The crate whose tests start the `klamm` binary.
+pub const END_TO_END: &str = "e2e";
+
+/// A test executable: a crate's unit tests, or one of its integration tests.
+pub struct Executable {
+    pub path: PathBuf,
+    pub owner: Crate,
+}
+
+/// What cargo has built.
+#[derive(Default)]
+pub struct Build {
+    pub executables: Vec<Executable>,
+    pub klamm: Option<PathBuf>,
+}
+
+/// Builds the tests of the selected crates. Cargo prints its progress and its errors.
+pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
+    let mut packages: Vec<&str> = selection.crates.iter().map(|it| it.package.as_str()).collect();
+    let mut arguments = vec!["build", "--tests", "--message-format=json-render-diagnostics"];
+    let needs_klamm = selection.crates.iter().any(|it| it.name == END_TO_END);
+    if needs_klamm {
+        packages.push("klamm");
+        arguments.extend(["--bin", "klamm"]);
+    }
+    let output = selection
+        .cargo(root, &arguments, &packages)
+        .stderr(Stdio::inherit())
+        .output()
+        .context("run cargo build")?;
+    ensure!(output.status.success(), "the tests do not compile");
+    let build = Build::of(&String::from_utf8_lossy(&output.stdout), &selection.crates);
+    ensure!(build.klamm.is_some() || !needs_klamm, "cargo did not report the klamm binary");
+    Ok(build)
+}
+
+impl Build {
+    /// Reads cargo's JSON messages, one on each line.
+    fn of(messages: &str, crates: &[Crate]) -> Self {
+        let mut build = Self::default();
+        for message in messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
+            let Some(path) = message["executable"].as_str().map(PathBuf::from) else { continue };
+            let directory = message["manifest_path"].as_str().and_then(|path| Path::new(path).parent());
+            if message["profile"]["test"] == true {
+                let owner = crates.iter().find(|it| Some(it.directory.as_path()) == directory);
+                build.executables.extend(owner.map(|owner| Executable { path, owner: owner.clone() }));
+            } else if message["target"]["name"] == "klamm" {
+                build.klamm = Some(path);
+            }
+        }
+        // Cargo reports them in the order in which they finish.
+        build.executables.sort_by(|a, b| (&a.owner.name, &a.path).cmp(&(&b.owner.name, &b.path)));
+        build
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_binary_is_told_apart_from_its_unit_tests() {
+        let messages = r#"{"reason":"build-script-executed"}
+{"manifest_path":"/cli/Cargo.toml","target":{"name":"klamm"},"profile":{"test":true},"executable":"/t/deps/klamm-1"}
+{"manifest_path":"/cli/Cargo.toml","target":{"name":"klamm"},"profile":{"test":false},"executable":"/t/klamm"}
+{"manifest_path":"/log/Cargo.toml","target":{"name":"tests"},"profile":{"test":true},"executable":"/t/deps/tests-1"}"#;
+        let cli = Crate {
+            name: "cli".into(),
+            package: "klamm".into(),
+            directory: "/cli".into(),
+            has_library: false,
+        };
+        let build = Build::of(messages, &[cli]);
+        assert_eq!(build.klamm, Some(PathBuf::from("/t/klamm")));
+        let paths: Vec<&Path> = build.executables.iter().map(|it| it.path.as_path()).collect();
+        assert_eq!(paths, [Path::new("/t/deps/klamm-1")]);
+    }
+}

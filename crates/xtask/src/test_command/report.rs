@@ -1,0 +1,151 @@
+//! What a test run prints: a line for each test, then the times, the failures and the totals.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+/// How many of the slowest tests are listed.
+const SLOWEST_COUNT: usize = 20;
+
+/// How a test ended.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Status {
+    Passed,
+    Failed,
+    /// The test did not run, for this reason.
+    Skipped(String),
+}
+
+/// The result of one test.
+pub struct Outcome {
+    pub crate_name: String,
+    pub name: String,
+    pub status: Status,
+    pub duration: Duration,
+    /// What it wrote to stdout and stderr.
+    pub output: String,
+}
+
+/// The results of a run.
+#[derive(Default)]
+pub struct Report {
+    outcomes: Vec<Outcome>,
+    /// Failures that belong to no test, such as code that does not compile.
+    other_failure_count: usize,
+}
+
+impl Outcome {
+    /// The crate and the test's path in it.
+    pub fn label(&self) -> String {
+        format!("{} {}", self.crate_name, self.name)
+    }
+}
+
+impl Report {
+    /// Prints the result, with the test's output if it failed.
+    pub fn add(&mut self, outcome: Outcome) {
+        let word = match outcome.status {
+            Status::Passed => "ok",
+            Status::Failed => "FAILED",
+            Status::Skipped(_) => "skipped",
+        };
+        println!("{word:<7} {:6.1} s  {}", outcome.duration.as_secs_f64(), outcome.label());
+        if outcome.status == Status::Failed {
+            print!("{}", outcome.output);
+        }
+        self.outcomes.push(outcome);
+    }
+
+    pub fn count_failure(&mut self) {
+        self.other_failure_count += 1;
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.outcomes.is_empty()
+    }
+
+    pub fn has_failures(&self) -> bool {
+        self.failure_count() > 0
+    }
+
+    pub fn has_skipped(&self) -> bool {
+        self.count(|status| matches!(status, Status::Skipped(_))) > 0
+    }
+
+    /// The time of each crate, the slowest tests, and every test that did not pass.
+    pub fn details(&self) -> String {
+        if self.is_empty() {
+            return String::new();
+        }
+        let mut by_crate: BTreeMap<&str, (usize, Duration)> = BTreeMap::new();
+        for outcome in &self.outcomes {
+            let (count, duration) = by_crate.entry(&outcome.crate_name).or_default();
+            *count += 1;
+            *duration += outcome.duration;
+        }
+        // Writing to a String cannot fail.
+        let mut text = "\nTime by crate, summed over tests that ran in parallel:\n".to_owned();
+        for (name, (count, duration)) in by_crate {
+            let _ = writeln!(text, "{:8.1} s  {name} ({count} tests)", duration.as_secs_f64());
+        }
+        text += "\nSlowest tests:\n";
+        let mut slowest: Vec<&Outcome> = self.outcomes.iter().collect();
+        slowest.sort_by_key(|outcome| Reverse(outcome.duration));
+        for outcome in slowest.into_iter().take(SLOWEST_COUNT) {
+            let _ = writeln!(text, "{:8.1} s  {}", outcome.duration.as_secs_f64(), outcome.label());
+        }
+        text += "\n";
+        for outcome in &self.outcomes {
+            let _ = match &outcome.status {
+                Status::Passed => Ok(()),
+                Status::Failed => writeln!(text, "failed: {}", outcome.label()),
+                Status::Skipped(reason) => writeln!(text, "skipped: {}: {reason}", outcome.label()),
+            };
+        }
+        text
+    }
+
+    /// The last line of a run.
+    pub fn totals(&self) -> String {
+        let passed = self.count(|status| *status == Status::Passed);
+        let skipped = self.count(|status| matches!(status, Status::Skipped(_)));
+        format!("{passed} passed, {} failed, {skipped} skipped", self.failure_count())
+    }
+
+    fn failure_count(&self) -> usize {
+        self.count(|status| *status == Status::Failed) + self.other_failure_count
+    }
+
+    fn count(&self, is_counted: fn(&Status) -> bool) -> usize {
+        self.outcomes.iter().filter(|outcome| is_counted(&outcome.status)).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_counts_and_names_every_kind_of_outcome() {
+        let mut report = Report::default();
+        let skipped = Status::Skipped("no java".to_owned());
+        for (name, status, seconds) in [("a", Status::Passed, 1), ("b", Status::Failed, 3), ("c", skipped, 2)]
+        {
+            let duration = Duration::from_secs(seconds);
+            report.add(Outcome {
+                crate_name: "log".into(),
+                name: name.into(),
+                status,
+                duration,
+                output: String::new(),
+            });
+        }
+        assert_eq!(report.totals(), "1 passed, 1 failed, 1 skipped");
+        assert!(report.has_failures() && report.has_skipped());
+        let details = report.details();
+        assert!(details.contains("     6.0 s  log (3 tests)\n"), "{details}");
+        assert!(details.contains("     3.0 s  log b\n     2.0 s  log c\n     1.0 s  log a\n"), "{details}");
+        assert!(details.ends_with("failed: log b\nskipped: log c: no java\n"), "{details}");
+    }
+}

@@ -1,0 +1,137 @@
+//! Which crates a test run covers, and how cargo is told so.
+//!
+//! Cargo chooses the features of dependencies from the packages that a command selects. Every command here also selects
+//! `klamm-features`, which asks for all features that the workspace uses and has nothing to compile. A run of one crate
+//! therefore reuses the build of a full run, and the other way round.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+const FEATURES_PACKAGE: &str = "klamm-features";
+/// These have no tests, and the benchmarks are slow to compile.
+const UNTESTED_PACKAGES: [&str; 2] = ["klamm-bench", FEATURES_PACKAGE];
+
+/// A member of the workspace.
+#[derive(Clone, Debug)]
+pub struct Crate {
+    /// The name of its folder under `crates/`, which is how the test output names it.
+    pub name: String,
+    pub package: String,
+    pub directory: PathBuf,
+    pub has_library: bool,
+}
+
+/// The crates whose tests run.
+pub struct Selection {
+    pub crates: Vec<Crate>,
+    pub target_directory: PathBuf,
+    is_release: bool,
+}
+
+impl Selection {
+    /// The crates with these folder or package names, or all of them if there is no name.
+    pub fn of(root: &Path, names: &[String], is_release: bool) -> Result<Self> {
+        let output = cargo(root, &["metadata", "--no-deps", "--format-version", "1"])
+            .output()
+            .context("run cargo metadata")?;
+        ensure!(
+            output.status.success(),
+            "cargo metadata failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let metadata: Value = serde_json::from_slice(&output.stdout).context("parse cargo metadata")?;
+        let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
+        let mut crates: Vec<Crate> = packages.iter().filter_map(Crate::of).collect();
+        crates.retain(|it| !UNTESTED_PACKAGES.contains(&it.package.as_str()));
+        let target_directory = metadata["target_directory"].as_str().context("no target directory")?.into();
+        Ok(Self { crates: select(crates, names)?, target_directory, is_release })
+    }
+
+    /// A cargo command for these packages, with the features of the whole workspace.
+    pub fn cargo(&self, root: &Path, arguments: &[&str], packages: &[&str]) -> Command {
+        let mut command = cargo(root, arguments);
+        command.arg("--locked").args(self.is_release.then_some("--release"));
+        for package in packages.iter().chain(&[FEATURES_PACKAGE]) {
+            command.args(["--package", package]);
+        }
+        command
+    }
+}
+
+impl Crate {
+    fn of(package: &Value) -> Option<Self> {
+        let directory = Path::new(package["manifest_path"].as_str()?).parent()?;
+        Some(Self {
+            name: directory.file_name()?.to_str()?.to_owned(),
+            package: package["name"].as_str()?.to_owned(),
+            directory: directory.to_owned(),
+            has_library: package["targets"].as_array()?.iter().any(|target| target["kind"][0] == "lib"),
+        })
+    }
+}
+
+fn cargo(root: &Path, arguments: &[&str]) -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(arguments).current_dir(root);
+    // Inside a test of the default tier, cargo needs the real PATH to find rustc or a wrapper around it.
+    #[cfg(test)]
+    command.envs(std::env::var_os(super::runner::FULL_PATH).map(|path| ("PATH", path)));
+    command
+}
+
+fn select(mut crates: Vec<Crate>, names: &[String]) -> Result<Vec<Crate>> {
+    let is_called = |it: &Crate, name: &String| it.name == *name || it.package == *name;
+    for name in names {
+        let known: Vec<&str> = crates.iter().map(|it| it.name.as_str()).collect();
+        let exists = crates.iter().any(|it| is_called(it, name));
+        ensure!(exists, "no crate with tests is called {name}; choose from {}", known.join(", "));
+    }
+    crates.retain(|it| names.is_empty() || names.iter().any(|name| is_called(it, name)));
+    Ok(crates)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn root() -> &'static Path {
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+    }
+
+    #[test]
+    fn a_crate_is_named_by_its_folder_or_its_package() {
+        let packages = |names: &[&str]| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            let selection = Selection::of(root(), &names, false)?;
+            anyhow::Ok(selection.crates.into_iter().map(|it| it.package).collect::<Vec<_>>())
+        };
+        assert_eq!(packages(&["cli"]).unwrap(), ["klamm"]);
+        assert_eq!(packages(&["klamm-log", "log"]).unwrap(), ["klamm-log"]);
+        assert!(packages(&[]).unwrap().len() > 20);
+        assert!(packages(&["brokr"]).unwrap_err().to_string().contains("broker"));
+    }
+
+    #[test]
+    fn the_features_crate_asks_for_every_feature_that_the_workspace_uses() {
+        let resolved = |selection: &str| -> BTreeSet<String> {
+            let arguments = ["tree", "--locked", "--prefix=none", "--format={p} [{f}]", selection];
+            let output = cargo(root(), &arguments).output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            let lines = String::from_utf8(output.stdout).unwrap();
+            lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+        };
+        let workspace = resolved("--workspace");
+        let features = resolved(&format!("--package={FEATURES_PACKAGE}"));
+        // A package without features is the same in every selection.
+        let missing: Vec<&String> = workspace
+            .difference(&features)
+            .filter(|line| !line.is_empty() && !line.ends_with("[]"))
+            .collect();
+        assert!(missing.is_empty(), "add these to crates/features/Cargo.toml: {missing:#?}");
+    }
+}
