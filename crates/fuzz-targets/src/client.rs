@@ -1,5 +1,5 @@
-//! What the client and its commands parse: properties, format strings with their input, places, and what a commit's
-//! metadata says is done.
+//! Fuzzes the parsers of the client and its commands: properties, format strings and their input, offset ranges, and
+//! the parallel consumer's commit metadata.
 
 use klamm_client::{Bootstrap, CommittedOffset, Properties, wire};
 use klamm_commands::format::Format;

@@ -1,5 +1,5 @@
-//! A frame of a client: header and body are read or refused, never a panic, within the budget;
-//! what is read can be written, and that is read as the same.
+//! Fuzzes the request decoders. Decoding must not panic or exceed its memory budget, and a decoded request must
+//! survive a round trip through the encoder.
 
 use bytes::Bytes;
 use klamm_protocol::api_key::ApiKey;

@@ -1,7 +1,7 @@
-//! A frame of a broker, or the value of a record: read or refused, never a panic; what is
-//! read can be written, and that is read as the same.
+//! Fuzzes the decoders of responses and of internal records. Decoding must not panic, and a decoded message must
+//! survive a round trip through the encoder.
 //!
-//! The first byte chooses among the messages, the second the version.
+//! The first byte chooses the message, and the second its version.
 
 use bytes::Bytes;
 use klamm_protocol::api_key::ApiKey;

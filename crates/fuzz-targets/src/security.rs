@@ -1,4 +1,6 @@
-//! Tokens of strangers, and files and settings of operators: refused or read, never a panic, and nobody is let in.
+//! Fuzzes the SASL exchanges and the parsers of key stores, certificates, JAAS files and mapping rules.
+//!
+//! No input may cause a panic or complete an authentication.
 
 use klamm_security::certificate::Certificate;
 use klamm_security::mapping::MappingRules;

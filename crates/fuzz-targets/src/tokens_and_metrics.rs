@@ -1,4 +1,6 @@
-//! Signed tokens, their keys, and pushed metrics: refused or read, never a panic, and nobody is let in unsigned.
+//! Fuzzes the parsers of JWTs, JWKS key sets and client telemetry (OTLP).
+//!
+//! No input may cause a panic, and a token without a valid signature must be rejected.
 
 use std::sync::{Arc, LazyLock};
 

@@ -25,7 +25,7 @@ macro_rules! fuzz_tests {
     };
 }
 
-// Each count takes a few seconds in the test build.
+// The counts keep each target under about 20 seconds in the test build.
 fuzz_tests! {
     client: 20_000,
     record_batch: 20_000,

@@ -41,8 +41,8 @@ impl<K: Ord + Clone, T> Items<K, T> {
             Ok(results) => results,
             Err(error) => return vec![Some(error); indexes.len()],
         };
-        debug_assert!(indexes.is_sorted());
-        let mut errors = vec![Some(Error::left_out("an item")); indexes.len()];
+        assert!(indexes.is_sorted(), "the binary search below needs sorted indexes");
+        let mut errors = vec![None; indexes.len()];
         let mut values = lock(&self.values);
         for (key, result) in results {
             if let Ok(position) = indexes.binary_search_by(|index| self.keys[*index].cmp(&key)) {
@@ -50,6 +50,11 @@ impl<K: Ord + Clone, T> Items<K, T> {
                     Ok(value) => (Some(value), None),
                     Err(error) => (None, Some(error)),
                 };
+            }
+        }
+        for (index, error) in indexes.iter().zip(&mut errors) {
+            if error.is_none() && values[*index].is_none() {
+                *error = Some(Error::left_out("an item"));
             }
         }
         errors

@@ -105,7 +105,8 @@ fn build_and_run(root: &Path, mut options: Options, report: &mut Report) -> Resu
     });
     durations.save()?;
     // rustdoc compiles all examples before it applies a filter, which a run of a few named tests should not wait for.
-    if !options.interop && (options.filters.is_empty() || tests.is_empty() && other_tier.is_empty()) {
+    let has_named_tests = !options.filters.is_empty() && tests.len() + other_tier.len() > 0;
+    if !options.interop && !has_named_tests {
         doctests::run(root, &selection, &options.filters)?
             .into_iter()
             .for_each(|outcome| report.add(outcome));
@@ -121,9 +122,12 @@ fn build_and_run(root: &Path, mut options: Options, report: &mut Report) -> Resu
         let how = if options.interop { "without" } else { "with" };
         println!("{} more tests run {how} --interop", other_tier.len());
     }
-    ensure!(!report.is_empty(), "no test was selected");
+    ensure!(!report.is_empty(), "no test matches; check the name, -p and --interop");
     let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    ensure!(!(is_ci && report.has_skipped()), "with CI=true no test may be skipped; see CONTRIBUTING.md");
+    ensure!(
+        !(is_ci && report.has_skipped()),
+        "with CI=true no test may be skipped; .ci/install tools installs the programs that tests need"
+    );
     Ok(())
 }
 

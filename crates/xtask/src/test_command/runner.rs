@@ -103,8 +103,8 @@ impl Runner {
             let length = file.metadata().map_or(0, |metadata| metadata.len());
             let tail = read_from(file, length.saturating_sub(TAIL_BYTES)).unwrap_or_default();
             let tail = String::from_utf8_lossy(&tail);
-            let is_news = |line: &&str| !self.prints_output && !["", "running 1 test"].contains(line);
-            tail.lines().filter(is_news).for_each(|line| println!("    {line}"));
+            let is_shown = |line: &&str| !self.prints_output && !["", "running 1 test"].contains(line);
+            tail.lines().filter(is_shown).for_each(|line| println!("    {line}"));
         }
     }
 

@@ -12,7 +12,7 @@ use super::compile::END_TO_END;
 use super::report::Outcome;
 use super::runner::Test;
 
-/// A first run takes a test for slow if its name contains one of these.
+/// A test without a recorded duration is assumed to be slow if its name contains one of these.
 const SLOW_WORDS: [&str; 3] = ["simulation", "histories", "model"];
 const SLOW_GUESS_MS: u128 = 10_000;
 const END_TO_END_GUESS_MS: u128 = 20_000;
