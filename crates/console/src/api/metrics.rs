@@ -120,8 +120,7 @@ fn omitted(lag: &ClusterLag) -> usize {
 /// The reason without its numbers, which would make a new series of each round.
 fn trouble(lag: &ClusterLag, out: &mut Writer) {
     for (name, group) in lag.shown_groups().filter(|(_, group)| group.status() > Status::Ok) {
-        let reason = group.worst().map_or("", |(_, pair)| pair.verdict.reason.gist());
-        out.sample(&[("group", name), ("reason", &reason)], Some(group.status() as i64));
+        out.sample(&[("group", name), ("reason", &group.gist())], Some(group.status() as i64));
     }
 }
 

@@ -13,6 +13,7 @@ use super::history::History;
 use super::pair::{Grain, Owner, Pair, Probe, SLOTS, Status};
 
 const PROBES_MAX: usize = 100;
+const STRANDED: &str = "the queue's delivery state is missing or unreadable";
 /// A group without members is left out after so long without a commit.
 const FORGOTTEN_MS: i64 = 7 * 86_400_000;
 
@@ -64,6 +65,12 @@ pub(crate) struct Group {
     /// It only keeps offsets.
     #[serde(skip)]
     pub(crate) is_simple: bool,
+    /// For a share group: since when its delivery state has been missing or unreadable.
+    #[serde(skip)]
+    pub(crate) stateless_since: Option<i64>,
+    /// That has lasted too long to be a member's first fetch or a coordinator's move.
+    #[serde(skip)]
+    pub(crate) is_stranded: bool,
     /// Saved apart.
     #[serde(skip)]
     pub(crate) history: Arc<History>,
@@ -89,12 +96,32 @@ impl Group {
             .max_by_key(|(_, pair)| (pair.status(), pair.verdict.age_ms, pair.verdict.lag))
     }
 
+    /// Notes whether a share group's delivery state was found in this round.
+    pub(crate) fn handle_share_state(&mut self, now: i64, is_missing: bool, grain: Grain) {
+        self.stateless_since = is_missing.then(|| self.stateless_since.unwrap_or(now));
+        self.is_stranded = self.stateless_since.is_some_and(|since| now - since >= grain.patience_ms);
+    }
+
+    /// Why the group is not OK, without numbers.
+    pub(crate) fn gist(&self) -> &'static str {
+        if self.is_stranded {
+            return STRANDED;
+        }
+        self.worst().map_or("", |(_, pair)| pair.verdict.reason.gist())
+    }
+
     pub(crate) fn status(&self) -> Status {
+        if self.is_stranded {
+            return Status::Err;
+        }
         self.worst().map_or(Status::Ok, |(_, pair)| pair.status().min(Status::Err))
     }
 
     pub(crate) fn words(&self) -> String {
         match self.worst() {
+            _ if self.is_stranded => format!(
+                "{STRANDED}; if __share_group_state has lost it, stop the members and reset the group's offsets"
+            ),
             None => "nothing is committed".to_owned(),
             Some((_, pair)) if pair.verdict.reason == super::pair::Reason::CaughtUp => pair.words(),
             Some(((topic, partition), pair)) => format!("{topic}-{partition}: {}", pair.words()),
@@ -140,7 +167,9 @@ fn ends_of<'a>(
 impl ClusterLag {
     pub(crate) fn group(&self, name: &str) -> Option<&Group> {
         self.groups.get(name).filter(|it| {
-            it.member_count > 0 || it.pairs.values().any(|pair| self.time - pair.last().time < FORGOTTEN_MS)
+            it.member_count > 0
+                || it.is_stranded
+                || it.pairs.values().any(|pair| self.time - pair.last().time < FORGOTTEN_MS)
         })
     }
 

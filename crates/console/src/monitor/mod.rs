@@ -205,6 +205,7 @@ impl Monitor {
                 .map(|it| (it.id, format!("{}:{}", it.host, it.port)))
                 .collect_ordered();
             lag.handle_topics(topics.into_values().map(placed));
+            groups.check_share_state(lag, now);
             groups.place_shared(lag, &ends);
             for (at, found) in ends {
                 let (Some(ends), Some(found)) = (lag.ends(&at), found) else { continue };
@@ -327,6 +328,24 @@ impl Monitor {
 }
 
 impl Groups {
+    /// A share partition has no start offset until a member first fetches from it. If it has none although the group has
+    /// members, or although it had one before, then its state is lost and nothing is delivered.
+    fn check_share_state(&self, lag: &mut ClusterLag, now: i64) {
+        let grain = lag.grain;
+        for (name, listing) in self.listed.iter().filter(|(_, listing)| listing.group_type == "share") {
+            let group = lag.groups.entry(name.clone()).or_default();
+            let is_expected = |at: &TopicPartition| {
+                listing.state != "Empty"
+                    || group.stateless_since.is_some()
+                    || group.pairs.contains_key(&(at.topic.clone(), at.partition))
+            };
+            let is_missing = self.starts.get(name).is_none_or(|starts| {
+                starts.iter().any(|(at, offset)| offset.start_offset.is_none() && is_expected(at))
+            });
+            group.handle_share_state(now, is_missing, grain);
+        }
+    }
+
     /// Gives share groups, which commit nothing, offsets; `ends` are of this round, and not yet in `lag`.
     fn place_shared(&mut self, lag: &mut ClusterLag, ends: &BTreeMap<TopicPartition, Option<FoundOffset>>) {
         for (name, all) in std::mem::take(&mut self.starts) {
