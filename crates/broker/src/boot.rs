@@ -8,6 +8,7 @@ mod error;
 mod founding;
 mod joining;
 mod progress;
+mod recovery;
 mod registration;
 mod seat;
 mod serving;
@@ -23,6 +24,7 @@ use klamm_host::Host;
 pub use dedicated::RunningController;
 pub use error::StartError;
 pub use progress::Progress;
+pub use recovery::{QuorumRecovery, RecoveryError};
 pub use registration::new_cluster_id;
 pub(crate) use serving::Booted;
 

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use klamm_cluster::config::ConfigLayers;
-use klamm_cluster::image::MetadataImage;
+use klamm_cluster::image::{MetadataImage, PartitionImage};
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::time::MonoMs;
+use klamm_quorum::member::ReplicaKey;
 use klamm_security::quota::Quotas;
 
 use crate::activity::Activity;
@@ -32,8 +33,8 @@ use crate::telemetry::Telemetry;
 use klamm_host::Host;
 use klamm_storage::isr_changes::IsrChanges;
 use klamm_storage::log_dirs::LogDirs;
-use klamm_storage::partition::Complaints;
 use klamm_storage::partition::registry::TopicIndex;
+use klamm_storage::partition::{Complaints, Partition};
 use klamm_storage::read::buffers::ReadBuffers;
 use klamm_storage::removals::Removals;
 use klamm_storage::shared::SharedPartitions;
@@ -41,6 +42,8 @@ use klamm_storage::throttle::Throttle;
 
 /// Instead of a node: there is none.
 const NO_NODE: NodeId = NodeId(-1);
+/// How long a follower's fetch confirms its leader. An idle follower fetches twice a second.
+const FOLLOWED_MS_MAX: u64 = 3_000;
 
 /// What the parts of one broker share.
 pub struct Broker<H: Host> {
@@ -129,6 +132,10 @@ impl<H: Host> Broker<H> {
             let [count, took_us] = dir.flushes();
             out.timed(&[("directory", &dir.path.to_string_lossy())], count, took_us);
         }
+        out.family("log_directory_full", "gauge", "1 while a log directory's disk is full");
+        for dir in self.dirs.states() {
+            out.sample("", &[("directory", &dir.path.to_string_lossy())], u8::from(dir.is_full()));
+        }
         out.text
     }
 
@@ -167,6 +174,53 @@ impl<H: Host> Broker<H> {
             let why = self.membership.as_ref()?.not_ready_because()?;
             self.controller.remote()?.observed().borrow().not_ready_because().or(Some(why))
         }
+    }
+
+    /// Why another node should not be restarted yet, if so: this one is not ready, or has not caught up.
+    #[must_use]
+    pub fn not_synced_because(&self) -> Option<String> {
+        if let Some(reason) = self.not_ready_because() {
+            return Some(reason.to_owned());
+        }
+        let observed = self.controller.remote()?.observed().borrow().clone();
+        let node = self.config.node_id;
+        let is_controller =
+            self.config.controller_quorum.as_ref().is_some_and(|quorum| quorum.voter.is_some());
+        let voter = is_controller.then(|| ReplicaKey { node, directory: self.dirs.metadata_directory_id() });
+        if let Some(reason) = observed.not_synced_because(voter) {
+            return Some(reason.to_owned());
+        }
+        let mut behind = observed.image.topics().values().flat_map(|topic| {
+            let is_behind = |partition: &PartitionImage| {
+                let is_expected =
+                    partition.replicas.contains(&node) && !partition.adding_replicas.contains(&node);
+                is_expected && partition.has_leader() && !partition.isr.contains(&node)
+            };
+            topic
+                .partitions
+                .iter()
+                .filter(move |(_, it)| is_behind(it))
+                .map(|(index, _)| (&topic.name, *index))
+        });
+        let (topic, index) = behind.next()?;
+        Some(format!("out of sync in {} of its partitions, such as {topic}-{index}", 1 + behind.count()))
+    }
+
+    /// Waits until this broker's own metadata lists it as unfenced.
+    pub(crate) async fn wait_until_listed(&self) {
+        let node = self.config.node_id;
+        self.follower.wait_for(|| self.image.load().broker(node).is_some_and(|own| !own.is_fenced)).await;
+    }
+
+    /// False if another broker may have taken over `partition` without this one knowing, as after a long pause.
+    pub(crate) fn is_leadership_recent(&self, partition: &Partition) -> bool {
+        let Some(membership) = self.membership.as_ref().filter(|_| !partition.is_alone()) else {
+            return true;
+        };
+        let now = self.host.mono();
+        // The followers vouch for it while no controller can be reached.
+        membership.has_session(now)
+            || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
     }
 
     /// Whom clients may ask for what a controller does: any broker, as each forwards it.

@@ -1,4 +1,4 @@
-//! The HTTP port: `/metrics`, `/livez`, `/readyz`, and on `/` a page that says what this is.
+//! The HTTP port: `/metrics`, `/livez`, `/readyz`, `/syncedz`, and on `/` a page that says what this is.
 //!
 //! A router only: who starts the broker binds the socket and serves it, so that this
 //! crate stays free of sockets outside its host.
@@ -10,6 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Html;
 use axum::routing::get;
 use klamm_protocol::ids::NodeId;
+use klamm_quorum::member::ReplicaKey;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -27,6 +28,7 @@ const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
     let of_metrics = Arc::new(Mutex::new(broker.clone()));
     let of_page = broker.clone();
+    let of_synced = broker.clone();
     let of_ready = broker;
     Router::new()
         .route("/", get(move || async move { Html(page(&of_page)) }))
@@ -37,6 +39,7 @@ pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
         // Answering at all is being alive.
         .route("/livez", get(|| async { "live\n" }))
         .route("/readyz", get(move || async move { readiness(of_ready.not_ready_because()) }))
+        .route("/syncedz", get(move || async move { sync_state(of_synced.not_synced_because().as_deref()) }))
 }
 
 /// The routes of a node that waits for its cluster; `waits_for` says for what. Each answer ends its connection, so that
@@ -61,9 +64,18 @@ fn readiness(not_ready_because: Option<&str>) -> (StatusCode, String) {
     }
 }
 
+fn sync_state(not_synced_because: Option<&str>) -> (StatusCode, String) {
+    match not_synced_because {
+        None => (StatusCode::OK, "in sync\n".to_owned()),
+        reason => readiness(reason),
+    }
+}
+
 /// The routes of a controller that is no broker.
-pub(crate) fn controller_router(observed: watch::Receiver<Observed>, node: NodeId) -> Router {
+pub(crate) fn controller_router(observed: watch::Receiver<Observed>, voter: ReplicaKey) -> Router {
+    let node = voter.node;
     let of_metrics = observed.clone();
+    let of_synced = observed.clone();
     Router::new()
         .route(
             "/metrics",
@@ -72,6 +84,10 @@ pub(crate) fn controller_router(observed: watch::Receiver<Observed>, node: NodeI
             }),
         )
         .route("/livez", get(|| async { "live\n" }))
+        .route(
+            "/syncedz",
+            get(move || async move { sync_state(of_synced.borrow().not_synced_because(Some(voter))) }),
+        )
         .route(
             "/readyz",
             get(move || async move {
@@ -134,8 +150,8 @@ fn page<H: Host>(broker: &Broker<H>) -> String {
          <style>body{{font:16px sans-serif;margin:2em}}th{{text-align:left;padding-right:1em}}</style>\n\
          <h1>Klamm</h1><p>An Apache Kafka broker in one small binary. Kafka's clients and tools connect to it; this port \
          is for people and monitors.\n<table>\n{rows}</table>\n\
-         <p><a href=/metrics>/metrics</a> for Prometheus, <a href=/livez>/livez</a> and <a href=/readyz>/readyz</a> for \
-         probes\n"
+         <p><a href=/metrics>/metrics</a> for Prometheus, <a href=/livez>/livez</a>, <a href=/readyz>/readyz</a> and \
+         <a href=/syncedz>/syncedz</a> for probes\n"
     )
 }
 

@@ -50,14 +50,16 @@ mod slots;
 mod telemetry;
 mod topic_names;
 mod transactions;
+mod withdrawal;
 
-pub use boot::{Progress, StartError, new_cluster_id};
+pub use boot::{Progress, QuorumRecovery, RecoveryError, StartError, new_cluster_id};
 pub use doors::{MonitorDoor, RegistryDoor, VisitorDoor};
 pub use klamm_host as host;
 pub use metadata::observed::Observed;
 pub use security::SecurityError;
 pub use server::{
     BrokerServer, BrokerStatus, ControllerServer, check_security, debug_bundle_of_files, observe,
+    plan_quorum_recovery,
 };
 #[cfg(feature = "sim")]
 pub use simulated_server::SimulatedBroker;

@@ -4,6 +4,7 @@
 //! One heartbeat is under way at a time, at a fixed interval; news goes at once, or right behind the one under way (B8).
 //! Deliberately absent: registering, which a start does once.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use klamm_cluster::controller::BrokerIdentity;
@@ -47,6 +48,8 @@ struct Standing {
     may_stop: bool,
     /// The last heartbeat was answered.
     is_heard: bool,
+    /// The time in which the controller has certainly not fenced this broker, and the broker knows of earlier fencings.
+    session: Range<MonoMs>,
     /// Why the broker cannot go on, if so.
     lost: Option<String>,
 }
@@ -69,7 +72,13 @@ impl Membership {
         quorum: &ControllerQuorum,
     ) -> Self {
         let (wish, wished) = watch::channel(Wish::Wait);
-        let standing = Standing { is_fenced: true, may_stop: false, is_heard: true, lost: None };
+        let standing = Standing {
+            is_fenced: true,
+            may_stop: false,
+            is_heard: true,
+            session: MonoMs(0)..MonoMs(0),
+            lost: None,
+        };
         let (told, standing) = watch::channel(standing);
         let heartbeats = Heartbeats {
             host: host.clone(),
@@ -78,6 +87,7 @@ impl Membership {
             dirs,
             identity,
             interval_ms: quorum.heartbeat_interval_ms,
+            session_ms: quorum.session_timeout_ms,
             failure_ms_max: quorum.log_dir_failure_timeout_ms,
             untold_since: None,
             has_complained: false,
@@ -127,6 +137,11 @@ impl Membership {
         }
     }
 
+    /// False if the controller may have fenced this broker, and given its partitions to others, without its knowing.
+    pub(crate) fn has_session(&self, now: MonoMs) -> bool {
+        self.standing.borrow().session.contains(&now)
+    }
+
     /// Why clients should not be sent here, if so.
     pub(crate) fn not_ready_because(&self) -> Option<&'static str> {
         let standing = self.standing.borrow();
@@ -145,6 +160,7 @@ struct Heartbeats<H: Host> {
     dirs: Arc<LogDirs>,
     identity: BrokerIdentity,
     interval_ms: u64,
+    session_ms: u64,
     /// So long the controller may not know of a failed directory (B12).
     failure_ms_max: u64,
     untold_since: Option<MonoMs>,
@@ -155,8 +171,10 @@ struct Heartbeats<H: Host> {
 
 impl<H: Host> Heartbeats<H> {
     async fn run(mut self) {
+        let mut observed = self.controller.observed().clone();
         loop {
             let begun = self.host.mono();
+            let controller = observed.borrow().leader;
             let wish = *self.wished.borrow_and_update();
             let offline = self.dirs.offline();
             if !offline.is_empty() {
@@ -169,7 +187,7 @@ impl<H: Host> Heartbeats<H> {
                 self.told.send_modify(|standing| standing.lost = Some(lost.to_owned()));
                 return;
             }
-            self.take(answer.ok().as_ref());
+            self.take(begun, answer.ok().as_ref());
             if self.told.borrow().may_stop || self.told.borrow().lost.is_some() {
                 return;
             }
@@ -177,6 +195,8 @@ impl<H: Host> Heartbeats<H> {
             tokio::select! { biased;
                 changed = self.wished.changed() => if changed.is_err() { return },
                 () = self.controller.directories_changed.notified() => {}
+                // A new controller keeps dead brokers in their ISRs until it knows which others are alive.
+                true = async { observed.wait_for(|it| it.leader.is_some() && it.leader != controller).await.is_ok() } => {}
                 () = self.host.sleep_until(begun.plus_ms(interval_ms)) => {}
             }
         }
@@ -200,7 +220,7 @@ impl<H: Host> Heartbeats<H> {
         }
     }
 
-    fn take(&mut self, answer: Option<&BrokerHeartbeatResponse>) {
+    fn take(&mut self, sent_at: MonoMs, answer: Option<&BrokerHeartbeatResponse>) {
         if let Some(Err(error)) = answer.map(|answer| ErrorCode::check(answer.error_code)) {
             if !std::mem::replace(&mut self.has_complained, true) {
                 tracing::warn!(
@@ -218,7 +238,16 @@ impl<H: Host> Heartbeats<H> {
         }
         let is_over =
             self.untold_since.is_some_and(|since| self.host.mono().since_ms(since) > self.failure_ms_max);
+        let now = self.host.mono();
         self.told.send_if_modified(|standing| {
+            if answer.is_some_and(|answer| !answer.is_fenced) {
+                let has_lapsed = standing.session.end > MonoMs(0) && now >= standing.session.end;
+                if has_lapsed {
+                    // This heartbeat may have unfenced the broker again. The metadata needs time to say what it has lost.
+                    standing.session.start = now.plus_ms(self.interval_ms);
+                }
+                standing.session.end = sent_at.plus_ms(self.session_ms);
+            }
             let before = standing.clone();
             standing.is_heard = answer.is_some();
             if let Some(answer) = answer {

@@ -19,8 +19,7 @@ use crate::boot::{self, Booted, Progress, StartError};
 use crate::broker::Broker;
 use crate::brokers::Brokers;
 use crate::config::BrokerConfig;
-use crate::directories::moving;
-use crate::directories::watching;
+use crate::directories::{moving, space, watching};
 use crate::fetch_sessions::FetchSessions;
 use crate::handlers::delegation_tokens;
 use crate::limits::ip_overrides::IpOverrides;
@@ -30,7 +29,7 @@ use crate::metadata::parts::MetadataTasks;
 use crate::metrics::Metrics;
 use crate::net::listener::accept_loop;
 use crate::producer_ids::ProducerIds;
-use crate::replication::{fetching, isr};
+use crate::replication::{fetching, isr, timeouts};
 use crate::security::{Authorizing, Security};
 use crate::share;
 use crate::transactions;
@@ -149,10 +148,6 @@ impl<H: Host> Broker<H> {
         for ((_, socket, _), listener) in sockets.iter_mut().zip(&broker.config.listeners) {
             socket.listen().map_err(|error| StartError::cannot_listen(listener, error))?;
         }
-        for (name, socket, _) in sockets {
-            let accepting = accept_loop(broker.clone(), socket, name, stopped.clone());
-            broker.host.spawn("listener", accepting);
-        }
         if let Some(interval_ms) =
             broker.security.token_sweep_ms.filter(|_| broker.controller.remote().is_none())
         {
@@ -164,6 +159,7 @@ impl<H: Host> Broker<H> {
         broker.host.spawn("moves", moving);
         let watching = watching::run(broker.clone(), identity, stopped.clone(), lose);
         broker.host.spawn("directories", watching);
+        broker.host.spawn("disk space", space::run(broker.clone(), identity, stopped.clone()));
         let performing = transactions::performer::run(broker.clone(), stopped.clone());
         broker.host.spawn("transactions", performing);
         broker.host.spawn("share groups", share::performer::run(broker.clone(), stopped.clone()));
@@ -189,13 +185,24 @@ impl<H: Host> Broker<H> {
         if let Some(controller) = broker.controller.remote() {
             let fetching = fetching::run(broker.clone(), identity, stopping.clone());
             broker.host.spawn("replica fetchers", fetching);
-            let asking = isr::run(broker.clone(), controller.clone(), identity, stopping);
+            let asking = isr::run(broker.clone(), controller.clone(), identity, stopping.clone());
+            broker.host.spawn("timeouts", timeouts::run(broker.clone(), stopping.clone()));
             broker.host.spawn("isr changes", asking);
         }
         if let Some(membership) = &broker.membership {
-            // Whoever it leads for is sent here at once.
             progress.set("fenced: waiting until the controller lets this broker lead");
-            progress.tell_during(&broker.host, membership.serve()).await;
+            let unfenced = async {
+                membership.serve().await;
+                broker.wait_until_listed().await;
+            };
+            tokio::select! { biased;
+                () = progress.tell_during(&broker.host, unfenced) => {}
+                reason = membership.lost() => return Err(StartError::Lost(reason)),
+            }
+        }
+        // Until now connections waited in the backlog. A fenced broker's Metadata response may list no broker at all.
+        for (name, socket, _) in sockets {
+            broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopping.clone()));
         }
         Ok(Running { broker, addresses: bound, identity, stop, metadata, lost })
     }

@@ -164,7 +164,10 @@ impl<T: Transport> Peer<T> {
         port: u16,
         caller: &Caller,
     ) -> Result<Self, PeerError> {
-        let (socket, security) = (host.connect(name, port).await?, caller.security());
+        let mut socket = host.connect(name, port).await?;
+        // An abandoned request must not arrive after its retry: a late marker would end the producer's next transaction.
+        socket.reset_on_close()?;
+        let security = caller.security();
         let transport = Channel::to(host, socket, name, security.client.clone()).await?;
         let mut this = Self {
             transport,
@@ -255,6 +258,17 @@ impl<T: Transport> Peer<T> {
         if let Some((_, prover)) = self.renewal.take_if(|(due, prover)| prover.now() >= *due) {
             Box::pin(self.log_in(prover)).await?;
         }
+        let response = self.ask_in(request, version).await?;
+        Ok((self, response))
+    }
+
+    /// The response to `request` in exactly this version, for tests that act as older clients.
+    #[cfg(test)]
+    pub(crate) async fn ask_in_version<R: Request>(
+        mut self,
+        request: &R,
+        version: i16,
+    ) -> Result<(Self, R::Response), PeerError> {
         let response = self.ask_in(request, version).await?;
         Ok((self, response))
     }

@@ -5,7 +5,7 @@
 //! once, in this crate, and an edit in a caller does not compile it again.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::Router;
@@ -16,7 +16,7 @@ use klamm_protocol::ids::NodeId;
 use klamm_quorum::observer::ObserverSettings;
 use tokio::sync::watch;
 
-use crate::boot::{Progress, RunningController, StartError};
+use crate::boot::{Progress, QuorumRecovery, RecoveryError, RunningController, StartError};
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::doors::{MonitorDoor, RegistryDoor, VisitorDoor};
@@ -115,7 +115,7 @@ impl BrokerServer {
 pub struct BrokerStatus(Arc<Broker<RealHost>>);
 
 impl BrokerStatus {
-    /// The routes `/`, `/metrics`, `/livez` and `/readyz`.
+    /// The routes `/`, `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(self) -> Router {
         http::router(self.0)
     }
@@ -169,9 +169,9 @@ impl ControllerServer {
         self.0.address()
     }
 
-    /// The routes `/metrics`, `/livez` and `/readyz`.
+    /// The routes `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(&self) -> Router {
-        http::controller_router(self.0.observed(), self.node_id())
+        http::controller_router(self.0.observed(), self.0.key())
     }
 
     /// Resolves, with the reason, when the controller cannot continue.
@@ -197,6 +197,17 @@ pub fn check_security(config: &BrokerConfig) -> Result<Vec<String>, SecurityErro
 #[must_use]
 pub fn debug_bundle_of_files(config: &BrokerConfig) -> String {
     bundle::of_files(&RealHost::new(), config)
+}
+
+/// Plans to make the stopped controller of `config` the only voter, with its own metadata or that in the log directory `from`.
+///
+/// # Errors
+/// [`RecoveryError`] says why that is not possible, or not needed.
+pub fn plan_quorum_recovery<'a>(
+    config: &'a BrokerConfig,
+    from: Option<&'a Path>,
+) -> LocalBoxFuture<'a, Result<QuorumRecovery, RecoveryError>> {
+    Box::pin(async move { QuorumRecovery::plan_on(&RealHost::new(), config, from).await })
 }
 
 /// Follows the metadata quorum that `settings` names, and keeps its log in `dir`, until the last receiver is dropped.

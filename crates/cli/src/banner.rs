@@ -55,7 +55,7 @@ impl Banner<'_> {
             line("kafka", &format!("{name}://{address}"));
         }
         match &self.http {
-            Some(url) => line("http", &format!("{url}/metrics, /livez, /readyz")),
+            Some(url) => line("http", &format!("{url}/metrics, /livez, /readyz, /syncedz")),
             None => line("http", "off"),
         }
         self.console.iter().for_each(|(name, text)| line(name, text));

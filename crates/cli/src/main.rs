@@ -11,6 +11,7 @@ mod logging;
 mod manual;
 mod memory;
 mod notify;
+mod quorum;
 mod registry;
 mod secure;
 mod serve;
@@ -42,6 +43,9 @@ enum Command {
     Console(console::ConsoleArgs),
     /// Serve the schema registry for any Kafka, without a broker of ours.
     Registry(registry::RegistryArgs),
+    /// Repair the controller quorum of a stopped cluster.
+    #[command(subcommand)]
+    Quorum(quorum::QuorumCommand),
     /// Collect what somebody needs who is asked for help.
     #[command(subcommand)]
     Debug(debug::DebugCommand),
@@ -74,6 +78,7 @@ fn main() -> ExitCode {
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),
         Command::Registry(args) => registry::run(args),
+        Command::Quorum(command) => quorum::run(command),
         Command::Debug(command) => debug::run(command),
         Command::Links { directory } => klamm_commands::kafka::links(&directory).map(|()| ExitCode::SUCCESS),
         Command::Client(command) => Ok(command.run()),

@@ -197,7 +197,7 @@ async fn serve_controller(
         None => "off".to_owned(),
         Some(mut port) => {
             port.serve(running.router()).await?;
-            format!("{}/metrics, /livez, /readyz", port.port().url())
+            format!("{}/metrics, /livez, /readyz, /syncedz", port.port().url())
         }
     };
     let (name, address) = running.address();
@@ -216,7 +216,7 @@ async fn serve_controller(
     notify::tell(notify::State::Ready);
     tokio::select! {
         () = ended(&mut terminate, &mut interrupt) => {}
-        reason = running.lost() => anyhow::bail!("{reason}; look at the disk, then start again"),
+        reason = running.lost() => anyhow::bail!("{reason}"),
     }
     notify::tell(notify::State::Stopping);
     Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -12,6 +12,7 @@ pub mod features;
 pub mod quota;
 pub mod record;
 
+pub mod history;
 pub mod image;
 pub mod replay;
 pub mod snapshot;

@@ -23,6 +23,7 @@ pub fn process(world: &World, node: i32) -> RegisterBroker {
         cordoned: Vec::new(),
         previous_epoch: None,
         replaces_dead: true,
+        silent_brokers: Vec::new(),
     }
 }
 

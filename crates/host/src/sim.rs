@@ -133,6 +133,11 @@ impl SimWorld {
         host
     }
 
+    /// From now on `name` resolves to `machine`, too.
+    pub fn add_name(&self, name: &str, machine: &str) {
+        self.0.network.add_name(name, self.ip(machine));
+    }
+
     /// From now on what one machine sends takes so long to the other; the way back has a delay of its own.
     pub fn set_delay_ms(&self, from: &str, to: &str, delay_ms: u64) {
         self.0.timeline.note(format_args!("{from} -> {to} takes {delay_ms} ms"));
@@ -144,6 +149,12 @@ impl SimWorld {
     pub fn cut(&self, from: &str, to: &str) {
         self.0.timeline.note(format_args!("{from} -> {to} is cut"));
         self.0.network.set_cut(self.ip(from), self.ip(to), true);
+    }
+
+    /// From now on, what a cut link has kept back arrives with TCP's next retransmission, not when the link heals. After a
+    /// long cut a new connection then overtakes an old one.
+    pub fn back_off_retransmissions(&self) {
+        self.0.network.back_off();
     }
 
     /// Ends [`SimWorld::cut`].

@@ -218,6 +218,10 @@ impl Transport for TcpTransport {
         Ok(sent)
     }
 
+    fn reset_on_close(&mut self) -> io::Result<()> {
+        Ok(rustix::net::sockopt::set_socket_linger(&self.0, Some(Duration::ZERO))?)
+    }
+
     async fn ready(&mut self, interest: Interest) -> io::Result<()> {
         // tokio's `ready` would join a list of waiters each time; one task waits here, and for that these have a place.
         poll_fn(|context| {
@@ -316,6 +320,17 @@ mod tests {
         (0..4).for_each(|_| queue.push(OutPart::Bytes(Bytes::from_static(&[7; 1000]))));
         assert_eq!(TcpTransport(stream).try_send(&mut queue, 2500).unwrap().bytes, 2500);
         assert_eq!(queue.bytes(), 1500);
+    }
+
+    #[tokio::test]
+    async fn a_connection_can_be_reset_when_it_is_closed() {
+        let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut near = TcpTransport::connect(&[address.ip()], address.port()).await.unwrap();
+        let (mut far, _) = listener.accept().await.unwrap();
+        near.reset_on_close().unwrap();
+        drop(near);
+        assert_eq!(far.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 
     async fn peer_of(listener: &mut TcpListener, to: SocketAddr) -> IpAddr {

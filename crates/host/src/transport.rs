@@ -38,6 +38,12 @@ pub trait Transport: Send + 'static {
     /// # Errors
     /// What the socket or a file says. "Full" is not an error.
     fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent>;
+    /// Makes closing this end reset the connection, so that bytes which have not arrived yet never will. By default the
+    /// kernel keeps retransmitting them for minutes after the socket is closed.
+    ///
+    /// # Errors
+    /// What the socket says.
+    fn reset_on_close(&mut self) -> io::Result<()>;
     /// Waits until reading or writing may succeed.
     fn ready(&mut self, interest: Interest) -> impl Future<Output = io::Result<()>> + Send;
 }

@@ -65,6 +65,19 @@ impl Log {
         result.inspect_err(|error| self.poison(error.to_string()))
     }
 
+    /// Where the log would end after [`Log::truncate_to`] with the same offset.
+    pub fn end_after_truncation(&self, offset: Offset) -> Result<Offset, LogError> {
+        let (limits, segments) = self.view.load();
+        if offset >= limits.end.offset {
+            return Ok(limits.end.offset);
+        }
+        if offset < limits.log_start || offset <= segments[0].base_offset() {
+            return Ok(offset);
+        }
+        let batch = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
+        Ok(batch.offset.min(offset))
+    }
+
     /// Drops everything; the next batch gets `offset`.
     pub fn truncate_fully_and_start_at(&mut self, offset: Offset, now: WallMs) -> Result<(), LogError> {
         self.refuse_if_poisoned()?;

@@ -14,10 +14,14 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 
-use crate::disk::{Disk, DiskMutex, OpenMode};
+use crate::disk::{Disk, DiskMutex, OpenMode, write_all_at};
+use crate::error::LogError;
 
 /// Beside the partitions' directories; Kafka looks at directories alone.
 const RESERVE: &str = "klamm-reserve";
+
+/// Written and removed again to find out whether the disk has space.
+const PROBE: &str = "klamm-probe";
 
 /// A start and a stop each write 50 bytes of metadata for every partition, and a few blocks for each that was written:
 /// enough for seven restarts with 10,000 partitions.
@@ -72,6 +76,11 @@ impl Reserve {
     /// Gives up all of it unless as much is free anyway: for a start or a stop, which write in many places while nobody
     /// appends. [`Reserve::fill`] ends it.
     pub fn open(&self) {
+        // A kill may have left it behind.
+        let probe = self.dir.join(PROBE);
+        if self.disk.exists(&probe).unwrap_or(false) {
+            let _ = self.disk.remove_file(&probe);
+        }
         if self.disk.available_bytes(&self.dir).is_ok_and(|free| free < RESERVE_BYTES) {
             self.give(RESERVE_BYTES);
         }
@@ -90,6 +99,25 @@ impl Reserve {
     #[must_use]
     pub fn is_whole(&self) -> bool {
         *self.locked() >= self.wanted_bytes
+    }
+
+    /// True if the disk has space for the reserve and for as much again. It is checked by writing a file, because free bytes
+    /// say nothing about quotas and inodes.
+    #[must_use]
+    pub fn has_spare_space(&self) -> bool {
+        self.fill();
+        if self.disk.available_bytes(&self.dir).is_ok_and(|free| free < RESERVE_BYTES) {
+            return false;
+        }
+        let path = self.dir.join(PROBE);
+        let write = || {
+            let file = self.disk.open(&path, OpenMode::Create)?;
+            let mut positions = (0..self.wanted_bytes).step_by(PIECE_BYTES as usize);
+            positions.try_for_each(|position| write_all_at(&*file, &noise(position, PIECE_BYTES), position))
+        };
+        let is_full = write().is_err_and(|source| LogError::io("write", &path)(source).is_full());
+        let _ = self.disk.remove_file(&path);
+        !is_full
     }
 
     fn grow(&self, held_bytes: &mut u64) -> io::Result<()> {
@@ -145,7 +173,7 @@ fn noise(seed: u64, len_bytes: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{MemoryDisk, write_all_at};
+    use crate::disk::{Fault, MemoryDisk};
 
     const DIR: &str = "/d";
 
@@ -195,6 +223,16 @@ mod tests {
         reserve.with_room(full, || fail(io::ErrorKind::StorageFull)).unwrap_err();
         assert_eq!(calls, 1 + 1 + RESERVE_BYTES / PIECE_BYTES);
         assert!(reserve.is_whole() && free(&disk) == 10);
+    }
+
+    #[test]
+    fn spare_space_is_what_can_be_written() {
+        assert!(!full_disk(RESERVE_BYTES - 1).1.has_spare_space());
+        let (disk, reserve) = full_disk(RESERVE_BYTES);
+        assert!(reserve.has_spare_space());
+        assert_eq!(free(&disk), RESERVE_BYTES, "the probe is removed");
+        disk.inject(Fault::Write(io::ErrorKind::QuotaExceeded));
+        assert!(!reserve.has_spare_space());
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! **Invariants:**
 //! - [`Action::Persist`] comes first: no message, answer or record of an epoch is there before it (Q6).
 //! - One vote an epoch, and no epoch is led twice, whatever a restart forgot.
+//! - A candidate with an empty log needs the consent of every voter. Empty disks never outvote the last copy of the log.
 //! - A disk that was empty votes for nobody who has records, and stands only while it has none, until it has followed a
 //!   leader up to what is committed: a voter's lost disk costs no committed record, though its id alone counts.
 
@@ -17,6 +18,8 @@ mod events;
 mod leading;
 pub mod messages;
 mod reconfiguration;
+
+use std::collections::BTreeMap;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
@@ -89,6 +92,10 @@ pub struct Member {
     /// The question under way while it follows, and whether the leader has it.
     fetching: Option<(QuestionId, bool)>,
     questions: u64,
+    /// For each voter, how many of its possible addresses have been tried since it last answered a vote request there.
+    addresses_tried: BTreeMap<NodeId, usize>,
+    /// The node that this one has allowed to bootstrap a quorum.
+    founder: Option<NodeId>,
     random: u64,
     actions: Vec<Action>,
 }
@@ -119,6 +126,8 @@ impl Member {
             is_changing: false,
             fetching: None,
             questions: 0,
+            addresses_tried: BTreeMap::new(),
+            founder: None,
             random: seed,
             actions: Vec::new(),
         };
@@ -134,6 +143,7 @@ impl Member {
     /// What `event` leads to, with the log as it is. After a change of the log it is to be woken.
     pub fn handle(&mut self, now: MonoMs, log: &LogFacts, event: Event) -> Vec<Action> {
         let at = At { now, log };
+        let committed_before = self.committed();
         self.is_changing = false;
         self.observer.log_changed(log.end);
         // Before anybody is heard: others may have elected while this process stood still.
@@ -158,11 +168,29 @@ impl Member {
             self.actions.push(Action::Joined);
         }
         let election = self.election();
+        self.assert_invariants(committed_before, election);
         if election != self.persisted {
             self.persisted = election;
             self.actions.insert(0, Action::Persist(election));
         }
         std::mem::take(&mut self.actions)
+    }
+
+    fn assert_invariants(&self, committed_before: Offset, election: Election) {
+        let committed = self.committed();
+        assert!(
+            committed >= committed_before,
+            "the committed offset fell from {committed_before} to {committed}"
+        );
+        let before = self.persisted;
+        assert!(election.epoch >= before.epoch, "the epoch fell from {before:?} to {election:?}");
+        if election.epoch == before.epoch && before.voted.is_some() {
+            assert_eq!(election.voted, before.voted, "a second vote in epoch {}", election.epoch);
+        }
+        if self.leads().is_some() {
+            assert_eq!(self.role_epoch, election.epoch, "this node leads an epoch that is over");
+            assert_eq!(election.voted, Some(self.key()), "this node leads without its own vote");
+        }
     }
 
     /// When it wants to be woken, whatever else happens.
@@ -249,8 +277,19 @@ impl Member {
         }
         let known = self.observer.leader().1.filter(|leader| *leader == node);
         known.and(self.observer.leader_address().cloned()).or_else(|| {
-            log.voters.all.iter().find(|voter| voter.node == node).and_then(|voter| address(&voter.endpoints))
+            let recorded = address(&log.voters.all.iter().find(|voter| voter.node == node)?.endpoints)?;
+            // A node that has moved was restored elsewhere, probably with the others. The original cluster may still
+            // run at the recorded addresses, and must not be disturbed.
+            let is_listed = self.settings.observer.bootstrap_servers.contains(&recorded);
+            (is_listed || !self.has_moved(log)).then_some(recorded)
         })
+    }
+
+    /// True if the log records another address for this node than it has now.
+    fn has_moved(&self, log: &LogFacts) -> bool {
+        let own = log.voters.all.iter().find(|voter| self.key().is(voter));
+        log.voters.is_dynamic
+            && own.is_some_and(|own| own.endpoints.first() != self.settings.endpoints.first())
     }
 
     /// The name of the listener by which controllers reach each other.

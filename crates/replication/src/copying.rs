@@ -12,7 +12,9 @@ pub fn common_end(epochs: &[(LeaderEpoch, Offset)], end: Offset, theirs: (Leader
     let above = epochs.partition_point(|(known, _)| *known <= epoch);
     let own_end = epochs.get(above).map_or(end, |(_, start)| *start);
     let is_known = above > 0 && epochs[above - 1].0 == epoch;
-    if is_known { own_end.min(their_end) } else { own_end }
+    // If every epoch here is later than the leader's, the logs diverge before this one starts. That happens after an unclean
+    // election, when the start was moved past the new leader's end.
+    if is_known || above == 0 { own_end.min(their_end) } else { own_end }
 }
 
 /// The whole batches at the start of `region` with an epoch up to `asked_epoch`: a leader may send more of a newer one than
@@ -63,5 +65,11 @@ mod tests {
         assert_eq!(cut(2, 8), 10, "and where the leader's ends says nothing of that one");
         assert_eq!(cut(0, 5), 0, "none before it");
         assert_eq!(cut(4, 30), 25);
+    }
+
+    #[test]
+    fn a_log_that_starts_after_the_divergence_is_truncated_to_below_its_start() {
+        let epochs = [(LeaderEpoch(2), Offset(90))];
+        assert_eq!(common_end(&epochs, Offset(100), (LeaderEpoch(0), Offset(10))), Offset(10));
     }
 }

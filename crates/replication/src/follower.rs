@@ -22,6 +22,8 @@ pub struct Asked {
 pub struct OwnLog<'a> {
     /// Where each epoch begins, rising.
     pub epochs: &'a [(LeaderEpoch, Offset)],
+    /// The log start offset.
+    pub start: Offset,
     /// Behind the last record.
     pub end: Offset,
 }
@@ -33,6 +35,8 @@ pub struct Answer {
     pub error: ErrorCode,
     /// An epoch and where it ends there, if the logs part.
     pub diverging: Option<(LeaderEpoch, Offset)>,
+    /// The leader's log start offset.
+    pub log_start: Offset,
     /// Records, the last of them maybe cut.
     pub records: Bytes,
 }
@@ -42,6 +46,9 @@ pub struct Answer {
 pub enum Step {
     /// These batches follow the log's end; none if there is nothing new.
     Append(Bytes),
+    /// The leader's log starts inside its first batch: reset the log to this offset, where that batch begins, and append
+    /// the batches.
+    ResetAndAppend(Offset, Bytes),
     /// The log ends here, and the same is asked again (R16).
     Truncate(Offset),
     /// What was asked for is not there: where the leader's log begins and ends decides ([`out_of_range`]).
@@ -77,14 +84,25 @@ pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, St
             false => Err("it says that the logs part, and they do not".to_owned()),
         };
     }
+    // A batch may begin before the log's end only if the log holds nothing that the leader still has.
+    let may_reset = own.start == own.end || answer.log_start >= own.end;
     let mut next = asked.offset;
+    let mut reset_to = None;
     let batches = whole_batches(&answer.records, asked.leader_epoch, |header| {
-        // Compaction leaves gaps; a batch that begins below may be the first of an empty log (R19).
-        let follows = header.base_offset >= next || next == asked.offset && header.next_offset() > next;
+        let is_first = next == asked.offset;
+        if is_first && may_reset && (header.base_offset..header.next_offset()).contains(&next) {
+            reset_to = Some(header.base_offset).filter(|base| *base < next);
+        } else if header.base_offset < next {
+            // Compaction leaves gaps, but batches never overlap.
+            return Err(format!("a batch begins at offset {}", header.base_offset));
+        }
         next = header.next_offset();
-        follows.then_some(()).ok_or_else(|| format!("a batch begins at offset {}", header.base_offset))
+        Ok(())
     })?;
-    Ok(Step::Append(batches))
+    Ok(match reset_to {
+        Some(offset) => Step::ResetAndAppend(offset, batches),
+        None => Step::Append(batches),
+    })
 }
 
 /// What to do when the leader does not have what was asked for (R23).

@@ -61,6 +61,8 @@ struct Follower {
     caught_up_at: Option<MonoMs>,
     /// Its last fetch, and where the log ended then.
     fetched: Option<(MonoMs, Offset)>,
+    /// When its previous fetch arrived. The last fetch was sent after that, however long it then waited in a socket.
+    followed_at: Option<MonoMs>,
 }
 
 impl Follower {
@@ -103,6 +105,7 @@ impl Leader {
         watermark: Offset,
         now: MonoMs,
     ) -> Self {
+        assert!(watermark.0 >= 0 && epoch_start.0 >= 0, "negative offsets: {watermark}, {epoch_start}");
         let mut this = Self {
             node,
             assignment,
@@ -135,9 +138,45 @@ impl Leader {
         {
             return;
         }
+        self.set_assignment(assignment, now);
+    }
+
+    fn set_assignment(&mut self, assignment: Assignment, now: MonoMs) {
+        // A follower that left the ISR has to fetch again before it rejoins. Its last position proves nothing.
+        for node in self.assignment.isr.iter().filter(|node| !assignment.isr.contains(node)) {
+            if let Some(follower) = self.followers.get_mut(node) {
+                *follower = Follower::default();
+            }
+        }
         self.assignment = assignment;
         self.proposal = None;
         self.follow_replicas(now);
+    }
+
+    /// Takes over the state of `previous`, which led the same log until it was reopened in another directory. Starting
+    /// afresh would forget an ISR change that the controller may already have accepted.
+    pub fn continue_from(&mut self, previous: Self, now: MonoMs) {
+        if previous.leader_epoch() != self.leader_epoch() {
+            return;
+        }
+        let assignment = std::mem::replace(self, previous).assignment;
+        self.follow(assignment, now);
+        // The response to a request in flight goes to the closed partition.
+        if let Some(proposal) = &mut self.proposal {
+            proposal.is_unsent = true;
+        }
+    }
+
+    /// The high watermark.
+    #[must_use]
+    pub fn watermark(&self) -> Offset {
+        self.watermark
+    }
+
+    /// The latest time at which some follower certainly still followed this leader, or `None` if none has shown that yet.
+    #[must_use]
+    pub fn followed_at(&self) -> Option<MonoMs> {
+        self.followers.values().filter_map(|follower| follower.followed_at).max()
     }
 
     /// The epoch that this leader leads in.
@@ -185,6 +224,7 @@ impl Leader {
         }
         follower.end = Some(fetch.offset);
         follower.log_start = fetch.log_start;
+        follower.followed_at = follower.fetched.map(|(at, _)| at);
         follower.fetched = Some((now, log_end));
         follower.broker_epoch = Some(fetch.broker_epoch);
         follower.may_join = fetch.may_join;
@@ -207,6 +247,7 @@ impl Leader {
         min_isr: usize,
         lag_ms_max: u64,
     ) -> Option<Offset> {
+        assert!(counted <= log_end, "offset {counted} counts, but the log ends at {log_end}");
         self.end = log_end;
         if !self.has_enough_in_sync(min_isr) {
             return None;
@@ -223,10 +264,15 @@ impl Leader {
                 _ => {}
             }
         }
-        (to > self.watermark).then(|| {
-            self.watermark = to;
-            to
-        })
+        if to <= self.watermark {
+            return None;
+        }
+        for (node, follower) in &self.followers {
+            let has_all = follower.end >= Some(to) || !self.is_in_maximal_isr(*node);
+            assert!(has_all, "offset {to} would be committed, but replica {node} is at {:?}", follower.end);
+        }
+        self.watermark = to;
+        Some(to)
     }
 
     /// R10: who is in the committed ISR, or in the one that is asked for.
@@ -248,17 +294,24 @@ impl Leader {
         self.followers.iter().find(may_join).map(|(node, _)| *node)
     }
 
-    /// Where the log begins on the live follower that is behind the most with it (R19); `None` without any.
+    /// The lowest log start offset among the followers that are in the ISR or have fetched within `lag_ms_max`, or `None`
+    /// if there is no such follower.
     #[must_use]
-    pub fn lowest_start(&self) -> Option<Offset> {
-        let live = self.followers.values().filter(|follower| follower.may_join);
-        live.map(|follower| follower.log_start).min()
+    pub fn lowest_start(&self, now: MonoMs, lag_ms_max: u64) -> Option<Offset> {
+        let is_live = |(node, follower): &(&NodeId, &Follower)| {
+            let is_fetching = follower.fetched.is_some_and(|(at, _)| now.since_ms(at) <= lag_ms_max);
+            is_fetching && follower.may_join || self.assignment.isr.contains(node)
+        };
+        self.followers.iter().filter(is_live).map(|(_, follower)| follower.log_start).min()
     }
 
-    /// True if a follower waits to join.
+    /// True if a follower waits to join, or a change has yet to be sent to the controller.
     #[must_use]
     pub fn is_change_due(&self) -> bool {
-        self.proposal.is_none() && self.joining().is_some()
+        match &self.proposal {
+            Some(proposal) => proposal.is_unsent,
+            None => self.joining().is_some(),
+        }
     }
 
     /// The ISR to ask the controller for, if another one is due and none is under way (R10). Who fell behind leaves it only
@@ -278,6 +331,10 @@ impl Leader {
             if wanted == *isr {
                 return None;
             }
+            assert!(
+                wanted.contains(&self.node) || !isr.contains(&self.node),
+                "a leader never removes itself"
+            );
             let broker_epoch =
                 |node: &NodeId| self.followers.get(node).and_then(|follower| follower.broker_epoch);
             let isr = wanted.iter().map(|node| (*node, broker_epoch(node))).collect();
@@ -311,9 +368,7 @@ impl Leader {
                     && state.partition_epoch >= self.assignment.partition_epoch
                 {
                     let replicas = std::mem::take(&mut self.assignment.replicas);
-                    self.assignment = Assignment { replicas, ..state };
-                    self.proposal = None;
-                    self.follow_replicas(now);
+                    self.set_assignment(Assignment { replicas, ..state }, now);
                 }
                 false
             }

@@ -20,14 +20,14 @@ pub(crate) fn batch(offset: i64, epoch: i32) -> Bytes {
 }
 
 fn answer(records: &[Bytes]) -> Answer {
-    Answer { error: ErrorCode::None, diverging: None, records: records.concat().into() }
+    Answer { error: ErrorCode::None, diverging: None, log_start: Offset(0), records: records.concat().into() }
 }
 
 const EPOCHS: &[(LeaderEpoch, Offset)] = &[(LeaderEpoch(1), Offset(0)), (LeaderEpoch(3), Offset(5))];
 const ASKED: Asked = Asked { leader_epoch: LeaderEpoch(4), offset: Offset(10) };
 
 fn step(answer: &Answer) -> Result<Step, String> {
-    follow(ASKED, OwnLog { epochs: EPOCHS, end: Offset(10) }, answer)
+    follow(ASKED, OwnLog { epochs: EPOCHS, start: Offset(0), end: Offset(10) }, answer)
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn r16_a_log_is_cut_where_it_parts_from_its_leaders() {
 fn r20_an_epoch_without_records_is_given_up() {
     let epochs = [EPOCHS, &[(LeaderEpoch(4), Offset(10))]].concat();
     let answer = Answer { diverging: Some((LeaderEpoch(3), Offset(12))), ..answer(&[]) };
-    let own = OwnLog { epochs: &epochs, end: Offset(10) };
+    let own = OwnLog { epochs: &epochs, start: Offset(0), end: Offset(10) };
     assert_eq!(follow(ASKED, own, &answer), Ok(Step::Truncate(Offset(10))));
 }
 
@@ -78,4 +78,18 @@ fn another_leader_is_the_metadatas_business() {
     }
     let error = ErrorCode::KafkaStorageError;
     assert_eq!(step(&Answer { error, ..answer(&[]) }), Ok(Step::Retry(error)));
+}
+
+#[test]
+fn a_log_is_reset_when_the_leader_starts_inside_a_batch_at_its_end() {
+    let mut builder = BatchBuilder::new();
+    (0..20).for_each(|_| builder.push(1, None, Some(b"value"), &[]));
+    let straddling = builder.build();
+    let starting_at =
+        |start| Answer { log_start: Offset(start), ..answer(std::slice::from_ref(&straddling)) };
+    let reset = Ok(Step::ResetAndAppend(Offset(0), straddling.clone()));
+    assert_eq!(step(&starting_at(10)), reset);
+    assert!(step(&starting_at(9)).is_err(), "the log holds a record that the leader still has");
+    let empty = OwnLog { epochs: &[], start: Offset(10), end: Offset(10) };
+    assert_eq!(follow(ASKED, empty, &starting_at(9)), reset);
 }

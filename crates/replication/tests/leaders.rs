@@ -188,3 +188,37 @@ fn r11_r12_answers_count_for_what_was_asked() {
     leader.isr_answered(asked, Ok(assignment(1, &[1, 2, 3])), MonoMs(3));
     assert_eq!(leader.isr(), nodes(&[1]));
 }
+
+#[test]
+fn a_follower_that_left_the_isr_rejoins_only_by_fetching() {
+    let mut leader = leader(&[1, 2, 3]);
+    fetched(&mut leader, 1, 2, 20, 20);
+    fetched(&mut leader, 1, 3, 20, 20);
+    advance(&mut leader, 1, 20);
+    leader.follow(assignment(1, &[1]), MonoMs(500));
+    leader.set_may_join(NodeId(2), |_| true);
+    assert_eq!(asked(&mut leader, 500, false), None);
+    fetched(&mut leader, 501, 3, 20, 21);
+    assert_eq!(asked(&mut leader, 501, false), Some(vec![1, 3]));
+}
+
+#[test]
+fn a_reopened_leader_still_waits_for_the_replica_that_it_proposed() {
+    let mut closed = leader(&[1, 2]);
+    fetched(&mut closed, 1, 3, 20, 20);
+    assert_eq!(asked(&mut closed, 1, false), Some(vec![1, 2, 3]));
+    let mut reopened = leader(&[1, 2]);
+    reopened.continue_from(closed, MonoMs(1_000));
+    fetched(&mut reopened, 1_000, 2, 30, 30);
+    assert_eq!(advance(&mut reopened, 1_000, 30), Some(20));
+    assert!(reopened.is_change_due());
+}
+
+#[test]
+fn a_fetch_that_waited_in_a_socket_does_not_confirm_the_leader() {
+    let mut leader = leader(&[1, 2, 3]);
+    fetched(&mut leader, 100, 2, 10, 10);
+    assert_eq!(leader.followed_at(), None);
+    fetched(&mut leader, 60_000, 2, 10, 10);
+    assert_eq!(leader.followed_at(), Some(MonoMs(100)));
+}

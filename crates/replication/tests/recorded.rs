@@ -73,14 +73,20 @@ fn a_follower_copies_what_kafkas_leaders_sent() {
             let (leader_epoch, end, last_epoch) = copied.get_mut(&key).expect("it was asked for");
             let records = data.records.as_ref().and_then(|records| records.as_inline()).cloned();
             let records = records.unwrap_or_default();
-            let answer = Answer { error: ErrorCode::of(data.error_code), diverging: None, records };
-            let asked = Asked { leader_epoch: LeaderEpoch(*leader_epoch), offset: Offset(*end) };
-            let batches = match follow(asked, OwnLog { epochs: &[], end: Offset(*end) }, &answer) {
-                Ok(Step::Append(batches)) => batches,
-                // The leader does not know yet that it is one.
-                Ok(Step::Wait) => continue,
-                other => panic!("{other:?}"),
+            let answer = Answer {
+                error: ErrorCode::of(data.error_code),
+                diverging: None,
+                log_start: Offset(0),
+                records,
             };
+            let asked = Asked { leader_epoch: LeaderEpoch(*leader_epoch), offset: Offset(*end) };
+            let batches =
+                match follow(asked, OwnLog { epochs: &[], start: Offset(0), end: Offset(*end) }, &answer) {
+                    Ok(Step::Append(batches)) => batches,
+                    // The leader does not know yet that it is one.
+                    Ok(Step::Wait) => continue,
+                    other => panic!("{other:?}"),
+                };
             for scanned in scan_batches(&batches) {
                 let Ok(Scanned::Batch(batch)) = scanned else { panic!("{scanned:?}") };
                 (*end, *last_epoch) = (batch.header.next_offset().0, batch.header.leader_epoch.0);

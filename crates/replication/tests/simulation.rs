@@ -202,6 +202,7 @@ impl World {
             cordoned: Vec::new(),
             previous_epoch: was_clean.then_some(self.brokers[at].epoch),
             replaces_dead: false,
+            silent_brokers: Vec::new(),
         };
         let reply = self.decide(ControllerCommand::RegisterBroker(command));
         let ControllerReply::RegisterBroker(Ok(epoch)) = reply else { panic!("{reply:?}") };
@@ -289,7 +290,8 @@ impl World {
         };
         let theirs = leading.log.end_of_epoch(last_epoch);
         let is_diverging = last_epoch >= 0 && (theirs.0.0 != last_epoch || theirs.1 < asked.offset);
-        let mut answer = Answer { error: ErrorCode::None, diverging: None, records: Bytes::new() };
+        let mut answer =
+            Answer { error: ErrorCode::None, diverging: None, log_start: Offset(0), records: Bytes::new() };
         if is_diverging {
             answer.diverging = Some(theirs);
         } else if asked.offset > end {
@@ -325,7 +327,7 @@ impl World {
         if is_late && self.sabotage != Sabotage::TakesLateAnswers {
             return;
         }
-        let own = OwnLog { epochs: &broker.log.epochs, end: broker.log.end() };
+        let own = OwnLog { epochs: &broker.log.epochs, start: Offset(0), end: broker.log.end() };
         match follow(asked, own, &answer).expect("a real leader's answer") {
             Step::Append(batches) => {
                 for scanned in scan_batches(&batches) {

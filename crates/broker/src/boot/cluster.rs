@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
+use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_log::directory::meta_properties;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
@@ -18,6 +19,7 @@ use super::progress::Progress;
 use super::registration::draw_uuid;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
 use crate::metadata::member::LogSettings;
+use crate::metadata::past::Past;
 use crate::peer::{Peer, within};
 use crate::security::Caller;
 use klamm_host::{Host, Pool};
@@ -102,6 +104,13 @@ pub(super) fn log_settings(
     }
 }
 
+/// The quorum that this node's metadata directory has known.
+pub(super) async fn read_past<H: Host>(host: &H, config: &BrokerConfig) -> Result<Past, StartError> {
+    let disk = host.disk();
+    let dir = config.metadata_log_dir.join(METADATA_DIRECTORY);
+    Ok(host.offload(Pool::Flush, move || Past::read(&*disk, &dir)).await?)
+}
+
 /// What the directories say, or the environment for new ones.
 async fn known_cluster<H: Host>(host: &H, config: &BrokerConfig) -> Option<String> {
     let (disk, mut paths) = (host.disk(), config.log_dirs.clone());
@@ -123,6 +132,8 @@ pub(super) struct Found {
     pub(super) voters: Vec<(NodeId, HostPort)>,
     /// Its log names them.
     pub(super) is_dynamic: bool,
+    /// The quorum's leader, if it knows one.
+    pub(super) leader: Option<NodeId>,
 }
 
 /// The first of `servers` that answers; or what the last one said, and whether another time may help.
@@ -153,6 +164,7 @@ pub(super) async fn ask_controllers<H: Host>(
                         is_ours: peer.feature_level(KLAMM_CONTROLLER).is_some(),
                         voters: voters.collect(),
                         is_dynamic: peer.feature_level(KRAFT_VERSION) > Some(0),
+                        leader: (answer.controller_id >= 0).then_some(NodeId(answer.controller_id)),
                     });
                 }
                 ErrorCode::MismatchedEndpointType => {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use klamm_protocol::ids::NodeId;
+use klamm_quorum::member::ReplicaKey;
 use tokio::sync::watch;
 
 use super::error::StartError;
@@ -68,6 +69,12 @@ impl<H: Host> RunningController<H> {
         self.node
     }
 
+    /// This node as a voter.
+    #[must_use]
+    pub fn key(&self) -> ReplicaKey {
+        ReplicaKey { node: self.node, directory: self.dirs.metadata_directory_id() }
+    }
+
     /// The listener's name, and the address that it is bound to.
     #[must_use]
     pub fn address(&self) -> &(String, SocketAddr) {
@@ -84,7 +91,7 @@ impl<H: Host> RunningController<H> {
     pub async fn lost(&self) -> String {
         let mut observed = self.observed.clone();
         while observed.changed().await.is_ok() {}
-        "the metadata log failed".to_owned()
+        observed.borrow().failure.clone().unwrap_or_else(|| "the metadata log failed".to_owned())
     }
 
     /// Has others lead, and closes the log. True if that was done cleanly.

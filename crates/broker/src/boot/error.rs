@@ -105,6 +105,28 @@ pub enum StartError {
         /// Where that controller listens.
         at: String,
     },
+    /// The node would bootstrap a cluster of its own, although its settings name another node as the controller.
+    #[error(
+        "controller.quorum.bootstrap.servers names only {server}, which is not this node alone, so this node would start a \
+         cluster of its own. For a cluster, list every controller there by a name of its own, in the same order on all \
+         nodes. For a single node, remove the setting"
+    )]
+    NotTheSoleController {
+        /// The setting's only entry.
+        server: String,
+    },
+    /// This node is the only voter of its own log, and the controllers that its settings name form another quorum.
+    #[error(
+        "this node is the only voter of its own metadata log, but {server} belongs to a quorum without it, so there are two \
+         clusters with one id. Empty the directories of the nodes whose data you give up, and start them again"
+    )]
+    RivalQuorum {
+        /// A controller of the other quorum.
+        server: String,
+    },
+    /// The node had to give up while it was starting.
+    #[error("{0}")]
+    Lost(String),
     /// Nothing says where other nodes reach this controller.
     #[error(
         "{name} listens on every interface, and controller.quorum.bootstrap.servers does not name this machine; add \

@@ -10,14 +10,17 @@ use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
 
+use super::cluster::read_past;
 use super::error::StartError;
 use super::registration::{
     controller_endpoints, controller_listeners, controller_settings, draw_uuid, registration,
 };
+use super::seat::is_this_node;
 use super::serving::{Booted, layers_of, open_partitions};
 use crate::config::BrokerConfig;
 use crate::metadata::inspect::Inspected;
 use crate::metadata::parts::Starting;
+use crate::metadata::past::Past;
 use crate::metadata::store::{MetadataStore, Settings};
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
@@ -28,6 +31,7 @@ pub(super) async fn found<H: Host>(
     config: &BrokerConfig,
     bound: &[(String, SocketAddr)],
 ) -> Result<Booted<H>, StartError> {
+    refuse_another_controller(host, config).await?;
     let Opened { dirs, mut store, replay, bootstrap } = open(host, config).await?;
     let dirs = Arc::new(dirs);
     let now = host.wall();
@@ -60,6 +64,7 @@ pub(super) async fn found<H: Host>(
         previous_epoch: dirs.previous_epoch(),
         // The lock on the directories is ours.
         replaces_dead: true,
+        silent_brokers: Vec::new(),
     };
     let epoch = metadata.ask(questions::register_broker(register)).await?.map_err(StartError::Refused)?;
     let identity = BrokerIdentity { node: config.node_id, epoch };
@@ -67,6 +72,16 @@ pub(super) async fn found<H: Host>(
     let (published, coordinators, applier) = open_partitions(host, config, &dirs, metadata.image()).await;
     let metadata = metadata.start(dirs.clone(), applier);
     Ok(Booted { published, metadata, identity, dirs, coordinators, membership: None })
+}
+
+/// Kafka grows a quorum by giving every node the first controller as its only bootstrap server. Each of those nodes would
+/// become a cluster of its own here.
+async fn refuse_another_controller<H: Host>(host: &H, config: &BrokerConfig) -> Result<(), StartError> {
+    let Some(server) = &config.sole_controller else { return Ok(()) };
+    if read_past(host, config).await? != Past::Empty || is_this_node(host, config, server).await {
+        return Ok(());
+    }
+    Err(StartError::NotTheSoleController { server: server.to_string() })
 }
 
 async fn add_users<H: Host>(config: &BrokerConfig, metadata: &mut Starting<H>) -> Result<(), StartError> {

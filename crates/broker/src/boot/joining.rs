@@ -9,12 +9,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_cluster::controller::{ApiError, BrokerIdentity, RegisterBroker, questions};
+use klamm_cluster::controller::{ApiError, BrokerIdentity, RegisterBroker, ReplicaPlace, questions};
 use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_FLUSHED, SUPPORTED_FEATURES};
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::BrokerEpoch;
+use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
 use klamm_protocol::time::MonoMs;
+use klamm_quorum::member::ReplicaKey;
 use tokio::sync::watch;
 
 use super::cluster::{cluster_of, log_settings, named, observer_settings, open};
@@ -42,6 +43,8 @@ const REGISTER_RETRY_MS: u64 = 500;
 const ALIVE_MS_MAX: u64 = 2_000;
 /// So long a broker waits until its controller is a voter.
 const VOTE_MS_MAX: u64 = 10_000;
+const NO_LEADER_ADVICE: &str = ". A new cluster needs all its controllers. If most of them have lost their disks, see \
+                                `klamm quorum recover --help`";
 
 /// Everything up to serving. `bound` are the listeners' addresses.
 pub(super) async fn join<H: Host>(
@@ -71,7 +74,8 @@ pub(super) async fn join<H: Host>(
     };
     let has_caught_up = |observed: &Observed| {
         if let Some(why) = observed.not_ready_because() {
-            progress.set(format!("{why}; asking {}", named(&quorum.servers)));
+            let advice = if observed.leader.is_none() { NO_LEADER_ADVICE } else { "" };
+            progress.set(format!("{why}; asking {}{advice}", named(&quorum.servers)));
         }
         observed.has_caught_up
     };
@@ -80,7 +84,13 @@ pub(super) async fn join<H: Host>(
         return Err(StartError::Unfit { cluster_id: dirs.cluster_id().to_owned(), what });
     }
     if joins {
-        wait_for_vote(host, &mut observed, &dirs, progress).await;
+        wait_for_vote(
+            host,
+            &mut observed,
+            ReplicaKey { node: config.node_id, directory: dirs.metadata_directory_id() },
+            progress,
+        )
+        .await;
     }
     begin(host, &dirs, &image).await?;
     dirs.follow_cordons(&layers_of(config, &image));
@@ -109,14 +119,29 @@ pub(super) async fn join<H: Host>(
         cordoned: dirs.cordoned(),
         previous_epoch: dirs.previous_epoch(),
         replaces_dead: false,
+        silent_brokers: Vec::new(),
     };
     let client = ControllerClient::Remote(controller.clone());
     let epoch = registered(host, &client, register, &image, &dirs, deadline, progress).await?;
     let identity = BrokerIdentity { node: config.node_id, epoch };
+    let lost = lost_replicas(&image, config.node_id, &dirs);
+    if !lost.is_empty() {
+        progress.set("reporting the replicas that were lost with a log directory");
+        report_lost(host, &client, identity, &lost, deadline).await?;
+    }
     // By what was before its registration this broker would lead what others lead by now
     // (`replication/tests/simulation.rs`).
     let knows_this = |observed: &Observed| {
+        // A replica's new directory is reported only if the image names another one.
+        let is_reported = |place: &ReplicaPlace| {
+            let partition = observed.image.partition(place.topic, place.partition);
+            partition.is_none_or(|it| {
+                !it.replicas.contains(&identity.node)
+                    || !dirs.online().contains(&it.directory_of(identity.node))
+            })
+        };
         observed.image.broker(identity.node).is_some_and(|known| known.epoch == identity.epoch)
+            && lost.iter().all(is_reported)
     };
     let image = wait_for_image(host, quorum, &mut observed, deadline, knows_this).await?;
     progress.set("opening the partitions");
@@ -126,18 +151,57 @@ pub(super) async fn join<H: Host>(
     Ok(Booted { published, metadata, identity, dirs, coordinators, membership: Some(membership) })
 }
 
+/// The replicas that have no log here, after a start with other log directories than `image` knows. The controller finds
+/// most of them by their directory, but a partition may have been moved without its knowing.
+fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<ReplicaPlace> {
+    let Some(earlier) = image.broker(node).filter(|_| image.metadata_version().has_directories()) else {
+        return Vec::new();
+    };
+    let online = dirs.online();
+    if earlier.directories.len() == online.len() && online.iter().all(|id| earlier.directories.contains(id)) {
+        return Vec::new();
+    }
+    let mut lost = Vec::new();
+    for topic in image.topics().values() {
+        for (index, partition) in &topic.partitions {
+            let is_replicated = partition.replicas.len() > 1 && partition.replicas.contains(&node);
+            if is_replicated && dirs.is_missing(&topic.name, *index) {
+                lost.push(ReplicaPlace { topic: topic.id, partition: *index, directory: DirectoryId::LOST });
+            }
+        }
+    }
+    lost
+}
+
+/// Done before the logs are created anew, because an empty log looks like any other afterwards.
+async fn report_lost<H: Host>(
+    host: &H,
+    controller: &ControllerClient<H>,
+    identity: BrokerIdentity,
+    lost: &[ReplicaPlace],
+    deadline: MonoMs,
+) -> Result<(), StartError> {
+    loop {
+        match controller.ask_by(host, deadline, questions::assign_replicas(identity, lost.to_vec())).await {
+            Ok(result) => return result.map_err(StartError::Refused),
+            Err(Unanswered::TimedOut) if host.mono() < deadline => {}
+            Err(error) => {
+                let reason = error.to_string();
+                return Err(StartError::NoController { servers: "the quorum's leader".to_owned(), reason });
+            }
+        }
+    }
+}
+
 /// Who is told that three nodes serve may kill one: so a node that asks for a vote has it first, unless that takes long.
 async fn wait_for_vote<H: Host>(
     host: &H,
     observed: &mut watch::Receiver<Observed>,
-    dirs: &LogDirs,
+    own: ReplicaKey,
     progress: &Progress,
 ) {
     progress.set("waiting to be made a voter");
-    let votes = |Observed { voters, image, .. }: &Observed| {
-        let is_named = voters.all.iter().any(|voter| voter.directory == dirs.metadata_directory_id());
-        !voters.is_dynamic || is_named && voters.end <= Some(image.next_offset())
-    };
+    let votes = |observed: &Observed| !observed.voters.is_dynamic || observed.has_voter(own);
     tokio::select! { biased;
         _ = observed.wait_for(votes) => {}
         () = host.sleep_until(host.mono().plus_ms(VOTE_MS_MAX)) => {}
@@ -159,6 +223,9 @@ async fn wait_for_image<H: Host>(
         () = host.sleep_until(deadline) => None,
     };
     image.ok_or_else(|| {
+        if let Some(failure) = &observed.borrow().failure {
+            return StartError::Lost(failure.clone());
+        }
         let reason = observed.borrow().trouble.clone().unwrap_or_else(|| "none of them leads".to_owned());
         StartError::NoController { servers: named(&quorum.servers), reason }
     })

@@ -1,11 +1,13 @@
-//! Which of the controllers that the settings name this node is, and where the others reach it.
+//! Finds this node in its own list of controllers, and so the address at which the others reach it.
+
+use std::net::IpAddr;
 
 use klamm_host::Host;
 
 use super::error::StartError;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, Listener, VoterConfig};
 
-/// A controller's place in its own settings.
+/// A controller's position in its own settings.
 pub(super) struct Seat {
     /// Where it is reached.
     pub(super) address: HostPort,
@@ -13,7 +15,7 @@ pub(super) struct Seat {
     pub(super) others: Vec<HostPort>,
     /// The settings name it.
     pub(super) is_named: bool,
-    /// It is the one that founds a quorum for which no voters are given.
+    /// It is the one that bootstraps a quorum for which no voters are given.
     pub(super) founds: bool,
 }
 
@@ -25,21 +27,14 @@ impl Seat {
         voter: &VoterConfig,
     ) -> Result<Self, StartError> {
         let own = &config.controller_listeners[0];
-        let of_clients = config.listeners.iter().find_map(|listener| listener.advertised.as_ref());
-        let told = own.advertised.clone().or_else(|| match own.bind.is_wildcard() {
-            false => Some(own.bind.clone()),
-            true => of_clients.map(|told| HostPort { host: told.host.clone(), port: own.bind.port }),
-        });
+        let advertised = advertised_address(config);
         let by_id = voter.voters.iter().find(|(node, _)| *node == config.node_id).map(|(_, address)| address);
-        let is_told = |server: &&HostPort| {
-            told.as_ref()
-                .is_some_and(|told| told.port == server.port && told.host.eq_ignore_ascii_case(&server.host))
-        };
-        let mut named = by_id.or_else(|| quorum.servers.iter().find(is_told));
+        let mut named =
+            by_id.or_else(|| quorum.servers.iter().find(|server| is_same(server, advertised.as_ref())));
         if named.is_none() {
             let mut here = Vec::new();
             for server in &quorum.servers {
-                if leads_to(host, server, own).await {
+                if resolve(host, server, Some(own)).await == Resolution::ThisNode {
                     here.push(server);
                 }
             }
@@ -48,7 +43,7 @@ impl Seat {
         }
         let unknown = || StartError::NoOwnAddress { name: own.name.clone(), port: own.bind.port };
         Ok(Self {
-            address: named.cloned().or(told).ok_or_else(unknown)?,
+            address: named.cloned().or(advertised).ok_or_else(unknown)?,
             others: quorum.servers.iter().filter(|server| Some(*server) != named).cloned().collect(),
             is_named: named.is_some(),
             founds: voter.voters.is_empty() && named == quorum.servers.first(),
@@ -56,15 +51,92 @@ impl Seat {
     }
 }
 
-/// Whether who connects to `server` comes to `listener`, under whichever name.
-async fn leads_to<H: Host>(host: &H, server: &HostPort, listener: &Listener) -> bool {
-    if server.port != listener.bind.port {
-        return false;
+/// What a name in the list of controllers stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resolution {
+    /// The name does not resolve, or not yet.
+    Unknown,
+    /// This node, and no other.
+    ThisNode,
+    /// This node and others, as a round-robin name does.
+    Shared,
+    /// Other nodes.
+    Elsewhere,
+}
+
+/// True if `server` is this node and no other, by the settings or by what its name resolves to.
+pub(super) async fn is_this_node<H: Host>(host: &H, config: &BrokerConfig, server: &HostPort) -> bool {
+    match resolve(host, server, config.controller_listeners.first()).await {
+        Resolution::ThisNode => true,
+        Resolution::Shared => false,
+        Resolution::Unknown | Resolution::Elsewhere => is_same(server, advertised_address(config).as_ref()),
     }
-    if listener.bind.is_wildcard() {
-        // Only an address of this machine can be bound.
-        return host.bind(&server.host, 0).await.is_ok();
+}
+
+/// Whether a connection to `server` reaches `listener`. Without a listener only the machine is compared.
+pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Option<&Listener>) -> Resolution {
+    let Ok(addresses) = host.look_up(&server.host).await else { return Resolution::Unknown };
+    if listener.is_some_and(|listener| listener.bind.port != server.port) {
+        return Resolution::Elsewhere;
     }
-    let bound = host.look_up(&listener.bind.host).await.unwrap_or_default();
-    host.look_up(&server.host).await.unwrap_or_default().iter().any(|address| bound.contains(address))
+    let own: Vec<IpAddr> = match listener.filter(|listener| !listener.bind.is_wildcard()) {
+        Some(listener) => host.look_up(&listener.bind.host).await.unwrap_or_default(),
+        None => {
+            let mut local = Vec::new();
+            for address in &addresses {
+                // Only an address of this machine can be bound.
+                if host.bind(&address.to_string(), 0).await.is_ok() {
+                    local.push(*address);
+                }
+            }
+            local
+        }
+    };
+    compare(&addresses, &own)
+}
+
+/// Addresses are compared within a family, because a listener on IPv4 is not on its machine's IPv6 address.
+fn compare(addresses: &[IpAddr], own: &[IpAddr]) -> Resolution {
+    let (here, elsewhere): (Vec<&IpAddr>, Vec<&IpAddr>) =
+        addresses.iter().partition(|address| own.contains(address));
+    let has_own_of_family = |other: &&IpAddr| here.iter().any(|own| own.is_ipv4() == other.is_ipv4());
+    if here.is_empty() {
+        Resolution::Elsewhere
+    } else if elsewhere.iter().any(has_own_of_family) {
+        Resolution::Shared
+    } else {
+        Resolution::ThisNode
+    }
+}
+
+/// The controller listener's address according to the settings alone.
+fn advertised_address(config: &BrokerConfig) -> Option<HostPort> {
+    let own = config.controller_listeners.first()?;
+    if own.advertised.is_some() || !own.bind.is_wildcard() {
+        return Some(own.advertised.as_ref().unwrap_or(&own.bind).clone());
+    }
+    let of_clients = config.listeners.iter().find_map(|listener| listener.advertised.as_ref())?;
+    Some(HostPort { host: of_clients.host.clone(), port: own.bind.port })
+}
+
+fn is_same(server: &HostPort, address: Option<&HostPort>) -> bool {
+    address
+        .is_some_and(|address| address.port == server.port && address.host.eq_ignore_ascii_case(&server.host))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_this_nodes_only_if_it_stands_for_no_other() {
+        let of = |addresses: &[&str]| {
+            let addresses: Vec<IpAddr> = addresses.iter().map(|text| text.parse().unwrap()).collect();
+            compare(&addresses, &["10.0.0.1".parse().unwrap()])
+        };
+        assert_eq!(of(&["10.0.0.1"]), Resolution::ThisNode);
+        assert_eq!(of(&["fd00::1", "10.0.0.1"]), Resolution::ThisNode);
+        assert_eq!(of(&["10.0.0.2", "10.0.0.1"]), Resolution::Shared);
+        assert_eq!(of(&["10.0.0.2"]), Resolution::Elsewhere);
+    }
 }

@@ -1,6 +1,7 @@
 //! A controller beside others: it makes sure that it harms no quorum, founds one if that is its part, and listens.
 //!
-//! **Invariant:** an empty directory founds a quorum only where a majority is empty and nobody who answers knows one.
+//! **Invariant:** an empty directory founds a quorum only after every other listed controller has said that it is empty,
+//! too. A majority is not enough, because the last copy of an earlier cluster may be with a controller that is down.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use klamm_cluster::controller::{METADATA_TOPIC, NodeRegistration};
+use klamm_cluster::controller::NodeRegistration;
 use klamm_cluster::features::KLAMM_CONTROLLER;
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_cluster::metadata_log::control::Voter;
@@ -19,11 +20,13 @@ use klamm_quorum::member::messages::{Reply, Vote};
 use klamm_quorum::member::{MemberSettings, ReplicaKey};
 use tokio::sync::watch;
 
-use super::cluster::{Found, agreed_cluster, ask_controllers, log_settings, named, observer_settings, open};
+use super::cluster::{
+    Found, agreed_cluster, ask_controllers, log_settings, named, observer_settings, open, read_past,
+};
 use super::error::StartError;
 use super::progress::Progress;
 use super::registration::{controller_settings, draw_uuid, mark, new_cluster_id, protocol_of};
-use super::seat::Seat;
+use super::seat::{Resolution, Seat, resolve};
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller::{ControllerNode, QuorumIdentity};
 use crate::metadata::member::{ControllerPart, MemberHandle};
@@ -36,6 +39,9 @@ use klamm_storage::log_dirs::LogDirs;
 
 /// Between two rounds of a founder's questions.
 const FOUND_RETRY_MS: u64 = 200;
+/// How long a node that is not in its list of controllers waits for the list's unknown names, and how often it looks.
+const NAME_WAIT_MS_MAX: u64 = 60_000;
+const NAME_RETRY_MS: u64 = 500;
 /// The first version with pre-votes.
 const VOTE_VERSION_MIN: i16 = 2;
 
@@ -62,10 +68,16 @@ pub(super) async fn vote<H: Host>(
     let own = &config.controller_listeners[0];
     let cannot_listen = |error| StartError::cannot_listen(own, error);
     let mut listener = host.bind(&own.bind.host, own.bind.port).await.map_err(cannot_listen)?;
-    let seat = Seat::find(host, config, quorum, voter).await?;
-    let (disk, dir) = (host.disk(), config.metadata_log_dir.join(format!("{METADATA_TOPIC}-0")));
-    let past = host.offload(Pool::Flush, move || Past::read(&*disk, &dir)).await?;
+    let past = read_past(host, config).await?;
     let caller = &security.caller(Some(&own.name));
+    let seat = find_seat(host, config, (quorum, voter), caller, progress).await?;
+    if let [server] = &quorum.servers[..]
+        && past == Past::Empty
+        && voter.voters.is_empty()
+        && resolve(host, server, Some(own)).await == Resolution::Shared
+    {
+        return Err(StartError::NotTheSoleController { server: server.to_string() });
+    }
     let starting = Starting { host, caller, config, quorum, voter, seat, past };
     let found = starting.ask_others().await?;
     let voters = starting.static_voters(found.as_ref())?;
@@ -96,7 +108,50 @@ pub(super) async fn vote<H: Host>(
         security: security.clone(),
     };
     ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listener);
+    // Checked while this node listens, so that of two that start together at least one finds the other.
+    let is_sole_voter = matches!(&observed.borrow().voters.all[..], [sole] if sole.node == config.node_id);
+    if is_sole_voter {
+        starting.refuse_rival_quorum().await?;
+    }
     Ok(Voting { dirs, member, observed, address, joins })
+}
+
+/// Finds this node in the list of controllers. Its name may take a while to appear in DNS, as a new pod's does.
+async fn find_seat<H: Host>(
+    host: &H,
+    config: &BrokerConfig,
+    (quorum, voter): (&ControllerQuorum, &VoterConfig),
+    caller: &Caller,
+    progress: &Progress,
+) -> Result<Seat, StartError> {
+    let deadline = host.mono().plus_ms(NAME_WAIT_MS_MAX);
+    loop {
+        let seat = Seat::find(host, config, quorum, voter).await;
+        if seat.as_ref().is_ok_and(|seat| seat.is_named) {
+            return seat;
+        }
+        let mut unknown = Vec::new();
+        for server in &quorum.servers {
+            if resolve(host, server, None).await == Resolution::Unknown {
+                unknown.push(server.clone());
+            }
+        }
+        // A name may have appeared between the two lookups.
+        if unknown.is_empty() {
+            return Seat::find(host, config, quorum, voter).await;
+        }
+        // Only the first controller bootstraps the quorum, so nothing can start without its name.
+        let is_first_unknown = unknown.first() == quorum.servers.first();
+        let has_quorum = async || {
+            let found = ask_controllers(host, quorum, caller, &quorum.servers).await;
+            found.is_ok_and(|found| !found.voters.is_empty())
+        };
+        if host.mono() >= deadline && (!is_first_unknown || has_quorum().await) {
+            return seat;
+        }
+        progress.set(format!("waiting for {} to resolve, which may name this node", named(&unknown)));
+        host.sleep_until(host.mono().plus_ms(NAME_RETRY_MS)).await;
+    }
 }
 
 /// What is known before anything is written.
@@ -197,13 +252,24 @@ impl<H: Host> Starting<'_, H> {
         Ok(())
     }
 
+    /// For the only voter of a log: none of the listed controllers may belong to a quorum that does not know it.
+    async fn refuse_rival_quorum(&self) -> Result<(), StartError> {
+        let ask = |server| ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(server));
+        for found in join_all(self.seat.others.iter().map(ask)).await.into_iter().flatten() {
+            let is_known = found.voters.iter().any(|(node, _)| *node == self.config.node_id);
+            if !is_known && found.leader.is_some_and(|leader| leader != self.config.node_id) {
+                return Err(StartError::RivalQuorum { server: found.server.to_string() });
+            }
+        }
+        Ok(())
+    }
+
     /// The first one named asks the others whether they would vote for an empty log, which only the empty do.
     async fn found_if_due(&self, dirs: &LogDirs, own: &Voter, progress: &Progress) -> Result<(), StartError> {
         let Self { host, seat, .. } = self;
         if !seat.founds || self.past != Past::Empty {
             return Ok(());
         }
-        progress.set(format!("waiting for a majority to found the cluster with: {}", named(&seat.others)));
         let (candidate, epoch) = (ReplicaKey { node: own.node, directory: own.directory }, LeaderEpoch(0));
         let vote = Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre: true };
         let request = &vote.request(dirs.cluster_id());
@@ -214,17 +280,23 @@ impl<H: Host> Starting<'_, H> {
             })
         };
         loop {
-            let replies: Vec<Reply> =
-                join_all(seat.others.clone().into_iter().map(ask)).await.into_iter().flatten().collect();
+            let answers = join_all(seat.others.clone().into_iter().map(ask)).await;
+            let silent = seat.others.iter().zip(&answers).filter(|(_, answer)| answer.is_err());
+            let silent: Vec<HostPort> = silent.map(|(server, _)| server.clone()).collect();
+            let replies: Vec<Reply> = answers.into_iter().flatten().collect();
             if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {
                 // It has started since, and this says so with both ids.
                 self.cluster_id(self.ask_others().await?.as_ref()).await?;
             } else if replies.iter().any(|reply| !reply.is_granted) {
                 return Ok(());
-            } else if replies.len() >= seat.others.len().div_ceil(2) {
+            } else if silent.is_empty() {
                 let (disk, dir, own, now) = (host.disk(), dirs.metadata_path(), own.clone(), host.wall());
                 return Ok(host.offload(Pool::Flush, move || past::found(&*disk, &dir, own, now)).await?);
             }
+            progress.set(format!(
+                "waiting for {}: a new cluster starts once all its controllers are up, with the same list in the same order",
+                named(&silent)
+            ));
             host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
         }
     }

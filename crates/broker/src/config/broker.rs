@@ -15,7 +15,9 @@ use super::{
         about_times, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
         inter_broker_listener_name, node_id, queued_bytes,
     },
-    joining::{ControllerQuorum, Place, add_cluster_defaults, place_of},
+    joining::{
+        ControllerQuorum, Place, add_cluster_defaults, bootstrap_servers, place_of, replication_warning,
+    },
     key_fetcher::KeyFetcher,
     listeners::{self, HostPort, Listener, ListenerKeys, SecurityProtocol, resolve_listeners},
     problem::Problem,
@@ -32,6 +34,8 @@ pub struct BrokerConfig {
     pub is_broker: bool,
     /// The controllers of a cluster of several nodes; `None`: this one is its own.
     pub controller_quorum: Option<ControllerQuorum>,
+    /// The only entry of `controller.quorum.bootstrap.servers` on a node that is its own controller. It must be this node.
+    pub sole_controller: Option<HostPort>,
     /// The environment's `CLUSTER_ID`, for a directory that belongs to no cluster yet.
     pub cluster_id: Option<String>,
     /// `log.dirs`, else `log.dir`.
@@ -164,6 +168,10 @@ impl BrokerConfig {
             true => Some(ControllerQuorum::read(&read, node_id, place)?),
             false => check_quorum(&read, node_id).map(|()| None)?,
         };
+        warnings.extend(controller_quorum.as_ref().and_then(|quorum| replication_warning(&read, quorum)));
+        // `controller.quorum.voters` identifies the node by its id, and takes precedence.
+        let has_voters = !read.list("controller.quorum.voters").unwrap_or_default().is_empty();
+        let sole_controller = bootstrap_servers(&read).pop().filter(|_| !is_joining && !has_voters);
         validate_log_times(&layers).map_err(about_times)?;
         check_groups(&read)?;
         let log_dirs = log_dirs(&read)?;
@@ -173,6 +181,7 @@ impl BrokerConfig {
         let config = Self {
             node_id: NodeId(node_id),
             controller_quorum,
+            sole_controller,
             cluster_id: None,
             log_dirs,
             metadata_log_dir,
@@ -481,6 +490,20 @@ mod tests {
             }
         }
         assert!(refusal(&["listeners=PLAINTEXT://0.0.0.0:1"]).contains("advertised.listeners"));
+    }
+
+    #[test]
+    fn a_cluster_that_would_create_topics_with_one_replica_warns() {
+        let warnings = |more: &[&str]| {
+            let set = [
+                "controller.quorum.voters=1@a:1,2@b:1,3@c:1",
+                "listeners=PLAINTEXT://a:2,CONTROLLER://a:1",
+                "controller.listener.names=CONTROLLER",
+            ];
+            loaded(&[&set, more].concat()).expect("loads").warnings
+        };
+        assert!(warnings(&[])[0].contains("set default.replication.factor=3"));
+        assert!(warnings(&["default.replication.factor=3"]).is_empty());
     }
 
     #[test]

@@ -61,8 +61,8 @@ pub(super) fn inter_broker_listener_name(
     Ok(name)
 }
 
-/// One node is its own quorum: voters may name it and nobody else. A single bootstrap server is taken for this node
-/// whatever its address, since nobody connects to it.
+/// One node is its own quorum: voters may name it and nobody else. Whether a single bootstrap server is this node is
+/// checked at the first start.
 pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Problem> {
     let key = "controller.quorum.voters";
     let voters = read.list(key).unwrap_or_default();

@@ -78,6 +78,8 @@ pub struct ControllerQuorum {
     pub fetch_snapshot_max_bytes: i32,
     /// `broker.heartbeat.interval.ms`.
     pub heartbeat_interval_ms: u64,
+    /// `broker.session.timeout.ms`.
+    pub session_timeout_ms: u64,
     /// `initial.broker.registration.timeout.ms`.
     pub registration_timeout_ms: u64,
     /// `log.dir.failure.timeout.ms`.
@@ -134,6 +136,19 @@ pub(super) fn add_cluster_defaults(texts: &mut BTreeMap<String, String>) {
     }
 }
 
+/// A warning if the node belongs to a cluster whose new topics get one replica. The controller's setting decides that, and
+/// a broker's only if it is given.
+pub(super) fn replication_warning(read: &Reader<'_>, quorum: &ControllerQuorum) -> Option<String> {
+    const KEY: &str = "default.replication.factor";
+    let decides = quorum.voter.is_some() || read.is_given(KEY);
+    (decides && read.int(KEY) == 1).then(|| {
+        format!(
+            "{KEY} is 1, so a topic that is created without a replication factor loses its records with one disk; with three \
+             or more brokers, set {KEY}=3 and min.insync.replicas=2"
+        )
+    })
+}
+
 impl ControllerQuorum {
     pub(super) fn read(read: &Reader<'_>, node_id: i32, place: Place) -> Result<Self, Problem> {
         let ms = |key| u64::try_from(read.long(key)).unwrap_or(0);
@@ -162,6 +177,7 @@ impl ControllerQuorum {
             fetch_max_bytes: read.int("controller.quorum.fetch.max.bytes"),
             fetch_snapshot_max_bytes: read.int("controller.quorum.fetch.snapshot.max.bytes"),
             heartbeat_interval_ms: ms("broker.heartbeat.interval.ms").max(1),
+            session_timeout_ms: ms("broker.session.timeout.ms"),
             registration_timeout_ms: if waits_for_ever { u64::MAX } else { ms(REGISTRATION_TIMEOUT) },
             log_dir_failure_timeout_ms: ms("log.dir.failure.timeout.ms"),
             has_controlled_shutdown: read.flag("controlled.shutdown.enable"),
@@ -170,7 +186,7 @@ impl ControllerQuorum {
     }
 }
 
-fn bootstrap_servers(read: &Reader<'_>) -> Vec<HostPort> {
+pub(super) fn bootstrap_servers(read: &Reader<'_>) -> Vec<HostPort> {
     read.list(SERVERS).unwrap_or_default().iter().filter_map(|server| HostPort::parse(server)).collect()
 }
 

@@ -33,6 +33,7 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::ControllerNode;
 use super::watching::{Found, attempt};
+use crate::withdrawal;
 use klamm_host::Host;
 
 impl<H: Host> ControllerNode<H> {
@@ -98,13 +99,14 @@ pub(super) async fn register_broker<H: Host>(
         previous_epoch: (request.previous_broker_epoch >= 0)
             .then_some(BrokerEpoch(request.previous_broker_epoch)),
         replaces_dead: false,
+        silent_brokers: Vec::new(),
     };
     let knows_dynamic = command.node.features.get(KRAFT_VERSION).is_some_and(|range| range.contains(1));
     if node.observed.borrow().voters.is_dynamic && !knows_dynamic {
         return refused(ErrorCode::UnsupportedVersion);
     }
     let replaces_dead = node.has_replaced_a_dead_process(&command).await;
-    let command = RegisterBroker { replaces_dead, ..command };
+    let command = RegisterBroker { replaces_dead, silent_brokers: node.silent_brokers(), ..command };
     match flat(node.decide(questions::register_broker(command)).await) {
         Ok(epoch) => BrokerRegistrationResponse { broker_epoch: epoch.0, ..Default::default() },
         Err(error) => refused(error),
@@ -195,6 +197,11 @@ pub(super) async fn alter_partition<H: Host>(
     request: AlterPartitionRequest,
 ) -> AlterPartitionResponse {
     let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
+    if let Some(partitions) = withdrawal::partitions(&request) {
+        let answer =
+            node.decide(questions::withdraw_replicas(broker, partitions, node.silent_brokers())).await;
+        return AlterPartitionResponse { error_code: code_of(&flat(answer)), ..Default::default() };
+    }
     let isr_request = |topic: Uuid, partition: &alter_partition::RequestPartitionData| {
         let of_version_2 = partition.new_isr.iter().map(|member| (NodeId(*member), None));
         let with_epochs = partition.new_isr_with_epochs.iter().map(|member| {

@@ -125,6 +125,13 @@ impl<H: Host> ControllerNode<H> {
         look(&mut liveness.1)
     }
 
+    /// The unfenced brokers that this controller has not heard from lately.
+    fn silent_brokers(&self) -> Vec<NodeId> {
+        let Some(active) = self.active() else { return Vec::new() };
+        let image = self.observed.borrow().image.clone();
+        self.with_liveness(active.epoch, |liveness| liveness.silent(self.host.mono(), &image))
+    }
+
     /// The connection is closed by which `broker` was heard.
     fn close(&self, broker: NodeId) {
         self.liveness.lock().expect("nothing panics in here").1.close(broker);

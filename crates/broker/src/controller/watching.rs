@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use klamm_cluster::controller::{BrokerIdentity, questions};
 use klamm_cluster::image::{BrokerRegistration, MetadataImage};
-use klamm_protocol::ids::{BrokerEpoch, NodeId};
+use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId};
 
 use super::ControllerNode;
 use klamm_host::Host;
@@ -35,9 +35,27 @@ const ATTEMPTS_MAX: usize = 3;
 /// Of each process how often its listener was tried in vain; `None` once it has accepted a connection from here.
 type Reached = BTreeMap<(NodeId, BrokerEpoch), Option<usize>>;
 
+/// What decides whether a fenced replica may keep its place in an ISR. The partitions are scanned only when it changes.
+#[derive(PartialEq, Eq)]
+struct Membership {
+    controller_epoch: LeaderEpoch,
+    /// Each broker's process, and whether it is active.
+    brokers: Vec<(BrokerEpoch, bool)>,
+    silent: Vec<NodeId>,
+}
+
+impl Membership {
+    fn of<H: Host>(node: &ControllerNode<H>, controller_epoch: LeaderEpoch) -> Self {
+        let image = node.observed.borrow().image.clone();
+        let brokers = image.brokers().values().map(|broker| (broker.epoch, image.is_active(broker.id)));
+        Self { controller_epoch, brokers: brokers.collect(), silent: node.silent_brokers() }
+    }
+}
+
 /// Fences who is gone, while this node decides; every controller learns whom it reaches.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
     let mut reached = Reached::new();
+    let mut checked: Option<Membership> = None;
     loop {
         let next = node.host.mono().plus_ms(LOOK_INTERVAL_MS);
         tokio::select! { biased;
@@ -66,8 +84,14 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
         for (broker, why) in gone {
             tracing::warn!(broker = %broker.node, "fencing a broker: {why}");
             // Whoever leads next looks itself.
-            let _ = active.ask(questions::fence_broker(broker)).await;
+            let _ = active.ask(questions::fence_silent_broker(broker, node.silent_brokers())).await;
         }
+        let membership = Membership::of(&node, active.epoch);
+        let has_fenced = membership.brokers.iter().any(|(_, is_active)| !is_active);
+        if has_fenced && checked.as_ref() != Some(&membership) {
+            let _ = active.ask(questions::remove_fenced_replicas(membership.silent.clone())).await;
+        }
+        checked = Some(membership);
     }
 }
 

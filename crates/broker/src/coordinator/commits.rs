@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_coordinator::contract::Coordinator;
 use klamm_protocol::ids::Offset;
+use klamm_protocol::time::MonoMs;
 use tokio::sync::{Notify, oneshot};
 
 use super::Unavailable;
@@ -41,7 +42,8 @@ struct Inner<C: Coordinator> {
 
 /// What waits.
 enum Held<C: Coordinator> {
-    Answer(Asker<C::Reply>, C::Reply),
+    /// With the time at which [`Commits::time_out`] first saw it.
+    Answer(Asker<C::Reply>, C::Reply, Option<MonoMs>),
     Effect(C::Effect),
 }
 
@@ -69,7 +71,7 @@ impl<C: Coordinator> Commits<C> {
 
     /// Sends `reply` once the log is committed up to `end`.
     pub(super) fn hold(&self, end: Offset, asker: Asker<C::Reply>, reply: C::Reply) {
-        self.hold_any(end, Held::Answer(asker, reply));
+        self.hold_any(end, Held::Answer(asker, reply, None));
     }
 
     /// Lets `effect` be performed once the log is committed up to `end`.
@@ -80,7 +82,7 @@ impl<C: Coordinator> Commits<C> {
     fn hold_any(&self, end: Offset, held: Held<C>) {
         let mut inner = self.locked();
         if inner.has_failed {
-            held.drop_unheard();
+            held.fail(Unavailable::Lost);
         } else if inner.is_committed(end) {
             self.let_go(held);
         } else {
@@ -91,7 +93,7 @@ impl<C: Coordinator> Commits<C> {
     fn let_go(&self, held: Held<C>) {
         match held {
             // Whoever asked may have gone.
-            Held::Answer(asker, reply) => drop(asker.send(Ok(reply))),
+            Held::Answer(asker, reply, _) => drop(asker.send(Ok(reply))),
             Held::Effect(effect) => self.effects.push(effect),
         }
     }
@@ -119,6 +121,23 @@ impl<C: Coordinator> Commits<C> {
         }
         if inner.has_failed {
             self.changed.notify_one();
+        }
+    }
+
+    /// Fails the answers that have been held for `timeout_ms`. The records and effects that they waited for stay, and take
+    /// effect if the records are committed after all.
+    pub(super) fn time_out(&self, now: MonoMs, timeout_ms: u64) {
+        let mut inner = self.locked();
+        for (end, mut held) in std::mem::take(&mut inner.held) {
+            let is_late = match &mut held {
+                Held::Answer(_, _, since) => now.since_ms(*since.get_or_insert(now)) >= timeout_ms,
+                Held::Effect(_) => false,
+            };
+            if is_late {
+                held.fail(Unavailable::NotReplicated);
+            } else {
+                inner.held.push_back((end, held));
+            }
         }
     }
 
@@ -151,9 +170,9 @@ impl<C: Coordinator> Commits<C> {
 }
 
 impl<C: Coordinator> Held<C> {
-    fn drop_unheard(self) {
-        if let Self::Answer(asker, _) = self {
-            let _ = asker.send(Err(Unavailable::Lost));
+    fn fail(self, because: Unavailable) {
+        if let Self::Answer(asker, ..) = self {
+            let _ = asker.send(Err(because));
         }
     }
 }
@@ -166,7 +185,7 @@ impl<C: Coordinator> Inner<C> {
 
     fn fail(&mut self) {
         self.has_failed = true;
-        self.held.drain(..).for_each(|(_, held)| held.drop_unheard());
+        self.held.drain(..).for_each(|(_, held)| held.fail(Unavailable::Lost));
     }
 }
 

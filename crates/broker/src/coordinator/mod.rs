@@ -78,6 +78,13 @@ impl<H: Host> BrokerCoordinators<H> {
         self.shares.follow(topics, layers, delta);
     }
 
+    /// Fails the responses that have waited `timeout_ms` for the other replicas.
+    pub(crate) fn time_out(&self, now: MonoMs, timeout_ms: u64) {
+        self.groups.time_out(now, timeout_ms);
+        self.transactions.time_out(now, timeout_ms);
+        self.shares.time_out(now, timeout_ms);
+    }
+
     /// Lets everybody go who waits for a later answer.
     pub(crate) fn stop(&self) {
         self.groups.stop();
@@ -98,6 +105,9 @@ pub(crate) enum Unavailable {
     /// What was decided is more than its partition takes in one batch; it has not happened.
     #[error("what follows is too large for the coordinator's partition")]
     TooLarge,
+    /// Too few replicas are in sync, or they did not replicate the records in time. The change may still take effect.
+    #[error("the coordinator's records cannot be replicated")]
+    NotReplicated,
 }
 
 impl Unavailable {
@@ -105,6 +115,7 @@ impl Unavailable {
         match self {
             Self::Loading => ErrorCode::CoordinatorLoadInProgress,
             Self::Lost => ErrorCode::NotCoordinator,
+            Self::NotReplicated => ErrorCode::CoordinatorNotAvailable,
             // What Kafka's coordinator answers for a batch that its log does not take.
             Self::TooLarge => ErrorCode::UnknownServerError,
         }
@@ -305,6 +316,10 @@ where
     /// The configuration now.
     pub(crate) fn settings(&self) -> Arc<C::Settings> {
         self.world.settings.load_full()
+    }
+
+    fn time_out(&self, now: MonoMs, timeout_ms: u64) {
+        self.shards.load().iter().flatten().for_each(|shard| shard.time_out(now, timeout_ms));
     }
 
     fn stop(&self) {

@@ -372,6 +372,13 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         self.changed.notify_one();
     }
 
+    /// Fails the responses that have waited `timeout_ms` for the other replicas.
+    pub(super) fn time_out(&self, now: MonoMs, timeout_ms: u64) {
+        if !self.partition.is_alone() {
+            self.commits.time_out(now, timeout_ms);
+        }
+    }
+
     /// Answers nothing any more.
     pub(super) fn close(self: &Arc<Self>) {
         self.is_closed.store(true, Ordering::SeqCst);
@@ -392,7 +399,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             mono,
             wall: host.wall(),
             unset_wall: started.1.plus_ms(mono.since_ms(started.0)),
-            leader_epoch: self.partition.leader_epoch(),
+            leader_epoch: self.partition.last_led_epoch(),
             image: &image,
             settings: &settings,
             batch_bytes_max: batch_bytes_max.load(Ordering::Relaxed),

@@ -128,6 +128,7 @@ async fn catch_up<H: Host>(
         if is_lost || wanted.is_cancelled() || *stop.borrow() {
             return Ok(None);
         }
+        let Some(generation) = settled_generation(broker, partition).await else { return Ok(None) };
         let view = partition.view.clone();
         let bytes_per_second = broker
             .layers
@@ -144,6 +145,10 @@ async fn catch_up<H: Host>(
         let left;
         (copy, left) = broker.host.offload(Pool::Flush, step).await;
         wanted.copied_bytes.store(copy.copied_bytes(), Ordering::Relaxed);
+        // A follower's truncation removes files while they are being read. The next step copies what replaced them.
+        if left.is_err() && settled_generation(broker, partition).await != Some(generation) {
+            continue;
+        }
         if left? <= REST_BYTES_MAX {
             return Ok(Some(copy));
         }
@@ -156,6 +161,11 @@ async fn catch_up<H: Host>(
             () = broker.host.sleep_until(until) => {}
         }
     }
+}
+
+/// How often the log has been truncated, read while no truncation is in progress. Returns `None` once it is closed.
+async fn settled_generation<H: Host>(broker: &Broker<H>, partition: &Arc<Partition>) -> Option<u64> {
+    partition.with_log(&broker.host, |log| log.view().limits().generation).await
 }
 
 async fn drop_copy<H: Host>(broker: &Arc<Broker<H>>, future: Future) {

@@ -4,8 +4,8 @@
 //! answer KAFKA_STORAGE_ERROR; here they lose their logs, so that nothing is written any more, who waits
 //! for them is answered, and the controller takes their leader away (KIP-858).
 //!
-//! **Invariant:** one task tells the controller, in order: where a partition lies before that the
-//! directory failed, or the partition would keep its leader.
+//! **Invariant:** a partition's directory is reported until the controller has confirmed it. Otherwise the partition would
+//! keep its leader when that directory fails.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use crate::broker::Broker;
 use klamm_host::{Host, Pool};
 
-/// How often partitions are opened again that there was no room or no descriptor for, and reserves filled.
+/// How often reserves are refilled, and what has failed is tried again: opening partitions, and reports to the controller.
 const RETRY_MS: u64 = 5_000;
 
 /// Runs until the broker stops, or cannot go on: then `lost` says why.
@@ -42,7 +42,6 @@ pub(crate) async fn run<H: Host>(
             if broker.dirs.retry_unopened() {
                 broker.follower.reopen().await;
             }
-            continue;
         }
         let failed = broker.dirs.newly_failed();
         if !failed.is_empty() {
@@ -53,15 +52,15 @@ pub(crate) async fn run<H: Host>(
             return;
         }
         let places = broker.dirs.take_unrecorded();
-        if !places.is_empty() {
-            tell(&broker, questions::assign_replicas(identity, places)).await;
+        if !places.is_empty() && !tell(&broker, questions::assign_replicas(identity, places.clone())).await {
+            broker.dirs.return_unrecorded(places);
         }
         if !failed.is_empty() {
             tell(&broker, questions::offline_directories(identity, failed)).await;
         }
         let cordoned = broker.dirs.cordoned();
         let known = broker.image.load().broker(identity.node).map(|known| known.cordoned_directories.clone());
-        if known.flatten().unwrap_or_default() != cordoned {
+        if !is_retry && known.flatten().unwrap_or_default() != cordoned {
             tell(&broker, questions::cordon_directories(identity, cordoned)).await;
         }
     }
@@ -82,9 +81,13 @@ async fn close_offline<H: Host>(broker: &Arc<Broker<H>>) {
     broker.host.spawn("closing", async move { host.offload(Pool::Flush, move || drop(logs)).await });
 }
 
-async fn tell<H: Host>(broker: &Arc<Broker<H>>, question: Question<Result<(), ApiError>>) {
+/// Returns true if the controller has accepted the report.
+async fn tell<H: Host>(broker: &Arc<Broker<H>>, question: Question<Result<(), ApiError>>) -> bool {
+    let deadline = broker.host.mono().plus_ms(RETRY_MS);
     // Without a metadata log the broker reports itself not ready: nothing to add here.
-    if let Ok(Err(error)) = broker.controller.ask(question).await {
-        tracing::error!(?error, "the controller does not take what it is told of the log directories");
+    let Ok(result) = broker.controller.ask_by(&broker.host, deadline, question).await else { return false };
+    if let Err(error) = &result {
+        tracing::error!(?error, "the controller rejects a report about the log directories");
     }
+    result.is_ok()
 }

@@ -3,7 +3,9 @@
 //!
 //! - 2: PRODUCER_FENCED instead of INVALID_PRODUCER_EPOCH (KIP-588). 4: TRANSACTION_ABORTABLE (KIP-890).
 //!
-//! The errors are those of AddPartitionsToTxn; COORDINATOR_NOT_AVAILABLE while there is no such topic.
+//! The errors are those of AddPartitionsToTxn; COORDINATOR_NOT_AVAILABLE if that topic cannot be created.
+
+use std::sync::Arc;
 
 use klamm_coordinator::transaction::{Partitions, Producer};
 use klamm_protocol::error_code::ErrorCode;
@@ -11,6 +13,7 @@ use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 
 use super::context::Context;
+use super::find_coordinator;
 use crate::broker::Broker;
 use crate::coordinator::OFFSETS_TOPIC;
 use crate::transactions;
@@ -28,7 +31,9 @@ pub(super) async fn handle<H: Host>(
     AddOffsetsToTxnResponse { error_code, ..Default::default() }
 }
 
-async fn add<H: Host>(broker: &Broker<H>, request: &AddOffsetsToTxnRequest) -> Result<(), ErrorCode> {
+async fn add<H: Host>(broker: &Arc<Broker<H>>, request: &AddOffsetsToTxnRequest) -> Result<(), ErrorCode> {
+    // Some clients look for the group's coordinator, which would create the topic, only after this request.
+    find_coordinator::create_offsets_topic(broker).await;
     let partition = broker.coordinators.groups.partition_of(&request.group_id);
     let mut partitions = Partitions::default();
     partitions.insert(OFFSETS_TOPIC, partition.ok_or(ErrorCode::CoordinatorNotAvailable)?);

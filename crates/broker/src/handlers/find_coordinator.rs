@@ -51,7 +51,7 @@ pub(super) async fn handle<H: Host>(
     };
     match request.key_type {
         _ if keys.is_empty() => {}
-        GROUP_KEY => create_topic(broker, offsets_topic(&broker.config)).await,
+        GROUP_KEY => create_offsets_topic(broker).await,
         TRANSACTION_KEY => create_topic(broker, transaction_state_topic(&broker.config)).await,
         SHARE_KEY if cx.version >= SHARE_VERSION_MIN => {
             create_topic(broker, state_topic(&broker.config)).await
@@ -118,6 +118,13 @@ fn find<H: Host>(cx: &Context<H>, kind: i8, key: WireStr) -> Coordinator {
             port: i32::from(endpoint.port),
             ..Default::default()
         },
+    }
+}
+
+/// Creates `__consumer_offsets` unless it exists.
+pub(super) async fn create_offsets_topic<H: Host>(broker: &Arc<Broker<H>>) {
+    if broker.image.load().topic_by_name(OFFSETS_TOPIC).is_none() {
+        Box::pin(create_topics::auto_create(broker, vec![offsets_topic(&broker.config)])).await;
     }
 }
 

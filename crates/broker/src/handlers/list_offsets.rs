@@ -34,6 +34,9 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
+/// How long a request waits for records that are written but not yet replicated. Healthy followers need milliseconds.
+const REPLICATION_WAIT_MS_MAX: u64 = 250;
+
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest) -> ListOffsetsResponse {
     // Looking for a timestamp reads the log, perhaps from the disk: not on a network worker.
     let has_lookup = request
@@ -52,14 +55,20 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest)
         asked
             .filter(|(_, asked)| asked.timestamp != EARLIEST && asked.timestamp != EARLIEST_LOCAL)
             .filter_map(|(topic, asked)| topic.partition(PartitionIndex(asked.partition_index)).ok())
-            .filter(|partition| !partition.is_committed())
+            .filter(|partition| !partition.is_committed() && partition.has_enough_in_sync())
             .collect()
     };
     if !has_lookup && uncommitted.is_empty() {
         return answer(&cx.broker.topics.load(), &request, cx.version);
     }
+    let host = &cx.broker.host;
+    let deadline = host.mono().plus_ms(REPLICATION_WAIT_MS_MAX);
     for partition in uncommitted {
-        partition.committed(&cx.broker.host).await;
+        tokio::select! { biased;
+            // Whatever ends the wait, the response says how the partition stands then.
+            _ = partition.committed(host) => {}
+            () = host.sleep_until(deadline), if !partition.is_alone() => {}
+        }
     }
     let index = cx.broker.topics.load_full();
     let version = cx.version;

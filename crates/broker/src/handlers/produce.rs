@@ -182,7 +182,7 @@ fn collect_within<H: Host>(
                             response.log_start_offset = partition.view.limits().log_start.0;
                             let place = (topic_place as u32, partition_place as u32);
                             let waits_for_commit = request.acks == -1;
-                            let deadline = deadline(broker, &partition, request.timeout_ms);
+                            let deadline = deadline(broker, request.timeout_ms);
                             let ticket = Ticket { slot, place, waits_for_commit, deadline };
                             let entry = Entry { partition, batch, ticket };
                             transaction.note(broker, &entry, meta.version);
@@ -308,11 +308,12 @@ struct Sent {
     version: i16,
 }
 
-/// Until when other replicas may take for a batch; without any it is only the own disk that is waited for.
-fn deadline<H: Host>(broker: &Broker<H>, partition: &Partition, timeout_ms: i32) -> MonoMs {
-    match partition.is_alone() {
-        true => Ticket::NO_DEADLINE,
-        false => broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0)),
+/// Until when other replicas may take for a batch. In a cluster a partition may get some while the batch waits; a single
+/// node waits only for its own disk.
+fn deadline<H: Host>(broker: &Broker<H>, timeout_ms: i32) -> MonoMs {
+    match broker.membership {
+        None => Ticket::NO_DEADLINE,
+        Some(_) => broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0)),
     }
 }
 

@@ -11,6 +11,8 @@
 //! | INVALID_PRODUCER_EPOCH | the producer has gone on |
 //! | TRANSACTION_COORDINATOR_FENCED | a later coordinator has written a marker |
 //! | NOT_LEADER_OR_FOLLOWER | the partition moves, or its group coordinator loads |
+//! | NOT_ENOUGH_REPLICAS | the partition is under `min.insync.replicas` |
+//! | REQUEST_TIMED_OUT | the markers were not all committed within `request.timeout.ms` |
 //! | INVALID_TOPIC_EXCEPTION | an internal topic but `__consumer_offsets` |
 //! | INVALID_REQUEST | a marker of no producer, or of no version of transactions |
 
@@ -43,7 +45,12 @@ pub(super) async fn handle<H: Host>(
             None => ErrorCode::InvalidRequest,
         }
     });
-    let mut results = in_chunks(writes).await.into_iter();
+    let timeout_ms = broker.layers.load().integer("request.timeout.ms").unwrap_or(0).unsigned_abs();
+    let results = tokio::select! { biased;
+        results = in_chunks(writes) => results,
+        () = broker.host.sleep_until(broker.host.mono().plus_ms(timeout_ms)) => Vec::new(),
+    };
+    let mut results = results.into_iter();
     let mut response = WriteTxnMarkersResponse::default();
     for Entry { producer_id, topics, .. } in entries {
         let topics = topics.into_iter().map(|(name, indexes)| WritableTxnMarkerTopicResult {
@@ -52,7 +59,7 @@ pub(super) async fn handle<H: Host>(
                 .into_iter()
                 .map(|partition_index| WritableTxnMarkerPartitionResult {
                     partition_index,
-                    error_code: results.next().expect("one result a partition").code(),
+                    error_code: results.next().unwrap_or(ErrorCode::RequestTimedOut).code(),
                     ..Default::default()
                 })
                 .collect(),

@@ -82,11 +82,11 @@ impl LivePartition {
         }
     }
 
-    /// False once it has ended, or its log is not led here as it was.
+    /// False once it has ended, or another broker may have led its log meanwhile.
     pub(crate) fn is_current(&self) -> bool {
         let log = &self.log;
         let is_over = self.has_ended.load(Ordering::SeqCst) || log.is_closed() || log.is_offline();
-        !is_over && log.is_led() && log.leader_epoch() == self.leader_epoch
+        !is_over && log.is_led_since(self.leader_epoch)
     }
 
     /// Why it could not be loaded, if so.

@@ -38,7 +38,12 @@ impl ActiveController {
         let log = MetadataLog::new(end);
         let (commands, asked) = mpsc::channel(QUEUE_COMMANDS_MAX);
         // Before anything that others ask.
-        for command in [ControllerCommand::AbortOpenTransaction, ControllerCommand::Bootstrap(bootstrap)] {
+        let first = [
+            ControllerCommand::AbortOpenTransaction,
+            ControllerCommand::Bootstrap(bootstrap),
+            ControllerCommand::IdentifyHistory,
+        ];
+        for command in first {
             let (asker, _) = oneshot::channel();
             let _ = commands.try_send(ControllerMessage::Command { command, asker });
         }

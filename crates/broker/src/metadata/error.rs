@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use klamm_cluster::history::HistoryId;
 use klamm_cluster::metadata_log::admission::CannotLead;
 use klamm_cluster::metadata_log::batches::BatchDecodeError;
 use klamm_cluster::metadata_log::checkpoint::CheckpointError;
@@ -83,6 +84,24 @@ pub enum MetadataError {
         opened: Offset,
         /// As read.
         read: Offset,
+    },
+    /// The quorum's leader has another log under the same cluster id.
+    #[error(
+        "{} is a copy of the metadata history {own}, but the controller at {leader} leads the history {theirs}, so the \
+         cluster was created again under the same id. This node's metadata and partitions were left as they are. To \
+         restore the old cluster from them, see `klamm quorum recover --help`; to join the new one, empty this node's \
+         directories",
+        path.display()
+    )]
+    OtherHistory {
+        /// The log's directory.
+        path: PathBuf,
+        /// The id of that log.
+        own: HistoryId,
+        /// The leader's address.
+        leader: String,
+        /// The id of the leader's log.
+        theirs: HistoryId,
     },
     /// A record that this metadata version cannot carry.
     #[error("cannot encode a metadata record: {0}")]

@@ -36,6 +36,14 @@ impl FollowerHandle {
         followed.wait_for(|followed| *followed >= offset).await.map(drop).map_err(|_| FollowerGone)
     }
 
+    /// Returns once `holds` is true. It is checked whenever more metadata has been applied.
+    pub(crate) async fn wait_for(&self, holds: impl Fn() -> bool) {
+        if self.followed.clone().wait_for(|_| holds()).await.is_err() {
+            // The metadata log has failed, which ends the process.
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Returns once the partitions are open that [`LogDirs::reopen`](klamm_storage::log_dirs::LogDirs::reopen) names.
     pub(crate) async fn reopen(&self) {
         let (asker, done) = oneshot::channel();

@@ -8,6 +8,7 @@
 
 mod acting;
 mod asking;
+mod lineage;
 mod standing;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use klamm_cluster::controller::{ApiError, Controller, ControllerSettings, ScramChange, with_first_users};
+use klamm_cluster::history::HistoryId;
 use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
@@ -31,6 +33,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::active::ActiveController;
 use super::error::MetadataError;
+use super::history;
 use super::observed::Observed;
 use super::replica::Replica;
 use crate::peer::IdlePeers;
@@ -168,6 +171,8 @@ struct MemberTask<H: Host> {
     replay: Replay,
     log: LogSettings,
     cluster_id: Arc<str>,
+    /// The history that this log is bound to.
+    history: Option<HistoryId>,
     last_written_at: WallMs,
     /// For the controller, if this node is one.
     controller: Option<ControllerPart>,
@@ -206,6 +211,7 @@ impl<H: Host> MemberTask<H> {
         let voters = controller.as_ref().map(|controller| controller.voters.clone());
         let reserve = log.reserve.clone();
         let open = move || {
+            let history = history::read(&*disk, &dir)?;
             let (mut replica, image) = Replica::open(disk, dir, reserve, voters, now)?;
 
             let election = replica.election()?;
@@ -217,9 +223,9 @@ impl<H: Host> MemberTask<H> {
                 has_joined: !is_controller || replica.has_joined(is_new)?,
             };
             let bootstrap = replica.take_bootstrap();
-            Ok::<_, MetadataError>((replica, image, start, bootstrap))
+            Ok::<_, MetadataError>((replica, image, start, bootstrap, history))
         };
-        let (replica, image, start, bootstrap) = host.offload(Pool::Flush, open).await?;
+        let (replica, image, start, bootstrap, history) = host.offload(Pool::Flush, open).await?;
         let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
         let member = Member::new(settings, start, &replica.facts(), host.mono(), seed);
@@ -232,7 +238,7 @@ impl<H: Host> MemberTask<H> {
             replay: Replay::from_image(image),
             log,
             cluster_id,
-
+            history,
             last_written_at: now,
             controller,
             bootstrap,
@@ -259,11 +265,17 @@ impl<H: Host> MemberTask<H> {
         let mut stopped = std::pin::pin!(stopped);
         let mut event = Event::Woken;
         let mut leaves_by = None;
+        let published = self.published.clone();
         loop {
             self = match self.handle(event).await {
                 Ok(this) => this,
                 Err(error) => {
                     tracing::error!(%error, "the metadata log failed: no change of the cluster is followed until a restart");
+                    published.send_modify(|observed| {
+                        observed.failure = Some(format!(
+                            "the metadata log failed: {error}; look at the disk, then start again"
+                        ))
+                    });
                     return None;
                 }
             };
@@ -286,7 +298,13 @@ impl<H: Host> MemberTask<H> {
                     leaves_by = Some(self.host.mono().plus_ms(self.log.request_ms_max));
                     Event::Stop
                 }
-                Some((question, from, answer)) = self.answers.1.recv() => self.answered(question, from, answer),
+                Some((question, from, answer)) = self.answers.1.recv() => match self.check_history(&from, answer) {
+                    Ok(answer) => self.answered(question, from, answer),
+                    Err(error) => {
+                        published.send_modify(|observed| observed.failure = Some(error.to_string()));
+                        return None;
+                    }
+                },
                 Some(asked) = asked.recv() => match asked {
                     Asked::Request(request, answer) => {
                         self.askers_count += 1;
@@ -345,6 +363,7 @@ impl<H: Host> MemberTask<H> {
                 .offload(|this| this.replica.election()?.map_or(Ok(()), |it| this.replica.persist(&it)))
                 .await?;
         }
+        self = self.bind_history().await?;
         self.publish(!committed.is_empty());
         self.follow_leadership();
         self.write_snapshot_if_due().await
@@ -373,7 +392,10 @@ impl<H: Host> MemberTask<H> {
                     let _ = answers.send((question, to, answer)).await;
                 });
             }
-            Message::Answer(asker, response) => {
+            Message::Answer(asker, mut response) => {
+                if self.member.leads().is_some() {
+                    history::stamp(&mut response, self.history_of_log());
+                }
                 if let Some(asker) = self.askers.remove(&asker) {
                     let _ = asker.send(response);
                 }
@@ -468,6 +490,7 @@ impl<H: Host> MemberTask<H> {
                     has_caught_up: known.has_caught_up || is_caught_up,
                     lag,
                     trouble,
+                    failure: None,
                 };
             }
             is_news

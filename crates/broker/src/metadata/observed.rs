@@ -3,6 +3,7 @@
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
 use klamm_quorum::log_facts::Voters;
+use klamm_quorum::member::ReplicaKey;
 use klamm_quorum::observer::Address;
 
 /// What is known of the cluster.
@@ -24,6 +25,8 @@ pub struct Observed {
     pub lag: i64,
     /// Why nothing comes, if so.
     pub trouble: Option<String>,
+    /// Why the metadata log has stopped for good, if it has.
+    pub failure: Option<String>,
 }
 
 impl Observed {
@@ -34,5 +37,21 @@ impl Observed {
         } else {
             (!self.has_caught_up).then_some("catching up with the metadata")
         }
+    }
+
+    /// Why this node does not count as a copy of the metadata log yet, if so. A controller passes itself as `voter`.
+    pub(crate) fn not_synced_because(&self, voter: Option<ReplicaKey>) -> Option<&'static str> {
+        if let Some(reason) = self.not_ready_because() {
+            Some(reason)
+        } else if self.lag > 0 {
+            Some("catching up with the metadata")
+        } else {
+            voter.filter(|voter| !self.has_voter(*voter)).map(|_| "this controller is not a voter")
+        }
+    }
+
+    /// True if `key` is a voter, and that is committed.
+    pub(crate) fn has_voter(&self, key: ReplicaKey) -> bool {
+        self.voters.all.iter().any(|voter| key.is(voter)) && self.voters.end <= Some(self.image.next_offset())
     }
 }

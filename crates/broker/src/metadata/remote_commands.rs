@@ -22,6 +22,7 @@ use klamm_protocol::time::MonoMs;
 
 use super::error::Unanswered;
 use super::remote::RemoteController;
+use crate::withdrawal;
 use klamm_host::Host;
 
 /// Places that one request names at most, as in Kafka.
@@ -38,6 +39,10 @@ impl<H: Host> RemoteController<H> {
             }
             ControllerCommand::RegisterBroker(broker) => self.register(deadline, &broker).await,
             ControllerCommand::AssignReplicas(broker, places) => self.assign_replicas(broker, &places).await,
+            ControllerCommand::WithdrawReplicas(broker, partitions, _) => {
+                let response = self.ask(deadline, &withdrawal::request(broker, &partitions)).await?;
+                Ok(ControllerReply::Done(withdrawal::result(&response)))
+            }
             ControllerCommand::OfflineDirectories(..) | ControllerCommand::CordonDirectories(..) => {
                 self.directories_changed.notify_one();
                 Ok(ControllerReply::Done(Ok(())))
@@ -127,7 +132,6 @@ impl<H: Host> RemoteController<H> {
         Ok(ControllerReply::RegisterBroker(epoch))
     }
 
-    /// Asks until it is answered: nobody else will tell where these partitions lie.
     async fn assign_replicas(
         &self,
         broker: BrokerIdentity,
@@ -139,7 +143,7 @@ impl<H: Host> RemoteController<H> {
                 broker_epoch: broker.epoch.0,
                 directories: by_directory(places),
             };
-            let response = self.ask(MonoMs(u64::MAX), &request).await?;
+            let response = self.ask(self.deadline(), &request).await?;
             if let Err(error) = checked(response.error_code, None) {
                 return Ok(ControllerReply::Done(Err(error)));
             }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_cluster::history::HistoryId;
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
 use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch, decode_batches};
@@ -219,6 +220,16 @@ impl Replica {
             self.voters.remove(0);
         }
         taken
+    }
+
+    /// The history id that an uncommitted record sets, if one does.
+    pub(crate) fn uncommitted_history(&self) -> Option<HistoryId> {
+        self.uncommitted.iter().find_map(|batch| match &batch.content {
+            BatchContent::Records(records) => {
+                records.iter().find_map(|(_, record)| HistoryId::of_record(record))
+            }
+            BatchContent::Control(_) => None,
+        })
     }
 
     /// Bytes that the next start would replay.

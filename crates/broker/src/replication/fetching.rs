@@ -3,12 +3,16 @@
 //! What is copied to a topic whose records count once they are flushed is flushed before the next fetch, so that the offset
 //! which the leader hears is a durable one. One round does that for all partitions of an answer.
 //!
+//! A partition in a full directory is not fetched, because a fetch would bring it back into the ISR. It only follows its
+//! leader's log start offset, so that deleting records frees space here, too.
+//!
 //! **Invariant:** what goes wrong with one partition holds up no other.
+
+mod offsets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use klamm_cluster::controller::BrokerIdentity;
 use klamm_protocol::error_code::ErrorCode;
@@ -16,16 +20,16 @@ use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, PartitionData, ReplicaState,
 };
-use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Request;
-use klamm_replication::follower::{self, Answer, Asked, OutOfRange, OwnLog, Step};
+use klamm_replication::follower::{self, Answer, Asked, OwnLog, Step};
 use klamm_replication::session::Session;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::peer::{Peer, PeerError, within};
 use klamm_host::Host;
+use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::copy::Copied;
 use klamm_storage::retention::delete_delay_ms;
@@ -33,12 +37,6 @@ use klamm_storage::shared::{Key, Partitions};
 
 /// The first version with topic ids.
 const FETCH_VERSION_MIN: i16 = 13;
-/// The first one that a follower may ask a leader of 4.0 in.
-const LIST_OFFSETS_VERSION_MIN: i16 = 4;
-/// Timestamps that stand for the log's end and its beginning.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
-
 /// A leader that has not heard yet that it is one is asked again after this.
 const EARLY_MS: u64 = 20;
 
@@ -79,6 +77,15 @@ struct Want {
     log_start: Offset,
 }
 
+impl Want {
+    fn of(partition: &Partition) -> Self {
+        let limits = partition.view.limits();
+        let asked = Asked { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
+        let last_epoch = partition.view.latest_epoch().unwrap_or(LeaderEpoch(-1));
+        Self { asked, last_epoch, log_start: limits.log_start }
+    }
+}
+
 /// What became of a partition in an answer.
 enum Done {
     /// It goes on at once.
@@ -99,6 +106,8 @@ struct Fetcher<H: Host> {
     has_complained: bool,
     /// Partitions whose trouble was told.
     troubled: BTreeSet<Key>,
+    /// When the partitions in full directories next ask for their leader's log start offset.
+    next_start_check: MonoMs,
 }
 
 impl<H: Host> Fetcher<H> {
@@ -114,6 +123,7 @@ impl<H: Host> Fetcher<H> {
             backoff_ms: u64::try_from(backoff_ms).unwrap_or(0).max(1),
             has_complained: false,
             troubled: BTreeSet::new(),
+            next_start_check: MonoMs(0),
         }
     }
 
@@ -129,6 +139,9 @@ impl<H: Host> Fetcher<H> {
                 let host = &self.broker.host;
                 let unflushed = partitions.values().filter(|partition| partition.owes_flush());
                 join_all(unflushed.map(|partition| partition.flushed(host))).await;
+                if self.broker.dirs.states().any(|dir| dir.is_full()) {
+                    Box::pin(self.follow_starts_while_full(&partitions)).await;
+                }
                 let wanted = self.wanted(&partitions);
                 if wanted.is_empty() {
                     self.pause().await;
@@ -186,16 +199,10 @@ impl<H: Host> Fetcher<H> {
             now < *until && partitions.get(key).is_some_and(|partition| partition.leader_epoch() == *epoch)
         });
         let is_due = |key: &Key, partition: &Partition| {
-            !self.pauses.contains_key(key) && !partition.is_led() && !partition.is_offline()
+            !self.pauses.contains_key(key) && !partition.is_led() && partition.is_writable()
         };
         let due = partitions.iter().filter(|(key, partition)| is_due(key, partition));
-        due.map(|(key, partition)| {
-            let limits = partition.view.limits();
-            let asked = Asked { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
-            let last_epoch = partition.view.latest_epoch().unwrap_or(LeaderEpoch(-1));
-            (*key, Want { asked, last_epoch, log_start: limits.log_start })
-        })
-        .collect()
+        due.map(|(key, partition)| (*key, Want::of(partition))).collect()
     }
 
     async fn fetch(&mut self, wanted: &BTreeMap<Key, Want>) -> Result<FetchResponse, PeerError> {
@@ -326,47 +333,6 @@ impl<H: Host> Fetcher<H> {
         let until = self.broker.host.mono().plus_ms(pause_ms);
         self.pauses.insert(key, (want.asked.leader_epoch, until));
     }
-
-    /// R23: the leader does not have what follows the own log.
-    async fn find_range(&mut self, partition: &Arc<Partition>, want: Want) -> Result<(), PeerError> {
-        let start = self.leaders_offset(partition, want, EARLIEST).await?;
-        let end = self.leaders_offset(partition, want, LATEST).await?;
-        let (host, epoch) = (&self.broker.host, want.asked.leader_epoch);
-        let changed = match follower::out_of_range(want.asked.offset, start, end) {
-            OutOfRange::Truncate(to) => partition.truncate(host, epoch, to).await,
-            OutOfRange::BeginAnew(at) => partition.begin_anew(host, epoch, at).await,
-            OutOfRange::GoOn => Ok(()),
-        };
-        changed.map_err(|error| PeerError::Io(std::io::Error::other(error)))
-    }
-
-    async fn leaders_offset(
-        &mut self,
-        partition: &Partition,
-        want: Want,
-        timestamp: i64,
-    ) -> Result<Offset, PeerError> {
-        let asked = ListOffsetsPartition {
-            partition_index: partition.index.0,
-            current_leader_epoch: want.asked.leader_epoch.0,
-            timestamp,
-        };
-        let topic = ListOffsetsTopic { name: partition.topic.to_string().into(), partitions: vec![asked] };
-        let request = ListOffsetsRequest {
-            replica_id: self.identity.node.0,
-            topics: vec![topic],
-            ..Default::default()
-        };
-        let response = self.ask(&request, LIST_OFFSETS_VERSION_MIN).await?;
-        let found = response.topics.iter().flat_map(|topic| &topic.partitions).next();
-        match found {
-            Some(found) => match ErrorCode::check(found.error_code) {
-                Ok(()) => Ok(Offset(found.offset)),
-                Err(error) => Err(PeerError::Io(std::io::Error::other(error.name()))),
-            },
-            None => Err(PeerError::NoAnswer),
-        }
-    }
 }
 
 impl<H: Host> Broker<H> {
@@ -397,50 +363,48 @@ async fn follow<H: Host>(
     let epochs = partition.view.leader_epochs();
     let epochs: Vec<_> =
         epochs.entries().iter().map(|entry| (entry.leader_epoch, entry.start_offset)).collect();
-    let own = OwnLog { epochs: &epochs, end: want.asked.offset };
+    let own = OwnLog { epochs: &epochs, start: want.log_start, end: want.asked.offset };
     let diverging = &data.diverging_epoch;
     let answer = Answer {
         error: ErrorCode::of(data.error_code),
         diverging: (diverging.epoch >= 0 || diverging.end_offset >= 0)
             .then_some((LeaderEpoch(diverging.epoch), Offset(diverging.end_offset))),
+        log_start: Offset(data.log_start_offset),
         records: data.records.and_then(|records| records.as_inline().cloned()).unwrap_or_default(),
     };
-    let step = follower::follow(want.asked, own, &answer);
-    let complain = |error: &dyn std::fmt::Display| Some(Done::Pause(Some(error.to_string())));
-    match step {
-        Ok(Step::Append(batches)) => {
-            let limits = (Offset(data.high_watermark), Offset(data.log_start_offset));
-            match copy(broker, partition, want, batches, limits).await {
-                Ok(()) => Some(Done::Fine),
-                Err(error) => complain(&error),
-            }
-        }
+    let leader_epoch = want.asked.leader_epoch;
+    let high_watermark = Offset(data.high_watermark);
+    let copied =
+        |from, batches| Copied { leader_epoch, from, batches, high_watermark, log_start: answer.log_start };
+    let truncate = async |truncation| {
+        broker
+            .dirs
+            .truncate(&broker.host, partition, leader_epoch, truncation)
+            .await
+            .map_err(|error| error.to_string())
+    };
+    let result = match follower::follow(want.asked, own, &answer) {
+        Ok(Step::Append(batches)) => copy(broker, partition, copied(own.end, batches)).await,
+        Ok(Step::ResetAndAppend(offset, batches)) => match truncate(Truncation::Reset(offset)).await {
+            Ok(()) => copy(broker, partition, copied(offset, batches)).await,
+            failed => failed,
+        },
         Ok(Step::Truncate(to)) => {
             if to < own.end {
-                tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "parted from its leader's log: cut");
+                tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");
             }
-            match partition.truncate(&broker.host, want.asked.leader_epoch, to).await {
-                Ok(()) => Some(Done::Fine),
-                Err(error) => complain(&error),
-            }
+            truncate(Truncation::To(to)).await
         }
-        Ok(Step::AskForRange) => None,
-        Ok(Step::Wait) => Some(Done::Pause(None)),
-        Ok(Step::Retry(error)) => complain(&error.name()),
-        Err(reason) => complain(&reason),
-    }
+        Ok(Step::AskForRange) => return None,
+        Ok(Step::Wait) => return Some(Done::Pause(None)),
+        Ok(Step::Retry(error)) => Err(error.name().to_owned()),
+        Err(reason) => Err(reason),
+    };
+    Some(result.map_or_else(|error| Done::Pause(Some(error)), |()| Done::Fine))
 }
 
-async fn copy<H: Host>(
-    broker: &Arc<Broker<H>>,
-    partition: &Arc<Partition>,
-    want: Want,
-    batches: Bytes,
-    (high_watermark, log_start): (Offset, Offset),
-) -> Result<(), klamm_storage::partition::AppendFailure> {
-    let Asked { leader_epoch, offset: from } = want.asked;
-    let copied = Copied { leader_epoch, from, batches, high_watermark, log_start };
-    if let Some(removal) = partition.copy(&broker.host, copied).await? {
+async fn copy<H: Host>(broker: &Broker<H>, partition: &Arc<Partition>, copied: Copied) -> Result<(), String> {
+    if let Some(removal) = partition.copy(&broker.host, copied).await.map_err(|error| error.to_string())? {
         let topic = broker.topics.load().by_id(partition.topic_id).cloned();
         let delay_ms = topic.map_or(0, |topic| delete_delay_ms(&topic.config.load()));
         broker.removals.leave(partition.clone(), removal, delay_ms);

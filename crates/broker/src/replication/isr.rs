@@ -24,9 +24,6 @@ use klamm_storage::partition::Partition;
 /// Before something is asked again that may have passed.
 const RETRY_MS: u64 = 50;
 
-/// How often producers are looked for who have waited too long.
-const ACKS_INTERVAL_MS: u64 = 500;
-
 /// A partition with what is asked for it.
 type Asked = BTreeMap<(TopicId, PartitionIndex), (Arc<Partition>, IsrChange)>;
 
@@ -44,11 +41,9 @@ pub(crate) async fn run<H: Host>(
         let now = broker.host.mono();
         let is_look = now >= next_look;
         let mut due = broker.isr_changes.take();
-        let led = broker.shared.led();
-        led.values().for_each(|partition| partition.time_out(now));
         if is_look {
             next_look = now.plus_ms(interval_ms);
-            due.extend(led.values().cloned());
+            due.extend(broker.shared.led().values().cloned());
         }
         let mut asked = Asked::new();
         for partition in due {
@@ -68,7 +63,7 @@ pub(crate) async fn run<H: Host>(
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = broker.isr_changes.arrived() => {}
-            () = broker.host.sleep_until(next_look.min(now.plus_ms(ACKS_INTERVAL_MS))) => {}
+            () = broker.host.sleep_until(next_look) => {}
         }
     }
 }

@@ -5,3 +5,4 @@
 
 pub(crate) mod fetching;
 pub(crate) mod isr;
+pub(crate) mod timeouts;

@@ -107,6 +107,10 @@ impl<T: Transport> Channel<T> {
 }
 
 impl<T: Transport> Transport for Channel<T> {
+    fn reset_on_close(&mut self) -> io::Result<()> {
+        self.socket.reset_on_close()
+    }
+
     fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return self.socket.try_read(into) };
         let before = into.len();
@@ -241,6 +245,10 @@ mod tests {
     struct Narrow([Arc<Mutex<VecDeque<u8>>>; 2], usize);
 
     impl Transport for Narrow {
+        fn reset_on_close(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+
         fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
             let mut pipe = self.0[0].lock().unwrap();
             let count = pipe.len().min(self.1).min(into.capacity() - into.len());

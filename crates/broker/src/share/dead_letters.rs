@@ -2,13 +2,15 @@
 //!
 //! At least once: a crash between the copy and the next write of the state copies again.
 //!
-//! **Invariant:** whatever comes of a copy, its records are archived in the end (D17).
+//! **Invariant:** a record is archived without its copy only if the settings or the topic reject the copy. While the topic
+//! is merely unavailable, the record waits.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::config::ConfigValue;
+use klamm_cluster::controller::NewTopic;
 use klamm_cluster::image::ConfigResource;
 use klamm_coordinator::share_partition::{DeadLetters, Finished, Reason, Rules, ShareConfig, SharePartition};
 use klamm_host::{Host, Pool};
@@ -29,8 +31,10 @@ use crate::in_flight::partition::LivePartition;
 use crate::request::append_error_code;
 use crate::topic_names;
 
-/// Between Kafka's five attempts.
+/// The pauses between attempts. The last one repeats.
 const PAUSES_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
+/// How many replicas a dead-letter topic gets when it is created here, if the cluster has that many brokers.
+const REPLICAS: usize = 3;
 /// So long one attempt may take; the group's window waits for it.
 const ATTEMPT_MS_MAX: u16 = 10_000;
 /// By this key a topic allows brokers to write to it for groups.
@@ -121,8 +125,16 @@ async fn copy_all<H: Host>(
                 broker.in_flight.metrics.dead_letters.inc_by(count_of(left) - count_of(&rest));
                 (*left, failed_count) = (rest, 0);
             }
-            Err(CopyError::Passing(_)) if failed_count < PAUSES_MS.len() => {
-                after(PAUSES_MS[failed_count]).await;
+            Err(error @ CopyError::Passing(_)) => {
+                if failed_count >= PAUSES_MS.len() && broker.in_flight.complaints.refused(broker.host.mono())
+                {
+                    tracing::warn!(
+                        group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, %error,
+                        "records wait for their dead-letter topic, and hold up the queue; restore the topic, or unset \
+                         errors.deadletterqueue.topic.name to drop them"
+                    );
+                }
+                after(PAUSES_MS[failed_count.min(PAUSES_MS.len() - 1)]).await;
                 failed_count += 1;
             }
             Err(error) => return Err(error),
@@ -189,7 +201,14 @@ async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Ar
             return Err(CopyError::Setting("the dead-letter topic does not exist"));
         }
         let configs = [(TOPIC_ENABLE, "true"), ("message.timestamp.type", "CreateTime")];
-        persister::create_topic(broker, persister::new_topic(name, &configs)).await;
+        let default = usize::try_from(broker.config.default_replication_factor).unwrap_or(1);
+        let replication_factor =
+            i16::try_from(image.brokers().len().min(REPLICAS).max(default)).unwrap_or(-1);
+        persister::create_topic(
+            broker,
+            NewTopic { replication_factor, ..persister::new_topic(name, &configs) },
+        )
+        .await;
     }
     let image = broker.image.load();
     let topic = image.topic_by_name(name).and_then(|topic| broker.topics.load().by_id(topic.id).cloned());
@@ -215,7 +234,8 @@ async fn append<H: Host>(
     // The topic may want it compressed.
     let validate = move || validate_produce(&batch, &rules, &mut Scratch::new());
     let batch = broker.host.offload(Pool::Cpu, validate).await.map_err(|reject| reject.error_code())?;
-    match partition.append_one(&broker.host, batch, AppendOrigin::Client, true).await {
+    let deadline = broker.host.mono().plus_ms(ATTEMPT_MS_MAX.into());
+    match partition.append_one(&broker.host, batch, AppendOrigin::Client, true, deadline).await {
         Ok(_) => Ok(()),
         Err(AppendFailure::Refused(error)) => Err(append_error_code(&error)),
         Err(AppendFailure::Closed | AppendFailure::TimedOut) => Err(ErrorCode::NotLeaderOrFollower),

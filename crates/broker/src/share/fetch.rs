@@ -229,6 +229,10 @@ impl<H: Host> ShareFetch<'_, H> {
                     (self.account.offload(&broker.host, Pool::ColdRead, read).await, Some(reservation))
                 }
             };
+            // A successor may have delivered these records, and had them accepted.
+            if !broker.is_leadership_recent(&live.log) {
+                return Err(ErrorCode::NotLeaderOrFollower);
+            }
             match read {
                 Ok(Some(span)) if !is_first && u64::from(span.batches[0].place.end) > bytes_max => break,
                 Ok(Some(span)) => {

@@ -12,8 +12,8 @@ use klamm_protocol::records::BatchBuilder;
 use crate::broker::Broker;
 use crate::coordinator::{OFFSETS_TOPIC, Unavailable};
 use klamm_host::Host;
-use klamm_storage::partition::AppendFailure;
 use klamm_storage::partition::registry::Missing;
+use klamm_storage::partition::{AppendFailure, Ticket};
 
 /// The end of a transaction, as one partition hears of it.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +51,9 @@ pub(crate) async fn write_marker<H: Host>(
         Missing::Unknown => MarkerError::UnknownPartition,
         Missing::Offline | Missing::NotLeader => MarkerError::Unavailable(missing.error_code()),
     })?;
+    if !partition.has_enough_in_sync() {
+        return Err(MarkerError::Unavailable(ErrorCode::NotEnoughReplicas));
+    }
     let batch = BatchBuilder::end_transaction_marker(
         marker.is_commit,
         marker.coordinator_epoch.0,
@@ -70,7 +73,8 @@ pub(crate) async fn write_marker<H: Host>(
         // A coordinator's memory, in which no transaction has a part.
         return Err(MarkerError::Refused(ErrorCode::InvalidTopicException));
     } else {
-        partition.append_one(&broker.host, batch, AppendOrigin::Marker { transaction_version }, true).await
+        let origin = AppendOrigin::Marker { transaction_version };
+        partition.append_one(&broker.host, batch, origin, true, Ticket::NO_DEADLINE).await
     };
     result.map(drop).map_err(|failure| match failure {
         AppendFailure::Closed | AppendFailure::TimedOut => {

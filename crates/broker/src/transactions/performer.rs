@@ -104,12 +104,20 @@ async fn end_transactions<H: Host>(
 ) {
     let _place = Place { under_way, id };
     loop {
-        let asked = broker.coordinators.transactions.ask(id, questions::markers(id.clone())).await;
-        // Else it is complete; or its coordinator is gone, and asks again once it is back.
-        if let Ok(Some(markers)) = asked
-            && write_markers(broker, &markers, &stop).await
-        {
-            tell_written(broker, &markers, &stop).await;
+        // Without markers it is complete; or its coordinator is gone, and asks again once it is back.
+        let mut next = current_markers(broker, id, &stop).await;
+        while let Some(markers) = next.take() {
+            match write_markers(broker, &markers, &stop).await {
+                MarkersOutcome::Written => tell_written(broker, &markers, &stop).await,
+                // The later coordinator's marker may never be committed. If this node coordinates in a still later epoch, it
+                // writes its own.
+                MarkersOutcome::Fenced => match current_markers(broker, id, &stop).await {
+                    Some(later) if later.coordinator_epoch > markers.coordinator_epoch => next = Some(later),
+                    Some(_) => tell_written(broker, &markers, &stop).await,
+                    None => {}
+                },
+                MarkersOutcome::Stopped => {}
+            }
         }
         let mut under_way = locked(under_way);
         match under_way.get_mut(id) {
@@ -122,8 +130,36 @@ async fn end_transactions<H: Host>(
     }
 }
 
-/// Tries until every partition has its marker; false if the broker stops before.
-async fn write_markers<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &watch::Receiver<bool>) -> bool {
+/// The markers that the coordinator wants written for `id`, if it is on this node and wants any.
+async fn current_markers<H: Host>(
+    broker: &Broker<H>,
+    id: &Arc<str>,
+    stop: &watch::Receiver<bool>,
+) -> Option<Markers> {
+    loop {
+        match broker.coordinators.transactions.of_key(id)?.answer(questions::markers(id.clone())).await {
+            // The coordinator stays loaded, so it will not ask again.
+            Err(Unavailable::NotReplicated) if wait(broker, stop, RETRY_MS).await => {}
+            answer => return answer.ok().flatten(),
+        }
+    }
+}
+
+/// How writing a transaction's markers ended.
+enum MarkersOutcome {
+    Written,
+    /// Some partition has a marker of a later coordinator instead.
+    Fenced,
+    /// The broker is stopping.
+    Stopped,
+}
+
+/// Tries until every partition has its marker.
+async fn write_markers<H: Host>(
+    broker: &Broker<H>,
+    markers: &Markers,
+    stop: &watch::Receiver<bool>,
+) -> MarkersOutcome {
     let Markers { transactional_id, producer, partitions, .. } = markers;
     let marker = &Marker {
         producer_id: producer.id,
@@ -136,6 +172,7 @@ async fn write_markers<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &wa
         partitions.iter().map(|(topic, partition)| (topic.clone(), partition)).collect();
     let mut complains_at = broker.host.mono();
     let mut pause_ms = 0;
+    let mut outcome = MarkersOutcome::Written;
     while !left.is_empty() {
         let (here, there) = by_place(broker, std::mem::take(&mut left));
         // The appends of a chunk before the first wait: one flush covers them.
@@ -159,6 +196,9 @@ async fn write_markers<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &wa
                 Err(MarkerError::Refused(error)) => {
                     // Only a producer or a coordinator that came later is known better there.
                     tracing::warn!(%transactional_id, %topic, %partition, %error, "a partition refuses a marker");
+                    if error == ErrorCode::TransactionCoordinatorFenced {
+                        outcome = MarkersOutcome::Fenced;
+                    }
                 }
                 Err(MarkerError::Unavailable(error)) => {
                     if complains {
@@ -176,11 +216,11 @@ async fn write_markers<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &wa
         if !left.is_empty() {
             pause_ms = next_pause_ms(pause_ms, is_storage_only);
             if !wait(broker, stop, pause_ms).await {
-                return false;
+                return MarkersOutcome::Stopped;
             }
         }
     }
-    true
+    outcome
 }
 
 type Written = (Arc<str>, PartitionIndex);
@@ -209,7 +249,7 @@ async fn tell_written<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &wat
             Ok(()) => return,
             // It loads, or will; it may have heard, and its answer got lost: what it says it prepared
             // where this was prepared is this.
-            Err(Unavailable::Loading | Unavailable::Lost | Unavailable::TooLarge) => {
+            Err(_) => {
                 if !wait(broker, stop, RETRY_MS).await {
                     return;
                 }

@@ -63,6 +63,15 @@ pub enum ControllerCommand {
     BeginControlledShutdown(BrokerIdentity),
     /// A broker is gone: its partitions move or lose their leader, and it is fenced.
     FenceBroker(BrokerIdentity),
+    /// A broker has died or gone silent. The other brokers named here have not been heard from either.
+    FenceSilentBroker(BrokerIdentity, Vec<NodeId>),
+    /// Replicas that kept their place in an ISR while fenced leave it, unless the leader is one of these silent brokers.
+    RemoveFencedReplicas(Vec<NodeId>),
+    /// A broker cannot write these partitions: it hands over their leadership and leaves their ISRs, where another in-sync
+    /// replica can lead. The brokers named last are silent, and do not count as able to.
+    WithdrawReplicas(BrokerIdentity, Vec<(TopicId, PartitionIndex)>, Vec<NodeId>),
+    /// Gives the metadata log a history id, unless it has one.
+    IdentifyHistory,
     /// A broker will not come back (UnregisterBroker).
     UnregisterBroker(NodeId),
     /// Log directories of a broker have failed (KIP-858): their partitions move or lose their leader.
@@ -193,6 +202,8 @@ pub struct RegisterBroker {
     /// The caller knows that the process which registered before is dead, for instance because
     /// it holds the lock on its directories: no need to wait until it is fenced.
     pub replaces_dead: bool,
+    /// Unfenced brokers that the controller has not heard from lately, and that may have died together with this one.
+    pub silent_brokers: Vec<NodeId>,
 }
 
 /// AlterPartition, of one broker.

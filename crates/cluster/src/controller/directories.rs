@@ -24,7 +24,7 @@ impl Controller {
                 let change = BrokerRegistrationChangeRecord { log_dirs, ..change_of(broker) };
                 records.push(change.into());
             }
-            records.extend(partition_changes_by(self, broker.node, |_, partition| {
+            records.extend(partition_changes_by(self, broker.node, &[], |_, partition| {
                 failed.contains(&partition.directory_of(broker.node)).then_some(NodeEvent::Deactivated)
             }));
             records

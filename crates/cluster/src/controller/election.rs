@@ -1,7 +1,12 @@
 //! How a partition changes when a broker comes or goes, or its replicas move: leader, ISR, ELR (KIP-966), replicas (KIP-455).
 //!
-//! Whatever changes a partition also ends a move that is done by then. Invariants: the leader is in the ISR or there is none; the ISR and the ELR are disjoint;
-//! without ELR the last in-sync replica stays in the ISR, so that it is known who may lead.
+//! Any change to a partition also completes a reassignment that is done by then.
+//!
+//! **Invariants:**
+//! - The leader is in the ISR, or there is none. The ISR and the ELR are disjoint sets of replicas.
+//! - Without ELR the last in-sync replica stays in the ISR, so that it is known who may lead, unless its log is lost.
+//! - A replica with an intact log leaves the ISR only in favour of one that is known to be alive. When brokers die
+//!   together they are fenced one by one, and the last of them must not end up as the only candidate.
 
 use std::collections::BTreeSet;
 
@@ -21,11 +26,13 @@ pub(super) enum NodeEvent {
     Activated,
     /// It leaves the ISR and leads nothing.
     Deactivated,
+    /// Its process has ended, and its log is intact. It leads nothing, and leaves the ISR unless all the other members may
+    /// be dead, too.
+    Interrupted,
     /// It stopped without saying so: what it had not flushed may be gone, so it is no longer
     /// eligible to lead.
     StoppedUncleanly,
-    /// It has none of its directories any more. Were it to lead as the last known leader, the others would cut away all
-    /// that they have.
+    /// Its log is lost. If it led, the other replicas would truncate everything that they have.
     Emptied,
 }
 
@@ -35,13 +42,14 @@ pub(super) fn partition_changes(
     node: NodeId,
     event: NodeEvent,
 ) -> Vec<MetadataRecord> {
-    partition_changes_by(controller, node, |_, _| Some(event))
+    partition_changes_by(controller, node, &[], |_, _| Some(event))
 }
 
-/// The same with an event for each partition, or none.
+/// The same with an event for each partition, or none. The `silent` brokers are unfenced, but may be dead.
 pub(super) fn partition_changes_by(
     controller: &Controller,
     node: NodeId,
+    silent: &[NodeId],
     event_of: impl Fn(&TopicImage, &PartitionImage) -> Option<NodeEvent>,
 ) -> Vec<MetadataRecord> {
     let mut records = Vec::new();
@@ -51,7 +59,8 @@ pub(super) fn partition_changes_by(
             if partition.replicas.contains(&node)
                 && let Some(event) = event_of(topic, partition)
             {
-                let elector = elector.get_or_insert_with(|| Elector::new(controller, topic));
+                let elector =
+                    elector.get_or_insert_with(|| Elector { silent, ..Elector::new(controller, topic) });
                 let target = elector.target(partition, node, event);
                 records
                     .extend(elector.record(topic.id, *index, partition, &target).map(MetadataRecord::from));
@@ -81,12 +90,38 @@ pub(super) fn assignment_change(
         PartitionChangeRecord { topic_id: topic.id.0, partition_id: index.0, ..Default::default() };
     let elector = Elector::new(controller, topic);
     let may_lead = !partition.has_leader() && controller.image().is_active(node);
-    if may_lead || !elector.is_online(&placed, node) {
-        let target = elector.target(&placed, node, NodeEvent::Activated);
+    // A broker that moves a replica out of a directory which it does not have has created the log anew.
+    let is_emptied = directory == DirectoryId::LOST || !elector.is_online(partition, node);
+    let event = if is_emptied && partition.replicas.len() > 1 {
+        Some(NodeEvent::Emptied)
+    } else {
+        (may_lead || !elector.is_online(&placed, node)).then_some(NodeEvent::Activated)
+    };
+    if let Some(event) = event {
+        let target = elector.target(&placed, node, event);
         record = elector.record(topic.id, index, &placed, &target).unwrap_or(record);
     }
     record.directories = Some(placed.directories.iter().map(|directory| directory.0).collect());
     Some(record)
+}
+
+/// The record by which `node` leaves a partition's ISR and gives up its leadership. Returns `None` if it is not in the ISR,
+/// or if no other member could lead.
+pub(super) fn withdrawal(
+    controller: &Controller,
+    topic: &TopicImage,
+    index: PartitionIndex,
+    node: NodeId,
+    silent: &[NodeId],
+) -> Option<PartitionChangeRecord> {
+    let partition = topic.partitions.get(&index)?;
+    let elector = Elector { silent, ..Elector::new(controller, topic) };
+    let has_successor =
+        partition.isr.iter().any(|other| *other != node && elector.is_alive(partition, *other));
+    if !partition.isr.contains(&node) || !has_successor {
+        return None;
+    }
+    elector.record(topic.id, index, partition, &elector.target(partition, node, NodeEvent::Deactivated))
 }
 
 /// The record by which a partition has the in-sync replicas that its leader names; `None` if it has them.
@@ -173,6 +208,8 @@ struct Elector<'a> {
     keeps_elr: bool,
     min_insync_replicas: usize,
     is_unclean_allowed: bool,
+    /// Brokers that are unfenced, but may be dead.
+    silent: &'a [NodeId],
 }
 
 /// What a partition shall be; the ELR follows from it.
@@ -247,6 +284,7 @@ impl<'a> Elector<'a> {
             keeps_elr: image.has_eligible_leader_replicas(),
             min_insync_replicas: image.min_insync_replicas(&topic.name),
             is_unclean_allowed: unclean.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")),
+            silent: &[],
         }
     }
 
@@ -269,12 +307,22 @@ impl<'a> Elector<'a> {
                     self.elect(partition, &may_lead, &mut target);
                 }
             }
-            NodeEvent::Deactivated | NodeEvent::StoppedUncleanly | NodeEvent::Emptied => {
-                target.unclean = (event != NodeEvent::Deactivated).then_some(node);
+            NodeEvent::Deactivated
+            | NodeEvent::Interrupted
+            | NodeEvent::StoppedUncleanly
+            | NodeEvent::Emptied => {
+                target.unclean =
+                    matches!(event, NodeEvent::StoppedUncleanly | NodeEvent::Emptied).then_some(node);
                 target.emptied =
                     (event == NodeEvent::Emptied && partition.replicas.len() > 1).then_some(node);
                 target.isr.retain(|replica| *replica != node);
-                if target.isr.is_empty() && !self.keeps_elr {
+                let keeps_its_place = if target.isr.is_empty() {
+                    !self.keeps_elr && target.emptied.is_none()
+                } else {
+                    event == NodeEvent::Interrupted
+                        && !target.isr.iter().any(|other| self.is_alive(partition, *other))
+                };
+                if keeps_its_place {
                     target.isr.clone_from(&partition.isr);
                 }
                 // Without a leader, too: the last known one may have waited for this replica.
@@ -293,11 +341,18 @@ impl<'a> Elector<'a> {
         self.image.broker(node).is_none_or(|broker| broker.has_online(directory))
     }
 
+    /// True if a replica could lead right now.
+    fn is_alive(&self, partition: &PartitionImage, node: NodeId) -> bool {
+        self.image.is_active(node) && !self.silent.contains(&node) && self.is_online(partition, node)
+    }
+
     /// Elects in the order of KIP-966: ISR, ELR, the last known leader when nothing else is
     /// known, then any live replica under the unclean policy.
     fn elect(&self, partition: &PartitionImage, may_lead: &dyn Fn(NodeId) -> bool, target: &mut Target) {
         let first = |among: &[NodeId]| {
-            partition.replicas.iter().copied().find(|node| among.contains(node) && may_lead(*node))
+            let candidates =
+                partition.replicas.iter().copied().filter(|node| among.contains(node) && may_lead(*node));
+            candidates.min_by_key(|node| self.silent.contains(node))
         };
         if let Some(leader) = first(&target.isr) {
             target.leader = leader;
@@ -345,6 +400,19 @@ impl<'a> Elector<'a> {
         }
         let (mut elr, last_known_elr) = self.eligible(partition, &target);
         elr.retain(|node| replicas.contains(node));
+        // The metadata may have been written by someone else, so only what this change does to it is asserted.
+        if is_consistent(partition.leader, &partition.replicas, &partition.isr, &partition.elr) {
+            let Target { leader, isr, .. } = &target;
+            assert!(
+                is_consistent(*leader, &replicas, isr, &elr),
+                "{partition:?} would get leader {leader}, replicas {replicas:?}, ISR {isr:?} and ELR {elr:?}"
+            );
+        }
+        let elected = target.leader;
+        assert!(
+            elected == partition.leader || Some(elected) != target.emptied,
+            "replica {elected} has lost its log, and would lead {partition:?}"
+        );
         let changed =
             |from: &[NodeId], to: &[NodeId]| (from != to).then(|| to.iter().map(|id| id.0).collect());
         // Who is no replica any more must not write in this epoch.
@@ -385,7 +453,8 @@ impl<'a> Elector<'a> {
     /// The ELR and the last known leader that belong to the target.
     fn eligible(&self, partition: &PartitionImage, target: &Target) -> (Vec<NodeId>, Vec<NodeId>) {
         if !self.keeps_elr {
-            return (partition.elr.clone(), partition.last_known_elr.clone());
+            // What is left from before the feature was turned off would go stale, and could elect a replica that lacks records.
+            return (Vec::new(), Vec::new());
         }
         // Behind an unclean election what the eligible ones have counts for nothing.
         let is_unclean = target.leader.0 >= 0
@@ -399,10 +468,19 @@ impl<'a> Elector<'a> {
         elr.extend(partition.isr.iter().filter(|node| !partition.elr.contains(node)));
         elr.retain(|node| !isr.contains(node) && target.unclean != Some(*node));
         // Only the moment of losing the leader says who it was.
-        let lost_leader = target.isr.is_empty() && partition.has_leader();
-        let mut last_known =
-            if lost_leader { vec![partition.leader] } else { partition.last_known_elr.clone() };
+        let mut last_known = match partition.isr.first() {
+            Some(_) if target.isr.is_empty() && partition.has_leader() => vec![partition.leader],
+            // The leader was lost earlier, while fenced replicas kept their places in the ISR.
+            Some(last) if target.isr.is_empty() => vec![*last],
+            _ => partition.last_known_elr.clone(),
+        };
         last_known.retain(|node| target.emptied != Some(*node));
         (elr, last_known)
     }
+}
+
+/// True if the leader is in the ISR or there is none, and the ISR is a set of replicas that are not in the ELR.
+fn is_consistent(leader: NodeId, replicas: &[NodeId], isr: &[NodeId], elr: &[NodeId]) -> bool {
+    (leader.0 < 0 || isr.contains(&leader))
+        && isr.iter().all(|node| replicas.contains(node) && !elr.contains(node))
 }

@@ -1,13 +1,15 @@
-//! What a leader says of who is in sync (AlterPartition, KIP-497, KIP-841, KIP-903).
+//! What a leader says of who is in sync (AlterPartition, KIP-497, KIP-841, KIP-903), and the other ways to leave an ISR.
 //!
 //! Each partition fails alone, in the order of Kafka's checks.
+
+use std::collections::BTreeSet;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex, TopicId};
 
 use super::command::{AlterPartitions, IsrRequest, IsrState};
 use super::decision::Decision;
-use super::election::isr_change;
+use super::election::{isr_change, withdrawal};
 use super::{ApiError, BrokerIdentity, Controller, ControllerReply};
 use crate::image::{NO_LEADER_CHANGE, PartitionImage, RecoveryState, TopicImage};
 use crate::record::MetadataRecord;
@@ -26,6 +28,40 @@ impl Controller {
             results.push((key, result.map_err(ApiError::from)));
         }
         self.write(records, ControllerReply::AlterPartitions(Ok(results)))
+    }
+
+    pub(super) fn withdraw_replicas(
+        &self,
+        broker: BrokerIdentity,
+        partitions: &[(TopicId, PartitionIndex)],
+        silent: &[NodeId],
+    ) -> Decision {
+        if let Err(error) = self.current(broker) {
+            return Decision::read(ControllerReply::Done(Err(error)));
+        }
+        let distinct: BTreeSet<(TopicId, PartitionIndex)> = partitions.iter().copied().collect();
+        let records = distinct.into_iter().filter_map(|(topic, index)| {
+            withdrawal(self, self.image().topic(topic)?, index, broker.node, silent).map(MetadataRecord::from)
+        });
+        self.write(records.collect(), ControllerReply::Done(Ok(())))
+    }
+
+    /// A leader that is alive would wait for a fenced member of its ISR until `replica.lag.time.max.ms` has passed.
+    pub(super) fn remove_fenced_replicas(&self, silent: &[NodeId]) -> Decision {
+        let image = self.image();
+        let mut records: Vec<MetadataRecord> = Vec::new();
+        for topic in image.topics().values() {
+            for (index, partition) in &topic.partitions {
+                let is_led = image.is_active(partition.leader) && !silent.contains(&partition.leader);
+                if is_led && !partition.isr.iter().all(|node| image.is_active(*node)) {
+                    let isr: Vec<NodeId> =
+                        partition.isr.iter().copied().filter(|node| image.is_active(*node)).collect();
+                    let change = isr_change(self, topic, *index, partition, &isr, partition.recovery_state);
+                    records.extend(change.map(MetadataRecord::from));
+                }
+            }
+        }
+        self.write(records, ControllerReply::Done(Ok(())))
     }
 
     fn alter_partition(

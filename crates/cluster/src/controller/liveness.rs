@@ -134,6 +134,19 @@ impl Liveness {
         unfenced.map(|broker| &**broker).filter(move |broker| !is_here(broker.id))
     }
 
+    /// The unfenced brokers that may be dead: they have no connection to this controller, or have been silent for half
+    /// a session.
+    #[must_use]
+    pub fn silent(&self, now: MonoMs, image: &MetadataImage) -> Vec<NodeId> {
+        let is_heard = |node: &NodeId| {
+            let contact = self.contacts.get(node);
+            contact
+                .is_some_and(|contact| !contact.is_closed && now.since_ms(contact.at) <= self.session_ms / 2)
+        };
+        let unfenced = image.brokers().values().filter(|broker| !broker.is_fenced);
+        unfenced.map(|broker| broker.id).filter(|node| !is_heard(node)).collect()
+    }
+
     /// The broker that has been silent for longest beyond its session: one is fenced at a time.
     #[must_use]
     pub fn overdue(&self, now: MonoMs, image: &MetadataImage) -> Option<BrokerIdentity> {
@@ -210,6 +223,8 @@ mod tests {
         assert_eq!(liveness.overdue(MonoMs(5_000 + SESSION_MS), &image), None);
         let known = image.broker(NodeId(1)).expect("registered");
         liveness.hear(MonoMs(6_000), &image, known, &heartbeat(1, 20));
+        assert_eq!(liveness.silent(MonoMs(6_000), &image), [NodeId(2)]);
+        assert_eq!(liveness.silent(MonoMs(6_001 + SESSION_MS / 2), &image), [NodeId(1), NodeId(2)]);
         let next = liveness.overdue(MonoMs(5_001 + SESSION_MS), &image);
         assert_eq!(next.map(|broker| broker.node), Some(NodeId(2)));
     }

@@ -38,6 +38,7 @@ use std::sync::Arc;
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_protocol::messages::metadata_records::{BeginTransactionRecord, EndTransactionRecord};
 
+use crate::history::HistoryId;
 use crate::image::MetadataImage;
 use crate::record::MetadataRecord;
 use crate::replay::Replay;
@@ -141,7 +142,17 @@ impl Controller {
             ControllerCommand::RegisterBroker(broker) => self.register_broker(cx, &broker),
             ControllerCommand::UnfenceBroker(broker) => self.unfence_broker(broker),
             ControllerCommand::BeginControlledShutdown(broker) => self.begin_controlled_shutdown(broker),
-            ControllerCommand::FenceBroker(broker) => self.fence_broker(broker),
+            ControllerCommand::FenceBroker(broker) => self.fence_broker(broker, &[]),
+            ControllerCommand::FenceSilentBroker(broker, silent) => self.fence_broker(broker, &silent),
+            ControllerCommand::RemoveFencedReplicas(silent) => self.remove_fenced_replicas(&silent),
+            ControllerCommand::WithdrawReplicas(broker, partitions, silent) => {
+                self.withdraw_replicas(broker, &partitions, &silent)
+            }
+            ControllerCommand::IdentifyHistory => {
+                let is_missing = HistoryId::of_image(self.image()).is_none();
+                let record = is_missing.then(|| HistoryId::from_random((cx.random)()).record());
+                Decision::write(record.into_iter().collect(), ControllerReply::Done(Ok(())))
+            }
             ControllerCommand::UnregisterBroker(node) => self.unregister_broker(node),
             ControllerCommand::OfflineDirectories(broker, failed) => {
                 self.offline_directories(broker, &failed)

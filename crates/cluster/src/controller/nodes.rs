@@ -9,7 +9,7 @@ use klamm_protocol::messages::metadata_records::{
 
 use super::configs::MIN_INSYNC_REPLICAS;
 use super::decision::Decision;
-use super::election::{NodeEvent, partition_changes};
+use super::election::{NodeEvent, partition_changes, partition_changes_by};
 use super::{
     ApiError, BrokerIdentity, Controller, ControllerReply, NodeRegistration, PRODUCER_IDS_PER_BLOCK,
     ProducerIdBlock, ScramChange, in_transaction,
@@ -93,14 +93,17 @@ impl Controller {
         self.write(records, ControllerReply::Done(Ok(())))
     }
 
-    pub(super) fn fence_broker(&self, broker: BrokerIdentity) -> Decision {
+    pub(super) fn fence_broker(&self, broker: BrokerIdentity, silent: &[NodeId]) -> Decision {
         let registration = match self.current(broker) {
             Ok(registration) => registration,
             Err(error) => return Decision::read(ControllerReply::Done(Err(error))),
         };
         let mut records = Vec::new();
         if !registration.is_fenced {
-            records.extend(partition_changes(self, broker.node, NodeEvent::Deactivated));
+            records.extend(partition_changes_by(self, broker.node, silent, |topic, _| {
+                let is_intact = self.has_flushed(registration, &topic.name);
+                Some(if is_intact { NodeEvent::Interrupted } else { NodeEvent::Deactivated })
+            }));
             records.push(BrokerRegistrationChangeRecord { fenced: 1, ..change_of(broker) }.into());
         }
         self.write(records, ControllerReply::Done(Ok(())))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
+use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, PartitionIndex, TopicId};
 use klamm_protocol::time::WallMs;
 
 use super::command::{
@@ -58,6 +58,25 @@ questions! {
     /// Says that a broker is gone.
     fence_broker(broker: BrokerIdentity) -> Result<(), ApiError> {
         ControllerCommand::FenceBroker(broker);
+        ControllerReply::Done(result) => result
+    }
+    /// Fences a broker that has died or gone silent. `silent` are the brokers that have not been heard from either.
+    fence_silent_broker(broker: BrokerIdentity, silent: Vec<NodeId>) -> Result<(), ApiError> {
+        ControllerCommand::FenceSilentBroker(broker, silent);
+        ControllerReply::Done(result) => result
+    }
+    /// Removes fenced replicas from the ISRs of the partitions whose leader is not `silent`.
+    remove_fenced_replicas(silent: Vec<NodeId>) -> Result<(), ApiError> {
+        ControllerCommand::RemoveFencedReplicas(silent);
+        ControllerReply::Done(result) => result
+    }
+    /// Takes a broker out of the ISRs of partitions that it cannot write.
+    withdraw_replicas(
+        broker: BrokerIdentity,
+        partitions: Vec<(TopicId, PartitionIndex)>,
+        silent: Vec<NodeId>
+    ) -> Result<(), ApiError> {
+        ControllerCommand::WithdrawReplicas(broker, partitions, silent);
         ControllerReply::Done(result) => result
     }
     /// Forgets a broker.

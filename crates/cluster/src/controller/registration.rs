@@ -1,12 +1,12 @@
 //! A broker's process registers: whether it may, and what is left of the process before it.
 //!
-//! **Invariant:** a new process is in no ISR by what an earlier one had, and is eligible to lead only where nothing that
-//! counted can be gone (B7).
+//! **Invariant:** a new process keeps its predecessor's place in an ISR or an ELR only if no committed record can be
+//! missing from its log.
 
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::BrokerEpoch;
+use klamm_protocol::ids::{BrokerEpoch, DirectoryId};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::decision::{Decision, DecisionContext};
@@ -109,16 +109,21 @@ impl Controller {
             // Nobody else could lead, and a start after a kill has half as much to write.
             return Vec::new();
         }
-        let is_emptied = !earlier.directories.is_empty()
-            && !earlier.directories.iter().any(|directory| next.directories.contains(directory));
-        partition_changes_by(self, earlier.id, |topic, partition| {
-            let is_kept = next.directories.contains(&partition.directory_of(earlier.id));
+        let is_kept = |directory: &DirectoryId| next.directories.contains(directory);
+        let has_lost_any = !earlier.directories.iter().all(is_kept);
+        let has_lost_all = has_lost_any && !earlier.directories.iter().any(is_kept);
+        partition_changes_by(self, earlier.id, &next.silent_brokers, |topic, partition| {
+            let directory = partition.directory_of(earlier.id);
+            let is_unknown = [DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&directory);
+            // A known directory that is missing may only be offline. Its replicas cannot lead meanwhile, and count as
+            // emptied once the broker reports them in another directory.
+            let is_emptied = has_lost_all || has_lost_any && is_unknown && partition.replicas.len() > 1;
+            let was_clean = next.previous_epoch == Some(earlier.epoch);
+            let is_flushed = is_kept(&directory) && self.has_flushed(earlier, &topic.name);
             Some(if is_emptied {
                 NodeEvent::Emptied
-            } else if next.previous_epoch == Some(earlier.epoch)
-                || is_kept && self.has_flushed(earlier, &topic.name)
-            {
-                NodeEvent::Deactivated
+            } else if was_clean || is_flushed {
+                NodeEvent::Interrupted
             } else {
                 NodeEvent::StoppedUncleanly
             })
@@ -126,7 +131,7 @@ impl Controller {
     }
 
     /// Whether a process had on its disk all that it said it had of a topic: then no power cut has taken any of it.
-    fn has_flushed(&self, broker: &BrokerRegistration, topic: &str) -> bool {
+    pub(super) fn has_flushed(&self, broker: &BrokerRegistration, topic: &str) -> bool {
         let places = || {
             [
                 ConfigResource::topic(topic),

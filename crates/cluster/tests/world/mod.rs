@@ -98,6 +98,7 @@ impl World {
             cordoned: Vec::new(),
             previous_epoch,
             replaces_dead: true,
+            silent_brokers: Vec::new(),
         };
         let reply = self.ask(ControllerCommand::RegisterBroker(command));
         let ControllerReply::RegisterBroker(Ok(epoch)) = reply else { panic!("{reply:?}") };

@@ -31,6 +31,8 @@ struct PipeState {
     /// What was sent and has not arrived.
     under_way: BytesMut,
     is_closed: bool,
+    /// The sender has reset the connection, which discards what is under way.
+    is_reset: bool,
     is_sender_lost: bool,
     is_receiver_lost: bool,
 }
@@ -62,6 +64,11 @@ impl Pipe {
     pub(super) fn close(&self) {
         self.state().is_closed = true;
         self.changed.notify_waiters();
+    }
+
+    /// The sender has reset the connection.
+    pub(super) fn is_reset(&self) -> bool {
+        self.state().is_reset
     }
 
     /// The sender's machine went off with all that was under way.
@@ -132,11 +139,17 @@ pub(super) struct End {
     incoming: Arc<Pipe>,
     outgoing: Arc<Pipe>,
     is_closed: AtomicBool,
+    resets_on_close: AtomicBool,
 }
 
 impl End {
     pub(super) fn new(incoming: Arc<Pipe>, outgoing: Arc<Pipe>) -> Arc<Self> {
-        Arc::new(Self { incoming, outgoing, is_closed: AtomicBool::new(false) })
+        Arc::new(Self {
+            incoming,
+            outgoing,
+            is_closed: AtomicBool::new(false),
+            resets_on_close: AtomicBool::new(false),
+        })
     }
 
     /// Closes this end; the other one learns of it behind all that was sent.
@@ -149,6 +162,7 @@ impl End {
             self.outgoing.close();
             return;
         }
+        self.outgoing.state().is_reset = self.resets_on_close.load(Ordering::Relaxed);
         self.outgoing.send(0);
         self.incoming.changed.notify_waiters();
     }
@@ -205,6 +219,11 @@ impl Transport for SimTransport {
             self.end.outgoing.send(sent.bytes);
         }
         filled.map(|()| sent)
+    }
+
+    fn reset_on_close(&mut self) -> io::Result<()> {
+        self.end.resets_on_close.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn ready(&mut self, interest: Interest) -> io::Result<()> {

@@ -1,8 +1,8 @@
 //! The network of a simulated world: machines with their addresses, ports, and links between them.
 //!
 //! A link has two directions, each with a delay and maybe cut. It loses nothing, as TCP sees it: what is under way when
-//! it is cut, or sent into it afterwards, arrives after it heals, however late, unless the connection has died. Only
-//! bytes and their end travel; acknowledgements are there at once, also against a cut.
+//! it is cut, or sent into it afterwards, arrives after it heals, however late, unless the connection has died or
+//! was reset. Only bytes and their end travel; acknowledgements are there at once, also against a cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,6 +19,10 @@ use crate::transport::{CONNECT_MS_MAX, Listener};
 
 /// Ports that nobody chose come after this one.
 const ANY_PORT_MIN: u16 = 40_000;
+
+/// Linux retransmits after this time at first, and doubles the pause up to the limit.
+const RETRANSMIT_MS_MIN: u64 = 200;
+const RETRANSMIT_MS_MAX: u64 = 120_000;
 
 /// What machines share.
 #[derive(Default)]
@@ -37,6 +41,7 @@ struct State {
     /// By the machine, as each has a loopback.
     ports: BTreeMap<(IpAddr, SocketAddr), Port>,
     ports_drawn: u16,
+    backs_off: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -62,6 +67,11 @@ impl Network {
         self.changed.notify_waiters();
     }
 
+    /// Gives a machine another name.
+    pub(super) fn add_name(&self, name: &str, ip: IpAddr) {
+        self.state().machines.insert(name.to_owned(), ip);
+    }
+
     /// The address of a machine's name, or of an address as text.
     pub(super) fn look_up(&self, name: &str) -> io::Result<IpAddr> {
         match self.state().machines.get(name) {
@@ -79,6 +89,10 @@ impl Network {
         self.changed.notify_waiters();
     }
 
+    pub(super) fn back_off(&self) {
+        self.state().backs_off = true;
+    }
+
     /// Waits until what was sent at `sent_at` arrives: once the link is whole and the other machine on.
     async fn cross(&self, from: IpAddr, to: IpAddr, mut sent_at: Instant) {
         loop {
@@ -88,6 +102,9 @@ impl Network {
                 return;
             }
             self.opened(from, to).await;
+            if self.state().backs_off {
+                tokio::time::sleep_until(next_retransmission(sent_at, Instant::now())).await;
+            }
             sent_at = Instant::now();
         }
     }
@@ -143,7 +160,7 @@ impl Network {
             if pipe.is_receiver_lost() {
                 // It answers that it knows no such connection.
                 self.cross(to.ip(), from.ip(), Instant::now()).await;
-            } else if bytes > 0 {
+            } else if bytes > 0 && !pipe.is_reset() {
                 timeline.note(format_args!("{from} -> {to} delivers {bytes} bytes"));
                 pipe.deliver(bytes);
                 continue;
@@ -158,6 +175,17 @@ impl Network {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
     }
+}
+
+/// When TCP next retransmits a segment that was first sent at `sent_at`.
+fn next_retransmission(sent_at: Instant, now: Instant) -> Instant {
+    let mut at = sent_at;
+    let mut pause_ms = RETRANSMIT_MS_MIN;
+    while at < now {
+        at += Duration::from_millis(pause_ms);
+        pause_ms = RETRANSMIT_MS_MAX.min(2 * pause_ms);
+    }
+    at
 }
 
 /// A process's place in the network: its machine's address, and what it has open.
@@ -183,6 +211,9 @@ impl Interface {
     }
 
     pub(super) fn bind(self: &Arc<Self>, ip: IpAddr, port: u16) -> io::Result<SimListener> {
+        if !(ip.is_unspecified() || ip.is_loopback() || ip == self.ip) {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
+        }
         let port = if port == 0 { self.network.draw_port() } else { port };
         let address = SocketAddr::from((ip, port));
         if self.network.port(self.ip, address).is_ok() {

@@ -8,14 +8,13 @@ use klamm_protocol::time::MonoMs;
 use super::messages::{Reply, Vote};
 use super::{At, Member, Next, QuestionId, ReplicaKey, Request, Role};
 use crate::log_facts::LogFacts;
-use crate::observer::Told;
+use crate::observer::{Address, Told};
 
 /// A question for votes.
 #[derive(Clone, Debug)]
 pub(super) struct Poll {
     /// Whether others would vote for this node, before an epoch is spent on it (KIP-996).
     is_pre: bool,
-    since: MonoMs,
     ballots: Vec<Ballot>,
 }
 
@@ -58,7 +57,7 @@ impl Member {
         self.observer.leader_goes();
         let others = at.log.voters.all.iter().filter(|voter| !self.key().is(voter));
         let ballots = others.map(|voter| Ballot { voter: voter.clone(), answer: Said::Nothing(at.now) });
-        self.role = Role::Polling(Poll { is_pre, since: at.now, ballots: ballots.collect() });
+        self.role = Role::Polling(Poll { is_pre, ballots: ballots.collect() });
         self.role_epoch = self.epoch();
         self.fetching = None;
         self.election_at = self.election_timeout(at.now);
@@ -71,10 +70,9 @@ impl Member {
         let others = poll.ballots.len();
         let voters = at.log.voters.all.len();
         let majority = voters / 2 + 1 - usize::from(others < voters);
-        // Who begins with nothing founds a quorum only where nobody has heard of one: all are asked, and given time.
-        let hears_at = poll.since.plus_ms(self.settings.election_timeout_ms / 2);
-        let has_heard = poll.count(Said::Yes) + poll.count(Said::No) == others || at.now >= hears_at;
-        if poll.count(Said::Yes) >= majority && (self.has_joined || has_heard) {
+        // A majority of empty disks may be what is left of a cluster, whose last copy of the log is with a voter that is down.
+        let needed = if is_pre && at.log.end == Offset(0) { others } else { majority };
+        if poll.count(Said::Yes) >= needed {
             if is_pre {
                 self.poll(at, false);
             } else {
@@ -82,7 +80,7 @@ impl Member {
             }
             return Next::Again;
         }
-        let is_lost = others - poll.count(Said::No) < majority;
+        let is_lost = others - poll.count(Said::No) < needed;
         if self.is_stopping || at.now >= self.election_at || is_pre && is_lost {
             if is_pre || self.is_stopping {
                 self.follow(at);
@@ -91,21 +89,17 @@ impl Member {
             }
             return Next::Again;
         }
-        match self.ask_voters(at) {
-            Next::At(next) if !self.has_joined && hears_at > at.now => Next::At(next.min(hears_at)),
-            next => next,
-        }
+        self.ask_voters(at)
     }
 
     fn ask_voters(&mut self, at: At<'_>) -> Next {
-        let Role::Polling(Poll { is_pre, since, mut ballots }) =
-            std::mem::replace(&mut self.role, Role::Following)
+        let Role::Polling(Poll { is_pre, mut ballots }) = std::mem::replace(&mut self.role, Role::Following)
         else {
             return Next::Again;
         };
         let mut next = self.election_at;
         for Ballot { voter, answer } in &mut ballots {
-            match (*answer, self.address_of(voter.node, at.log)) {
+            match (*answer, self.address_to_try(voter.node, at.log)) {
                 (Said::Nothing(when), Some(address)) if when <= at.now => {
                     let vote = Vote {
                         candidate: self.key(),
@@ -115,29 +109,51 @@ impl Member {
                         end: at.log.end,
                         is_pre,
                     };
+                    *self.addresses_tried.entry(voter.node).or_default() += 1;
                     *answer = Said::NothingYet(self.ask(address, Request::Vote(vote)));
                 }
                 (Said::Nothing(when), Some(_)) => next = next.min(when),
                 _ => {}
             }
         }
-        self.role = Role::Polling(Poll { is_pre, since, ballots });
+        self.role = Role::Polling(Poll { is_pre, ballots });
         Next::At(next)
     }
 
-    /// Takes in what came of a question for a vote; who did not answer is asked again.
-    pub(super) fn count_vote(&mut self, at: At<'_>, question: QuestionId, reply: Option<&Reply>) {
-        let retry_at = at.now.plus_ms(self.settings.observer.retry_backoff_ms);
-        if let Role::Polling(poll) = &mut self.role
-            && let Some(ballot) =
-                poll.ballots.iter_mut().find(|ballot| ballot.answer == Said::NothingYet(question))
-        {
-            ballot.answer = match reply {
-                None => Said::Nothing(retry_at),
-                Some(reply) if reply.is_granted => Said::Yes,
-                Some(_) => Said::No,
-            };
+    /// Where to ask for a voter's vote. The voters of a dynamic quorum may have moved since the log recorded their
+    /// addresses, so the bootstrap servers are tried in turn. A node rejects a request that is meant for another voter.
+    fn address_to_try(&self, voter: NodeId, log: &LogFacts) -> Option<Address> {
+        let recorded = self.address_of(voter, log);
+        if !log.voters.is_dynamic {
+            return recorded;
         }
+        let listed = self
+            .settings
+            .observer
+            .bootstrap_servers
+            .iter()
+            .filter(|listed| Some(*listed) != recorded.as_ref());
+        let addresses: Vec<&Address> = recorded.iter().chain(listed).collect();
+        let tried = self.addresses_tried.get(&voter).copied().unwrap_or(0);
+        Some(addresses[tried.checked_rem(addresses.len())?].clone())
+    }
+
+    /// Counts the response to a vote request. A voter that did not respond is asked again.
+    pub(super) fn count_vote(&mut self, at: At<'_>, question: QuestionId, reply: Option<&Reply>) {
+        let Role::Polling(poll) = &mut self.role else { return };
+        let Some(ballot) = poll.ballots.iter_mut().find(|ballot| ballot.answer == Said::NothingYet(question))
+        else {
+            return;
+        };
+        let is_another_node =
+            |reply: &&Reply| at.log.voters.is_dynamic && reply.error == ErrorCode::InvalidVoterKey;
+        let Some(reply) = reply.filter(|reply| !is_another_node(reply)) else {
+            ballot.answer = Said::Nothing(at.now.plus_ms(self.settings.observer.retry_backoff_ms));
+            return;
+        };
+        ballot.answer = if reply.is_granted { Said::Yes } else { Said::No };
+        // The next request goes to the same address.
+        self.addresses_tried.entry(ballot.voter.node).and_modify(|tried| *tried = tried.saturating_sub(1));
     }
 
     /// Answers a question for a vote (Q8 to Q11).
@@ -164,6 +180,11 @@ impl Member {
         let is_granted = is_as_long(vote, at.log)
             && (self.has_its_past(at, meant) || vote.end == Offset(0))
             && if vote.is_pre { self.would_vote() } else { self.may_vote_for(vote.candidate) };
+        // A founder names no voter. Nodes whose lists of controllers differ might each take themselves for the first.
+        let is_founding = is_granted && vote.is_pre && vote.voter.is_none() && vote.end == Offset(0);
+        if is_founding && *self.founder.get_or_insert(vote.candidate.node) != vote.candidate.node {
+            return (ErrorCode::None, false);
+        }
         if is_granted && !vote.is_pre && self.vote().is_none() {
             self.voted = Some((self.epoch(), vote.candidate));
             // A poll of its own, for an epoch that somebody else may win, would only disturb.

@@ -77,11 +77,14 @@ impl Member {
     /// The election is won (Q20).
     pub(super) fn lead(&mut self, at: At<'_>) {
         let own = self.key();
+        assert!(at.log.last_epoch() < self.epoch(), "epoch {} would be led twice", self.epoch());
         let mut granting_voters = vec![own.node];
         if let Role::Polling(poll) = &self.role {
             granting_voters.extend(poll.granting());
         }
         let voters = &at.log.voters;
+        let granted = voters.all.iter().filter(|voter| granting_voters.contains(&voter.node)).count();
+        assert!(2 * granted > voters.all.len(), "{granting_voters:?} are no majority of {:?}", voters.all);
         let leader_change = LeaderChange {
             leader: own.node,
             voters: voters.all.iter().map(|voter| voter.node).collect(),
@@ -155,6 +158,11 @@ impl Member {
         let Role::Leading(leading) = &mut self.role else { return Next::Again };
         let agreed = leading.agreed_end(own, at);
         if !self.is_changing && agreed > leading.start {
+            assert!(
+                agreed <= at.log.end,
+                "offset {agreed} would be committed, but the log ends at {}",
+                at.log.end
+            );
             leading.knows_watermark = true;
             self.observer.commit(agreed);
         }

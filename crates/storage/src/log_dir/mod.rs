@@ -12,6 +12,7 @@ pub mod flusher;
 mod work_queue;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use klamm_log::{LogError, Reserve};
@@ -35,6 +36,11 @@ pub struct DirState {
     /// Room kept for a full disk.
     pub reserve: Arc<Reserve>,
     failure: OnceLock<Arc<LogError>>,
+    /// A write has failed for lack of space since the last [`DirState::check_space`].
+    was_refused: AtomicBool,
+    is_full: AtomicBool,
+    /// The high watermark of a replicated partition has moved since the checkpoints were last written.
+    has_watermark_moved: AtomicBool,
     /// Shared by all directories of a broker.
     watch: Arc<Notify>,
 }
@@ -56,6 +62,9 @@ impl DirState {
             flusher,
             reserve,
             failure,
+            was_refused: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
+            has_watermark_moved: AtomicBool::new(false),
             watch,
         })
     }
@@ -82,10 +91,41 @@ impl DirState {
         }
     }
 
-    /// Takes the directory offline if `error` tells of a broken disk or of files in an unknown state.
+    /// Takes the directory offline if `error` tells of a broken disk or of files in an unknown state. A full disk is noted
+    /// for [`DirState::check_space`].
     pub fn note(&self, error: &LogError) {
         if error.is_disk_failure() {
             self.fail(error);
+        } else if error.is_full() {
+            self.was_refused.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// True from a write that found the disk full until the disk has spare space again.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// True if [`DirState::check_space`] has something to find out.
+    pub fn may_be_full(&self) -> bool {
+        !self.is_offline() && (self.is_full() || self.was_refused.load(Ordering::Relaxed))
+    }
+
+    /// Updates [`DirState::is_full`], and returns true if it changed. This blocks.
+    pub fn check_space(&self) -> bool {
+        self.was_refused.store(false, Ordering::Relaxed);
+        let is_full = !self.reserve.has_spare_space();
+        self.is_full.swap(is_full, Ordering::Relaxed) != is_full
+    }
+
+    pub(crate) fn note_watermark_moved(&self) {
+        // Read first, so that the partitions of a directory do not contend for one cache line.
+        if !self.has_watermark_moved.load(Ordering::Relaxed) {
+            self.has_watermark_moved.store(true, Ordering::Release);
+        }
+    }
+
+    pub(crate) fn take_watermark_moved(&self) -> bool {
+        self.has_watermark_moved.swap(false, Ordering::Acquire)
     }
 }

@@ -1,12 +1,14 @@
 //! Which directories are online, which take new partitions, and what the controller has to learn of it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use klamm_cluster::config::{ConfigLayers, ConfigValue};
 use klamm_cluster::controller::ReplicaPlace;
 use klamm_log::LogError;
-use klamm_protocol::ids::DirectoryId;
+use klamm_protocol::ids::{DirectoryId, PartitionIndex, TopicId};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::{Dir, LogDirs};
 
@@ -53,7 +55,22 @@ impl LogDirs {
 
     /// Where partitions lie that the metadata has elsewhere; each is given once.
     pub fn take_unrecorded(&self) -> Vec<ReplicaPlace> {
-        std::mem::take(&mut self.unrecorded.lock().expect("nothing panics in here"))
+        let mut places = std::mem::take(&mut *self.unrecorded.lock().expect("nothing panics in here"));
+        // Only the last place of a partition that has moved twice counts.
+        let mut seen = BTreeSet::new();
+        places.reverse();
+        places.retain(|place| seen.insert((place.topic, place.partition)));
+        places.reverse();
+        places
+    }
+
+    /// Puts back places that the controller has not confirmed, unless their partitions have moved again since.
+    pub fn return_unrecorded(&self, mut places: Vec<ReplicaPlace>) {
+        let mut unrecorded = self.unrecorded.lock().expect("nothing panics in here");
+        let key = |place: &ReplicaPlace| (place.topic, place.partition);
+        let newer: BTreeSet<(TopicId, PartitionIndex)> = unrecorded.iter().map(key).collect_ordered();
+        places.retain(|place| !newer.contains(&key(place)));
+        unrecorded.append(&mut places);
     }
 
     /// Tells the controller, soon, where a partition lies.

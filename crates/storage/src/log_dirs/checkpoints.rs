@@ -6,12 +6,13 @@
 //! line afterwards, and who gives it to another partition writes that down first.
 //!
 //! **Invariants:** an entry never speaks of an earlier topic of the same name; entries of
-//! partitions that are not open stay; no partition's files wait for a checkpoint to go.
+//! partitions that are not open stay; no partition's files wait for a checkpoint to go; no entry on disk is past the end of
+//! a log that is being appended to, so a truncation lowers the entries first.
 
 use std::sync::{Arc, MutexGuard};
 
-use klamm_log::LogError;
 use klamm_log::directory::{LogDirectory, OffsetCheckpoint};
+use klamm_log::{Limits, Log, LogError};
 use klamm_protocol::ids::{Offset, PartitionIndex};
 
 use super::{Dir, LogDirs};
@@ -30,6 +31,8 @@ pub(super) struct Checkpoints {
     high_watermarks: Checkpoint,
     /// Not one recovery point was found: the file is damaged or lost, or nobody has written one yet.
     has_no_recovery_points: bool,
+    /// An entry was lowered, and the files may still have the higher value.
+    has_unwritten_truncation: bool,
     /// Rounds of the flusher that the files know of.
     rounds: u64,
 }
@@ -64,6 +67,15 @@ impl Checkpoint {
 
     fn forget(&mut self, key: &Key) {
         self.is_unwritten |= self.offsets.remove(key).is_some();
+    }
+
+    /// Returns true if the entry was above `offset`.
+    fn lower(&mut self, key: &Key, offset: Offset) -> bool {
+        let is_above = self.get(key).is_some_and(|known| known > offset);
+        if is_above {
+            self.note(key.clone(), offset);
+        }
+        is_above
     }
 
     fn write(
@@ -101,11 +113,12 @@ impl Checkpoints {
                     "the other replicas tell how far each log counts",
                 )
             },
+            has_unwritten_truncation: false,
             rounds: 0,
         }
     }
 
-    /// A start never goes back; one of 0 needs no line.
+    /// Only a truncation moves a start back. A start of 0 needs no line.
     fn note_log_start(&mut self, key: Key, log_start: Offset) {
         if self.log_starts.get(&key).unwrap_or_default() < log_start {
             self.log_starts.note(key, log_start);
@@ -117,6 +130,20 @@ impl Checkpoints {
         self.log_starts.forget(key);
         self.cleaned.forget(key);
         self.high_watermarks.forget(key);
+    }
+
+    /// Durably lowers a partition's entries to `end`. A stale recovery point would make the next start take a torn write
+    /// for corruption, a stale high watermark would commit records, and a stale log start would delete them.
+    fn lower(&mut self, dir: &Dir, key: &Key, end: Offset) -> Result<(), LogError> {
+        for checkpoint in
+            [&mut self.recovery_points, &mut self.log_starts, &mut self.cleaned, &mut self.high_watermarks]
+        {
+            self.has_unwritten_truncation |= checkpoint.lower(key, end);
+        }
+        if !self.has_unwritten_truncation {
+            return Ok(());
+        }
+        dir.state.reserve.with_room(LogError::is_full, || self.write(&dir.directory))
     }
 
     fn has_unwritten(&self) -> bool {
@@ -131,7 +158,9 @@ impl Checkpoints {
         self.recovery_points.write(|offsets| directory.write_recovery_points(offsets))?;
         self.log_starts.write(|offsets| directory.write_log_starts(offsets))?;
         self.cleaned.write(|offsets| directory.write_cleaner_offsets(offsets))?;
-        self.high_watermarks.write(|offsets| directory.write_high_watermarks(offsets))
+        self.high_watermarks.write(|offsets| directory.write_high_watermarks(offsets))?;
+        self.has_unwritten_truncation = false;
+        Ok(())
     }
 }
 
@@ -166,7 +195,9 @@ impl LogDirs {
             // Looked at first: what is flushed meanwhile is the next time's.
             let rounds = dir.state.round_count();
             let mut checkpoints = dir.checkpoints();
-            if std::mem::replace(&mut checkpoints.rounds, rounds) == rounds && !checkpoints.has_unwritten() {
+            let has_flushed = std::mem::replace(&mut checkpoints.rounds, rounds) != rounds;
+            let has_committed = dir.state.take_watermark_moved();
+            if !has_flushed && !has_committed && !checkpoints.has_unwritten() {
                 continue;
             }
             drop(checkpoints);
@@ -174,7 +205,7 @@ impl LogDirs {
                 let partitions = topics.topics().map(|topic| topic.partitions.load_full());
                 open.extend(partitions.flat_map(|partitions| partitions.to_vec()).flatten());
             }
-            self.write_checkpoints(place, &open)?;
+            self.write_checkpoints(place, &open, false)?;
         }
         Ok(())
     }
@@ -185,6 +216,21 @@ impl LogDirs {
         let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
         checkpoints.recovery_points.note(key_of(partition), partition.view.limits().flushed.offset);
         checkpoints.recovery_points.write(|points| dir.directory.write_recovery_points(points))
+    }
+
+    /// Runs `truncate`, which shortens `log` to at most `end`, after lowering the partition's entries. They stay locked
+    /// meanwhile, so that nobody records the old offsets again.
+    pub(super) fn truncate_with_checkpoints(
+        &self,
+        partition: &Partition,
+        log: &mut Log,
+        end: Offset,
+        truncate: impl FnOnce(&mut Log) -> Result<(), LogError>,
+    ) -> Result<(), LogError> {
+        let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return truncate(log) };
+        let key = key_of(partition);
+        checkpoints.lower(dir, &key, end)?;
+        truncate(log)
     }
 
     /// How far a partition's log was cleaned.
@@ -211,15 +257,17 @@ impl LogDirs {
         }
     }
 
-    /// Returns where each of the directory's logs is durable.
+    /// Records the offsets of the `open` partitions that are in this directory. With `is_final` their logs are closed.
     pub(super) fn write_checkpoints(
         &self,
         place: usize,
         open: &[Arc<Partition>],
-    ) -> Result<OffsetCheckpoint, LogError> {
+        is_final: bool,
+    ) -> Result<(), LogError> {
         let dir = &self.dirs[place];
         let mut checkpoints = dir.checkpoints();
-        let mut flushed = OffsetCheckpoint::new();
+        // After a clean stop the file exists even if it is empty, as in Kafka.
+        checkpoints.high_watermarks.is_unwritten |= is_final;
         for partition in open {
             // `open` may be older than a deletion, even than a new topic of the name.
             if self.place_of(partition) != Some(place) {
@@ -227,15 +275,16 @@ impl LogDirs {
             }
             let key = key_of(partition);
             let limits = partition.view.limits();
-            flushed.insert(key.clone(), limits.flushed.offset);
             checkpoints.recovery_points.note(key.clone(), limits.flushed.offset);
             if !partition.is_alone() {
                 checkpoints.high_watermarks.note(key.clone(), limits.high_watermark.offset);
+            } else if is_final {
+                // Everything that the only replica has flushed is committed.
+                checkpoints.high_watermarks.note(key.clone(), limits.flushed.offset);
             }
             checkpoints.note_log_start(key, limits.log_start);
         }
-        checkpoints.write(&dir.directory)?;
-        Ok(flushed)
+        checkpoints.write(&dir.directory)
     }
 }
 
@@ -263,19 +312,27 @@ impl Dir {
         self.checkpoints().has_no_recovery_points
     }
 
-    /// A partition comes from another directory: as durable as it is, or a kill would have all of it checked,
-    /// and deleted records would come back.
-    pub(super) fn note_arrival(
+    /// Lowers a partition's entries to the `end` that opening its log has found. A crash in the middle of a truncation, or
+    /// the loss of the page cache, leaves entries that are past the end.
+    pub(super) fn lower_offsets(
         &self,
         topic: &str,
         index: PartitionIndex,
         end: Offset,
-        log_start: Offset,
     ) -> Result<(), LogError> {
-        let key = (topic.to_owned(), index);
+        self.checkpoints().lower(self, &(topic.to_owned(), index), end)
+    }
+
+    /// Records the offsets of a closed log that was moved here from another directory.
+    pub(super) fn note_arrival(&self, partition: &Partition) -> Result<(), LogError> {
+        let key = key_of(partition);
+        let Limits { log_start, high_watermark, end, .. } = partition.view.limits();
         let mut checkpoints = self.checkpoints();
         checkpoints.forget(&key);
-        checkpoints.recovery_points.note(key.clone(), end);
+        checkpoints.recovery_points.note(key.clone(), end.offset);
+        if !partition.is_alone() {
+            checkpoints.high_watermarks.note(key.clone(), high_watermark.offset);
+        }
         checkpoints.note_log_start(key, log_start);
         checkpoints.write(&self.directory)
     }

@@ -88,9 +88,7 @@ impl LogDirs {
         epoch: BrokerEpoch,
     ) -> Result<(), LogError> {
         let dir = &self.dirs[place];
-        // With one replica everything that is in the log is below the watermark.
-        let watermarks = self.write_checkpoints(place, closed)?;
-        dir.directory.write_high_watermarks(&watermarks)?;
+        self.write_checkpoints(place, closed, true)?;
         if dir.has_failed.load(Ordering::Relaxed) {
             let path = dir.directory.path().to_owned();
             let reason = "a log in it could not be opened or closed".to_owned();

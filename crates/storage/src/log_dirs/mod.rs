@@ -23,6 +23,7 @@ mod places;
 mod reserves;
 mod start;
 mod strays;
+mod truncation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,6 +49,7 @@ pub use moves::{Future, Move, MoveRefused, PartitionKey};
 pub use opening::{Wanted, log_report};
 use places::Places;
 pub use strays::Marked;
+pub use truncation::Truncation;
 
 struct Dir {
     directory: LogDirectory,

@@ -207,8 +207,7 @@ impl LogDirs {
             // What is left of an earlier topic, or of a move that failed.
             self.set_aside(target, &partition.topic, partition.index)?;
         }
-        let limits = partition.view.limits();
-        target.note_arrival(&partition.topic, partition.index, limits.end.offset, limits.log_start)?;
+        target.note_arrival(partition)?;
         self.remove_copy_mark(&old)?;
         let left_behind = self.precedence(&old)?.left_behind;
         self.mark_copy(&target.directory.path().join(&future.name), left_behind)?;

@@ -159,6 +159,7 @@ impl LogDirs {
         let (mut log, report) = Log::open(open)?;
         log.set_config(wanted.config.clone());
         log_report(&report);
+        dir.lower_offsets(&wanted.topic, wanted.index, log.view().limits().end.offset)?;
         Ok(log)
     }
 }

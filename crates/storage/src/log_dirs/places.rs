@@ -65,7 +65,9 @@ impl LogDirs {
             self.dirs[dir].partition_count.fetch_add(1, Ordering::Relaxed);
         }
         let directory = self.dirs[dir].state.id;
-        if directory != wanted.directory && !self.dirs[dir].state.is_offline() {
+        // After a move back the metadata may look right while the report of the move away is still in flight.
+        let is_reopened = found.is_some_and(|found| found.topic_id.is_some());
+        if (directory != wanted.directory || is_reopened) && !self.dirs[dir].state.is_offline() {
             self.record_later(ReplicaPlace { topic: wanted.topic_id, partition: wanted.index, directory });
         }
         Some(dir)
@@ -80,6 +82,12 @@ impl LogDirs {
             && dir.state.id != wanted.directory
             && self.may_hide_partitions()
             && self.precedence(&path()).is_ok_and(Precedence::is_copy)
+    }
+
+    /// True if no directory holds the partition, and none is offline that might.
+    pub fn is_missing(&self, topic: &Arc<str>, index: PartitionIndex) -> bool {
+        let places = self.places.lock().expect("nothing panics in here");
+        !self.may_hide_partitions() && !places.contains_key(&(topic.clone(), index))
     }
 
     fn may_hide_partitions(&self) -> bool {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use klamm_log::AppendOrigin;
 use klamm_protocol::records::ValidatedBatch;
+use klamm_protocol::time::MonoMs;
 use tokio::sync::oneshot;
 
 use super::acks::AppendOwner;
@@ -14,15 +15,17 @@ use crate::partition::waker::Completion;
 use klamm_host::Host;
 
 impl Partition {
-    /// Appends `batch` and waits until it is written; until it is committed if `waits_for_commit`.
+    /// Appends `batch` and waits until it is written; until it is committed if `waits_for_commit`. The other replicas
+    /// have until `deadline` for that.
     pub async fn append_one<H: Host>(
         self: &Arc<Self>,
         host: &H,
         batch: ValidatedBatch,
         origin: AppendOrigin,
         waits_for_commit: bool,
+        deadline: MonoMs,
     ) -> AppendResult {
-        let ticket = Ticket { slot: 0, place: (0, 0), waits_for_commit, deadline: Ticket::NO_DEADLINE };
+        let ticket = Ticket { slot: 0, place: (0, 0), waits_for_commit, deadline };
         let group = AppendGroup { batches: vec![batch], tickets: vec![ticket], origin };
         let (owner, committed) = Waiting::begin(None);
         if let Append::Done(mut results) = self.append(host, group, &owner) {

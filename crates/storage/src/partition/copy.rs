@@ -50,16 +50,8 @@ impl Partition {
         }
         let storage = |error: LogError| AppendFailure::from(AppendError::Storage(Arc::new(error)));
         let batches = batches_of(&copied.batches)?;
-        let limits = self.view.limits();
-        if let Some(first) = batches.first().filter(|first| first.header.base_offset < copied.from)
-            && limits.log_start == limits.end.offset
-        {
-            // The leader's log begins within this batch.
-            log.truncate_fully_and_start_at(first.header.base_offset, host.wall()).map_err(storage)?;
-        }
-        for result in self.write(host, log, &batches, AppendOrigin::Replication) {
-            result?;
-        }
+        let written = self.write(host, log, &batches, AppendOrigin::Replication);
+        written.into_iter().try_for_each(|result| result.map(drop))?;
         self.raise_as_follower(copied.high_watermark);
         let limits = self.view.limits();
         let log_start = copied.log_start.min(limits.high_watermark.offset);
@@ -69,46 +61,25 @@ impl Partition {
         log.advance_log_start(log_start).map(Some).map_err(storage)
     }
 
-    /// Cuts the log where it parts from the leader's (R16).
-    pub async fn truncate<H: Host>(
+    /// Runs `truncate` on a thread that may block, unless the partition has stopped following the leader of `leader_epoch`.
+    pub(crate) async fn truncate_as_follower<H: Host>(
         self: &Arc<Self>,
         host: &H,
         leader_epoch: LeaderEpoch,
-        to: Offset,
-    ) -> Result<(), LogError> {
-        let now = host.wall();
-        self.change_copy(host, leader_epoch, move |log| log.truncate_to(to, now)).await
-    }
-
-    /// Drops everything, since the leader's log begins behind it (R23).
-    pub async fn begin_anew<H: Host>(
-        self: &Arc<Self>,
-        host: &H,
-        leader_epoch: LeaderEpoch,
-        at: Offset,
-    ) -> Result<(), LogError> {
-        let now = host.wall();
-        self.change_copy(host, leader_epoch, move |log| log.truncate_fully_and_start_at(at, now)).await
-    }
-
-    async fn change_copy<H: Host>(
-        self: &Arc<Self>,
-        host: &H,
-        leader_epoch: LeaderEpoch,
-        change: impl FnOnce(&mut Log) -> Result<(), LogError> + Send + 'static,
+        truncate: impl FnOnce(&mut Log) -> Result<(), LogError> + Send + 'static,
     ) -> Result<(), LogError> {
         let partition = self.clone();
-        let changed = self.with_log_offloaded(host, move |log| {
+        let truncated = self.with_log_aside(host, move |log| {
             if !partition.is_followed_in(leader_epoch) {
                 return Ok(());
             }
-            change(log)?;
+            truncate(log)?;
             if let Others::Leader(ends) = &mut *partition.others() {
                 ends.truncate(partition.view.limits().end.offset);
             }
             Ok(())
         });
-        changed.await.unwrap_or(Ok(()))
+        truncated.await.unwrap_or(Ok(()))
     }
 
     fn is_followed_in(&self, leader_epoch: LeaderEpoch) -> bool {

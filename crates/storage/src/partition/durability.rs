@@ -134,19 +134,22 @@ impl Partition {
         unflushed >= self.flush_policy.flush_messages.load(Ordering::Relaxed)
     }
 
-    /// Waits until everything that is in the log now is below the watermark; at once with
-    /// page-cache durability. After a failed flush it gives up.
-    pub async fn committed<H: Host>(self: &Arc<Self>, host: &H) {
+    /// Waits until everything that is in the log now is committed under the present leadership. Returns false if that
+    /// cannot happen any more, because leadership was lost, the partition was closed or a flush failed.
+    #[must_use]
+    pub async fn committed<H: Host>(self: &Arc<Self>, host: &H) -> bool {
+        let epoch = self.last_led_epoch();
         let end = self.view.limits().end.offset;
         loop {
             let wait = FetchWait::new(1);
             self.waiters.register(&wait);
-            if self.view.limits().high_watermark.offset >= end
-                || self.dir.load().failure().is_some()
-                || self.is_closed()
-                || !self.is_led()
-            {
-                return;
+            // Read before the role: a follower's high watermark may pass `end` with other records.
+            let is_committed = self.view.limits().high_watermark.offset >= end;
+            if !self.is_led_since(epoch) || self.is_offline() || self.is_closed() {
+                return false;
+            }
+            if is_committed {
+                return true;
             }
             self.commit_soon(host);
             wait.enough().await;
@@ -198,7 +201,7 @@ impl Partition {
         }));
     }
 
-    fn release_acks(&self) {
+    pub(super) fn release_acks(&self) {
         if self.is_closed() || self.is_offline() || !self.is_led() {
             self.fail_acks();
         } else {

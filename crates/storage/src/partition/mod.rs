@@ -169,6 +169,10 @@ pub struct Partition {
     pub replica_waiters: Waiters,
     watermark: Watermark,
     leader_epoch: AtomicI32,
+    /// The last epoch in which this node led.
+    last_led_epoch: AtomicI32,
+    /// The first of the consecutive epochs, up to that one, in which this node led.
+    first_led_epoch: AtomicI32,
     is_led: AtomicBool,
     /// There is no other replica: what follows needs no look at `others`.
     is_alone: AtomicBool,
@@ -208,6 +212,8 @@ impl Partition {
             replica_waiters: Waiters::default(),
             watermark,
             leader_epoch: AtomicI32::new(role.assignment.leader_epoch.0),
+            last_led_epoch: AtomicI32::new(-1),
+            first_led_epoch: AtomicI32::new(-1),
             is_led: AtomicBool::new(false),
             is_alone: AtomicBool::new(true),
             others: Mutex::default(),
@@ -234,6 +240,12 @@ impl Partition {
     /// True once its log directory has failed.
     pub fn is_offline(&self) -> bool {
         self.dir.load().is_offline()
+    }
+
+    /// True unless its log directory has failed or is full.
+    pub fn is_writable(&self) -> bool {
+        let dir = self.dir.load();
+        !dir.is_offline() && !dir.is_full()
     }
 
     /// Appends `group` here if nobody else is appending, or leaves it to who is. On a slow directory that is a thread

@@ -43,6 +43,35 @@ impl Partition {
         LeaderEpoch(self.leader_epoch.load(Ordering::Acquire))
     }
 
+    /// The last epoch in which this node led. A coordinator stamps its markers with it, so a deposed coordinator never
+    /// acts in its successor's name.
+    pub fn last_led_epoch(&self) -> LeaderEpoch {
+        LeaderEpoch(self.last_led_epoch.load(Ordering::Acquire))
+    }
+
+    /// True if this node leads, and no other node has led from `epoch` on. A reassignment raises the epoch without changing
+    /// the leader.
+    pub fn is_led_since(&self, epoch: LeaderEpoch) -> bool {
+        self.is_led() && self.first_led_epoch.load(Ordering::Acquire) <= epoch.0
+    }
+
+    /// The latest time at which some follower certainly still followed this node.
+    pub fn followed_at(&self) -> Option<MonoMs> {
+        match &*self.others() {
+            Others::Followers(followers) => followers.leader.followed_at(),
+            Others::None | Others::Leader(_) => None,
+        }
+    }
+
+    /// Takes over what `previous`, the same partition before it was closed and reopened, knew about its followers.
+    pub fn continue_from(&self, previous: &Self, now: MonoMs) {
+        let Others::Followers(previous) = std::mem::take(&mut *previous.others()) else { return };
+        if let Others::Followers(followers) = &mut *self.others() {
+            followers.leader.continue_from(previous.leader, now);
+        }
+        self.raise_by_others();
+    }
+
     /// The metadata says something anew. A new epoch is noted in the log before the first append under it; who waits for
     /// the watermark of a partition that is led elsewhere now is told so.
     pub async fn follow_role<H: Host>(self: &Arc<Self>, host: &H, role: Role) {
@@ -55,6 +84,7 @@ impl Partition {
             if !(role.is_alone() && self.is_alone()) {
                 self.take_role(&role);
                 self.raise_watermark();
+                self.wake_after_role_change();
             }
             return;
         }
@@ -70,6 +100,12 @@ impl Partition {
         if let Some(Err(error)) = followed.await {
             tracing::error!(topic = %self.topic, partition = %self.index, %error, "cannot note a leader epoch");
         }
+        self.wake_after_role_change();
+    }
+
+    /// Fewer replicas may have committed records that producers and consumers are waiting for.
+    fn wake_after_role_change(&self) {
+        self.release_acks();
         self.waiters.changed();
         self.replica_waiters.changed();
     }
@@ -93,6 +129,17 @@ impl Partition {
                 Others::Leader(ends)
             }
         };
+        if role.is_leader() {
+            let is_consecutive = self.is_led() && epoch.0 <= self.leader_epoch().0.saturating_add(1);
+            if !is_consecutive {
+                self.first_led_epoch.store(epoch.0, Ordering::Release);
+            }
+            self.last_led_epoch.store(epoch.0, Ordering::Release);
+        }
+        if !role.is_alone() {
+            // The high watermark is not checkpointed while a partition has one replica.
+            self.dir.load().note_watermark_moved();
+        }
         self.leader_epoch.store(epoch.0, Ordering::Release);
         self.is_alone.store(role.is_alone(), Ordering::Release);
         self.is_led.store(role.is_leader(), Ordering::Release);
@@ -140,6 +187,7 @@ impl Partition {
             Others::None | Others::Leader(_) => None,
         };
         if to.and_then(|to| self.view.raise_high_watermark(to)).is_some() {
+            self.dir.load().note_watermark_moved();
             self.waiters.changed();
             self.watermark.release();
         }
@@ -150,12 +198,12 @@ impl Partition {
         let end = self.view.limits().end.offset;
         let (is_change_due, has_new_start) = match &mut *self.others() {
             Others::Followers(followers) => {
+                let before = followers.lowest_start();
                 followers.now = now;
-                let before = followers.leader.lowest_start();
                 if !followers.leader.fetched(now, fetch, end) {
                     return Err(ErrorCode::UnknownLeaderEpoch);
                 }
-                (followers.leader.is_change_due(), followers.leader.lowest_start() != before)
+                (followers.leader.is_change_due(), followers.lowest_start() != before)
             }
             // It knows of a reassignment that has not come here yet.
             Others::None | Others::Leader(_) => return Err(ErrorCode::UnknownLeaderEpoch),
@@ -222,7 +270,7 @@ impl Partition {
             let wait = FetchWait::new(i64::MAX);
             self.replica_waiters.register(&wait);
             let lowest = match &*self.others() {
-                Others::Followers(followers) => followers.leader.lowest_start(),
+                Others::Followers(followers) => followers.lowest_start(),
                 Others::None | Others::Leader(_) => None,
             };
             if lowest.is_none_or(|lowest| lowest >= start) {
@@ -269,8 +317,8 @@ impl Partition {
             }
             Others::None | Others::Followers(_) => None,
         };
-        if let Some(to) = to {
-            self.view.raise_high_watermark(to);
+        if to.and_then(|to| self.view.raise_high_watermark(to)).is_some() {
+            self.dir.load().note_watermark_moved();
         }
     }
 

@@ -93,7 +93,12 @@ impl Followers {
         min_isr: usize,
     ) -> Option<LogPosition> {
         self.ends.note(end);
-        let to = self.leader.advance(self.now, end.offset, counted, min_isr, self.lag_ms_max)?;
-        self.ends.take_up_to(to)
+        self.leader.advance(self.now, end.offset, counted, min_isr, self.lag_ms_max);
+        self.ends.take_up_to(self.leader.watermark())
+    }
+
+    /// The lowest log start offset among the live followers.
+    pub(super) fn lowest_start(&self) -> Option<Offset> {
+        self.leader.lowest_start(self.now, self.lag_ms_max)
     }
 }

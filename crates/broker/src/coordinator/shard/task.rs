@@ -81,8 +81,10 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         if self.partition.with_log(&self.world.host, |_| ()).await.is_none() {
             return false;
         }
-        // What is answered from a load must not be lost any more.
-        self.partition.committed(&self.world.host).await;
+        // A load acts on what it reads, so all of it must be committed. A successor may truncate anything else.
+        if !self.partition.committed(&self.world.host).await {
+            return false;
+        }
         let view = self.partition.view.clone();
         let buffer_bytes = self.world.load_buffer_bytes;
         let load = move || loader::load::<C>(&view, buffer_bytes);
@@ -100,6 +102,10 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 return false;
             }
         };
+        // A follower's log receives its successor's uncommitted records.
+        if !self.partition.is_led() {
+            return false;
+        }
         if !missing.is_empty() && !self.goes_on_without(&mut machine, &missing, may_complain) {
             return false;
         }

@@ -131,6 +131,10 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         if C::OUTLIVES_REFUSALS && batch.bytes.len() > self.world.batch_bytes_max.load(Ordering::Relaxed) {
             return Err(Unavailable::TooLarge);
         }
+        // A record that cannot be committed would hold up every later response, even to reads.
+        if C::OUTLIVES_REFUSALS && !self.partition.has_enough_in_sync() {
+            return Err(Unavailable::NotReplicated);
+        }
         let ticket = Ticket {
             slot: end.0 as u64,
             place: (0, 0),

@@ -72,7 +72,9 @@ impl UnverifiedProduce {
         let broker_of_appends = &broker;
         let appends = appended.into_iter().map(|Entry { partition, batch, ticket }| async move {
             let host = &broker_of_appends.host;
-            partition.append_one(host, batch, AppendOrigin::Client, ticket.waits_for_commit).await
+            partition
+                .append_one(host, batch, AppendOrigin::Client, ticket.waits_for_commit, ticket.deadline)
+                .await
         });
         for (place, result) in places.into_iter().zip(in_chunks(appends).await) {
             has_failed |= result.is_err();

@@ -84,12 +84,24 @@ impl<H: Host> Applier<H> {
 
     /// A partition that was closed to be moved, wherever it lies now.
     pub(super) async fn reopen(&self, topic: &Topic, image: &TopicImage, index: PartitionIndex) {
-        let Some(state) = image.partitions.get(&index) else { return };
+        let Some(state) = image.partitions.get(&index).filter(|state| state.replicas.contains(&self.node))
+        else {
+            // It was reassigned to other brokers meanwhile.
+            return self.dirs.forget_unopened(topic.id, index);
+        };
+        if topic.replica(index).is_ok_and(|partition| !partition.is_closed()) {
+            // A change of its metadata has opened it already.
+            return;
+        }
         let config = TopicConfig::clone(&topic.config.load());
         let mut opened = self.open(vec![self.wanted(image, index, state, &config)]).await;
         let mut partitions = Vec::clone(&topic.partitions.load());
         if let Some(place) = place_of(index).and_then(|place| partitions.get_mut(place)) {
-            *place = opened.remove(&(topic.id, index)).unwrap_or_default();
+            let reopened = opened.remove(&(topic.id, index)).unwrap_or_default();
+            if let (Some(closed), Some(reopened)) = (place.open(), reopened.open()) {
+                reopened.continue_from(closed, self.host.mono());
+            }
+            *place = reopened;
         }
         topic.partitions.store(Arc::new(partitions));
     }

@@ -49,6 +49,7 @@ impl Deciding {
             cordoned: Vec::new(),
             previous_epoch: None,
             replaces_dead: true,
+            silent_brokers: Vec::new(),
         };
         this.ask(ControllerCommand::RegisterBroker(register));
         let epoch = this.image().broker(NODE).expect("registered").epoch;

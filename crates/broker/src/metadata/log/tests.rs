@@ -57,6 +57,7 @@ fn register() -> ControllerCommand {
         cordoned: Vec::new(),
         previous_epoch: None,
         replaces_dead: true,
+        silent_brokers: Vec::new(),
     })
 }
 

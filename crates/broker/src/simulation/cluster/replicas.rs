@@ -109,9 +109,8 @@ fn a_power_cut_of_all_that_takes_a_disk_along_costs_nothing() {
 #[test]
 fn r6_r34_too_few_replicas_refuse_and_none_has_no_leader() {
     run(1, &[STATIC], async |cluster| {
+        cluster.start_all();
         let topic = cluster.begin(&[1, 2]).await;
-        cluster.start(3);
-        cluster.pass(5_000).await;
         cluster.set_suspended(2, true);
         assert_eq!(cluster.send(1, topic, "unknown").await, Some(ErrorCode::RequestTimedOut));
         cluster.pass(20_000).await;

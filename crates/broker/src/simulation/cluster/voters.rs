@@ -21,7 +21,8 @@ fn q26_the_first_one_named_founds_once_and_never_again_with_an_empty_disk() {
         cluster.pass(100_000).await;
         assert_eq!(
             waits_for(cluster, 1),
-            "waiting for a majority to found the cluster with: n2:9093,n3:9093"
+            "waiting for n2:9093,n3:9093: a new cluster starts once all its controllers are up, with the same list \
+             in the same order"
         );
         let topic = cluster.begin(&NODES).await;
         assert!(cluster.has_voters(&NODES).await);

@@ -81,23 +81,22 @@ fn d17_a_wrong_topic_fails_at_once_and_one_is_created_only_where_that_is_allowed
 }
 
 #[test]
-fn d17_d18_a_copy_that_fails_blocks_nobody_and_a_restart_takes_it_up() {
+fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_restart() {
     let disk = run(&[], async |queue| {
         let mut member = queue.with_dead_letters(&["x"]).await;
         queue.disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), Some(0));
         member.say(0, 0, REJECT).await.unwrap();
         queue.produce(0, &["x"]).await;
         assert_eq!(member.take(9).await, [(1, 1, 1)]);
-        for (ms, start) in [(14_000, 0), (2_000, 1)] {
-            queue.pass(ms).await;
-            assert_eq!(queue.start_and_lag().await.0, start);
-        }
         member.say(1, 1, REJECT).await.unwrap();
+        queue.pass(120_000).await;
+        assert_eq!(queue.start_and_lag().await.0, 0, "the record is not archived without its copy");
     });
     disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), None);
     run_on(disk, &[], async |queue| {
         queue.member("a").await;
-        assert_eq!(queue.letters("dlq.t").await, ["- t 0 1 g 1 Offset rejected by client."]);
+        let letters = ["- t 0 0 g 1 Offset rejected by client.", "- t 0 1 g 1 Offset rejected by client."];
+        assert_eq!(queue.letters("dlq.t").await, letters);
         assert_eq!(queue.start_and_lag().await, (2, 0));
     });
 }

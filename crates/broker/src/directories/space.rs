@@ -1,0 +1,90 @@
+//! Finds out when a log directory is full, and has the other replicas take over meanwhile (docs/adr/0010-full-disk.md).
+//!
+//! While a directory is full, the broker asks the controller to take its replicas there out of their ISRs, and does not
+//! fetch for them. The controller never removes the last replica that can lead, so reads and deletions keep working.
+
+use std::sync::Arc;
+
+use klamm_cluster::controller::{BrokerIdentity, questions};
+use klamm_host::{Host, Pool};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_storage::log_dir::DirState;
+use klamm_storage::partition::registry::Missing;
+use tokio::sync::watch;
+
+use crate::broker::Broker;
+
+/// How often the directories' flags are read. The disk is only probed after a write has found it full.
+const CHECK_INTERVAL_MS: u64 = 500;
+/// How long the controller may take to respond.
+const RESPONSE_MS_MAX: u64 = 5_000;
+
+/// Runs until the broker stops.
+pub(crate) async fn run<H: Host>(
+    broker: Arc<Broker<H>>,
+    identity: BrokerIdentity,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut has_warned = false;
+    loop {
+        tokio::select! { biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = broker.host.sleep_until(broker.host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}
+        }
+        for dir in broker.dirs.states().filter(|dir| dir.may_be_full()) {
+            check(&broker, dir).await;
+        }
+        if !broker.dirs.states().any(|dir| dir.is_full()) {
+            continue;
+        }
+        let partitions = unwritable(&broker);
+        if partitions.is_empty() {
+            continue;
+        }
+        let deadline = broker.host.mono().plus_ms(RESPONSE_MS_MAX);
+        let question = questions::withdraw_replicas(identity, partitions, Vec::new());
+        if let Ok(Err(error)) = broker.controller.ask_by(&broker.host, deadline, question).await
+            && error.code == ErrorCode::UnsupportedVersion
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            tracing::warn!(
+                "this controller cannot move leadership away from a full disk; free space, or stop this broker to hand it over"
+            );
+        }
+    }
+}
+
+async fn check<H: Host>(broker: &Broker<H>, dir: &Arc<DirState>) {
+    let checked = dir.clone();
+    if !broker.host.offload(Pool::Flush, move || checked.check_space()).await || broker.membership.is_none() {
+        return;
+    }
+    let directory = dir.path.display();
+    if dir.is_full() {
+        tracing::error!(%directory, "the disk is full; its replicas leave their ISRs until it has space again");
+    } else {
+        tracing::warn!(%directory, "the disk has space again; its replicas catch up and rejoin their ISRs");
+    }
+}
+
+/// The partitions that this broker cannot write, although it shares their ISR with other brokers.
+fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
+    let topics = broker.topics.load();
+    let mut found = Vec::new();
+    for topic in broker.image.load().topics().values() {
+        let Some(local) = topics.by_id(topic.id) else { continue };
+        for (index, partition) in &topic.partitions {
+            if partition.isr.len() < 2 || !partition.isr.contains(&broker.config.node_id) {
+                continue;
+            }
+            let is_unwritable = match local.replica(*index) {
+                Ok(replica) => !replica.is_writable(),
+                // For instance, there was no space to create it.
+                Err(missing) => missing == Missing::Offline,
+            };
+            found.extend(is_unwritable.then_some((topic.id, *index)));
+        }
+    }
+    found
+}

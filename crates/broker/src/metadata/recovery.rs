@@ -1,0 +1,102 @@
+//! Rewrites a controller's metadata directory so that the controller is the only voter of the log in it.
+//!
+//! **Invariants:** the directory is copied before it is changed. One atomic write, that of the new snapshot, makes the
+//! recovery take effect, so a crash leaves either the old quorum or the new one.
+
+use std::path::{Path, PathBuf};
+
+use klamm_cluster::history::{HistoryId, Recovered};
+use klamm_cluster::image::MetadataImage;
+use klamm_cluster::metadata_log::checkpoint::CheckpointId;
+use klamm_cluster::metadata_log::control::Voter;
+use klamm_cluster::metadata_log::quorum::Quorum;
+use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumForm, QuorumState};
+use klamm_cluster::snapshot::image_of;
+use klamm_log::disk::Disk;
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
+use klamm_protocol::time::WallMs;
+
+use super::error::{MetadataError, io_error};
+use super::history::{self, HISTORY_ID};
+use super::inspect::Inspected;
+use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, names};
+
+/// A copy of the metadata log from which a quorum can be rebuilt.
+pub(crate) struct Survivor {
+    /// The metadata at the copy's end, including records that may not have been committed.
+    pub(crate) image: MetadataImage,
+    /// The latest epoch that the copy knows of.
+    pub(crate) epoch: LeaderEpoch,
+    /// The voters according to the copy.
+    pub(crate) voters: Vec<NodeId>,
+}
+
+impl Survivor {
+    /// Reads the log in `dir` without changing it. Returns `None` if it holds no metadata.
+    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, MetadataError> {
+        let inspected = Inspected::look(disk, dir.to_owned())?;
+        if inspected.image().is_empty() {
+            return Ok(None);
+        }
+        let mut image = inspected.image().clone();
+        image.advance_to(inspected.end);
+        let voters = match &inspected.quorum.voters {
+            Some(voters) => voters.iter().map(|voter| voter.node).collect(),
+            None => inspected.quorum.electorate.clone(),
+        };
+        Ok(Some(Self { image, epoch: inspected.epoch, voters }))
+    }
+
+    /// Copies the files in `dir` to `backup`, and then makes `dir` hold this metadata with `voter` as its only voter.
+    pub(crate) fn install(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        backup: &Path,
+        voter: Voter,
+        now: WallMs,
+    ) -> Result<(), MetadataError> {
+        copy_files(disk, dir, backup)?;
+        disk.create_dir_all(dir).map_err(|source| io_error("create", dir, source))?;
+        // What the directory held may have got further, or may be the result of an earlier recovery.
+        let mut image = self.image.clone();
+        let mut epoch = self.epoch;
+        if let Ok(replaced) = Inspected::look(disk, dir.to_owned()) {
+            image.advance_to(replaced.end.max(image.next_offset()));
+            epoch = epoch.max(replaced.epoch);
+        }
+        let Recovered { end_offset, epoch, records } = Recovered::from_image(&image, epoch);
+        let image = image_of(end_offset, &records);
+        let id = CheckpointId { end_offset, epoch };
+        // The binding is removed first, because the metadata may come from another history than the directory's.
+        let binding = dir.join(HISTORY_ID);
+        if disk.exists(&binding).map_err(|source| io_error("look at", &binding, source))? {
+            disk.remove_file(&binding).map_err(|source| io_error("remove", &binding, source))?;
+        }
+        snapshots::write(
+            disk,
+            dir,
+            &Snapshot { id, image: &image, last_written_at: now, quorum: &Quorum::dynamic(voter) },
+            now,
+        )?;
+        let form = QuorumForm::Dynamic { voted_directory: DirectoryId::UNASSIGNED };
+        let state = QuorumState { leader: NodeId(-1), epoch, voted: NodeId(-1), form };
+        write_file(disk, &dir.join(QUORUM_STATE), state.encode().as_bytes())?;
+        HistoryId::of_image(&image).map_or(Ok(()), |id| history::write(disk, dir, id))
+    }
+}
+
+fn copy_files(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), MetadataError> {
+    disk.create_dir_all(to).map_err(|source| io_error("create", to, source))?;
+    for name in names(disk, from)? {
+        let path: PathBuf = from.join(&name);
+        let bytes =
+            disk.read_file(&path, SNAPSHOT_BYTES_MAX).map_err(|source| io_error("read", &path, source))?;
+        write_file(disk, &to.join(name), &bytes)?;
+    }
+    Ok(())
+}
+
+fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), MetadataError> {
+    Ok(disk.write_file_atomically(path, bytes).map_err(|source| io_error("write", path, source))?)
+}

@@ -1,0 +1,126 @@
+//! What a follower does with its leader's first and last offsets when it cannot simply fetch.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Offset;
+use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_replication::follower::{self, OutOfRange};
+use klamm_storage::log_dirs::Truncation;
+use klamm_storage::partition::Partition;
+use klamm_storage::partition::copy::Copied;
+use klamm_storage::shared::Partitions;
+
+use super::{Fetcher, Want, copy};
+use crate::peer::PeerError;
+
+/// The first version in which a follower may ask a leader that runs Kafka 4.0.
+const LIST_OFFSETS_VERSION_MIN: i16 = 4;
+/// The timestamps that stand for the log's end and its start.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+/// How often partitions in a full directory ask for their leader's log start offset.
+const START_CHECK_INTERVAL_MS: u64 = 2_000;
+
+impl<H: Host> Fetcher<H> {
+    /// Truncates a log whose end is outside its leader's log.
+    pub(super) async fn find_range(
+        &mut self,
+        partition: &Arc<Partition>,
+        want: Want,
+    ) -> Result<(), PeerError> {
+        let asked = [(partition.clone(), want)];
+        let failed = |error: ErrorCode| PeerError::Io(std::io::Error::other(error.name()));
+        let start = self.leader_offsets(&asked, EARLIEST).await?[0].map_err(failed)?;
+        let end = self.leader_offsets(&asked, LATEST).await?[0].map_err(failed)?;
+        let truncation = match follower::out_of_range(want.asked.offset, start, end) {
+            OutOfRange::Truncate(to) => Truncation::To(to),
+            OutOfRange::BeginAnew(at) => Truncation::Reset(at),
+            OutOfRange::GoOn => return Ok(()),
+        };
+        let broker = &self.broker;
+        let truncated =
+            broker.dirs.truncate(&broker.host, partition, want.asked.leader_epoch, truncation).await;
+        truncated.map_err(|error| PeerError::Io(std::io::Error::other(error)))
+    }
+
+    /// Deletes from the partitions in full directories what their leader has deleted. What fails is tried again later.
+    pub(super) async fn follow_starts_while_full(&mut self, partitions: &Partitions) {
+        let now = self.broker.host.mono();
+        if now < self.next_start_check {
+            return;
+        }
+        self.next_start_check = now.plus_ms(START_CHECK_INTERVAL_MS);
+        let full = partitions.values().filter(|partition| partition.dir().is_full());
+        let asked: Vec<(Arc<Partition>, Want)> =
+            full.map(|partition| (partition.clone(), Want::of(partition))).collect();
+        if asked.is_empty() {
+            return;
+        }
+        let Ok(starts) = self.leader_offsets(&asked, EARLIEST).await else { return };
+        let broker = &self.broker;
+        for ((partition, want), start) in asked.iter().zip(starts) {
+            let Some(log_start) = start.ok().filter(|start| *start > want.log_start) else { continue };
+            let leader_epoch = want.asked.leader_epoch;
+            let from = want.asked.offset;
+            let result = if log_start >= from {
+                let reset =
+                    broker.dirs.truncate(&broker.host, partition, leader_epoch, Truncation::Reset(log_start));
+                reset.await.map_err(|error| error.to_string())
+            } else {
+                let high_watermark = partition.view.limits().high_watermark.offset;
+                copy(
+                    broker,
+                    partition,
+                    Copied { leader_epoch, from, batches: Bytes::new(), high_watermark, log_start },
+                )
+                .await
+            };
+            if let Err(error) = result {
+                tracing::debug!(topic = %partition.topic, partition = %partition.index, error, "cannot follow the leader's log start offset");
+            }
+        }
+    }
+
+    /// The leader's offset for `timestamp` in each partition, in order.
+    async fn leader_offsets(
+        &mut self,
+        asked: &[(Arc<Partition>, Want)],
+        timestamp: i64,
+    ) -> Result<Vec<Result<Offset, ErrorCode>>, PeerError> {
+        let topics = asked.chunk_by(|(one, _), (next, _)| one.topic_id == next.topic_id).map(|of_topic| {
+            let partitions = of_topic.iter().map(|(partition, want)| ListOffsetsPartition {
+                partition_index: partition.index.0,
+                current_leader_epoch: want.asked.leader_epoch.0,
+                timestamp,
+            });
+            ListOffsetsTopic {
+                name: of_topic[0].0.topic.to_string().into(),
+                partitions: partitions.collect(),
+            }
+        });
+        let request = ListOffsetsRequest {
+            replica_id: self.identity.node.0,
+            topics: topics.collect(),
+            ..Default::default()
+        };
+        let response = self.ask(&request, LIST_OFFSETS_VERSION_MIN).await?;
+        let mut found: BTreeMap<(&str, i32), Result<Offset, ErrorCode>> = BTreeMap::new();
+        for topic in &response.topics {
+            for partition in &topic.partitions {
+                let offset = ErrorCode::check(partition.error_code).map(|()| Offset(partition.offset));
+                found.insert((&topic.name, partition.partition_index), offset);
+            }
+        }
+        let offset_of = |(partition, _): &(Arc<Partition>, Want)| {
+            found
+                .get(&(&*partition.topic, partition.index.0))
+                .copied()
+                .unwrap_or(Err(ErrorCode::UnknownServerError))
+        };
+        Ok(asked.iter().map(offset_of).collect())
+    }
+}

@@ -1,0 +1,29 @@
+//! Fails the requests that have waited too long for other replicas.
+//!
+//! One periodic sweep keeps timers off the request path. The task waits for nothing else, so requests also time out while
+//! no controller can be reached.
+
+use std::sync::Arc;
+
+use klamm_host::Host;
+use tokio::sync::watch;
+
+use crate::broker::Broker;
+
+/// How often the sweep runs. A timeout may be late by this much.
+const INTERVAL_MS: u64 = 500;
+
+/// Runs until the broker stops.
+pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+    let write_timeout_ms =
+        broker.layers.load().integer("offsets.commit.timeout.ms").unwrap_or(0).unsigned_abs();
+    loop {
+        tokio::select! { biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = broker.host.sleep_until(broker.host.mono().plus_ms(INTERVAL_MS)) => {}
+        }
+        let now = broker.host.mono();
+        broker.shared.led().values().for_each(|partition| partition.time_out(now));
+        broker.coordinators.time_out(now, write_timeout_ms);
+    }
+}

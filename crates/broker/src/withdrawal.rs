@@ -1,0 +1,52 @@
+//! How a broker asks to leave the ISRs of partitions that it cannot write.
+//!
+//! Kafka has no request for that. This is an AlterPartition request with empty ISRs and epochs of -1, which no leader
+//! would send. A controller that does not know it, such as Kafka's, rejects each partition and changes nothing.
+
+use klamm_cluster::controller::{ApiError, BrokerIdentity};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_protocol::messages::alter_partition::{
+    AlterPartitionRequest, AlterPartitionResponse, RequestPartitionData, RequestTopicData,
+};
+
+const NO_EPOCH: i32 = -1;
+
+/// The request by which `broker` withdraws from `partitions`.
+pub(crate) fn request(
+    broker: BrokerIdentity,
+    partitions: &[(TopicId, PartitionIndex)],
+) -> AlterPartitionRequest {
+    let partition = |(_, index): &(TopicId, PartitionIndex)| RequestPartitionData {
+        partition_index: index.0,
+        leader_epoch: NO_EPOCH,
+        partition_epoch: NO_EPOCH,
+        ..Default::default()
+    };
+    let topics = partitions.chunk_by(|one, next| one.0 == next.0).map(|of_topic| RequestTopicData {
+        topic_id: of_topic[0].0.0,
+        partitions: of_topic.iter().map(partition).collect(),
+    });
+    AlterPartitionRequest { broker_id: broker.node.0, broker_epoch: broker.epoch.0, topics: topics.collect() }
+}
+
+/// The partitions that `request` withdraws from, or `None` if it is an ordinary AlterPartition request.
+pub(crate) fn partitions(request: &AlterPartitionRequest) -> Option<Vec<(TopicId, PartitionIndex)>> {
+    let mut partitions = Vec::new();
+    for topic in &request.topics {
+        for partition in &topic.partitions {
+            let has_no_isr = partition.new_isr.is_empty() && partition.new_isr_with_epochs.is_empty();
+            if !has_no_isr || partition.leader_epoch != NO_EPOCH || partition.partition_epoch != NO_EPOCH {
+                return None;
+            }
+            partitions.push((TopicId(topic.topic_id), PartitionIndex(partition.partition_index)));
+        }
+    }
+    (!partitions.is_empty()).then_some(partitions)
+}
+
+/// What the controller has responded. One that knows the request lists no partitions.
+pub(crate) fn result(response: &AlterPartitionResponse) -> Result<(), ApiError> {
+    ErrorCode::check(response.error_code)?;
+    if response.topics.is_empty() { Ok(()) } else { Err(ErrorCode::UnsupportedVersion.into()) }
+}

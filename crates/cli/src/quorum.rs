@@ -1,0 +1,70 @@
+//! `klamm quorum recover`: shows the plan, asks for confirmation, and applies it.
+#![allow(clippy::disallowed_methods, reason = "outside the simulated world: a real runtime")]
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, bail};
+use clap::{Args, Subcommand};
+
+use crate::configuration;
+
+/// What `klamm quorum` does.
+#[derive(Subcommand)]
+pub enum QuorumCommand {
+    /// Rebuild the quorum from one surviving copy of the metadata, after a majority of the controllers have lost their disks.
+    #[command(after_help = RECOVER_HELP)]
+    Recover(RecoverArgs),
+}
+
+const RECOVER_HELP: &str = "\
+Stop every node first, and run this on one controller only. It shows what it found, asks before it changes anything, and
+keeps a copy of what it replaces. Then start that controller, and after it the other nodes. Controllers with empty
+directories become voters again by themselves.
+
+While a majority of the controllers still has its disks, do not use this command: start the others with empty directories.";
+
+/// Options of `klamm quorum recover`.
+#[derive(Args)]
+pub struct RecoverArgs {
+    /// The server.properties of the controller that becomes the first voter.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Set one property, as for `klamm serve`; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Take the metadata from DIR, a copy of any node's directory with meta.properties and __cluster_metadata-0.
+    #[arg(long, value_name = "DIR")]
+    from: Option<PathBuf>,
+    /// Show what would be done, and change nothing.
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Runs the command.
+pub fn run(QuorumCommand::Recover(args): QuorumCommand) -> Result<ExitCode> {
+    let config = configuration::load(&configuration::sources(args.config.as_deref(), &args.set)?)?.config;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let recovery = runtime.block_on(klamm_broker::plan_quorum_recovery(&config, args.from.as_deref()))?;
+    let mut stdout = std::io::stdout();
+    write!(stdout, "{recovery}")?;
+    if args.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !args.yes {
+        write!(stdout, "\nType yes to continue: ")?;
+        stdout.flush()?;
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line).context("cannot read the confirmation")?;
+        if !line.trim().eq_ignore_ascii_case("yes") {
+            bail!("not confirmed, so nothing was changed; --yes skips the question");
+        }
+    }
+    recovery.apply()?;
+    writeln!(stdout, "\nThe quorum is rebuilt. Start this node, and then the others.")?;
+    Ok(ExitCode::SUCCESS)
+}

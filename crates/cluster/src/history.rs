@@ -1,0 +1,160 @@
+//! The identity of a metadata log, and how a log continues after its quorum was rebuilt.
+//!
+//! A cluster id does not identify a log: controllers that lost their disks and were started with the same id again write
+//! another log with the same offsets and epochs. The first leader therefore writes a random [`HistoryId`] into the log, and
+//! a node never follows a leader that has another one (docs/adr/0027-cluster-safety.md).
+
+use std::fmt;
+use std::str::FromStr;
+
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_protocol::messages::metadata_records::{ConfigRecord, ProducerIdsRecord};
+
+use crate::image::{ConfigResource, MetadataImage};
+use crate::record::MetadataRecord;
+use crate::snapshot::records_of;
+
+/// The id is stored as a setting of this broker, which does not exist. Kafka and every release of Klamm carry such a
+/// setting through their snapshots, and never act on it or list it.
+const HOLDER: NodeId = NodeId(i32::MAX);
+const KEY: &str = "klamm.metadata.history.id";
+
+/// How far a recovery advances every epoch, so that it is above any that the lost part of the log may have used.
+const EPOCH_MARGIN: i32 = 10_000;
+/// The same for offsets, which are also broker epochs, and for producer ids.
+const OFFSET_MARGIN: i64 = 100_000_000;
+
+/// Identifies one metadata log among all that were ever written under a cluster id. It is positive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryId(i64);
+
+impl HistoryId {
+    /// A new id.
+    #[must_use]
+    pub fn from_random(random: u64) -> Self {
+        Self((random >> 1).cast_signed().max(1))
+    }
+
+    /// The id with this number, if the number is positive.
+    #[must_use]
+    pub fn from_number(number: i64) -> Option<Self> {
+        (number > 0).then_some(Self(number))
+    }
+
+    /// The id as a number.
+    #[must_use]
+    pub fn number(self) -> i64 {
+        self.0
+    }
+
+    /// The id of the log that `image` was replayed from.
+    #[must_use]
+    pub fn of_image(image: &MetadataImage) -> Option<Self> {
+        image.config_value(&ConfigResource::broker(HOLDER), KEY)?.parse().ok()
+    }
+
+    /// The id that `record` sets, if it sets one.
+    #[must_use]
+    pub fn of_record(record: &MetadataRecord) -> Option<Self> {
+        let MetadataRecord::Config(config) = record else { return None };
+        let is_id = &*config.name == KEY && config.resource_name.parse() == Ok(HOLDER.0);
+        config.value.as_deref().filter(|_| is_id)?.parse().ok()
+    }
+
+    /// The record that sets this id.
+    #[must_use]
+    pub fn record(self) -> MetadataRecord {
+        let holder = ConfigResource::broker(HOLDER);
+        let record = ConfigRecord {
+            resource_type: holder.resource_type.code(),
+            resource_name: holder.name.to_string().into(),
+            name: KEY.into(),
+            value: Some(self.to_string().into()),
+        };
+        record.into()
+    }
+}
+
+impl fmt::Display for HistoryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Text that is not a history id.
+#[derive(Debug, thiserror::Error)]
+#[error("a history id is a positive hexadecimal number")]
+pub struct InvalidHistoryId;
+
+impl FromStr for HistoryId {
+    type Err = InvalidHistoryId;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        i64::from_str_radix(text.trim(), 16).ok().and_then(Self::from_number).ok_or(InvalidHistoryId)
+    }
+}
+
+/// The state from which a quorum continues after it was rebuilt from one copy of its log.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Recovered {
+    /// The offset at which the log continues.
+    pub end_offset: Offset,
+    /// The quorum's epoch.
+    pub epoch: LeaderEpoch,
+    /// The records of the snapshot.
+    pub records: Vec<MetadataRecord>,
+}
+
+impl Recovered {
+    /// Continues from `image`, whose log has reached `epoch`. The copy may lack the last changes, which brokers and clients
+    /// have already seen, so every counter skips ahead: no offset, epoch or producer id is used twice.
+    #[must_use]
+    pub fn from_image(image: &MetadataImage, epoch: LeaderEpoch) -> Self {
+        let mut records = records_of(image);
+        records.retain(|record| !matches!(record, MetadataRecord::ProducerIds(_)));
+        for record in &mut records {
+            if let MetadataRecord::Partition(partition) = record {
+                partition.leader_epoch = partition.leader_epoch.saturating_add(EPOCH_MARGIN);
+                partition.partition_epoch = partition.partition_epoch.saturating_add(EPOCH_MARGIN);
+            }
+        }
+        let next_producer_id = image.next_producer_id().0.saturating_add(OFFSET_MARGIN);
+        records.push(ProducerIdsRecord { broker_id: -1, broker_epoch: -1, next_producer_id }.into());
+        Self {
+            end_offset: Offset(image.next_offset().0.saturating_add(OFFSET_MARGIN)),
+            epoch: LeaderEpoch(epoch.0.saturating_add(EPOCH_MARGIN)),
+            records,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
+    use klamm_protocol::messages::metadata_records::{PartitionRecord, TopicRecord};
+
+    use super::*;
+    use crate::snapshot::image_of;
+
+    #[test]
+    fn a_recovery_keeps_the_history_id_and_skips_every_counter_ahead() {
+        let id = HistoryId::from_random(u64::MAX);
+        assert_eq!(HistoryId::of_record(&id.record()), Some(id));
+        let topic_id = Uuid(7);
+        let partition = PartitionRecord {
+            topic_id,
+            partition_id: 0,
+            replicas: vec![1],
+            leader_epoch: 3,
+            ..Default::default()
+        };
+        let records = [id.record(), TopicRecord { name: "t".into(), topic_id }.into(), partition.into()];
+        let recovered = Recovered::from_image(&image_of(Offset(50), &records), LeaderEpoch(2));
+        assert_eq!((recovered.end_offset, recovered.epoch), (Offset(100_000_050), LeaderEpoch(10_002)));
+        let image = image_of(recovered.end_offset, &recovered.records);
+        assert_eq!(HistoryId::of_image(&image), Some(id));
+        assert_eq!(image.next_producer_id().0, 100_000_000);
+        let partition = image.partition(TopicId(topic_id), PartitionIndex(0)).unwrap();
+        assert_eq!(partition.leader_epoch, LeaderEpoch(10_003));
+    }
+}

@@ -1,0 +1,60 @@
+//! Truncates a follower's log, together with what its directory's checkpoints say about it.
+//!
+//! **Invariant:** the checkpoints are lowered durably before the log is truncated, so whatever a crash leaves, no
+//! checkpoint describes records that are gone.
+
+use std::sync::Arc;
+
+use klamm_host::Host;
+use klamm_log::{Log, LogError};
+use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::time::WallMs;
+
+use super::LogDirs;
+use crate::partition::Partition;
+
+/// What a follower removes from its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Truncation {
+    /// The batch that contains this offset, and everything after it.
+    To(Offset),
+    /// Everything. The empty log starts at this offset.
+    Reset(Offset),
+}
+
+impl LogDirs {
+    /// Truncates the log of `partition`, unless it has stopped following the leader of `leader_epoch`.
+    pub async fn truncate<H: Host>(
+        self: &Arc<Self>,
+        host: &H,
+        partition: &Arc<Partition>,
+        leader_epoch: LeaderEpoch,
+        truncation: Truncation,
+    ) -> Result<(), LogError> {
+        let dirs = self.clone();
+        let follower = partition.clone();
+        let now = host.wall();
+        let truncate = move |log: &mut Log| dirs.truncate_now(&follower, log, truncation, now);
+        let result = partition.truncate_as_follower(host, leader_epoch, truncate).await;
+        result.inspect_err(|error| partition.dir().note(error))
+    }
+
+    fn truncate_now(
+        &self,
+        partition: &Partition,
+        log: &mut Log,
+        truncation: Truncation,
+        now: WallMs,
+    ) -> Result<(), LogError> {
+        match truncation {
+            Truncation::To(offset) => {
+                let end = log.end_after_truncation(offset)?;
+                self.truncate_with_checkpoints(partition, log, end, |log| log.truncate_to(offset, now))
+            }
+            Truncation::Reset(offset) => {
+                let reset = |log: &mut Log| log.truncate_fully_and_start_at(offset, now);
+                self.truncate_with_checkpoints(partition, log, offset, reset)
+            }
+        }
+    }
+}
