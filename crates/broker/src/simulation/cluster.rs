@@ -7,8 +7,10 @@ mod share_histories;
 mod tenants;
 mod voters;
 
+use std::cell::{Cell, RefCell};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
 
 use klamm_host::Host;
 use klamm_host::sim::{self, SimHost, SimWorld};
@@ -16,8 +18,9 @@ use klamm_log::disk::MemoryDisk;
 use tokio::sync::Notify;
 
 use crate::Progress;
+use crate::boot::RunningController;
 use crate::broker::Broker;
-use crate::config::{self, Sources};
+use crate::config::{self, BrokerConfig, Sources};
 
 const NODES: [i32; 3] = [1, 2, 3];
 const STATIC: &str = "controller.quorum.voters=1@n1:9093,2@n2:9093,3@n3:9093";
@@ -34,6 +37,8 @@ struct Cluster {
     world: SimWorld,
     /// Of every start.
     settings: Vec<String>,
+    /// The nodes that [`Cluster::start_all`] and [`Cluster::heal`] act on.
+    nodes: Vec<i32>,
     machines: [Machine; 4],
     client: SimHost,
 }
@@ -41,7 +46,10 @@ struct Cluster {
 #[derive(Default)]
 struct Machine {
     disk: Arc<MemoryDisk>,
+    /// Settings of this machine, which override those of the cluster.
+    settings: Vec<String>,
     process: Option<Process>,
+    presence: Rc<Presence>,
     /// Why its last process ended by itself.
     last_words: String,
 }
@@ -52,20 +60,97 @@ struct Process {
     life: Pin<Box<dyn Future<Output = String>>>,
     progress: Progress,
     sigterm: Arc<Notify>,
-    is_suspended: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Down,
+    Starting,
+    Serving,
+    Stopping,
+}
+
+/// What a machine's process is doing. Clients use it to tell a hang from an outage.
+#[derive(Default)]
+struct Presence {
+    phase: Cell<Phase>,
+    is_suspended: Cell<bool>,
+    /// Counts the changes of the two fields above.
+    changes: Cell<u64>,
+    broker: RefCell<Weak<Broker<SimHost>>>,
+}
+
+impl Presence {
+    fn enter(&self, phase: Phase) {
+        self.phase.set(phase);
+        self.changes.update(|count| count + 1);
+        if phase == Phase::Down {
+            self.is_suspended.set(false);
+            self.broker.take();
+        }
+    }
+
+    fn is_serving(&self) -> bool {
+        self.phase.get() == Phase::Serving && !self.is_suspended.get()
+    }
+}
+
+impl Machine {
+    /// Takes the process off the machine; the caller ends it.
+    fn take_process(&mut self) -> Option<Process> {
+        let process = self.process.take()?;
+        self.presence.enter(Phase::Down);
+        Some(process)
+    }
 }
 
 /// Runs `scenario` with machines on which nothing runs yet.
 fn run<T>(seed: u64, settings: &[&str], scenario: impl AsyncFnOnce(&mut Cluster) -> T) -> T {
-    let with_world = |world: SimWorld| async {
-        let client = world.start("client", Arc::default());
-        let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        let mut cluster = Cluster { world, settings, machines: Default::default(), client };
-        let result = scenario(&mut cluster).await;
-        (1..=4).for_each(|node| cluster.kill(node));
-        result
+    sim::run_world(seed, |world| run_in(world, settings, scenario)).0
+}
+
+async fn run_in<T>(world: SimWorld, settings: &[&str], scenario: impl AsyncFnOnce(&mut Cluster) -> T) -> T {
+    let client = world.start("client", Arc::default());
+    let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
+    let mut cluster =
+        Cluster { world, settings, nodes: NODES.to_vec(), machines: Default::default(), client };
+    let result = scenario(&mut cluster).await;
+    (1..=4).for_each(|node| cluster.kill(node));
+    result
+}
+
+/// Runs a node as the binary does, and returns why it ended.
+async fn live(
+    host: SimHost,
+    config: BrokerConfig,
+    progress: Progress,
+    sigterm: Arc<Notify>,
+    presence: Rc<Presence>,
+) -> String {
+    if !config.is_broker {
+        let running = match Box::pin(RunningController::start(host, &config, &progress)).await {
+            Ok(running) => running,
+            Err(error) => return error.to_string(),
+        };
+        tokio::select! { biased;
+            why = running.lost() => return why,
+            () = sigterm.notified() => {}
+        }
+        return format!("stopped cleanly: {}", running.stop().await);
+    }
+    let running = match Box::pin(Broker::start_with(host, config, &progress)).await {
+        Ok(running) => running,
+        Err(error) => return error.to_string(),
     };
-    sim::run_world(seed, with_world).0
+    presence.enter(Phase::Serving);
+    presence.broker.replace(Arc::downgrade(running.broker()));
+    tokio::select! { biased;
+        why = running.lost() => return why,
+        () = sigterm.notified() => {}
+    }
+    presence.enter(Phase::Stopping);
+    format!("stopped cleanly: {}", running.stop().await)
 }
 
 impl Cluster {
@@ -78,13 +163,10 @@ impl Cluster {
     }
 
     fn start_all(&mut self) {
-        NODES.into_iter().for_each(|node| self.start(node));
+        self.nodes.clone().into_iter().for_each(|node| self.start(node));
     }
 
-    fn start_with(&mut self, node: i32, more: &[&str]) {
-        if self.machine(node).process.is_some() {
-            return;
-        }
+    fn config(&mut self, node: i32, more: &[&str]) -> BrokerConfig {
         let mut set = vec![
             format!("node.id={node}"),
             "listeners=PLAINTEXT://:9092,CONTROLLER://:9093".to_owned(),
@@ -94,27 +176,26 @@ impl Cluster {
             "offsets.topic.num.partitions=1".to_owned(),
             "metadata.log.max.record.bytes.between.snapshots=4000".to_owned(),
         ];
-        set.extend(self.settings.iter().cloned().chain(more.iter().map(|more| (*more).to_owned())));
+        set.extend(self.settings.iter().cloned());
+        set.extend(self.machine(node).settings.iter().cloned());
+        set.extend(more.iter().map(|more| (*more).to_owned()));
         let mut config =
             config::load(&Sources { set, ..Default::default() }, Some("here")).expect("valid").config;
         config.cluster_id = Some("kLaMmPeErKaFkA0000000A".to_owned());
-        let disk = self.machine(node).disk.clone();
-        let (host, progress, sigterm) =
-            (self.world.start(&name(node), disk), Progress::default(), Arc::<Notify>::default());
-        let own = (host.clone(), progress.clone(), sigterm.clone());
-        let life = Box::pin(async move {
-            let (host, progress, sigterm) = own;
-            let running = match Box::pin(Broker::start_with(host, config, &progress)).await {
-                Ok(running) => running,
-                Err(error) => return error.to_string(),
-            };
-            tokio::select! { biased;
-                why = running.lost() => return why,
-                () = sigterm.notified() => {}
-            }
-            format!("stopped cleanly: {}", running.stop().await)
-        });
-        self.machine(node).process = Some(Process { host, life, progress, sigterm, is_suspended: false });
+        config
+    }
+
+    fn start_with(&mut self, node: i32, more: &[&str]) {
+        if self.machine(node).process.is_some() {
+            return;
+        }
+        let config = self.config(node, more);
+        let (disk, presence) = (self.machine(node).disk.clone(), self.machine(node).presence.clone());
+        let host = self.world.start(&name(node), disk);
+        let (progress, sigterm) = (Progress::default(), Arc::<Notify>::default());
+        presence.enter(Phase::Starting);
+        let life = Box::pin(live(host.clone(), config, progress.clone(), sigterm.clone(), presence));
+        self.machine(node).process = Some(Process { host, life, progress, sigterm });
     }
 
     /// What `work` gives, while the nodes live.
@@ -122,11 +203,13 @@ impl Cluster {
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|cx| {
             for machine in &mut self.machines {
-                if let Some(process) = machine.process.as_mut().filter(|process| !process.is_suspended)
+                if let Some(process) = &mut machine.process
+                    && !machine.presence.is_suspended.get()
                     && let std::task::Poll::Ready(last_words) = process.life.as_mut().poll(cx)
                 {
                     process.host.kill();
-                    (machine.process, machine.last_words) = (None, last_words);
+                    machine.take_process();
+                    machine.last_words = last_words;
                 }
             }
             work.as_mut().poll(cx)
@@ -143,7 +226,7 @@ impl Cluster {
         let began = self.client.mono();
         while !holds(self).await {
             if self.client.mono().since_ms(began) > CALM_MS_MAX {
-                for node in NODES {
+                for node in self.nodes.clone() {
                     println!("{node}: {:?}, {:?}", self.look(node).await, self.quorum(node).await);
                     let Machine { process, last_words, .. } = self.machine(node);
                     println!("   {:?}; before: {last_words}", process.as_ref().map(|it| it.progress.text()));
@@ -166,13 +249,13 @@ impl Cluster {
     }
 
     fn kill(&mut self, node: i32) {
-        if let Some(process) = self.machine(node).process.take() {
+        if let Some(process) = self.machine(node).take_process() {
             process.host.kill();
         }
     }
 
     fn cut_power(&mut self, node: i32) {
-        if let Some(process) = self.machine(node).process.take() {
+        if let Some(process) = self.machine(node).take_process() {
             self.machine(node).disk = process.host.cut_power();
         }
     }
@@ -183,16 +266,30 @@ impl Cluster {
     }
 
     fn set_suspended(&mut self, node: i32, is_suspended: bool) {
-        if let Some(process) = &mut self.machine(node).process {
-            process.is_suspended = is_suspended;
+        let Machine { process: Some(process), presence, .. } = self.machine(node) else { return };
+        if presence.is_suspended.replace(is_suspended) != is_suspended {
+            presence.changes.update(|count| count + 1);
             if is_suspended { process.host.suspend() } else { process.host.resume() }
         }
     }
 
+    /// Cuts the links between two machines in both directions.
+    fn separate(&self, node: i32, other: i32) {
+        self.world.cut(&name(node), &name(other));
+        self.world.cut(&name(other), &name(node));
+    }
+
+    /// True if the node's `/syncedz` would answer 200.
+    fn is_synced(&mut self, node: i32) -> bool {
+        let broker = self.machine(node).presence.broker.borrow().upgrade();
+        broker.is_some_and(|broker| broker.not_synced_because().is_none())
+    }
+
     /// Ends all faults but those that ended a process.
     fn heal(&mut self) {
-        for node in NODES {
-            NODES.into_iter().filter(|to| *to != node).for_each(|to| self.world.heal(&name(node), &name(to)));
+        for node in self.nodes.clone() {
+            let others = self.nodes.iter().filter(|to| **to != node);
+            others.for_each(|to| self.world.heal(&name(node), &name(*to)));
             self.set_suspended(node, false);
             self.machine(node).disk.clear_faults();
             self.machine(node).disk.set_capacity_bytes(None);

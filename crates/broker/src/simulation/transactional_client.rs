@@ -18,7 +18,7 @@ const SOON: [i16; 4] = [14, 15, 16, 51];
 const RETRY_MS: u64 = 10;
 
 /// Which requests a client uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     /// Partitions are added first.
     One,

@@ -1,160 +1,144 @@
-//! Three nodes and producers, while everything happens that may: kills, clean stops, power cuts of one or all, cut links,
-//! nodes that stand still, clocks that jump, disks that are full, fail a flush or come back empty. What acks=all
-//! acknowledged is in the log afterwards, where it was said; and once it is quiet all vote, and have the same log.
+//! Random histories of a cluster under load and faults, checked against what its clients were promised.
 //!
-//! `KLAMM_CLUSTER_SEEDS` (8) asks for more, `KLAMM_CLUSTER_SEED` for those from one on. A single one tells what
-//! the nodes log. Odd seeds have a dynamic quorum.
+//! A seed chooses a [`Plan`]: the cluster's shape, its clients and the faults that may occur. The clients check every
+//! response as it arrives. At the end each replica becomes the leader in turn and must serve everything.
+//!
+//! `KLAMM_CLUSTER_SEEDS` sets the number of histories, or `KLAMM_CLUSTER_MINUTES` the wall time to fill with them.
+//! `KLAMM_CLUSTER_SEED` is the first seed. A run of a single history prints the nodes' logs.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::{Arc, Mutex};
+mod clients;
+mod faults;
+mod incidents;
+mod ledger;
+mod loads;
+mod operator;
+mod plan;
+mod transactions;
+mod verdict;
 
-use klamm_host::Host;
-use klamm_host::sim::SimHost;
-use klamm_log::disk::{Disk, Fault};
-use klamm_protocol::records::{Scanned, scan_batches};
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, Once};
+use std::time::{Duration, Instant};
 
-use super::client::{ANSWER_MS_MAX, look, send};
-use super::{Cluster, DYNAMIC, NODES, STATIC, name, run};
+use futures_util::future::join_all;
+use klamm_host::{Host, sim};
 
-const STEPS: usize = 25;
+use self::clients::Clients;
+use self::operator::Operator;
+use self::plan::Plan;
+use super::{Cluster, run_in};
 
-/// What was acknowledged, by offset.
-type Acknowledged = Arc<Mutex<BTreeMap<i64, String>>>;
+const SEEDS_BY_DEFAULT: u64 = 6;
 
-/// Sends one record after the other to whom `node` takes for the leader; none is sent twice.
-async fn produce(client: SimHost, node: i32, acked: Acknowledged) {
-    for number in 0.. {
-        let value = format!("{node}-{number}");
-        if let Some((topic_id, partition)) = look(&client, node).await
-            && let Some(answer) = send(&client, partition.leader_id, topic_id, &value).await
-            && answer.error_code == 0
-        {
-            let earlier = acked.lock().expect("one thread").insert(answer.base_offset, value);
-            assert_eq!(earlier, None, "two records have offset {}", answer.base_offset);
-        }
-        client.sleep_until(client.mono().plus_ms(client.random() as u64 % 200)).await;
+/// The size of one history or of several.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Totals {
+    histories: u64,
+    simulated_ms: u64,
+    records: u64,
+    transactions: u64,
+    offset_commits: u64,
+}
+
+impl Totals {
+    fn add(&mut self, other: Self) {
+        self.histories += other.histories;
+        self.simulated_ms += other.simulated_ms;
+        self.records += other.records;
+        self.transactions += other.transactions;
+        self.offset_commits += other.offset_commits;
     }
 }
 
-impl Cluster {
-    fn draw(&self, below: u64) -> u64 {
-        self.client.random() as u64 % below
+async fn history(cluster: &mut Cluster, plan: &Plan) -> Totals {
+    plan.configure(cluster);
+    let clients = Clients::new(cluster);
+    let mut operator = Operator::new(cluster, &clients, plan);
+    operator.set_up().await;
+    let loads = join_all(plan.loads.iter().map(|load| Box::pin(clients.run(*load))));
+    let faults = async {
+        operator.cause_faults().await;
+        operator.expect_progress().await;
+    };
+    tokio::select! { biased;
+        () = Box::pin(faults) => {}
+        _ = loads => unreachable!("the clients never stop"),
     }
-
-    /// One fault, or the end of some.
-    async fn disturb(&mut self) {
-        let node = 1 + self.draw(3) as i32;
-        let other = 1 + (node + self.draw(2) as i32) % 3;
-        let disk = self.machine(node).disk.clone();
-        let fault = self.draw(20);
-        tracing::warn!(fault, node, other, at_ms = self.client.mono().0, "the history goes on");
-        match fault {
-            0 | 1 => self.kill(node),
-            2 => self.cut_power(node),
-            3 => NODES.into_iter().for_each(|node| self.cut_power(node)),
-            4 => self.world.cut(&name(node), &name(other)),
-            5 => {
-                self.world.cut(&name(node), &name(other));
-                self.world.cut(&name(other), &name(node));
-            }
-            6 => self.terminate(node),
-            7 => self.set_suspended(node, true),
-            8 => disk.set_capacity_bytes(Some(disk.used_bytes())),
-            9 => disk.inject_after(self.draw(5) as u32, Fault::Sync(std::io::ErrorKind::Other)),
-            10 => {
-                let ahead_ms = (self.draw(49) as i64 - 24) * 3_600_000;
-                self.machine(node)
-                    .process
-                    .iter()
-                    .for_each(|process| process.host.set_wall_ahead_ms(ahead_ms));
-            }
-            11 => {
-                // Only one copy may be missing at a time.
-                self.settle().await;
-                self.lose_disk(node);
-                self.settle().await;
-            }
-            12..=14 => self.heal(),
-            _ => self.start_all(),
-        }
-    }
-
-    /// Calm, also behind what nobody had noticed yet.
-    async fn settle(&mut self) {
-        self.calm().await;
-        self.pass(ANSWER_MS_MAX).await;
-        self.calm().await;
-    }
-
-    /// The batches in a node's files.
-    fn log_of(&mut self, node: i32) -> Vec<Vec<u8>> {
-        let (disk, dir) = (self.machine(node).disk.fork(), Path::new("/data/t-0"));
-        let mut names: Vec<_> =
-            disk.list_dir(dir).expect("there").into_iter().map(|entry| entry.name).collect();
-        names.sort();
-        let mut batches = Vec::new();
-        for name in names.iter().filter(|name| name.ends_with(".log")) {
-            let bytes = disk.read_file(&dir.join(name), u64::MAX).expect("there");
-            batches.extend(scan_batches(&bytes).map_while(|scanned| match scanned {
-                Ok(Scanned::Batch(batch)) => Some(batch.bytes.to_vec()),
-                _ => None,
-            }));
-        }
-        batches
-    }
+    Box::pin(operator.check_every_replica()).await;
+    Totals { histories: 1, simulated_ms: clients.host.mono().0, ..clients.ledger.borrow().totals() }
 }
 
-/// How many records were acknowledged, in how many milliseconds.
-async fn history(cluster: &mut Cluster) -> (usize, u64) {
-    cluster.begin(&NODES).await;
-    let (producers, acked) = (cluster.world.start("producers", Arc::default()), Acknowledged::default());
-    NODES
-        .into_iter()
-        .for_each(|node| producers.spawn("producer", produce(producers.clone(), node, acked.clone())));
-    for _ in 0..STEPS {
-        let ms_max = [100, 4_000, 4_000, 15_000][cluster.draw(4) as usize];
-        cluster.pass(cluster.draw(ms_max)).await;
-        cluster.disturb().await;
-    }
-    cluster.settle().await;
-    producers.kill();
-    let acked = acked.lock().expect("no producer has panicked").clone();
-    let end = acked.last_key_value().map_or(0, |(last, _)| *last as usize + 1);
-    let found = cluster.read(1, end).await;
-    for (offset, value) in &acked {
-        assert_eq!(&found[*offset as usize], value, "at offset {offset} of {end}");
-    }
-    cluster.pass(60_000).await;
-    let logs = NODES.map(|node| cluster.log_of(node));
-    assert!(
-        logs[0].len() >= end && logs.iter().all(|log| *log == logs[0]),
-        "the logs differ: {:?}",
-        logs.map(|log| log.len())
-    );
-    (acked.len(), cluster.client.mono().0)
+/// The number of panics on this thread. The runtime would hide those of a node's tasks.
+fn panics_so_far() -> u64 {
+    thread_local!(static PANICS: Cell<u64> = const { Cell::new(0) });
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            PANICS.set(PANICS.get() + 1);
+            previous(info);
+        }));
+    });
+    PANICS.get()
+}
+
+fn run_seed(seed: u64) -> Totals {
+    let plan = Plan::of(seed);
+    tracing::warn!(?plan, "the history begins");
+    let panics_before = panics_so_far();
+    let scenario = |world| run_in(world, &[], async |cluster| Box::pin(history(cluster, &plan)).await);
+    let (totals, _) = sim::run_world(seed, scenario);
+    assert_eq!(panics_so_far(), panics_before, "a task of a node panicked");
+    totals
 }
 
 #[test]
-fn r9_r26_what_a_cluster_acknowledged_survives_whatever_happens() {
+fn a_cluster_keeps_its_promises_through_random_faults() {
     let asked = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = asked("KLAMM_CLUSTER_SEED").unwrap_or(0);
-    if asked("KLAMM_CLUSTER_SEEDS") == Some(1) {
+    let deadline =
+        asked("KLAMM_CLUSTER_MINUTES").map(|minutes| Instant::now() + Duration::from_secs(minutes * 60));
+    let count = asked("KLAMM_CLUSTER_SEEDS").or(deadline.is_none().then_some(SEEDS_BY_DEFAULT));
+    if count == Some(1) {
         tracing_subscriber::fmt().without_time().with_ansi(false).with_test_writer().init();
     }
-    let (mut count, mut ms, mut failed) = (0, 0, Vec::new());
-    for seed in first..first + asked("KLAMM_CLUSTER_SEEDS").unwrap_or(8) {
-        match std::panic::catch_unwind(|| run(seed, &[[STATIC, DYNAMIC][seed as usize % 2]], history)) {
-            Ok(more) => (count, ms) = (count + more.0, ms + more.1),
-            Err(_) => failed.push(seed),
+    let (next, totals, failed) =
+        (AtomicU64::new(first), Mutex::new(Totals::default()), Mutex::new(Vec::new()));
+    let work = || {
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if count.is_some_and(|count| seed >= first + count) {
+                return;
+            }
+            if let Ok(more) = catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
+                totals.lock().unwrap().add(more);
+            } else {
+                println!("KLAMM_CLUSTER_SEED={seed} failed: {:?}", Plan::of(seed));
+                failed.lock().unwrap().push(seed);
+            }
         }
-    }
-    println!("{count} records were acknowledged in {:.1} hours", ms as f64 / 3.6e6);
-    assert!(failed.is_empty(), "seeds {failed:?}");
-    assert!(count > 100, "{count} records are no load");
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    let (totals, failed) = (totals.into_inner().unwrap(), failed.into_inner().unwrap());
+    println!(
+        "{} histories from seed {first} passed: {:.1} simulated hours, {} records, {} transactions, {} offset commits",
+        totals.histories,
+        totals.simulated_ms as f64 / 3.6e6,
+        totals.records,
+        totals.transactions,
+        totals.offset_commits
+    );
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+    assert!(totals.records > 100, "{} records are no load", totals.records);
 }
 
 #[test]
-fn one_seed_is_one_history() {
-    assert_eq!(run(1, &[DYNAMIC], history), run(1, &[DYNAMIC], history));
+fn a_seed_always_gives_the_same_history() {
+    assert_eq!(run_seed(1), run_seed(1));
 }

@@ -1,0 +1,189 @@
+//! How the clients of a history find leaders and coordinators and send requests to them.
+
+use std::cell::RefCell;
+use std::pin::pin;
+use std::rc::Rc;
+
+use klamm_host::Host;
+use klamm_host::sim::{SimHost, SimTransport};
+use klamm_protocol::messages::fetch::PartitionData;
+use klamm_protocol::wire::Request;
+
+use super::ledger::Ledger;
+use crate::peer::Peer;
+use crate::security::Caller;
+use crate::simulation::cluster::{Cluster, NODES, Phase, Presence, name};
+use crate::simulation::fetch_request;
+use crate::simulation::share::{finding, message};
+
+/// How long a client waits for a node that is down, paused or restarting.
+const PATIENCE_MS: u64 = 2_000;
+/// A node that runs undisturbed must answer within this time. No request of a client asks it to wait half as long.
+const HANG_MS: u64 = 16_000;
+
+pub(super) const GROUP_COORDINATOR: i8 = 0;
+pub(super) const TRANSACTION_COORDINATOR: i8 = 1;
+
+/// A partition, as one node describes it.
+#[derive(Clone, Debug)]
+pub(super) struct PartitionState {
+    pub(super) topic: String,
+    pub(super) index: i32,
+    pub(super) leader: i32,
+    pub(super) leader_epoch: i32,
+    pub(super) replicas: Vec<i32>,
+    pub(super) isr: Vec<i32>,
+}
+
+impl PartitionState {
+    pub(super) fn followers(&self) -> Vec<i32> {
+        self.replicas.iter().copied().filter(|node| *node != self.leader).collect()
+    }
+}
+
+struct IdleConnection {
+    node: i32,
+    /// The node's [`Presence::changes`] when the connection was last used.
+    changes: u64,
+    peer: Peer<SimTransport>,
+}
+
+pub(super) struct Clients {
+    pub(super) host: SimHost,
+    pub(super) ledger: RefCell<Ledger>,
+    presences: [Rc<Presence>; 3],
+    idle: RefCell<Vec<IdleConnection>>,
+}
+
+impl Clients {
+    pub(super) fn new(cluster: &mut Cluster) -> Self {
+        let presences = NODES.map(|node| cluster.machine(node).presence.clone());
+        Self { host: cluster.client.clone(), ledger: RefCell::default(), presences, idle: RefCell::default() }
+    }
+
+    pub(super) fn below(&self, bound: u64) -> u64 {
+        self.host.random() as u64 % bound
+    }
+
+    pub(super) fn one_in(&self, count: u64) -> bool {
+        self.below(count) == 0
+    }
+
+    pub(super) fn pick<T: Clone>(&self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize].clone()
+    }
+
+    pub(super) async fn pause(&self, ms_max: u64) {
+        self.host.sleep_until(self.host.mono().plus_ms(1 + self.below(ms_max))).await;
+    }
+
+    fn presence(&self, node: i32) -> &Presence {
+        &self.presences[node as usize - 1]
+    }
+
+    fn take_connection(&self, node: i32) -> Option<Peer<SimTransport>> {
+        let mut idle = self.idle.borrow_mut();
+        idle.retain(|connection| connection.changes == self.presence(connection.node).changes.get());
+        let position = idle.iter().position(|connection| connection.node == node)?;
+        Some(idle.swap_remove(position).peer)
+    }
+
+    /// The response of `node`, or `None` if the node is out of service. Panics if a node in service does not answer.
+    pub(super) async fn ask<R: Request>(&self, node: i32, request: &R, version: i16) -> Option<R::Response> {
+        let presence = self.presence(node);
+        let (began, changes) = (self.host.mono(), presence.changes.get());
+        let mut asking = pin!(async {
+            let peer = match self.take_connection(node) {
+                Some(peer) => peer,
+                None => {
+                    Peer::connect(&self.host, &name(node), 9092, &Caller::plain("client".to_owned())).await?
+                }
+            };
+            peer.ask_in_version(request, version).await
+        });
+        loop {
+            tokio::select! { biased;
+                result = &mut asking => {
+                    let (peer, response) = result.ok()?;
+                    self.idle.borrow_mut().push(IdleConnection { node, changes, peer });
+                    return Some(response);
+                }
+                () = self.host.sleep_until(self.host.mono().plus_ms(PATIENCE_MS)) => {}
+            }
+            if !presence.is_serving() || presence.changes.get() != changes {
+                return None;
+            }
+            let waited_ms = self.host.mono().since_ms(began);
+            assert!(waited_ms < HANG_MS, "node {node} has not answered {:?} since {began:?}", R::API_KEY);
+        }
+    }
+
+    /// All partitions, as `node` describes them.
+    pub(super) async fn partitions(&self, node: i32) -> Option<Vec<PartitionState>> {
+        let metadata = self.ask(node, &message!(metadata::MetadataRequest { topics = None }), 12).await?;
+        let is_listed = metadata.brokers.iter().any(|broker| broker.node_id == node);
+        let is_starting = self.presence(node).phase.get() == Phase::Starting;
+        assert!(is_listed || !is_starting, "node {node} answers clients before it has joined the cluster");
+        let states = metadata.topics.into_iter().flat_map(|topic| {
+            let name = topic.name.unwrap().to_string();
+            topic.partitions.into_iter().map(move |partition| PartitionState {
+                topic: name.clone(),
+                index: partition.partition_index,
+                leader: partition.leader_id,
+                leader_epoch: partition.leader_epoch,
+                replicas: partition.replica_nodes,
+                isr: partition.isr_nodes,
+            })
+        });
+        Some(states.collect())
+    }
+
+    /// A partition that has a leader, according to a random node. That node may be out of date.
+    pub(super) async fn locate(&self, topic: &str, index: i32) -> Option<PartitionState> {
+        let partitions = self.partitions(self.pick(&NODES)).await?;
+        partitions.into_iter().find(|it| it.topic == topic && it.index == index && it.leader >= 0)
+    }
+
+    pub(super) async fn coordinator(&self, kind: i8, key: &str) -> Option<i32> {
+        let found = self.ask(self.pick(&NODES), &finding(kind, key), 4).await?.coordinators.remove(0);
+        (found.error_code == 0).then_some(found.node_id)
+    }
+
+    /// Fetches with `read_committed` from the leader of exactly this epoch. Returns `None` on any error.
+    pub(super) async fn fetch(&self, partition: &PartitionState, offset: i64) -> Option<PartitionData> {
+        let mut request = fetch_request(&partition.topic, partition.index, offset, 0);
+        request.isolation_level = 1;
+        let wanted = &mut request.topics[0].partitions[0];
+        (wanted.current_leader_epoch, wanted.partition_max_bytes) = (partition.leader_epoch, 4_000);
+        let fetched = self.ask(partition.leader, &request, 12).await?.responses.pop()?.partitions.pop()?;
+        (fetched.error_code == 0).then_some(fetched)
+    }
+
+    /// The log's start offset and its high watermark.
+    pub(super) async fn offsets(&self, partition: &PartitionState) -> Option<(i64, i64)> {
+        let list = async |timestamp| {
+            let request = message!(list_offsets::ListOffsetsRequest {
+                replica_id = -1,
+                topics [name = partition.topic.clone().into(), partitions [
+                    partition_index = partition.index, timestamp = timestamp,
+                    current_leader_epoch = partition.leader_epoch
+                ]]
+            });
+            let listed = self.ask(partition.leader, &request, 7).await?.topics.pop()?.partitions.pop()?;
+            (listed.error_code == 0).then_some(listed.offset)
+        };
+        Some((list(-2).await?, list(-1).await?))
+    }
+
+    /// The offset that `group` has committed for partition 0 of `topic`, or -1.
+    pub(super) async fn committed_offset(&self, group: &str, topic: &'static str) -> Option<i64> {
+        let request = message!(offset_fetch::OffsetFetchRequest {
+            group_id = group.to_owned().into(), require_stable = true, topics = Some(vec![
+                message!(offset_fetch::OffsetFetchRequestTopic { name = topic.into(), partition_indexes = vec![0] })
+            ])
+        });
+        let mut response = self.ask(self.coordinator(GROUP_COORDINATOR, group).await?, &request, 7).await?;
+        let fetched = response.topics.pop()?.partitions.pop()?;
+        (response.error_code == 0 && fetched.error_code == 0).then_some(fetched.committed_offset)
+    }
+}

@@ -1,0 +1,127 @@
+//! Single faults and administrative actions. They overlap freely, and none of them may cost a committed record.
+
+use klamm_log::disk;
+
+use super::operator::{Election, Operator};
+use super::plan::LOG_DIRS;
+use crate::simulation::cluster::name;
+
+const STEPS: usize = 24;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    CleanStop,
+    PowerCut,
+    PowerCutOfAll,
+    Pause,
+    OneWayCut,
+    TwoWayCut,
+    FullDisk,
+    FullDirectory,
+    FailedFlush,
+    ClockJump,
+    MoveBetweenDirectories,
+    DeleteRecords,
+    Reassignment,
+    PreferredElection,
+}
+
+impl Fault {
+    pub(super) const ALL: [Self; 15] = [
+        Self::Kill,
+        Self::CleanStop,
+        Self::PowerCut,
+        Self::PowerCutOfAll,
+        Self::Pause,
+        Self::OneWayCut,
+        Self::TwoWayCut,
+        Self::FullDisk,
+        Self::FullDirectory,
+        Self::FailedFlush,
+        Self::ClockJump,
+        Self::MoveBetweenDirectories,
+        Self::DeleteRecords,
+        Self::Reassignment,
+        Self::PreferredElection,
+    ];
+}
+
+impl Operator<'_> {
+    /// Mixes the plan's faults and incidents with repairs, and leaves the cluster healthy.
+    pub(super) async fn cause_faults(&mut self) {
+        for _ in 0..STEPS {
+            let ms_max = self.clients.pick(&[100, 4_000, 4_000, 15_000]);
+            self.pass(0, ms_max).await;
+            match self.clients.below(12) {
+                0 | 1 => {
+                    self.log(format_args!("ending all faults"));
+                    self.heal();
+                }
+                2..5 => {
+                    self.log(format_args!("starting all nodes"));
+                    self.cluster.start_all();
+                }
+                5 | 6 => Box::pin(self.cause_incident(self.clients.pick(&self.plan.incidents))).await,
+                _ if self.plan.faults.is_empty() => {}
+                _ => self.cause_fault(self.clients.pick(&self.plan.faults)).await,
+            }
+        }
+        self.settle().await;
+    }
+
+    async fn cause_fault(&mut self, fault: Fault) {
+        let mut nodes = self.cluster.nodes.clone();
+        let node = nodes.remove(self.clients.below(nodes.len() as u64) as usize);
+        let other = self.clients.pick(&nodes);
+        let disk = self.cluster.machine(node).disk.clone();
+        self.log(format_args!("{fault:?} on node {node} (the other node is {other})"));
+        match fault {
+            Fault::Kill => self.cluster.kill(node),
+            Fault::CleanStop => self.cluster.terminate(node),
+            Fault::PowerCut => self.cut_power(node),
+            Fault::PowerCutOfAll => {
+                self.cluster.nodes.clone().into_iter().for_each(|node| self.cut_power(node))
+            }
+            Fault::Pause => self.cluster.set_suspended(node, true),
+            Fault::OneWayCut => self.cluster.world.cut(&name(node), &name(other)),
+            Fault::TwoWayCut => self.cluster.separate(node, other),
+            Fault::FullDisk => disk.set_capacity_bytes(Some(disk.used_bytes())),
+            Fault::FullDirectory => self.fill_directory(node, self.clients.pick(&LOG_DIRS)),
+            Fault::FailedFlush if self.plan.is_flushed => {
+                disk.inject_after(self.clients.below(5) as u32, disk::Fault::Sync(std::io::ErrorKind::Other));
+                self.nodes_to_restart.insert(node);
+            }
+            Fault::FailedFlush => {}
+            Fault::ClockJump => {
+                // Larger jumps would expire producer ids, and a retried batch would rightly be written twice.
+                let ahead_ms = (self.clients.below(13) as i64 - 6) * 3_600_000;
+                self.cluster.machine(node).process.iter().for_each(|it| it.host.set_wall_ahead_ms(ahead_ms));
+            }
+            Fault::DeleteRecords => drop(self.delete_records(0).await),
+            Fault::MoveBetweenDirectories | Fault::Reassignment | Fault::PreferredElection => {
+                self.change_a_partition(fault).await;
+            }
+        }
+    }
+
+    pub(super) fn fill_directory(&mut self, node: i32, dir: &str) {
+        let disk = &self.cluster.machine(node).disk;
+        disk.set_capacity_bytes_of(dir.as_ref(), Some(disk.used_bytes_of(dir.as_ref())));
+    }
+
+    async fn change_a_partition(&mut self, fault: Fault) {
+        let partitions = self.partitions().await;
+        if partitions.is_empty() {
+            return;
+        }
+        let partition = self.clients.pick(&partitions);
+        match fault {
+            Fault::MoveBetweenDirectories => {
+                self.move_replica(&partition, self.clients.pick(&partition.replicas)).await
+            }
+            Fault::Reassignment => self.reassign(&partition, self.random_replicas()).await,
+            _ => self.elect(Election::Preferred, &partition).await,
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Sequences of faults that independent random choices would almost never produce.
+//!
+//! Each begins with a healthy cluster, so it is known which disk may be lost without losing the last copy of a record.
+//! Victims, durations and the ways in which nodes stop are still random.
+
+use std::path::Path;
+
+use klamm_host::Host;
+use klamm_log::disk::{Disk, DiskOperation};
+
+use super::clients::PartitionState;
+use super::loads::{Load, PLAIN_TOPIC};
+use super::operator::{Election, Operator};
+use super::plan::LOG_DIRS;
+use super::transactions::TRANSACTIONAL_TOPIC;
+use crate::simulation::cluster::{NODES, name};
+
+const TRANSACTION_STATE: &str = "__transaction_state";
+/// Enough for a session to expire and an election to follow.
+const FAILOVER_MS: u64 = 20_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Incident {
+    LostDisk,
+    LoneLeader,
+    LostDiskUnderMinIsr,
+    DivergedLeader,
+    UncleanElection,
+    TotalOutage,
+    FullNode,
+    FollowersCutOff,
+    ShrinkToOneReplica,
+    CoordinatorCutOff,
+    CoordinatorDeposed,
+}
+
+impl Incident {
+    pub(super) const ALL: [Self; 11] = [
+        Self::LostDisk,
+        Self::LoneLeader,
+        Self::LostDiskUnderMinIsr,
+        Self::DivergedLeader,
+        Self::UncleanElection,
+        Self::TotalOutage,
+        Self::FullNode,
+        Self::FollowersCutOff,
+        Self::ShrinkToOneReplica,
+        Self::CoordinatorCutOff,
+        Self::CoordinatorDeposed,
+    ];
+}
+
+impl Operator<'_> {
+    pub(super) async fn cause_incident(&mut self, incident: Incident) {
+        self.settle().await;
+        let partitions = self.partitions().await;
+        let of_topic = |topic: &str| partitions.iter().find(|it| it.topic == topic).cloned();
+        let plain = of_topic(PLAIN_TOPIC).expect("a healthy cluster describes its topics");
+        let any = if self.clients.one_in(2) { plain.clone() } else { self.clients.pick(&partitions) };
+        self.log(format_args!("{incident:?} begins with {partitions:?}"));
+        match incident {
+            Incident::LostDisk => self.lose_a_disk().await,
+            Incident::LoneLeader => self.leave_leader_alone(&any).await,
+            Incident::LostDiskUnderMinIsr => self.lose_a_disk_under_min_isr(&any).await,
+            Incident::DivergedLeader => self.let_leader_diverge(&plain).await,
+            Incident::UncleanElection => self.elect_a_laggard(&plain).await,
+            Incident::TotalOutage => self.stop_everything().await,
+            Incident::FullNode => self.fill_a_node(&plain).await,
+            Incident::FollowersCutOff => self.cut_off_followers(&any).await,
+            Incident::ShrinkToOneReplica => self.shrink_to_one_replica(&plain).await,
+            Incident::CoordinatorCutOff | Incident::CoordinatorDeposed => {
+                let Some(state) = of_topic(TRANSACTION_STATE) else { return };
+                if incident == Incident::CoordinatorCutOff {
+                    self.cut_off_coordinator(&state).await;
+                } else {
+                    self.depose_coordinator(&state).await;
+                }
+            }
+        }
+    }
+
+    /// Replaces all disks of a stopped node or one of them, or takes one out of `log.dirs`.
+    fn take_data_from(&mut self, node: i32) {
+        let lost = self.clients.below(2) as usize;
+        let kind = self.clients.pick(&["all disks are replaced", "a disk is replaced", "a disk is removed"]);
+        self.log(format_args!("{kind} on node {node} ({})", LOG_DIRS[lost]));
+        let machine = self.cluster.machine(node);
+        assert!(machine.process.is_none());
+        machine.settings.retain(|setting| !setting.starts_with("log.dirs="));
+        if kind == "all disks are replaced" {
+            machine.disk = Default::default();
+        } else if machine.disk.remove_dir_all(Path::new(LOG_DIRS[lost])).is_ok() {
+            machine.disk.sync_dir(Path::new("/")).unwrap();
+        }
+        if kind == "a disk is removed" {
+            machine.settings.push(format!("log.dirs={}", LOG_DIRS[1 - lost]));
+        }
+    }
+
+    async fn lose_a_disk(&mut self) {
+        let node = self.clients.pick(&NODES);
+        self.stop(node).await;
+        self.take_data_from(node);
+        self.pass(0, 12_000).await;
+        self.settle().await;
+    }
+
+    async fn stop_followers(&mut self, partition: &PartitionState) {
+        for follower in partition.followers() {
+            self.stop(follower).await;
+            self.pass(0, 8_000).await;
+        }
+    }
+
+    /// A leader without followers collects uncommitted records, is restarted or moved, and may then be replaced.
+    async fn leave_leader_alone(&mut self, partition: &PartitionState) {
+        let leader = partition.leader;
+        self.stop_followers(partition).await;
+        for _ in 0..=self.clients.below(2) {
+            self.pass(2_000, 20_000).await;
+            if self.clients.one_in(2) {
+                self.move_replica(partition, leader).await;
+            } else {
+                self.stop(leader).await;
+                self.start(leader).await;
+            }
+        }
+        self.pass(2_000, 10_000).await;
+        self.stop(leader).await;
+        partition.followers().into_iter().for_each(|follower| self.cluster.start(follower));
+        self.pass(2_000, FAILOVER_MS).await;
+    }
+
+    /// The replicas stop one by one, one of them loses data, and that one returns first.
+    async fn lose_a_disk_under_min_isr(&mut self, partition: &PartitionState) {
+        // Without eligible leader replicas only the operator knows which of several former followers is complete.
+        let is_survivor_known = self.plan.has_elr || self.plan.replication_factor == 2;
+        if self.plan.min_isr < 2 || !self.plan.is_flushed || !is_survivor_known {
+            return;
+        }
+        self.stop_followers(partition).await;
+        self.stop(partition.leader).await;
+        let victim = self.clients.pick(&partition.replicas);
+        self.take_data_from(victim);
+        self.start(victim).await;
+        self.pass(0, FAILOVER_MS).await;
+        self.cluster.start_all();
+        if !self.plan.has_elr {
+            self.elect_survivors(victim).await;
+        }
+        self.settle().await;
+    }
+
+    /// Gives a leader to each partition whose last in-sync replica was on the lost disk, as the manual describes.
+    async fn elect_survivors(&mut self, victim: i32) {
+        self.cluster.pass(FAILOVER_MS).await;
+        self.stop_cleanly(victim).await;
+        self.cluster.pass(FAILOVER_MS).await;
+        for partition in self.partitions().await.iter().filter(|it| it.leader < 0) {
+            self.elect(Election::Unclean, partition).await;
+        }
+    }
+
+    /// An isolated leader keeps accepting records. When it returns it must truncate, and may lose power right then.
+    async fn let_leader_diverge(&mut self, partition: &PartitionState) {
+        let leader = partition.leader;
+        for other in self.cluster.nodes.clone().into_iter().filter(|node| *node != leader) {
+            self.cluster.separate(leader, other);
+        }
+        let diverged_at = self.clients.ledger.borrow().log.end();
+        self.pass(14_000, 30_000).await;
+        if self.clients.one_in(2) {
+            self.cluster.kill(leader);
+            self.pass(2_000, 6_000).await;
+            self.delete_records(diverged_at).await;
+        }
+        self.heal();
+        self.cluster.start(leader);
+        if self.plan.is_flushed && self.wait_for_truncation(leader).await {
+            let disk = self.cluster.machine(leader).disk.clone();
+            disk.cut_power_after(self.clients.below(12));
+            let deadline = self.clients.host.mono().plus_ms(1_000);
+            while !disk.is_off() && self.clients.host.mono() < deadline {
+                self.cluster.pass(1).await;
+            }
+            self.cut_power(leader);
+            // The process may have ended by itself when its disk went away.
+            let machine = self.cluster.machine(leader);
+            machine.disk = machine.disk.after_power_cut(self.clients.below(u64::MAX)).into();
+        }
+    }
+
+    /// Returns true as soon as `node` truncates its replica of the plain topic.
+    async fn wait_for_truncation(&mut self, node: i32) -> bool {
+        let is_truncation = |operation: &DiskOperation| {
+            matches!(operation, DiskOperation::SetLen(path, _) if path.to_string_lossy().contains(PLAIN_TOPIC)
+                && path.extension().is_some_and(|extension| extension == "log"))
+        };
+        for _ in 0..FAILOVER_MS / 2 {
+            self.cluster.pass(2).await;
+            if self.cluster.machine(node).disk.take_journal().iter().any(is_truncation) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// A replica that has fallen behind is elected while the others are down. What it commits from then on must stay.
+    async fn elect_a_laggard(&mut self, partition: &PartitionState) {
+        let laggard = self.clients.pick(&partition.followers());
+        self.stop(laggard).await;
+        let fell_behind_at = self.clients.ledger.borrow().log.end();
+        self.pass(5_000, FAILOVER_MS).await;
+        self.delete_records(fell_behind_at).await;
+        self.pass(0, 5_000).await;
+        for node in partition.replicas.iter().filter(|node| **node != laggard) {
+            self.stop(*node).await;
+        }
+        self.clients.ledger.borrow_mut().log.suspend();
+        self.start(laggard).await;
+        let is_elected = self.wait(FAILOVER_MS, async |this| {
+            this.elect(Election::Unclean, partition).await;
+            this.look_up(PLAIN_TOPIC, 0).await.is_some_and(|now| now.leader == laggard)
+        });
+        if !is_elected.await {
+            self.settle().await;
+        }
+        self.clients.ledger.borrow_mut().log.resume();
+        self.pass(0, 5_000).await;
+    }
+
+    /// All nodes die at once. One returns late, perhaps without its data, and the others must serve meanwhile.
+    async fn stop_everything(&mut self) {
+        let nodes = self.cluster.nodes.clone();
+        nodes.iter().for_each(|node| self.cut_power(*node));
+        if !self.plan.is_flushed {
+            return;
+        }
+        let absent = self.clients.pick(&NODES);
+        for node in nodes.into_iter().filter(|node| *node != absent) {
+            self.pass(0, 3_000).await;
+            self.cluster.start(node);
+        }
+        self.expect("the surviving replicas lead", async |this| {
+            let partitions = this.partitions().await;
+            !partitions.is_empty() && partitions.iter().all(|it| it.leader >= 0 && it.leader != absent)
+        })
+        .await;
+        if self.clients.one_in(2) {
+            self.take_data_from(absent);
+            self.settle().await;
+        }
+    }
+
+    /// A node runs out of space, and the other replicas must keep accepting records.
+    async fn fill_a_node(&mut self, partition: &PartitionState) {
+        let node = self.clients.pick(&partition.replicas);
+        self.log(format_args!("node {node} runs out of space"));
+        LOG_DIRS.iter().for_each(|dir| self.fill_directory(node, dir));
+        self.pass(20_000, 60_000).await;
+        if self.plan.replication_factor > self.plan.min_isr {
+            self.expect_progress_of(Load::DurableProducer).await;
+        }
+    }
+
+    /// Followers that cannot reach their leader leave the ISR and must stay out of it.
+    async fn cut_off_followers(&mut self, partition: &PartitionState) {
+        let (leader, mut dropped) = (partition.leader, Vec::new());
+        for follower in partition.followers() {
+            self.cluster.separate(leader, follower);
+        }
+        for _ in 0..60 {
+            self.cluster.pass(500).await;
+            let seen = self.partitions_at(leader).await;
+            let now = seen.iter().find(|it| (&it.topic, it.index) == (&partition.topic, partition.index));
+            let Some(now) = now.filter(|now| now.leader == leader) else { return };
+            assert!(
+                !now.isr.iter().any(|node| dropped.contains(node)),
+                "a follower rejoined unheard: {now:?}"
+            );
+            dropped = partition.followers().into_iter().filter(|node| !now.isr.contains(node)).collect();
+        }
+    }
+
+    /// Producers wait for followers that a reassignment then removes.
+    async fn shrink_to_one_replica(&mut self, partition: &PartitionState) {
+        let slow = self.clients.pick(&partition.followers());
+        self.cluster.world.cut(&name(partition.leader), &name(slow));
+        self.pass(300, 1_000).await;
+        self.reassign(partition, vec![partition.leader]).await;
+        self.pass(5_000, 25_000).await;
+        self.settle().await;
+        self.expect("the replicas are back", async |this| {
+            this.reassign(partition, partition.replicas.clone()).await;
+            this.cluster.pass(2_000).await;
+            this.look_up(PLAIN_TOPIC, 0).await.is_some_and(|now| now.replicas == partition.replicas)
+        })
+        .await;
+    }
+
+    /// The coordinator cannot reach a partition's leader, gives up on its markers, and sends them again later.
+    async fn cut_off_coordinator(&mut self, state: &PartitionState) {
+        for _ in 0..4 {
+            let coordinator = self.look_up(TRANSACTION_STATE, 0).await.map_or(state.leader, |it| it.leader);
+            let index = self.clients.below(2) as i32;
+            let Some(target) = self.look_up(TRANSACTIONAL_TOPIC, index).await else { return };
+            if coordinator < 0 || target.leader < 0 || target.leader == coordinator {
+                continue;
+            }
+            self.log(format_args!("node {coordinator} cannot reach node {}", target.leader));
+            self.cluster.world.cut(&name(coordinator), &name(target.leader));
+            self.pass(7_000, 25_000).await;
+            self.heal();
+            self.pass(10_000, 25_000).await;
+        }
+    }
+
+    /// The coordinator appends decisions that no follower copies, reloads them, and then loses its partition.
+    async fn depose_coordinator(&mut self, state: &PartitionState) {
+        let coordinator = state.leader;
+        for follower in state.followers() {
+            self.cluster.world.cut(&name(coordinator), &name(follower));
+        }
+        self.pass(2_000, 10_000).await;
+        for follower in state.followers() {
+            self.stop(follower).await;
+        }
+        self.stop(coordinator).await;
+        self.start(coordinator).await;
+        self.pass(0, 3_000).await;
+        self.heal();
+        for other in self.cluster.nodes.clone().into_iter().filter(|node| *node != coordinator) {
+            self.cluster.separate(coordinator, other);
+        }
+        self.cluster.start_all();
+        self.pass(12_000, 25_000).await;
+        self.heal();
+    }
+}

@@ -1,0 +1,200 @@
+//! What the clients of a history were promised, and the checks of what they read against it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use klamm_protocol::messages::fetch::PartitionData;
+use klamm_protocol::records::{BATCH_HEADER_BYTES, RecordIter, Scanned, scan_batches};
+use klamm_protocol::wire::Records;
+
+use super::Totals;
+use super::loads::Load;
+use crate::simulation::transactional_client::Level;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) offset: i64,
+    pub(super) key: String,
+    pub(super) value: String,
+}
+
+/// The records of a fetch response that a consumer hands to its application, and the offset to fetch next.
+pub(super) fn records_of(fetched: &PartitionData) -> (Vec<Record>, Option<i64>) {
+    let Some(bytes) = fetched.records.as_ref().and_then(Records::as_inline) else {
+        return (Vec::new(), None);
+    };
+    let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap();
+    let mut aborted = fetched.aborted_transactions.clone().unwrap_or_default();
+    let mut aborting = BTreeSet::new();
+    let (mut records, mut next) = (Vec::new(), None);
+    for scanned in scan_batches(bytes) {
+        let Ok(Scanned::Batch(batch)) = scanned else { break };
+        let header = &batch.header;
+        next = Some(header.next_offset().0);
+        let begun = aborted.extract_if(.., |it| it.first_offset <= header.last_offset().0);
+        aborting.extend(begun.map(|it| it.producer_id));
+        let within = RecordIter::new(header, &batch.bytes[BATCH_HEADER_BYTES..]).map(Result::unwrap);
+        if header.attributes.is_control() {
+            aborting.remove(&header.producer_id.0);
+        } else if !aborting.contains(&header.producer_id.0) {
+            records.extend(within.map(|it| Record {
+                offset: it.offset.0,
+                key: text(it.key),
+                value: text(it.value),
+            }));
+        }
+    }
+    (records, next)
+}
+
+/// The promises about the plain topic: a record that was acknowledged with `acks=all`, or that a consumer has read,
+/// stays at its offset until it is deleted.
+#[derive(Default)]
+pub(super) struct LogPromises {
+    values: BTreeMap<i64, String>,
+    /// The highest offset that a DeleteRecords request has named.
+    deleted_below: i64,
+    deletions: u64,
+    /// An unclean election starts a new era and voids the promises of the previous one.
+    era: u64,
+    /// True while an unclean election may be under way.
+    is_suspended: bool,
+}
+
+impl LogPromises {
+    /// A client notes this before a request. The response counts only if the era is still the same.
+    pub(super) fn era(&self) -> Option<u64> {
+        (!self.is_suspended).then_some(self.era)
+    }
+
+    pub(super) fn suspend(&mut self) {
+        self.values.clear();
+        (self.era, self.is_suspended) = (self.era + 1, true);
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.is_suspended = false;
+    }
+
+    pub(super) fn allow_deletion_below(&mut self, offset: i64) {
+        self.deleted_below = self.deleted_below.max(offset);
+        self.deletions += 1;
+    }
+
+    /// Records an acknowledged write. No earlier deletion covers it, even if an unclean election has reused its offset.
+    pub(super) fn acknowledge(&mut self, offset: i64, value: &str, deletions_before: u64) {
+        if deletions_before == self.deletions {
+            self.deleted_below = self.deleted_below.min(offset);
+        }
+        self.promise(offset, value);
+    }
+
+    /// The number of DeleteRecords requests so far.
+    pub(super) fn deletions(&self) -> u64 {
+        self.deletions
+    }
+
+    fn promise(&mut self, offset: i64, value: &str) {
+        let promised = self.values.entry(offset).or_insert_with(|| value.to_owned());
+        assert_eq!(promised, value, "two different records were committed at offset {offset}");
+    }
+
+    /// Checks the response to a fetch from `offset`, and treats its records as promised from now on.
+    pub(super) fn check_fetch(&mut self, offset: i64, fetched: &PartitionData) {
+        let first_kept = self.values.range(self.deleted_below..).next().map(|(offset, _)| *offset);
+        assert!(
+            first_kept.is_none_or(|first| first >= fetched.log_start_offset),
+            "the log starts at {}, but the record at {first_kept:?} was never deleted",
+            fetched.log_start_offset
+        );
+        let (records, next) = records_of(fetched);
+        let covered = offset..next.unwrap_or(fetched.high_watermark).max(offset);
+        for (promised, value) in self.values.range(covered) {
+            let is_there = records.iter().any(|record| record.offset == *promised);
+            assert!(is_there, "the committed record {value} is missing at offset {promised}");
+        }
+        for record in records.iter().filter(|record| record.offset >= offset) {
+            self.promise(record.offset, &record.value);
+        }
+    }
+
+    /// The offset after the last promised record that was not deleted.
+    pub(super) fn end(&self) -> i64 {
+        self.values.range(self.deleted_below..).next_back().map_or(0, |(offset, _)| offset + 1)
+    }
+}
+
+/// What a transactional producer knows about one of its transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The abort was acknowledged, or no commit was ever requested.
+    Aborted,
+    /// A commit was requested, and no response has settled it.
+    Unknown,
+    Committed,
+}
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    pub(super) log: LogPromises,
+    /// The last record of each key of the compacted topic that was acknowledged with `acks=all`.
+    pub(super) latest_by_key: BTreeMap<String, Record>,
+    /// The outcomes of each producer's transactions, indexed by their number.
+    pub(super) transactions: BTreeMap<Level, Vec<Outcome>>,
+    /// The last offset that the group member committed successfully.
+    pub(super) committed_offset: Option<i64>,
+    /// The number of operations that each load has completed.
+    progress: BTreeMap<Load, u64>,
+}
+
+impl Ledger {
+    pub(super) fn note_progress(&mut self, load: Load) {
+        *self.progress.entry(load).or_default() += 1;
+    }
+
+    pub(super) fn progress(&self, load: Load) -> u64 {
+        self.progress.get(&load).copied().unwrap_or(0)
+    }
+
+    pub(super) fn totals(&self) -> Totals {
+        let transactions = [Level::One, Level::Two].map(|level| self.progress(Load::Transactions(level)));
+        Totals {
+            records: self.progress(Load::DurableProducer) + self.progress(Load::KeyedProducer),
+            transactions: transactions.iter().sum(),
+            offset_commits: self.progress(Load::GroupMember),
+            ..Totals::default()
+        }
+    }
+
+    /// Compaction may replace an acknowledged value only by a later one of the same key.
+    pub(super) fn check_compacted(&self, records: &[Record]) {
+        for (key, promised) in &self.latest_by_key {
+            let latest = records.iter().rfind(|record| record.key == *key);
+            let is_kept = latest.is_some_and(|latest| latest == promised || latest.offset > promised.offset);
+            assert!(is_kept, "{promised:?} was acknowledged, but the key's latest record is {latest:?}");
+        }
+    }
+
+    /// Checks what `read_committed` consumers get from the two partitions that every transaction writes to, and the
+    /// offset that the transactions committed. Each transaction commits its own number as the offset.
+    pub(super) fn check_transactions(&self, level: Level, partitions: &[Vec<Record>; 2], offset: i64) {
+        let numbers = partitions.each_ref().map(|records| {
+            let own = records.iter().filter(|record| record.key == format!("{level:?}"));
+            own.map(|record| record.value.parse().unwrap()).collect::<Vec<usize>>()
+        });
+        let visible = &numbers[0];
+        for (number, outcome) in self.transactions.get(&level).into_iter().flatten().enumerate() {
+            let counts = numbers.each_ref().map(|numbers| numbers.iter().filter(|it| **it == number).count());
+            let is_right = match outcome {
+                Outcome::Aborted => counts == [0, 0],
+                Outcome::Unknown => counts == [0, 0] || counts == [1, 1],
+                Outcome::Committed => counts == [1, 1],
+            };
+            assert!(
+                is_right,
+                "transaction {number} of {level:?} is {outcome:?}, and is read {counts:?} times"
+            );
+        }
+        let expected = visible.last().map_or(-1, |number| *number as i64);
+        assert_eq!(offset, expected, "the offset of {level:?} is not that of its last committed transaction");
+    }
+}

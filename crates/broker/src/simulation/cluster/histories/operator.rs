@@ -1,0 +1,266 @@
+//! The operator of a history: sets the cluster up, sends administrative requests, and repairs it after faults.
+
+use std::collections::BTreeSet;
+
+use klamm_host::Host;
+use klamm_protocol::messages::create_topics::CreatableTopicConfig;
+use klamm_protocol::messages::elect_leaders::TopicPartitions;
+use klamm_protocol::wire::Request;
+
+use super::clients::{Clients, PartitionState};
+use super::loads::{COMPACTED_TOPIC, PLAIN_TOPIC};
+use super::plan::{LOG_DIRS, Plan, Topology};
+use super::transactions::TRANSACTIONAL_TOPIC;
+use crate::simulation::cluster::{CALM_MS_MAX, Cluster, NODES, Phase};
+use crate::simulation::share::message;
+
+const POLL_MS: u64 = 200;
+/// Longer than it takes a leader to notice a follower that has stopped fetching.
+const SETTLE_MS: u64 = 7_000;
+
+#[derive(Clone, Copy)]
+pub(super) enum Election {
+    Preferred = 0,
+    Unclean = 1,
+}
+
+pub(super) struct Operator<'a> {
+    pub(super) cluster: &'a mut Cluster,
+    pub(super) clients: &'a Clients,
+    pub(super) plan: &'a Plan,
+    /// Nodes on which a flush may have failed. A directory stays offline after that until its node restarts.
+    pub(super) nodes_to_restart: BTreeSet<i32>,
+}
+
+impl<'a> Operator<'a> {
+    pub(super) fn new(cluster: &'a mut Cluster, clients: &'a Clients, plan: &'a Plan) -> Self {
+        Self { cluster, clients, plan, nodes_to_restart: BTreeSet::new() }
+    }
+
+    pub(super) fn log(&self, event: std::fmt::Arguments<'_>) {
+        tracing::warn!("at {} ms: {event}", self.clients.host.mono().0);
+    }
+
+    /// Lets a random time between the two bounds pass.
+    pub(super) async fn pass(&mut self, ms_min: u64, ms_max: u64) {
+        self.cluster.pass(ms_min + self.clients.below(ms_max - ms_min + 1)).await;
+    }
+
+    /// Waits until `holds`, and returns false if `ms_max` pass first.
+    pub(super) async fn wait(&mut self, ms_max: u64, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> bool {
+        let began = self.clients.host.mono();
+        while !holds(self).await {
+            if self.clients.host.mono().since_ms(began) > ms_max {
+                return false;
+            }
+            self.cluster.pass(POLL_MS).await;
+        }
+        true
+    }
+
+    /// Waits until `holds`, which must happen.
+    pub(super) async fn expect(&mut self, what: &str, holds: impl AsyncFnMut(&mut Self) -> bool) {
+        if self.wait(CALM_MS_MAX, holds).await {
+            return;
+        }
+        for node in self.cluster.nodes.clone() {
+            let machine = self.cluster.machine(node);
+            let progress = machine.process.as_ref().map(|process| process.progress.text());
+            println!("node {node}: {:?}, {progress:?}, {}", machine.presence.phase.get(), machine.last_words);
+        }
+        self.partitions().await.iter().for_each(|partition| println!("{partition:?}"));
+        panic!("timed out waiting until {what}");
+    }
+
+    /// A random broker that is in service.
+    fn any_broker(&mut self) -> Option<i32> {
+        let serving: Vec<_> =
+            NODES.into_iter().filter(|node| self.cluster.machine(*node).presence.is_serving()).collect();
+        (!serving.is_empty()).then(|| self.clients.pick(&serving))
+    }
+
+    pub(super) async fn administer<R: Request>(&mut self, request: &R) -> Option<R::Response> {
+        let node = self.any_broker()?;
+        self.cluster.ask(node, request).await
+    }
+
+    pub(super) async fn partitions_at(&mut self, node: i32) -> Vec<PartitionState> {
+        self.cluster.during(self.clients.partitions(node)).await.unwrap_or_default()
+    }
+
+    /// All partitions according to a random broker, or none if no broker answers.
+    pub(super) async fn partitions(&mut self) -> Vec<PartitionState> {
+        let Some(node) = self.any_broker() else { return Vec::new() };
+        self.partitions_at(node).await
+    }
+
+    /// The current state of a partition according to a random broker.
+    pub(super) async fn look_up(&mut self, topic: &str, index: i32) -> Option<PartitionState> {
+        self.partitions().await.into_iter().find(|it| it.topic == topic && it.index == index)
+    }
+
+    pub(super) fn random_replicas(&self) -> Vec<i32> {
+        let mut replicas = NODES.to_vec();
+        replicas.rotate_left(self.clients.below(3) as usize);
+        replicas.swap(1, 1 + self.clients.below(2) as usize);
+        replicas.truncate(self.plan.replication_factor);
+        replicas
+    }
+
+    pub(super) async fn set_up(&mut self) {
+        self.cluster.start_all();
+        self.expect("all nodes serve", async |this| {
+            NODES.into_iter().all(|node| this.cluster.is_synced(node))
+        })
+        .await;
+        if !self.plan.has_elr {
+            let request = message!(update_features::UpdateFeaturesRequest {
+                feature_updates [feature = "eligible.leader.replicas.version".into(), upgrade_type = 2]
+            });
+            assert_eq!(self.administer(&request).await.unwrap().error_code, 0);
+        }
+        let compaction = [("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01")];
+        self.create_topic(PLAIN_TOPIC, 1, &[("internal.segment.bytes", "20000")]).await;
+        self.create_topic(
+            COMPACTED_TOPIC,
+            1,
+            &[compaction[0], compaction[1], ("internal.segment.bytes", "1024")],
+        )
+        .await;
+        self.create_topic(TRANSACTIONAL_TOPIC, 2, &[]).await;
+    }
+
+    async fn create_topic(
+        &mut self,
+        name: &'static str,
+        partitions: i32,
+        configs: &[(&'static str, &'static str)],
+    ) {
+        let mut request = message!(create_topics::CreateTopicsRequest {
+            timeout_ms = 4_000, topics [name = name.into(), num_partitions = -1, replication_factor = -1]
+        });
+        let topic = &mut request.topics[0];
+        topic.assignments.extend((0..partitions).map(|index| {
+            message!(create_topics::CreatableReplicaAssignment { partition_index = index, broker_ids = self.random_replicas() })
+        }));
+        topic.configs.extend(configs.iter().map(|(name, value)| CreatableTopicConfig {
+            name: (*name).into(),
+            value: Some((*value).into()),
+        }));
+        let created = self.administer(&request).await.unwrap().topics.remove(0);
+        assert_eq!(created.error_code, 0, "{:?}", created.error_message);
+    }
+
+    pub(super) async fn reassign(&mut self, partition: &PartitionState, replicas: Vec<i32>) {
+        self.log(format_args!("reassigning {partition:?} to {replicas:?}"));
+        let request = message!(alter_partition_reassignments::AlterPartitionReassignmentsRequest {
+            timeout_ms = 4_000,
+            topics [name = partition.topic.clone().into(), partitions [partition_index = partition.index, replicas = Some(replicas)]]
+        });
+        self.administer(&request).await;
+    }
+
+    pub(super) async fn elect(&mut self, election: Election, partition: &PartitionState) {
+        let wanted =
+            TopicPartitions { topic: partition.topic.clone().into(), partitions: vec![partition.index] };
+        let request = message!(elect_leaders::ElectLeadersRequest {
+            election_type = election as i8, topic_partitions = Some(vec![wanted]), timeout_ms = 4_000
+        });
+        self.administer(&request).await;
+    }
+
+    /// Moves a replica to a random log directory of its node.
+    pub(super) async fn move_replica(&mut self, partition: &PartitionState, node: i32) {
+        let path = self.clients.pick(&LOG_DIRS);
+        self.log(format_args!("moving {partition:?} to {path} on node {node}"));
+        let request = message!(alter_replica_log_dirs::AlterReplicaLogDirsRequest {
+            dirs [path = path.into(), topics [name = partition.topic.clone().into(), partitions = vec![partition.index]]]
+        });
+        self.cluster.ask(node, &request).await;
+    }
+
+    /// Deletes the records of the plain topic below a random offset from `offset_min` on.
+    pub(super) async fn delete_records(&mut self, offset_min: i64) -> Option<()> {
+        let partition = self.look_up(PLAIN_TOPIC, 0).await.filter(|it| it.leader >= 0)?;
+        let (start, end) = self.cluster.during(self.clients.offsets(&partition)).await?;
+        let lowest = offset_min.clamp(start.min(end), end);
+        let offset = lowest + self.clients.below((end - lowest + 1) as u64) as i64;
+        self.log(format_args!("deleting the records below {offset}"));
+        self.clients.ledger.borrow_mut().log.allow_deletion_below(offset);
+        let request = message!(delete_records::DeleteRecordsRequest {
+            timeout_ms = 1_000, topics [name = PLAIN_TOPIC.into(), partitions [offset = offset]]
+        });
+        self.cluster.during(self.clients.ask(partition.leader, &request, 2)).await.map(drop)
+    }
+
+    /// Cuts a node's power. Without flushes that would lose records, so the process is only killed then.
+    pub(super) fn cut_power(&mut self, node: i32) {
+        self.log(format_args!("cutting the power of node {node}"));
+        if self.plan.is_flushed { self.cluster.cut_power(node) } else { self.cluster.kill(node) }
+    }
+
+    /// Asks a node to stop, and kills it if it takes too long, as a service manager does.
+    pub(super) async fn stop_cleanly(&mut self, node: i32) {
+        self.log(format_args!("stopping node {node}"));
+        self.cluster.terminate(node);
+        self.wait(40_000, async |this| this.cluster.machine(node).process.is_none()).await;
+        self.cluster.kill(node);
+    }
+
+    /// Ends a node's process in a random way.
+    pub(super) async fn stop(&mut self, node: i32) {
+        match self.clients.below(4) {
+            0 => self.cut_power(node),
+            1 => {
+                self.log(format_args!("killing node {node}"));
+                self.cluster.kill(node);
+            }
+            _ => self.stop_cleanly(node).await,
+        }
+    }
+
+    /// Starts a node, and waits for a while for it to serve. It cannot without a majority of the controllers.
+    pub(super) async fn start(&mut self, node: i32) {
+        self.log(format_args!("starting node {node}"));
+        self.cluster.start(node);
+        self.wait(15_000, async |this| this.cluster.machine(node).presence.phase.get() == Phase::Serving)
+            .await;
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.cluster.heal();
+        for node in self.cluster.nodes.clone() {
+            let disk = self.cluster.machine(node).disk.clone();
+            LOG_DIRS.iter().for_each(|dir| disk.set_capacity_bytes_of(dir.as_ref(), None));
+            drop(disk.take_journal());
+        }
+        for node in std::mem::take(&mut self.nodes_to_restart) {
+            self.cluster.cut_power(node);
+        }
+    }
+
+    async fn is_healthy(&mut self) -> bool {
+        for node in NODES {
+            let is_whole = |it: &PartitionState| it.leader >= 0 && it.isr.len() == it.replicas.len();
+            if !self.cluster.is_synced(node) || !self.partitions_at(node).await.iter().all(is_whole) {
+                return false;
+            }
+        }
+        self.plan.topology == Topology::DedicatedController || self.cluster.has_voters(&NODES).await
+    }
+
+    /// Ends all faults, and waits until all nodes serve and all replicas are in sync.
+    pub(super) async fn settle(&mut self) {
+        self.log(format_args!("repairing everything"));
+        self.heal();
+        for wait_ms in [SETTLE_MS, 0] {
+            self.expect("the cluster is healthy", async |this| {
+                this.cluster.start_all();
+                this.is_healthy().await
+            })
+            .await;
+            self.cluster.pass(wait_ms).await;
+        }
+        self.log(format_args!("the cluster is healthy"));
+    }
+}

@@ -1,0 +1,121 @@
+//! What a seed decides before a history begins.
+//!
+//! Each history uses only a few kinds of faults and clients. Rare sequences are far more likely that way than with all
+//! kinds mixed evenly.
+
+use klamm_log::disk::Draw;
+
+use super::faults::Fault;
+use super::incidents::Incident;
+use super::loads::Load;
+use crate::simulation::cluster::{Cluster, DYNAMIC, NODES, STATIC};
+use crate::simulation::transactional_client::Level;
+
+pub(super) const LOG_DIRS: [&str; 2] = ["/a", "/b"];
+/// The node id of the controller in [`Topology::DedicatedController`].
+const CONTROLLER: i32 = 4;
+
+/// Short intervals let a history of minutes reach what takes hours with the defaults.
+const SETTINGS: [&str; 15] = [
+    "log.dirs=/a,/b",
+    "metadata.log.dir=/metadata",
+    "request.timeout.ms=4000",
+    "replica.lag.time.max.ms=4000",
+    "replica.fetch.max.bytes=600",
+    "auto.leader.rebalance.enable=false",
+    "log.initial.task.delay.ms=1000",
+    "log.cleaner.backoff.ms=1000",
+    "log.segment.delete.delay.ms=1000",
+    "log.flush.offset.checkpoint.interval.ms=2000",
+    "log.flush.start.offset.checkpoint.interval.ms=2000",
+    "log.message.timestamp.after.max.ms=9223372036854775807",
+    "transaction.state.log.num.partitions=1",
+    "offsets.topic.segment.bytes=1048576",
+    "group.consumer.assignment.interval.ms=0",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Topology {
+    StaticQuorum,
+    DynamicQuorum,
+    /// Three brokers and a separate controller, which keeps deciding while most brokers are down.
+    DedicatedController,
+}
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) topology: Topology,
+    pub(super) replication_factor: usize,
+    pub(super) min_isr: usize,
+    /// Whether eligible leader replicas are enabled. Clusters that come from Kafka 3 lack them.
+    pub(super) has_elr: bool,
+    /// False for `klamm.durability=page_cache`, which makes no promise for power cuts.
+    pub(super) is_flushed: bool,
+    pub(super) loads: Vec<Load>,
+    pub(super) faults: Vec<Fault>,
+    pub(super) incidents: Vec<Incident>,
+}
+
+fn pick<T: Copy>(draw: &mut Draw, choices: &[T]) -> T {
+    choices[draw.below(choices.len() as u64) as usize]
+}
+
+/// About one in `rarity` of `choices`.
+fn sample<T: Copy>(draw: &mut Draw, rarity: u64, choices: &[T]) -> Vec<T> {
+    choices.iter().copied().filter(|_| draw.below(rarity) == 0).collect()
+}
+
+impl Plan {
+    pub(super) fn of(seed: u64) -> Self {
+        use Topology::{DedicatedController, DynamicQuorum, StaticQuorum};
+        let draw = &mut Draw::new(seed);
+        let mut loads = vec![Load::DurableProducer, Load::HastyProducer, Load::Consumer, Load::Monitor];
+        let optional = [
+            Load::KeyedProducer,
+            Load::GroupMember,
+            Load::Transactions(Level::One),
+            Load::Transactions(Level::Two),
+        ];
+        loads.extend(sample(draw, 2, &optional));
+        Self {
+            topology: pick(draw, &[StaticQuorum, DynamicQuorum, DedicatedController, DedicatedController]),
+            replication_factor: pick(draw, &[2, 3]),
+            min_isr: pick(draw, &[1, 2, 2]),
+            has_elr: pick(draw, &[true, true, false]),
+            is_flushed: draw.below(6) != 0,
+            loads,
+            faults: sample(draw, 2, &Fault::ALL),
+            incidents: (0..2).map(|_| pick(draw, &Incident::ALL)).collect(),
+        }
+    }
+
+    pub(super) fn configure(&self, cluster: &mut Cluster) {
+        cluster.world.back_off_retransmissions();
+        cluster.settings.extend(SETTINGS.map(str::to_owned));
+        cluster.settings.extend([
+            format!("klamm.durability={}", if self.is_flushed { "flushed" } else { "page_cache" }),
+            format!("offsets.topic.replication.factor={}", self.replication_factor),
+            format!("transaction.state.log.replication.factor={}", self.replication_factor),
+            format!("min.insync.replicas={}", self.min_isr),
+            format!("transaction.state.log.min.isr={}", self.min_isr),
+        ]);
+        match self.topology {
+            Topology::StaticQuorum => cluster.settings.push(STATIC.to_owned()),
+            Topology::DynamicQuorum => cluster.settings.push(DYNAMIC.to_owned()),
+            Topology::DedicatedController => {
+                cluster.nodes.push(CONTROLLER);
+                cluster.settings.push("controller.quorum.voters=4@n4:9093".to_owned());
+                for node in NODES {
+                    let broker = ["process.roles=broker", "listeners=PLAINTEXT://:9092"];
+                    cluster.machine(node).settings.extend(broker.map(str::to_owned));
+                }
+                let controller = [
+                    "process.roles=controller",
+                    "listeners=CONTROLLER://:9093",
+                    "advertised.listeners=CONTROLLER://n4:9093",
+                ];
+                cluster.machine(CONTROLLER).settings.extend(controller.map(str::to_owned));
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! A transactional producer that writes to two partitions, commits an offset, and records each transaction's outcome.
+
+use klamm_host::sim::WALL_START_MS;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{ProducerEpoch, ProducerId};
+use klamm_protocol::records::BatchBuilder;
+
+use super::clients::{Clients, GROUP_COORDINATOR, TRANSACTION_COORDINATOR};
+use super::ledger::Outcome;
+use super::loads::Load;
+use crate::simulation::produce_request;
+use crate::simulation::share::message;
+use crate::simulation::transactional_client::Level;
+
+pub(super) const TRANSACTIONAL_TOPIC: &str = "transactional";
+const ATTEMPTS_MAX: usize = 40;
+const RETRIABLE: [ErrorCode; 10] = [
+    ErrorCode::CoordinatorLoadInProgress,
+    ErrorCode::CoordinatorNotAvailable,
+    ErrorCode::NotCoordinator,
+    ErrorCode::ConcurrentTransactions,
+    ErrorCode::NotLeaderOrFollower,
+    ErrorCode::NotEnoughReplicas,
+    ErrorCode::NotEnoughReplicasAfterAppend,
+    ErrorCode::RequestTimedOut,
+    ErrorCode::KafkaStorageError,
+    ErrorCode::UnknownTopicOrPartition,
+];
+
+/// The transactional id of the producer of this protocol version, which is also the name of its group.
+pub(super) fn id_of(level: Level) -> &'static str {
+    match level {
+        Level::One => "version-1",
+        Level::Two => "version-2",
+    }
+}
+
+/// A producer from one InitProducerId to its first fatal error.
+pub(super) struct Producer<'a> {
+    clients: &'a Clients,
+    level: Level,
+    id: i64,
+    epoch: i16,
+    sequences: [i32; 2],
+}
+
+impl Clients {
+    /// Repeats `attempt` while it gets no response or a retriable error. Returns `None` if it never succeeds.
+    async fn retry(&self, attempts: usize, mut attempt: impl AsyncFnMut() -> Option<i16>) -> Option<()> {
+        for _ in 0..attempts {
+            match attempt().await.map(ErrorCode::of) {
+                Some(ErrorCode::None) => return Some(()),
+                Some(error) if !RETRIABLE.contains(&error) => return None,
+                _ => self.pause(500).await,
+            }
+        }
+        None
+    }
+
+    /// Starts a producer, which also ends any transaction that its predecessor left open.
+    pub(super) async fn init_producer(&self, level: Level) -> Option<Producer<'_>> {
+        let request = message!(init_producer_id::InitProducerIdRequest {
+            transactional_id = Some(id_of(level).into()), transaction_timeout_ms = 60_000
+        });
+        let coordinator = self.coordinator(TRANSACTION_COORDINATOR, id_of(level)).await?;
+        let response = self.ask(coordinator, &request, 4).await.filter(|it| it.error_code == 0)?;
+        let (id, epoch) = (response.producer_id, response.producer_epoch);
+        Some(Producer { clients: self, level, id, epoch, sequences: [0, 0] })
+    }
+
+    pub(super) async fn run_transactions(&self, level: Level) -> Option<()> {
+        let mut producer = self.init_producer(level).await?;
+        loop {
+            producer.run_transaction().await?;
+            self.ledger.borrow_mut().note_progress(Load::Transactions(level));
+        }
+    }
+}
+
+impl Producer<'_> {
+    fn version(&self, one: i16, two: i16) -> i16 {
+        if self.level == Level::One { one } else { two }
+    }
+
+    async fn coordinator(&self) -> Option<i32> {
+        self.clients.coordinator(TRANSACTION_COORDINATOR, id_of(self.level)).await
+    }
+
+    fn note(&self, number: usize, outcome: Outcome) {
+        let mut ledger = self.clients.ledger.borrow_mut();
+        let outcomes = ledger.transactions.entry(self.level).or_default();
+        outcomes.truncate(number);
+        outcomes.push(outcome);
+    }
+
+    async fn run_transaction(&mut self) -> Option<()> {
+        let number = self.clients.ledger.borrow().transactions.get(&self.level).map_or(0, Vec::len);
+        self.note(number, Outcome::Aborted);
+        if self.level == Level::One {
+            self.add_partitions_and_group().await?;
+        }
+        for index in 0..2 {
+            self.write(index, number).await?;
+        }
+        self.commit_offset(number).await?;
+        self.clients.pause(3_000).await;
+        if self.clients.one_in(2) {
+            return self.end(false, ATTEMPTS_MAX).await;
+        }
+        self.note(number, Outcome::Unknown);
+        // An abort that is acknowledged after a failed commit proves that the commit never took effect.
+        let attempts = self.clients.pick(&[1, ATTEMPTS_MAX]);
+        if self.end(true, attempts).await.is_some() {
+            self.note(number, Outcome::Committed);
+        } else if self.level == Level::One {
+            self.end(false, ATTEMPTS_MAX).await?;
+            self.note(number, Outcome::Aborted);
+        } else {
+            return None;
+        }
+        Some(())
+    }
+
+    async fn add_partitions_and_group(&self) -> Option<()> {
+        let (clients, id) = (self.clients, id_of(self.level));
+        let partitions = message!(add_partitions_to_txn::AddPartitionsToTxnRequest {
+            v3_and_below_transactional_id = id.into(), v3_and_below_producer_id = self.id,
+            v3_and_below_producer_epoch = self.epoch,
+            v3_and_below_topics [name = TRANSACTIONAL_TOPIC.into(), partitions = vec![0, 1]]
+        });
+        let add_partitions = async || {
+            let response = clients.ask(self.coordinator().await?, &partitions, 3).await?;
+            Some(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code)
+        };
+        clients.retry(ATTEMPTS_MAX, add_partitions).await?;
+        let group = message!(add_offsets_to_txn::AddOffsetsToTxnRequest {
+            transactional_id = id.into(), producer_id = self.id, producer_epoch = self.epoch, group_id = id.into()
+        });
+        let add_group = async || Some(clients.ask(self.coordinator().await?, &group, 3).await?.error_code);
+        clients.retry(ATTEMPTS_MAX, add_group).await
+    }
+
+    async fn write(&mut self, index: i32, number: usize) -> Option<()> {
+        let sequence = self.sequences[index as usize];
+        self.sequences[index as usize] += 1;
+        let mut builder = BatchBuilder::new()
+            .producer(ProducerId(self.id), ProducerEpoch(self.epoch), sequence)
+            .transactional();
+        let (key, value) = (format!("{:?}", self.level), number.to_string());
+        builder.push(WALL_START_MS, Some(key.as_bytes()), Some(value.as_bytes()), &[]);
+        let mut request = produce_request(TRANSACTIONAL_TOPIC, index, builder.build());
+        request.transactional_id = Some(id_of(self.level).into());
+        let attempt = async || {
+            let leader = self.clients.locate(TRANSACTIONAL_TOPIC, index).await?.leader;
+            let response = self.clients.ask(leader, &request, self.version(9, 12)).await?;
+            Some(response.responses[0].partition_responses[0].error_code)
+        };
+        self.clients.retry(ATTEMPTS_MAX, attempt).await
+    }
+
+    async fn commit_offset(&self, number: usize) -> Option<()> {
+        let id = id_of(self.level);
+        let request = message!(txn_offset_commit::TxnOffsetCommitRequest {
+            transactional_id = id.into(), group_id = id.into(), producer_id = self.id, producer_epoch = self.epoch,
+            topics [name = TRANSACTIONAL_TOPIC.into(), partitions [committed_offset = number as i64]]
+        });
+        let attempt = async || {
+            let coordinator = self.clients.coordinator(GROUP_COORDINATOR, id).await?;
+            let response = self.clients.ask(coordinator, &request, self.version(3, 5)).await?;
+            Some(response.topics[0].partitions[0].error_code)
+        };
+        self.clients.retry(ATTEMPTS_MAX, attempt).await
+    }
+
+    async fn end(&mut self, is_commit: bool, attempts: usize) -> Option<()> {
+        let request = message!(end_txn::EndTxnRequest {
+            transactional_id = id_of(self.level).into(), producer_id = self.id, producer_epoch = self.epoch,
+            committed = is_commit
+        });
+        let mut next = None;
+        let attempt = async || {
+            let response = self.clients.ask(self.coordinator().await?, &request, self.version(4, 5)).await?;
+            next = Some((response.producer_id, response.producer_epoch));
+            Some(response.error_code)
+        };
+        self.clients.retry(attempts, attempt).await?;
+        if self.level == Level::Two {
+            (self.id, self.epoch) = next?;
+            self.sequences = [0, 0];
+        }
+        Some(())
+    }
+}
