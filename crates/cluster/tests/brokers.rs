@@ -33,32 +33,32 @@ pub fn register(world: &mut World, command: RegisterBroker) -> Result<BrokerEpoc
     result.map_err(|error| error.code)
 }
 
-fn start(world: &mut World, node: i32, change: impl FnOnce(&mut RegisterBroker)) {
+pub fn start(world: &mut World, node: i32, change: impl FnOnce(&mut RegisterBroker)) {
     let mut command = process(world, node);
     change(&mut command);
     register(world, command).expect("it may");
     world.ask(ControllerCommand::UnfenceBroker(world.identity(NodeId(node))));
 }
 
-fn fence(world: &mut World, all: &[i32]) {
+pub fn fence(world: &mut World, all: &[i32]) {
     for node in all {
         world.ask(ControllerCommand::FenceBroker(world.identity(NodeId(*node))));
     }
 }
 
-fn configure(world: &mut World, values: &[(&str, &str)]) {
+pub fn configure(world: &mut World, values: &[(&str, &str)]) {
     let values = values.iter().map(|(name, value)| ((*name).to_owned(), Some((*value).to_owned())));
     let resources = vec![(ConfigResource::topic("a"), values.collect())];
     world.ask(ControllerCommand::AlterConfigs(AlterConfigs { resources, validate_only: false }));
 }
 
-fn place(world: &mut World, node: i32, directory: DirectoryId) {
+pub fn place(world: &mut World, node: i32, directory: DirectoryId) {
     let topic = world.image().topic_by_name("a").expect("created").id;
     let places = vec![ReplicaPlace { topic, partition: PartitionIndex(0), directory }];
     world.ask(ControllerCommand::AssignReplicas(world.identity(NodeId(node)), places));
 }
 
-const TWO: (&str, &str) = ("min.insync.replicas", "2");
+pub const TWO: (&str, &str) = ("min.insync.replicas", "2");
 
 #[test]
 fn b4_b5_who_may_not_register_is_refused() {

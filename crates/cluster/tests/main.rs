@@ -10,6 +10,7 @@ mod feature_levels;
 mod formats;
 mod in_sync;
 mod invariants;
+mod outages;
 mod principals;
 mod reassignment;
 mod snapshots_of_images;

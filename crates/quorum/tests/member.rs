@@ -200,6 +200,22 @@ fn q26_an_empty_disk_founds_nothing_before_all_were_asked() {
 }
 
 #[test]
+fn an_empty_controller_lets_only_one_node_bootstrap_a_quorum() {
+    let election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
+    let start = Start { election, committed: Offset(0), has_joined: false };
+    let empty = LogFacts::default();
+    let mut new = Member::new(settings(0, 3), start, &empty, MonoMs(0), 1);
+    let mut is_granted = |founder| {
+        let request = Request::Vote(Vote { voter: None, is_pre: true, ..vote(founder, 0, 0, 0) });
+        let actions = new.handle(MonoMs(1), &empty, Event::Asked(AskerId(9), request));
+        actions
+            .iter()
+            .any(|action| matches!(action, Action::Answer(_, Response::Reply(reply)) if reply.is_granted))
+    };
+    assert_eq!([is_granted(1), is_granted(2), is_granted(1)], [true, false, true]);
+}
+
+#[test]
 fn q7_who_led_an_epoch_does_not_lead_it_again_and_is_not_named() {
     let mut earlier = member(Some(0), Some(0));
     assert_eq!(earlier.leader(), (LeaderEpoch(5), None));

@@ -1,11 +1,14 @@
 //! Whole nodes in one simulated world, and a machine for their clients: what the tests in this folder do to them.
 
+mod availability;
+mod bootstrapping;
 mod client;
 mod histories;
 mod replicas;
 mod share_histories;
 mod tenants;
 mod voters;
+mod watermarks;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -23,6 +26,8 @@ use crate::broker::Broker;
 use crate::config::{self, BrokerConfig, Sources};
 
 const NODES: [i32; 3] = [1, 2, 3];
+/// The node that [`Cluster::use_dedicated_controller`] adds.
+const CONTROLLER: i32 = 4;
 const STATIC: &str = "controller.quorum.voters=1@n1:9093,2@n2:9093,3@n3:9093";
 const DYNAMIC: &str = "controller.quorum.bootstrap.servers=n1:9093,n2:9093,n3:9093";
 /// So long everything takes at most to be well again.
@@ -156,6 +161,27 @@ async fn live(
 impl Cluster {
     fn machine(&mut self, node: i32) -> &mut Machine {
         &mut self.machines[node as usize - 1]
+    }
+
+    /// Makes the three nodes plain brokers under a fourth, which keeps deciding while most of them are down.
+    fn use_dedicated_controller(&mut self) {
+        self.nodes.push(CONTROLLER);
+        self.settings.push("controller.quorum.voters=4@n4:9093".to_owned());
+        for node in NODES {
+            let broker = ["process.roles=broker", "listeners=PLAINTEXT://:9092"];
+            self.machine(node).settings.extend(broker.map(str::to_owned));
+        }
+        let controller = [
+            "process.roles=controller",
+            "listeners=CONTROLLER://:9093",
+            "advertised.listeners=CONTROLLER://n4:9093",
+        ];
+        self.machine(CONTROLLER).settings.extend(controller.map(str::to_owned));
+    }
+
+    /// The broker of a node that serves.
+    fn broker(&mut self, node: i32) -> Arc<Broker<SimHost>> {
+        self.machine(node).presence.broker.borrow().upgrade().expect("it serves")
     }
 
     fn start(&mut self, node: i32) {

@@ -4,6 +4,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 
 use super::groups::{commit, committed, find, offset_request, prepare};
+use super::share::message;
 use super::transactional_client::{Level, TransactionalClient, small_internal_topics};
 use super::*;
 
@@ -321,4 +322,17 @@ fn what_was_committed_survives_a_power_cut_and_what_was_not_is_never_seen() {
             });
         }
     }
+}
+
+#[test]
+fn add_offsets_to_txn_creates_the_offsets_topic_on_a_new_broker() {
+    let ((), _) = sim::run(1, |host| async move {
+        let running = start_with(&host, &small_internal_topics()).await.expect("starts");
+        let mut producer = TransactionalClient::begin(&host, &running, "id", Level::One).await;
+        let request = message!(add_offsets_to_txn::AddOffsetsToTxnRequest {
+            transactional_id = "id".into(), producer_id = producer.producer_id, producer_epoch = producer.epoch,
+            group_id = "g".into()
+        });
+        assert_eq!(producer.client.call(&request, 3).await.error_code, 0);
+    });
 }

@@ -162,3 +162,16 @@ fn a_share_group_goes_by_its_lag_where_its_start_is_behind_and_back_only_when_it
         |start, open, ends: [i64; 2], before| super::done_to(start, Some(open), ends.map(Some), Some(before));
     assert_eq!([done_to(3, 0, [8, 8], 3), done_to(3, 1, [8, 9], 8), done_to(0, 9, [9, 9], 8)], [8, 8, 0]);
 }
+
+#[test]
+fn a_share_group_whose_state_is_lost_is_an_error() {
+    watch(async |it| {
+        let start = [(TopicPartition::new("t", 0), it.write(0).await)].into();
+        it.cluster.admin().alter_share_group_offsets("g", start).await.unwrap().all().unwrap();
+        it.after(1).await;
+        it.cluster.admin().delete_topics(["__share_group_state"]).await.unwrap().all().unwrap();
+        let said = it.after(12).await;
+        assert!(said.contains("the queue's delivery state is missing or unreadable"), "{said}");
+        assert_eq!(it.monitor.lag.get().group("g").unwrap().status(), Status::Err);
+    });
+}

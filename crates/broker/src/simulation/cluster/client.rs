@@ -102,7 +102,7 @@ impl Cluster {
     /// Starts these nodes, and creates the topic on them; the first leads it.
     pub(super) async fn begin(&mut self, replicas: &[i32]) -> Uuid {
         replicas.iter().for_each(|node| self.start(*node));
-        let running = self.machines.iter().filter(|machine| machine.process.is_some()).count();
+        let running = NODES.into_iter().filter(|node| self.machine(*node).process.is_some()).count();
         self.until("serves", async |cluster| {
             let answer = cluster.ask(replicas[0], &MetadataRequest::default()).await;
             answer.is_some_and(|answer| answer.brokers.len() == running)

@@ -209,7 +209,7 @@ impl Cluster {
     }
 
     /// An empty group that begins behind the topic's first record; gives the ids of that topic and of the dead letters'.
-    async fn begin_queue(&mut self, nodes: &[i32]) -> (Uuid, Uuid) {
+    pub(super) async fn begin_queue(&mut self, nodes: &[i32]) -> (Uuid, Uuid) {
         let topic = self.begin(nodes).await;
         let others_first: Vec<_> = nodes.iter().copied().rev().collect();
         let letters = self.ask(1, &creation("dlq.t", &others_first)).await.unwrap().topics[0].topic_id;

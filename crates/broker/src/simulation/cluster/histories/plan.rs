@@ -8,12 +8,10 @@ use klamm_log::disk::Draw;
 use super::faults::Fault;
 use super::incidents::Incident;
 use super::loads::Load;
-use crate::simulation::cluster::{Cluster, DYNAMIC, NODES, STATIC};
+use crate::simulation::cluster::{Cluster, DYNAMIC, STATIC};
 use crate::simulation::transactional_client::Level;
 
 pub(super) const LOG_DIRS: [&str; 2] = ["/a", "/b"];
-/// The node id of the controller in [`Topology::DedicatedController`].
-const CONTROLLER: i32 = 4;
 
 /// Short intervals let a history of minutes reach what takes hours with the defaults.
 const SETTINGS: [&str; 15] = [
@@ -38,7 +36,6 @@ const SETTINGS: [&str; 15] = [
 pub(super) enum Topology {
     StaticQuorum,
     DynamicQuorum,
-    /// Three brokers and a separate controller, which keeps deciding while most brokers are down.
     DedicatedController,
 }
 
@@ -102,20 +99,7 @@ impl Plan {
         match self.topology {
             Topology::StaticQuorum => cluster.settings.push(STATIC.to_owned()),
             Topology::DynamicQuorum => cluster.settings.push(DYNAMIC.to_owned()),
-            Topology::DedicatedController => {
-                cluster.nodes.push(CONTROLLER);
-                cluster.settings.push("controller.quorum.voters=4@n4:9093".to_owned());
-                for node in NODES {
-                    let broker = ["process.roles=broker", "listeners=PLAINTEXT://:9092"];
-                    cluster.machine(node).settings.extend(broker.map(str::to_owned));
-                }
-                let controller = [
-                    "process.roles=controller",
-                    "listeners=CONTROLLER://:9093",
-                    "advertised.listeners=CONTROLLER://n4:9093",
-                ];
-                cluster.machine(CONTROLLER).settings.extend(controller.map(str::to_owned));
-            }
+            Topology::DedicatedController => cluster.use_dedicated_controller(),
         }
     }
 }

@@ -1,0 +1,176 @@
+//! No configuration and no loss of disks makes two clusters under one id, and a lost quorum can be rebuilt.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use klamm_log::disk::{Disk, MemoryDisk};
+use klamm_protocol::error_code::ErrorCode;
+
+use super::client::creation;
+use super::{Cluster, DYNAMIC, NODES, Phase, STATIC, name, run};
+use crate::boot::{QuorumRecovery, RecoveryError};
+
+/// The segments and snapshots of the metadata log and of the topic.
+fn logs_on(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = ["/data/__cluster_metadata-0", "/data/t-0"]
+        .map(Path::new)
+        .into_iter()
+        .flat_map(|dir| disk.list_dir(dir).unwrap().into_iter().map(move |entry| dir.join(entry.name)));
+    let logs = paths.filter(|path| path.extension().is_some_and(|it| it == "log" || it == "checkpoint"));
+    logs.map(|path| (path.clone(), disk.read_file(&path, u64::MAX).unwrap())).collect()
+}
+
+impl Cluster {
+    async fn begin_with_a_record(&mut self) {
+        let topic = self.begin(&NODES).await;
+        assert_eq!(self.send(1, topic, "kept").await, Some(ErrorCode::None));
+    }
+
+    async fn stop_all(&mut self) {
+        for node in NODES {
+            self.terminate(node);
+            self.last_words(node).await;
+        }
+    }
+
+    async fn recover_quorum(&mut self, node: i32) -> Result<(), RecoveryError> {
+        let (config, disk) = (self.config(node, &[]), self.machine(node).disk.clone());
+        let host = self.world.start(&name(node), disk);
+        let result =
+            self.during(QuorumRecovery::plan_on(&host, &config, None)).await.and_then(QuorumRecovery::apply);
+        host.kill();
+        result
+    }
+}
+
+#[test]
+fn a_node_whose_only_bootstrap_server_is_another_node_does_not_start() {
+    run(1, &["controller.quorum.bootstrap.servers=n1:9093"], async |cluster| {
+        cluster.begin(&[1]).await;
+        cluster.start(2);
+        assert!(cluster.last_words(2).await.contains("names only n1:9093, which is not this node alone"));
+    });
+}
+
+#[test]
+fn a_name_that_stands_for_all_controllers_bootstraps_no_cluster() {
+    run(1, &["controller.quorum.bootstrap.servers=all:9093"], async |cluster| {
+        for node in NODES {
+            let controller = ["process.roles=controller", "listeners=CONTROLLER://:9093"].map(str::to_owned);
+            cluster.machine(node).settings.extend(controller);
+            cluster
+                .machine(node)
+                .settings
+                .push(format!("advertised.listeners=CONTROLLER://{}:9093", name(node)));
+        }
+        cluster.start_all();
+        NODES.into_iter().for_each(|node| cluster.world.add_name("all", &name(node)));
+        cluster.pass(120_000).await;
+        for node in NODES {
+            let dir = Path::new("/data/__cluster_metadata-0");
+            let log = cluster.machine(node).disk.read_file(&dir.join("00000000000000000000.log"), u64::MAX);
+            assert!(
+                log.unwrap_or_default().iter().all(|byte| *byte == 0),
+                "node {node} has written metadata"
+            );
+        }
+    });
+}
+
+#[test]
+fn a_cluster_starts_although_its_names_resolve_late() {
+    run(1, &["controller.quorum.bootstrap.servers=c1:9093,c2:9093,c3:9093"], async |cluster| {
+        cluster.start_all();
+        cluster.pass(5_000).await;
+        NODES.into_iter().for_each(|node| cluster.world.add_name(&format!("c{node}"), &name(node)));
+        cluster.begin_with_a_record().await;
+    });
+}
+
+#[test]
+fn two_empty_disks_do_not_start_the_cluster_anew() {
+    for layout in [STATIC, DYNAMIC] {
+        run(1, &[layout], async |cluster| {
+            cluster.begin_with_a_record().await;
+            cluster.stop_all().await;
+            let before = logs_on(&cluster.machine(3).disk);
+            for node in [1, 2] {
+                cluster.lose_disk(node);
+                cluster.start(node);
+            }
+            cluster.pass(30_000).await;
+            cluster.start(3);
+            cluster.pass(30_000).await;
+            assert!(NODES.iter().all(|node| cluster.machine(*node).presence.phase.get() != Phase::Serving));
+            assert!(logs_on(&cluster.machine(3).disk) == before, "the last copy was changed");
+        });
+    }
+}
+
+#[test]
+fn a_disk_from_an_earlier_cluster_of_the_same_id_is_refused_and_left_alone() {
+    for layout in [STATIC, DYNAMIC] {
+        run(1, &[layout], async |cluster| {
+            cluster.begin_with_a_record().await;
+            cluster.stop_all().await;
+            let old_disk = std::mem::take(&mut cluster.machine(3).disk);
+            let before = logs_on(&old_disk);
+            NODES.into_iter().for_each(|node| cluster.lose_disk(node));
+            cluster.begin(&NODES).await;
+            cluster.kill(3);
+            cluster.machine(3).disk = old_disk.clone();
+            cluster.start(3);
+            let said = cluster.last_words(3).await;
+            assert!(said.contains("the cluster was created again under the same id"), "{said}");
+            assert!(logs_on(&old_disk) == before, "the old cluster's files were changed");
+            let created = cluster.ask(1, &creation("later", &[1, 2])).await.unwrap();
+            assert_eq!(created.topics[0].error_code, 0, "the new cluster is undisturbed");
+        });
+    }
+}
+
+#[test]
+fn disks_that_are_restored_on_other_machines_serve_again() {
+    run(1, &[DYNAMIC], async |cluster| {
+        cluster.begin_with_a_record().await;
+        cluster.stop_all().await;
+        let disks = NODES.map(|node| cluster.machine(node).disk.clone());
+        for (node, disk) in NODES.into_iter().zip(disks) {
+            let machine = cluster.machine(1 + node % 3);
+            (machine.disk, machine.settings) = (disk, vec![format!("node.id={node}")]);
+        }
+        cluster.calm().await;
+        cluster
+            .until("is synced", async |cluster| NODES.into_iter().all(|node| cluster.is_synced(node)))
+            .await;
+        let (topic, partition) = cluster.look(1).await.unwrap();
+        assert_eq!(cluster.send(1 + partition.leader_id % 3, topic, "more").await, Some(ErrorCode::None));
+    });
+}
+
+#[test]
+fn the_quorum_is_rebuilt_from_any_one_survivor() {
+    for (layout, survivor) in [(DYNAMIC, 1), (DYNAMIC, 3), (STATIC, 2)] {
+        run(1, &[layout], async |cluster| {
+            cluster.begin_with_a_record().await;
+            NODES.into_iter().for_each(|node| cluster.cut_power(node));
+            NODES.into_iter().filter(|node| *node != survivor).for_each(|node| cluster.lose_disk(node));
+            cluster.settings = vec![DYNAMIC.to_owned()];
+            cluster.recover_quorum(survivor).await.unwrap();
+            cluster.start(survivor);
+            cluster.calm().await;
+            cluster.lose_disk(survivor);
+            assert_eq!(cluster.read(1 + survivor % 3, 1).await, ["kept"]);
+        });
+    }
+}
+
+#[test]
+fn a_quorum_that_has_a_leader_is_not_recovered() {
+    run(1, &[DYNAMIC], async |cluster| {
+        cluster.begin_with_a_record().await;
+        cluster.kill(3);
+        cluster.pass(5_000).await;
+        assert!(matches!(cluster.recover_quorum(3).await, Err(RecoveryError::QuorumIsAlive { .. })));
+    });
+}

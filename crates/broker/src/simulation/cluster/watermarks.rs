@@ -1,0 +1,256 @@
+//! What counts as committed, and what is answered, while a leader has too few followers or has been replaced.
+
+use std::path::Path;
+
+use klamm_log::disk::{Disk, DiskOperation};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId, Uuid};
+use klamm_protocol::messages::metadata::MetadataRequest;
+
+use super::client::{TOPIC, creation, fetch, send};
+use super::{CONTROLLER, Cluster, name, run};
+use crate::peer::{Peer, within};
+use crate::security::Caller;
+use crate::simulation::share::{OF_TOPIC, finding, message, setting};
+use crate::simulation::{batch, produce_request, values};
+
+const DONE: Option<ErrorCode> = Some(ErrorCode::None);
+const TWO_DIRECTORIES: [&str; 2] = ["log.dirs=/a,/b", "metadata.log.dir=/metadata"];
+
+impl Cluster {
+    /// Two brokers under a separate controller. Node 1 leads the topic, which has one committed record.
+    async fn begin_pair(&mut self) -> Uuid {
+        self.use_dedicated_controller();
+        self.nodes.retain(|node| *node != 3);
+        self.start(CONTROLLER);
+        let topic = self.begin(&[1, 2]).await;
+        assert_eq!(self.send(1, topic, "committed").await, DONE);
+        topic
+    }
+
+    async fn send_with_acks_1(&mut self, node: i32, topic_id: Uuid, value: &str) {
+        let mut request = produce_request(TOPIC, 0, batch(&[value]));
+        (request.acks, request.topic_data[0].topic_id) = (1, topic_id);
+        assert_eq!(self.ask(node, &request).await.unwrap().responses[0].partition_responses[0].error_code, 0);
+    }
+
+    async fn wait_for_isr(&mut self, leader: i32, size: usize) {
+        self.until("has the ISR", async |cluster| {
+            cluster
+                .look(leader)
+                .await
+                .is_some_and(|(_, it)| it.leader_id == leader && it.isr_nodes.len() == size)
+        })
+        .await;
+    }
+
+    /// Stops the follower and leaves the leader with a record that cannot be committed.
+    async fn strand_a_record(&mut self, topic: Uuid) {
+        self.kill(2);
+        self.wait_for_isr(1, 1).await;
+        self.send_with_acks_1(1, topic, "uncommitted").await;
+    }
+
+    async fn move_to_the_other_directory(&mut self) {
+        let is_in_a = self.machine(1).disk.exists(Path::new("/a/t-0")).unwrap();
+        let target = if is_in_a { "/b" } else { "/a" };
+        let request = message!(alter_replica_log_dirs::AlterReplicaLogDirsRequest {
+            dirs [path = target.into(), topics [name = TOPIC.into(), partitions = vec![0]]]
+        });
+        self.ask(1, &request).await.unwrap();
+        let moved = Path::new(target).join("t-0");
+        self.until("has moved", async |cluster| cluster.machine(1).disk.exists(&moved).unwrap()).await;
+        self.pass(1_000).await;
+    }
+
+    async fn restart(&mut self, node: i32) {
+        self.terminate(node);
+        self.last_words(node).await;
+        self.start(node);
+    }
+}
+
+#[test]
+fn a_clean_restart_does_not_commit_the_uncommitted_tail() {
+    run(1, &[], async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.strand_a_record(topic).await;
+        cluster.restart(1).await;
+        cluster.wait_for_isr(1, 1).await;
+        assert_eq!(values(&cluster.ask(1, &fetch(topic, 0)).await.unwrap()), ["committed"]);
+    });
+}
+
+#[test]
+fn the_high_watermark_moves_with_the_log_to_another_directory() {
+    run(1, &TWO_DIRECTORIES, async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.strand_a_record(topic).await;
+        cluster.move_to_the_other_directory().await;
+        assert_eq!(values(&cluster.ask(1, &fetch(topic, 0)).await.unwrap()), ["committed"]);
+    });
+}
+
+#[test]
+fn a_move_is_reported_until_the_controller_has_heard_of_it() {
+    run(1, &TWO_DIRECTORIES, async |cluster| {
+        let topic = cluster.begin_pair().await;
+        let recorded = |cluster: &mut Cluster| {
+            let image = cluster.broker(1).image.load_full();
+            image.partition(TopicId(topic), PartitionIndex(0)).unwrap().directory_of(NodeId(1))
+        };
+        cluster.pass(5_000).await;
+        let before = recorded(cluster);
+        cluster.kill(CONTROLLER);
+        cluster.move_to_the_other_directory().await;
+        cluster.pass(120_000).await;
+        cluster.start(CONTROLLER);
+        cluster.until("knows the new directory", async |cluster| recorded(cluster) != before).await;
+    });
+}
+
+#[test]
+fn list_offsets_returns_the_high_watermark_under_min_isr() {
+    run(1, &[], async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.strand_a_record(topic).await;
+        let request = message!(list_offsets::ListOffsetsRequest {
+            replica_id = -1, topics [name = TOPIC.into(), partitions [timestamp = -1]]
+        });
+        assert_eq!(cluster.ask(1, &request).await.expect("answered").topics[0].partitions[0].offset, 1);
+    });
+}
+
+#[test]
+fn an_offset_commit_that_cannot_be_replicated_times_out_and_is_then_refused() {
+    run(1, &["offsets.commit.timeout.ms=1000"], async |cluster| {
+        let topic_id = cluster.begin_pair().await;
+        cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
+        cluster.ask(1, &finding(0, "g")).await.unwrap();
+        let request = message!(offset_commit::OffsetCommitRequest {
+            group_id = "g".into(), topics [topic_id = topic_id, partitions []]
+        });
+        let commit = async |cluster: &mut Cluster| {
+            Some(ErrorCode::of(cluster.ask(1, &request).await?.topics[0].partitions[0].error_code))
+        };
+        cluster.until("commits", async |cluster| commit(cluster).await == DONE).await;
+        cluster.set_suspended(2, true);
+        assert_eq!(commit(cluster).await, Some(ErrorCode::CoordinatorNotAvailable));
+        cluster.wait_for_isr(1, 1).await;
+        assert_eq!(commit(cluster).await, Some(ErrorCode::CoordinatorNotAvailable));
+        cluster.set_suspended(2, false);
+        cluster.until("commits again", async |cluster| commit(cluster).await == DONE).await;
+    });
+}
+
+#[test]
+fn a_producer_is_answered_when_a_reassignment_removes_the_follower_that_it_waits_for() {
+    run(1, &[], async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.set_suspended(2, true);
+        let client = cluster.client.clone();
+        let request = message!(alter_partition_reassignments::AlterPartitionReassignmentsRequest {
+            topics [name = TOPIC.into(), partitions [replicas = Some(vec![1])]]
+        });
+        let (produced, _) = tokio::join!(send(&client, 1, topic, "waiting"), async {
+            cluster.pass(200).await;
+            cluster.ask(1, &request).await
+        });
+        assert_eq!(produced.map(|it| it.error_code), Some(0));
+    });
+}
+
+#[test]
+fn a_leader_that_is_replaced_does_not_take_its_tail_for_committed() {
+    run(1, &[], async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.strand_a_record(topic).await;
+        let broker = cluster.broker(1);
+        let partition =
+            broker.topics.load().by_id(TopicId(topic)).unwrap().replica(PartitionIndex(0)).unwrap().clone();
+        let (is_committed, ()) = tokio::join!(partition.committed(&broker.host), async {
+            cluster.separate(1, CONTROLLER);
+            cluster.start(2);
+            cluster.wait_for_isr(2, 1).await;
+            cluster.heal();
+            cluster.wait_for_isr(2, 2).await;
+        });
+        assert!(!is_committed);
+    });
+}
+
+#[test]
+fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
+    run(1, &[], async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.strand_a_record(topic).await;
+        cluster.terminate(1);
+        cluster.last_words(1).await;
+        cluster.start(2);
+        cluster.wait_for_isr(2, 1).await;
+        cluster.send_with_acks_1(2, topic, "successor").await;
+        let disk = cluster.machine(1).disk.clone();
+        let checkpoint = || {
+            let file = Path::new("/data/recovery-point-offset-checkpoint");
+            String::from_utf8(disk.after_power_cut(0).read_file(file, 100).unwrap()).unwrap()
+        };
+        assert_eq!(checkpoint(), "0\n1\nt 0 2\n");
+        drop(disk.take_journal());
+        cluster.start(1);
+        let is_truncation = |operation: &DiskOperation| matches!(operation, DiskOperation::SetLen(path, _) if path.ends_with("t-0/00000000000000000000.log"));
+        cluster.until("truncates", async |_| disk.take_journal().iter().any(is_truncation)).await;
+        assert_eq!(checkpoint(), "0\n1\nt 0 1\n");
+    });
+}
+
+#[test]
+fn an_unclean_election_takes_back_a_deletion_that_the_new_leader_never_saw() {
+    run(1, &[], async |cluster| {
+        let topic = cluster.begin_pair().await;
+        cluster.ask(1, &setting(OF_TOPIC, TOPIC, "min.insync.replicas", "1")).await;
+        cluster.kill(2);
+        cluster.wait_for_isr(1, 1).await;
+        for _ in 0..5 {
+            assert_eq!(cluster.send(1, topic, "old").await, DONE);
+        }
+        let deletion = message!(delete_records::DeleteRecordsRequest {
+            timeout_ms = 1_000, topics [name = TOPIC.into(), partitions [offset = 5]]
+        });
+        cluster.ask(1, &deletion).await.unwrap();
+        cluster.kill(1);
+        cluster.start(2);
+        cluster.pass(5_000).await;
+        cluster
+            .ask(
+                2,
+                &message!(elect_leaders::ElectLeadersRequest { election_type = 1, topic_partitions = None }),
+            )
+            .await;
+        cluster.wait_for_isr(2, 1).await;
+        cluster.start(1);
+        cluster.wait_for_isr(2, 2).await;
+        for _ in 0..8 {
+            assert_eq!(cluster.send(2, topic, "new").await, DONE);
+        }
+        cluster.restart(1).await;
+        cluster.pass(5_000).await;
+        cluster.kill(2);
+        cluster.wait_for_isr(1, 1).await;
+        assert_eq!(values(&cluster.ask(1, &fetch(topic, 1)).await.unwrap()), ["new"; 8]);
+    });
+}
+
+#[test]
+fn a_request_that_a_broker_has_abandoned_never_arrives() {
+    run(1, &[], async |cluster| {
+        cluster.begin(&[1]).await;
+        let client = cluster.client.clone();
+        let peer = Peer::connect(&client, &name(1), 9092, &Caller::plain("peer".to_owned())).await.unwrap();
+        cluster.world.cut("client", &name(1));
+        assert!(cluster.during(within(&client, 1_000, peer.ask(&creation("late", &[1]), 0))).await.is_err());
+        cluster.world.heal("client", &name(1));
+        cluster.pass(5_000).await;
+        let metadata = cluster.ask(1, &MetadataRequest { topics: None, ..Default::default() }).await.unwrap();
+        assert_eq!(metadata.topics.len(), 1);
+    });
+}

@@ -1,0 +1,111 @@
+//! Who may lead after brokers have died together, lost a directory or run out of space.
+
+use klamm_cluster::controller::{ControllerCommand, FeatureUpdate, RegisterBroker, UpdateFeatures};
+use klamm_cluster::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, KLAMM_FLUSHED};
+use klamm_cluster::image::FeatureRange;
+use klamm_protocol::ids::{DirectoryId, NodeId, PartitionIndex, Uuid};
+
+use crate::brokers::{TWO, configure, fence, place, start};
+use crate::reassignment::{alter, cluster, nodes, partition};
+use crate::world::{World, directory};
+
+const SECOND_DIRECTORY: DirectoryId = DirectoryId(Uuid(7_000));
+
+fn flushing(process: &mut RegisterBroker) {
+    process.node.features.insert(KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
+}
+
+/// Three in-sync replicas whose brokers flush what they acknowledge.
+fn flushed_cluster() -> World {
+    let mut world = cluster();
+    for node in [3, 2, 1] {
+        start(&mut world, node, flushing);
+        alter(&mut world, &[1, 2, 3]).expect("in sync");
+    }
+    world
+}
+
+fn fence_silent(world: &mut World, node: i32, silent: &[i32]) {
+    world.ask(ControllerCommand::FenceSilentBroker(world.identity(NodeId(node)), nodes(silent)));
+}
+
+fn withdraw(world: &mut World, node: i32, silent: &[i32]) {
+    let partitions = vec![(world.image().topic_by_name("a").expect("created").id, PartitionIndex(0))];
+    world.ask(ControllerCommand::WithdrawReplicas(world.identity(NodeId(node)), partitions, nodes(silent)));
+}
+
+#[test]
+fn after_all_brokers_died_together_any_of_them_may_lead() {
+    for first_back in 1..=3 {
+        let mut world = flushed_cluster();
+        let others: Vec<i32> = (1..=3).filter(|node| *node != first_back).collect();
+        start(&mut world, first_back, |process| {
+            flushing(process);
+            process.silent_brokers = nodes(&others);
+        });
+        fence_silent(&mut world, others[0], &others);
+        fence_silent(&mut world, others[1], &others[1..]);
+        assert_eq!(partition(&world).leader, NodeId(first_back));
+    }
+}
+
+#[test]
+fn a_fenced_replica_leaves_the_isr_once_the_leader_is_known_to_be_alive() {
+    let mut world = flushed_cluster();
+    let leader = partition(&world).leader.0;
+    let follower = 1 + leader % 3;
+    fence_silent(&mut world, follower, &[1, 2, 3]);
+    world.ask(ControllerCommand::RemoveFencedReplicas(nodes(&[leader])));
+    assert!(partition(&world).isr.contains(&NodeId(follower)));
+    world.ask(ControllerCommand::RemoveFencedReplicas(Vec::new()));
+    assert!(!partition(&world).isr.contains(&NodeId(follower)));
+}
+
+#[test]
+fn a_replica_whose_directory_was_replaced_or_removed_is_not_elected() {
+    for was_clean in [false, true] {
+        let mut world = cluster();
+        configure(&mut world, &[TWO]);
+        start(&mut world, 3, |process| process.directories.push(SECOND_DIRECTORY));
+        place(&mut world, 3, SECOND_DIRECTORY);
+        alter(&mut world, &[1, 2, 3]).expect("in sync");
+        fence(&mut world, &[1, 2, 3]);
+        let previous_epoch = was_clean.then_some(world.identity(NodeId(3)).epoch);
+        start(&mut world, 3, |process| process.previous_epoch = previous_epoch);
+        place(&mut world, 3, directory(NodeId(3)));
+        assert!(!partition(&world).has_leader());
+        start(&mut world, 2, |_| {});
+        assert_ne!(partition(&world).leader, NodeId(3));
+    }
+}
+
+#[test]
+fn without_eligible_leader_replicas_an_empty_broker_is_not_elected() {
+    let mut world = cluster();
+    let updates = vec![FeatureUpdate {
+        name: ELIGIBLE_LEADER_REPLICAS_VERSION.to_owned(),
+        level: 0,
+        may_downgrade: true,
+    }];
+    world.ask(ControllerCommand::UpdateFeatures(UpdateFeatures {
+        updates,
+        voters: Vec::new(),
+        validate_only: false,
+    }));
+    assert!(!world.image().has_eligible_leader_replicas());
+    fence(&mut world, &[1, 2, 3]);
+    start(&mut world, 3, |process| process.directories = vec![SECOND_DIRECTORY]);
+    place(&mut world, 3, SECOND_DIRECTORY);
+    assert!(!partition(&world).has_leader());
+}
+
+#[test]
+fn a_broker_with_a_full_disk_withdraws_unless_no_other_replica_can_lead() {
+    let mut world = cluster();
+    withdraw(&mut world, 1, &[2, 3]);
+    assert_eq!(partition(&world).leader, NodeId(1), "the others may be dead");
+    for node in 1..=3 {
+        withdraw(&mut world, node, &[]);
+    }
+    assert_eq!((partition(&world).leader, partition(&world).isr), (NodeId(3), nodes(&[3])));
+}
