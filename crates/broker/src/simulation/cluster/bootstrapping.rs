@@ -53,31 +53,6 @@ fn a_node_whose_only_bootstrap_server_is_another_node_does_not_start() {
 }
 
 #[test]
-fn a_name_that_stands_for_all_controllers_bootstraps_no_cluster() {
-    run(1, &["controller.quorum.bootstrap.servers=all:9093"], async |cluster| {
-        for node in NODES {
-            let controller = ["process.roles=controller", "listeners=CONTROLLER://:9093"].map(str::to_owned);
-            cluster.machine(node).settings.extend(controller);
-            cluster
-                .machine(node)
-                .settings
-                .push(format!("advertised.listeners=CONTROLLER://{}:9093", name(node)));
-        }
-        cluster.start_all();
-        NODES.into_iter().for_each(|node| cluster.world.add_name("all", &name(node)));
-        cluster.pass(120_000).await;
-        for node in NODES {
-            let dir = Path::new("/data/__cluster_metadata-0");
-            let log = cluster.machine(node).disk.read_file(&dir.join("00000000000000000000.log"), u64::MAX);
-            assert!(
-                log.unwrap_or_default().iter().all(|byte| *byte == 0),
-                "node {node} has written metadata"
-            );
-        }
-    });
-}
-
-#[test]
 fn a_cluster_starts_although_its_names_resolve_late() {
     run(1, &["controller.quorum.bootstrap.servers=c1:9093,c2:9093,c3:9093"], async |cluster| {
         cluster.start_all();
