@@ -7,6 +7,7 @@ use crate::process::Lines;
 use crate::small_disk::SmallDisk;
 use crate::wait::DEADLINE;
 use rustix::process::{Pid, Signal, kill_process};
+use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -23,6 +24,8 @@ pub struct Options {
     place: Place,
     settings: Vec<(String, String)>,
     arguments: Vec<String>,
+    /// The program and its first arguments; empty for the binary under test.
+    launcher: Vec<OsString>,
     has_default_http: bool,
     has_default_registry: bool,
 }
@@ -41,6 +44,7 @@ impl Options {
             place: Place::Own { data: data.to_path_buf(), port: 0 },
             settings: Vec::new(),
             arguments: Vec::new(),
+            launcher: Vec::new(),
             has_default_http: false,
             has_default_registry: false,
         }
@@ -53,6 +57,7 @@ impl Options {
             place,
             settings: Vec::new(),
             arguments: Vec::new(),
+            launcher: Vec::new(),
             has_default_http: false,
             has_default_registry: false,
         }
@@ -92,9 +97,20 @@ impl Options {
         self
     }
 
+    /// Runs these words in place of the binary under test: another release, or a wrapper followed by the binary.
+    pub fn launcher(mut self, words: &[OsString]) -> Self {
+        self.launcher = words.to_vec();
+        self
+    }
+
     /// The command line, not yet started.
     pub fn command(&self) -> Command {
-        self.complete(Command::new(crate::binary::klamm()))
+        let Some((program, arguments)) = self.launcher.split_first() else {
+            return self.complete(Command::new(crate::binary::klamm()));
+        };
+        let mut command = Command::new(program);
+        command.args(arguments);
+        self.complete(command)
     }
 
     fn complete(&self, mut command: Command) -> Command {

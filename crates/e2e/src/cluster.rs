@@ -2,6 +2,7 @@
 //!
 //! The checks of exactly-once run against any such cluster, so that what they ask of Klamm is known to hold for Kafka.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -27,12 +28,46 @@ pub struct Cluster<'a> {
     nodes: Vec<Node<'a>>,
 }
 
+/// Where and how a node runs.
+#[derive(Clone, Debug)]
+pub struct Machine<'a> {
+    /// Klamm or Kafka.
+    pub product: Product<'a>,
+    /// The address that it listens on.
+    pub host: String,
+    /// For Klamm, the words of [`Options::launcher`].
+    pub launcher: Vec<OsString>,
+}
+
+impl<'a> Machine<'a> {
+    /// A plain process on loopback.
+    pub fn local(product: Product<'a>) -> Self {
+        Self { product, host: "127.0.0.1".to_owned(), launcher: Vec::new() }
+    }
+}
+
 struct Node<'a> {
-    product: Product<'a>,
+    machine: Machine<'a>,
     properties: PathBuf,
     port: u16,
     switch: Switch,
     running: Option<Running>,
+}
+
+impl Node<'_> {
+    fn address(&self) -> String {
+        format!("{}:{}", self.machine.host, self.port)
+    }
+
+    fn start(&mut self) {
+        self.running = Some(match self.machine.product {
+            Product::Kafka(tools) => Running::Kafka(Kafka::spawn(tools, &self.properties)),
+            Product::Klamm => {
+                let options = Options::of_file(&self.properties).launcher(&self.machine.launcher);
+                Running::Klamm(options.argument("--cluster-id").argument(CLUSTER_ID).start())
+            }
+        });
+    }
 }
 
 enum Running {
@@ -52,37 +87,60 @@ impl<'a> Cluster<'a> {
         has_links: bool,
         settings: &[(&str, &str)],
     ) -> Self {
-        let switches: Vec<Switch> = products.iter().map(|_| Switch::default()).collect();
+        let machines: Vec<_> = products.iter().copied().map(Machine::local).collect();
+        Self::start_on(&machines, folder, has_links, settings)
+    }
+
+    /// The same with a node on each of `machines`. Links exist on loopback only.
+    ///
+    /// # Panics
+    /// Panics if the nodes do not start.
+    pub fn start_on(
+        machines: &[Machine<'a>],
+        folder: &Path,
+        has_links: bool,
+        settings: &[(&str, &str)],
+    ) -> Self {
+        let switches: Vec<Switch> = machines.iter().map(|_| Switch::default()).collect();
         let told =
             |port, index: usize| if has_links { link::to(port, switches[index].clone()) } else { port };
         let controller_ports = [(); VOTERS].map(|()| reserve_port());
         let voters: Vec<_> = (0..VOTERS)
-            .map(|index| format!("{}@127.0.0.1:{}", index + 1, told(controller_ports[index], index)))
+            .map(|index| {
+                format!("{}@{}:{}", index + 1, machines[index].host, told(controller_ports[index], index))
+            })
             .collect();
         let more: String = settings.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
-        let node = |(index, product): (usize, &Product<'a>)| {
+        let node = |(index, machine): (usize, &Machine<'a>)| {
+            let host = &machine.host;
             let (id, own_port) = (index + 1, reserve_port());
             let (roles, listener) = match controller_ports.get(index) {
-                Some(port) => ("broker,controller", format!(",CONTROLLER://127.0.0.1:{port}")),
+                Some(port) => ("broker,controller", format!(",CONTROLLER://{host}:{port}")),
                 None => ("broker", String::new()),
             };
             let port = told(own_port, index);
             let text = format!(
                 "process.roles={roles}\nnode.id={id}\nlog.dirs={data}\ncontroller.quorum.voters={voters}\n\
-                 listeners=PLAINTEXT://127.0.0.1:{own_port}{listener}\ncontroller.listener.names=CONTROLLER\n\
-                 advertised.listeners=PLAINTEXT://127.0.0.1:{port}\ndefault.replication.factor=3\nmin.insync.replicas=2\n\
+                 listeners=PLAINTEXT://{host}:{own_port}{listener}\ncontroller.listener.names=CONTROLLER\n\
+                 advertised.listeners=PLAINTEXT://{host}:{port}\ndefault.replication.factor=3\nmin.insync.replicas=2\n\
                  offsets.topic.num.partitions=4\ntransaction.state.log.num.partitions=4\n{SOON}{more}",
                 data = folder.join(format!("node-{id}")).display(),
                 voters = voters.join(","),
             );
             let properties = folder.join(format!("node-{id}.properties"));
             std::fs::write(&properties, text).expect("write the properties");
-            if let Product::Kafka(tools) = product {
+            if let Product::Kafka(tools) = machine.product {
                 kafka::format(tools, &properties, &[]);
             }
-            Node { product: *product, properties, port, switch: switches[index].clone(), running: None }
+            Node {
+                machine: machine.clone(),
+                properties,
+                port,
+                switch: switches[index].clone(),
+                running: None,
+            }
         };
-        let mut this = Self { nodes: products.iter().enumerate().map(node).collect() };
+        let mut this = Self { nodes: machines.iter().enumerate().map(node).collect() };
         this.start_stopped();
         this
     }
@@ -94,7 +152,7 @@ impl<'a> Cluster<'a> {
 
     /// Where clients begin.
     pub fn bootstrap(&self) -> String {
-        self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect::<Vec<_>>().join(",")
+        self.nodes.iter().map(Node::address).collect::<Vec<_>>().join(",")
     }
 
     /// The URL of a node's schema registry, until its next start.
@@ -119,20 +177,16 @@ impl<'a> Cluster<'a> {
     pub fn start_stopped(&mut self) {
         std::thread::scope(|scope| {
             for node in self.nodes.iter_mut().filter(|node| node.running.is_none()) {
-                scope.spawn(|| {
-                    node.running = Some(match node.product {
-                        Product::Kafka(tools) => Running::Kafka(Kafka::spawn(tools, &node.properties)),
-                        Product::Klamm => Running::Klamm(
-                            Options::of_file(&node.properties)
-                                .argument("--cluster-id")
-                                .argument(CLUSTER_ID)
-                                .start(),
-                        ),
-                    });
-                });
+                scope.spawn(|| node.start());
             }
         });
         self.wait_for_all_in_sync();
+    }
+
+    /// Starts a stopped node with the binary under test, and returns as soon as it serves.
+    pub fn start_upgraded(&mut self, index: usize) {
+        self.nodes[index].machine.launcher.clear();
+        self.nodes[index].start();
     }
 
     /// Waits until every node tells of all brokers, and of no replica that is behind.
@@ -142,7 +196,7 @@ impl<'a> Cluster<'a> {
     pub fn wait_for_all_in_sync(&self) {
         for node in &self.nodes {
             let is_well = wait::until_by(Instant::now() + LIMIT, || {
-                let consumer = clients::consumer(&format!("127.0.0.1:{}", node.port), &[("log_level", "0")]);
+                let consumer = clients::consumer(&node.address(), &[("log_level", "0")]);
                 let metadata = consumer.fetch_metadata(None, Duration::from_secs(2)).ok()?;
                 let mut partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
                 let is_in_sync =

@@ -22,6 +22,7 @@ pub mod kafka;
 pub mod kafka_cluster;
 mod link;
 pub mod load;
+pub mod network;
 pub mod pages;
 pub mod process;
 pub mod python;

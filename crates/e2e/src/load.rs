@@ -2,10 +2,12 @@
 
 use crate::{clients, wait};
 use rdkafka::Offset;
+use rdkafka::consumer::Consumer;
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseRecord, Producer};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -65,6 +67,59 @@ pub fn produce(bootstrap: &str, stop: &AtomicBool) -> Acknowledged {
     acked.collect()
 }
 
+/// Runs `work` while a producer writes to the topic and a group of two members consumes it. Afterwards checks that the
+/// log holds exactly what was acknowledged, and that the group has received all of it.
+///
+/// # Panics
+/// Panics if a check fails.
+pub fn during<T>(bootstrap: &str, work: impl FnOnce() -> T) -> T {
+    create_topic(bootstrap, [&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]]);
+    let (stop_producer, stop_members) = (AtomicBool::new(false), AtomicBool::new(false));
+    let received = Mutex::new(BTreeSet::new());
+    std::thread::scope(|scope| {
+        let _stopping_members = Stop(&stop_members);
+        for _ in 0..2 {
+            scope.spawn(|| consume_in_group(bootstrap, &received, &stop_members));
+        }
+        let producing = scope.spawn(|| produce(bootstrap, &stop_producer));
+        let stopping_producer = Stop(&stop_producer);
+        let result = work();
+        drop(stopping_producer);
+        let acked = producing.join().expect("the producer");
+        check(bootstrap, &acked);
+        let expected: BTreeSet<_> = acked.into_iter().collect();
+        let has_all = || (*received.lock().expect("no member panics") == expected).then_some(());
+        assert!(wait::until_by(Instant::now() + LIMIT, has_all).is_some(), "the group missed records");
+        eprintln!("{} records were acknowledged, kept and consumed", expected.len());
+        result
+    })
+}
+
+/// Adds each record's number, partition and offset to `received`.
+fn consume_in_group(bootstrap: &str, received: &Mutex<BTreeSet<(usize, (i32, i64))>>, stop: &AtomicBool) {
+    let settings = [
+        ("group.id", "readers"),
+        ("enable.auto.commit", "true"),
+        ("enable.auto.offset.store", "true"),
+        ("auto.commit.interval.ms", "200"),
+        ("auto.offset.reset", "earliest"),
+        ("session.timeout.ms", "6000"),
+        ("heartbeat.interval.ms", "1000"),
+    ];
+    let consumer = clients::consumer(bootstrap, &settings);
+    consumer.subscribe(&[TOPIC]).expect("subscribe");
+    while !stop.load(Ordering::Relaxed) {
+        if let Some(Ok(message)) = consumer.poll(Duration::from_millis(50)) {
+            let record = (number_of(&message), (message.partition(), message.offset()));
+            received.lock().expect("no member panics").insert(record);
+        }
+    }
+}
+
+fn number_of(message: &impl Message) -> usize {
+    std::str::from_utf8(message.payload().expect("a value")).expect("digits").parse().expect("a number")
+}
+
 /// Waits until every replica is in sync.
 ///
 /// # Panics
@@ -105,10 +160,7 @@ pub fn check(bootstrap: &str, acked: &Acknowledged) {
     let mut read = Acknowledged::new();
     for partition in 0..3 {
         for message in clients::read_partition(bootstrap, TOPIC, partition, Offset::Beginning) {
-            let number: usize = std::str::from_utf8(message.payload().expect("a value"))
-                .expect("digits")
-                .parse()
-                .expect("a number");
+            let number = number_of(&message);
             let earlier = read.insert(number, (partition, message.offset()));
             assert_eq!(earlier, None, "record {number} is there twice");
         }

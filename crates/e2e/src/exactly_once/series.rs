@@ -19,7 +19,8 @@ use std::time::Instant;
 const CUT: &[i16] = &[0, 1, 9, 10, 22, 24, 25, 26, 28];
 
 /// Transactions that nobody ends are looked for often, so that their timeouts fall into the round.
-const SETTINGS: &[(&str, &str)] = &[("transaction.abort.timed.out.transaction.cleanup.interval.ms", "200")];
+pub const SETTINGS: &[(&str, &str)] =
+    &[("transaction.abort.timed.out.transaction.cleanup.interval.ms", "200")];
 
 /// What to run.
 #[derive(Clone, Debug)]
@@ -100,7 +101,12 @@ impl Series<'_> {
         Ok(())
     }
 
-    fn judge<F: std::fmt::Debug>(
+    /// Runs one round on brokers that the caller manages. `suffer` applies each step of `plan` once so many more
+    /// transactions have ended.
+    ///
+    /// # Errors
+    /// Returns the round if it has anomalies.
+    pub fn judge<F: std::fmt::Debug>(
         &self,
         number: u64,
         random: Random,

@@ -1,0 +1,96 @@
+//! Real network partitions between three nodes, under a producer, a consumer group and transactions.
+//!
+//! `KLAMM_PARTITION_ROUNDS` (1) asks for more rounds, and `KLAMM_PARTITION_SEED` (1) for other victims and durations.
+
+use std::time::Duration;
+
+use klamm_e2e::cluster::Cluster;
+use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::exactly_once::series::{SETTINGS, Series};
+use klamm_e2e::network::{Cut, Network};
+use klamm_e2e::random::{Random, number_from_environment};
+use klamm_e2e::server::Product;
+use klamm_e2e::{broker, load};
+
+#[derive(Clone, Copy, Debug)]
+enum Shape {
+    /// The node and the other two cannot reach each other.
+    Isolated,
+    /// The node receives no packets from the others, which still receive its own.
+    Deaf,
+    /// The node's connections to the others are dead, but theirs to it work.
+    CannotCall,
+    /// The other two cannot reach each other, and both reach the node.
+    Bridge,
+}
+
+#[derive(Debug)]
+struct Partition {
+    shape: Shape,
+    node: usize,
+    duration_ms: u64,
+}
+
+impl Partition {
+    fn cuts(&self) -> Vec<Cut> {
+        let [node, a, b] = [0, 1, 2].map(|step| (self.node + step) % 3);
+        match self.shape {
+            Shape::Isolated => {
+                vec![
+                    Cut::Packets(node, a),
+                    Cut::Packets(node, b),
+                    Cut::Packets(a, node),
+                    Cut::Packets(b, node),
+                ]
+            }
+            Shape::Deaf => vec![Cut::Packets(a, node), Cut::Packets(b, node)],
+            Shape::CannotCall => vec![Cut::Connections(node, a), Cut::Connections(node, b)],
+            Shape::Bridge => vec![Cut::Packets(a, b), Cut::Packets(b, a)],
+        }
+    }
+}
+
+/// Each shape once, after a few transactions. Every second round has partitions that outlast `request.timeout.ms`.
+fn plan(round: u64, random: &mut Random) -> Vec<(u64, Partition)> {
+    let durations_ms = if round % 2 == 0 { 4_000..=7_000 } else { 1_000..=40_000 };
+    let partition = |shape| {
+        let node = random.between(0..=2) as usize;
+        (random.between(3..=20), Partition { shape, node, duration_ms: random.between(durations_ms.clone()) })
+    };
+    [Shape::Isolated, Shape::Deaf, Shape::CannotCall, Shape::Bridge].map(partition).into()
+}
+
+#[test]
+#[ignore = "interop: needs unshare, iproute2 and nftables"]
+fn network_partitions_lose_nothing_and_keep_transactions_atomic() {
+    let name = "partitions::network_partitions_lose_nothing_and_keep_transactions_atomic";
+    let Some(network) = Network::enter(name, 3) else { return };
+    let series = Series {
+        product: Product::Klamm,
+        seed: number_from_environment("KLAMM_PARTITION_SEED", 1),
+        rounds: 0..number_from_environment("KLAMM_PARTITION_ROUNDS", 1),
+        faults: 0,
+        kinds: Kinds::Both,
+        cuts: false,
+        java: None,
+        is_own_client: false,
+    };
+    let folder = broker::folder();
+    let cluster = Cluster::start_on(&network.machines(), folder.path(), false, SETTINGS);
+    let suffer = |partition: &Partition| {
+        partition.cuts().into_iter().for_each(|cut| network.cut(cut));
+        std::thread::sleep(Duration::from_millis(partition.duration_ms));
+        network.heal();
+        cluster.wait_for_all_in_sync();
+    };
+    load::during(&cluster.bootstrap(), || {
+        for round in series.rounds.clone() {
+            let mut random = Random::of(series.seed).part(round);
+            let plan = plan(round, &mut random);
+            eprintln!("round {round}: {plan:?}");
+            if let Err(failure) = series.judge(round, random, cluster.bootstrap(), &plan, suffer) {
+                panic!("{:#?}", failure.anomalies);
+            }
+        }
+    });
+}

@@ -1,0 +1,32 @@
+//! `docs/recovery.md`, word for word.
+
+use std::process::Command;
+use std::time::Duration;
+
+use klamm_e2e::pages::commands_of;
+use klamm_e2e::{binary, broker, process, skip};
+
+#[test]
+#[ignore = "interop: needs curl and tar"]
+fn the_page_on_backup_and_recovery_works_as_written() {
+    if skip::need("the_page_on_backup_and_recovery_works_as_written", "curl").is_none() {
+        return;
+    }
+    let folder = broker::folder();
+    std::fs::create_dir(folder.path().join("bin")).unwrap();
+    std::os::unix::fs::symlink(binary::klamm(), folder.path().join("bin/klamm")).unwrap();
+    let preamble = "PATH=$PWD/bin:$PATH; trap 'tail -n 20 *.log >&2; kill -9 $(cat *.pid) || true' EXIT; trap 'exit 1' TERM";
+    let script = format!("{preamble}\n{}", commands_of("docs/recovery.md", "").join("\n"));
+    let mut command = Command::new("timeout");
+    command.args(["240", "sh", "-ec", &script]).current_dir(folder.path());
+    let said = process::run(&mut command, b"", Duration::from_secs(300)).success();
+    assert!(said.starts_with("first\nsecond\n"), "the backup is restored: {said}");
+    assert!(said.ends_with("first\nsecond\nthird\n"), "the quorum is rebuilt: {said}");
+    let names =
+        std::fs::read_dir(folder.path().join("node-3")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(
+        names.filter(|name| name.to_string_lossy().ends_with("-stray")).count(),
+        1,
+        "the old files are kept"
+    );
+}

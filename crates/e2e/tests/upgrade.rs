@@ -1,0 +1,56 @@
+//! The rolling upgrade of `docs/cluster.md`, under a producer, a consumer group and transactions.
+//!
+//! `KLAMM_PREVIOUS_BIN` names the release to start from. Without it the nodes are only restarted.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use klamm_e2e::cluster::{Cluster, Machine};
+use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::exactly_once::series::{SETTINGS, Series};
+use klamm_e2e::random::Random;
+use klamm_e2e::server::Product;
+use klamm_e2e::{broker, load, wait};
+
+fn is_synced(url: &str) -> bool {
+    let address = url.trim_start_matches("http://").trim_end_matches('/');
+    let mut stream = TcpStream::connect(address).unwrap();
+    write!(stream, "GET /syncedz HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response.split(' ').nth(1) == Some("200")
+}
+
+#[test]
+fn a_cluster_is_upgraded_node_by_node_under_load() {
+    let launcher = std::env::var_os("KLAMM_PREVIOUS_BIN").into_iter().collect();
+    let previous = Machine { launcher, ..Machine::local(Product::Klamm) };
+    let folder = broker::folder();
+    let mut cluster = Cluster::start_on(&vec![previous; 3], folder.path(), false, SETTINGS);
+    let bootstrap = cluster.bootstrap();
+    let series = Series {
+        product: Product::Klamm,
+        seed: 1,
+        rounds: 0..1,
+        faults: 0,
+        kinds: Kinds::Both,
+        cuts: false,
+        java: None,
+        is_own_client: false,
+    };
+    let upgrade = |node: &usize| {
+        cluster.stop(*node);
+        cluster.start_upgraded(*node);
+        let url = cluster.console(*node);
+        let synced =
+            wait::until_by(Instant::now() + Duration::from_secs(60), || is_synced(&url).then_some(()));
+        assert!(synced.is_some(), "node {node} does not catch up");
+    };
+    let plan = [(20, 0), (20, 1), (20, 2)];
+    let judged =
+        load::during(&bootstrap, || series.judge(0, Random::of(1), bootstrap.clone(), &plan, upgrade));
+    if let Err(failure) = judged {
+        panic!("{:#?}", failure.anomalies);
+    }
+}
