@@ -44,6 +44,8 @@ use klamm_storage::throttle::Throttle;
 const NO_NODE: NodeId = NodeId(-1);
 /// How long a follower's fetch confirms its leader. An idle follower fetches twice a second.
 const FOLLOWED_MS_MAX: u64 = 3_000;
+/// How often a request that waits for its followers' confirmation looks again.
+const CONFIRMATION_POLL_MS: u64 = 100;
 
 /// What the parts of one broker share.
 pub struct Broker<H: Host> {
@@ -221,6 +223,21 @@ impl<H: Host> Broker<H> {
         // The followers vouch for it while no controller can be reached.
         membership.has_session(now)
             || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
+    }
+
+    /// True if no other broker led `partition` at `since`. Without a session this waits for the followers to confirm it.
+    pub(crate) async fn confirm_leadership(&self, partition: &Partition, since: MonoMs) -> bool {
+        let Some(membership) = &self.membership else { return true };
+        loop {
+            let now = self.host.mono();
+            if membership.has_session(now) || partition.is_leadership_confirmed_since(since) {
+                return true;
+            }
+            if now.since_ms(since) >= FOLLOWED_MS_MAX {
+                return false;
+            }
+            self.host.sleep_until(now.plus_ms(CONFIRMATION_POLL_MS)).await;
+        }
     }
 
     /// Whom clients may ask for what a controller does: any broker, as each forwards it.

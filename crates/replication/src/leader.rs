@@ -179,6 +179,14 @@ impl Leader {
         self.followers.values().filter_map(|follower| follower.followed_at).max()
     }
 
+    /// True if every replica that could succeed this leader still followed it at `since`.
+    #[must_use]
+    pub fn is_confirmed_since(&self, since: MonoMs, min_isr: usize) -> bool {
+        let mut successors = self.followers.iter().filter(|(node, _)| self.is_in_maximal_isr(**node));
+        self.has_enough_in_sync(min_isr)
+            && successors.all(|(_, follower)| follower.followed_at >= Some(since))
+    }
+
     /// The epoch that this leader leads in.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {

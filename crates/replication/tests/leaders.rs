@@ -222,3 +222,14 @@ fn a_fetch_that_waited_in_a_socket_does_not_confirm_the_leader() {
     fetched(&mut leader, 60_000, 2, 10, 10);
     assert_eq!(leader.followed_at(), Some(MonoMs(100)));
 }
+
+#[test]
+fn leadership_is_confirmed_once_every_in_sync_follower_has_fetched_again() {
+    let mut leader = leader(&[1, 2, 3]);
+    let mut confirmations = Vec::new();
+    for (now, follower) in [(100, 2), (600, 2), (700, 3), (1_200, 3)] {
+        fetched(&mut leader, now, follower, 10, 10);
+        confirmations.push(leader.is_confirmed_since(MonoMs(50), 2));
+    }
+    assert_eq!(confirmations, [false, false, false, true]);
+}

@@ -8,7 +8,7 @@
 //! | UNSTABLE_OFFSET_COMMIT | an open transaction may replace it, and only stable offsets are wanted |
 //! | UNKNOWN_TOPIC_ID | no such topic |
 //! | UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH | what a consumer group says of the member |
-//! | NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS | not here, or not yet |
+//! | NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS | not here, or not yet; for stable offsets also if another broker may have taken over |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +21,7 @@ use klamm_protocol::messages::offset_fetch::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
+use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
 use super::context::Context;
@@ -36,6 +37,7 @@ const GROUP_ERROR_VERSION_MIN: i16 = 2;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let version = cx.version;
+    let stable_since = request.require_stable.then(|| cx.broker.host.mono());
     if version >= GROUPS_VERSION_MIN {
         let mut groups = Vec::with_capacity(request.groups.len());
         let mut seen = BTreeSet::new();
@@ -44,19 +46,20 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest)
             if !seen.insert(group.group_id.clone()) {
                 continue;
             }
-            groups.push(fetch(&cx.broker, group, request.require_stable, version).await);
+            groups.push(fetch(&cx.broker, group, stable_since, version).await);
         }
         return OffsetFetchResponse { groups, ..Default::default() };
     }
     let group = of_one_group(request.group_id, request.topics);
-    let answered = fetch(&cx.broker, group, request.require_stable, version).await;
+    let answered = fetch(&cx.broker, group, stable_since, version).await;
     for_one_group(answered)
 }
 
+/// `stable_since` is the arrival of a request that wants stable offsets.
 async fn fetch<H: Host>(
     broker: &Broker<H>,
     mut group: OffsetFetchRequestGroup,
-    require_stable: bool,
+    stable_since: Option<MonoMs>,
     version: i16,
 ) -> OffsetFetchResponseGroup {
     keep_first_mentions(&mut group);
@@ -66,7 +69,14 @@ async fn fetch<H: Host>(
         _ => Vec::new(),
     };
     let group_id = group.group_id.clone();
-    let question = questions::offset_fetch(group, require_stable);
+    // A deposed coordinator's offsets would make a transactional application process records a second time.
+    if let Some(since) = stable_since
+        && let Some(shard) = broker.coordinators.groups.of_key(&group_id)
+        && !broker.confirm_leadership(shard.partition(), since).await
+    {
+        return failed(asked, ErrorCode::NotCoordinator, version);
+    }
+    let question = questions::offset_fetch(group, stable_since.is_some());
     let mut answered = match broker.coordinators.groups.ask(&group_id, question).await {
         Ok(answered) => answered,
         Err(error) => return failed(asked, error, version),

@@ -63,6 +63,17 @@ impl Partition {
         }
     }
 
+    /// True if every replica that could succeed this node as the leader still followed it at `since`.
+    pub fn is_leadership_confirmed_since(&self, since: MonoMs) -> bool {
+        match &*self.others() {
+            Others::Followers(followers) => {
+                followers.leader.is_confirmed_since(since, self.flush_policy.min_isr())
+            }
+            Others::None => true,
+            Others::Leader(_) => false,
+        }
+    }
+
     /// Takes over what `previous`, the same partition before it was closed and reopened, knew about its followers.
     pub fn continue_from(&self, previous: &Self, now: MonoMs) {
         let Others::Followers(previous) = std::mem::take(&mut *previous.others()) else { return };

@@ -144,6 +144,24 @@ fn an_offset_commit_that_cannot_be_replicated_times_out_and_is_then_refused() {
 }
 
 #[test]
+fn stable_offsets_come_only_from_a_coordinator_that_still_leads() {
+    run(1, &[], async |cluster| {
+        cluster.begin_pair().await;
+        cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
+        let request = message!(offset_fetch::OffsetFetchRequest { require_stable = true, groups [group_id = "g".into()] });
+        let fetch_offsets = async |cluster: &mut Cluster| {
+            Some(ErrorCode::of(cluster.ask(1, &request).await?.groups[0].error_code))
+        };
+        cluster.until("is loaded", async |cluster| fetch_offsets(cluster).await == DONE).await;
+        cluster.kill(CONTROLLER);
+        cluster.pass(20_000).await;
+        assert_eq!(fetch_offsets(cluster).await, DONE, "the follower confirms it");
+        cluster.separate(1, 2);
+        assert_eq!(fetch_offsets(cluster).await, Some(ErrorCode::NotCoordinator));
+    });
+}
+
+#[test]
 fn a_producer_is_answered_when_a_reassignment_removes_the_follower_that_it_waits_for() {
     run(1, &[], async |cluster| {
         let topic = cluster.begin_pair().await;

@@ -67,7 +67,7 @@ impl Operator<'_> {
             Incident::TotalOutage => self.stop_everything().await,
             Incident::FullNode => self.fill_a_node(&plain).await,
             Incident::FollowersCutOff => self.cut_off_followers(&any).await,
-            Incident::ShrinkToOneReplica => self.shrink_to_one_replica(&plain).await,
+            Incident::ShrinkToOneReplica => self.shrink_to_one_replica(&any).await,
             Incident::CoordinatorCutOff | Incident::CoordinatorDeposed => {
                 let Some(state) = of_topic(TRANSACTION_STATE) else { return };
                 if incident == Incident::CoordinatorCutOff {
@@ -293,7 +293,9 @@ impl Operator<'_> {
         self.expect("the replicas are back", async |this| {
             this.reassign(partition, partition.replicas.clone()).await;
             this.cluster.pass(2_000).await;
-            this.look_up(PLAIN_TOPIC, 0).await.is_some_and(|now| now.replicas == partition.replicas)
+            this.look_up(&partition.topic, partition.index)
+                .await
+                .is_some_and(|now| now.replicas == partition.replicas)
         })
         .await;
     }

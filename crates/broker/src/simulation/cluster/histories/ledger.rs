@@ -174,6 +174,14 @@ impl Ledger {
         }
     }
 
+    /// An application that resumed from a stable offset before its last commit would process records twice.
+    pub(super) fn check_resume_offset(&self, level: Level, offset: i64) {
+        let outcomes = self.transactions.get(&level).map_or(&[][..], Vec::as_slice);
+        let committed = outcomes.iter().rposition(|outcome| *outcome == Outcome::Committed);
+        let is_current = committed.is_none_or(|number| offset >= number as i64);
+        assert!(is_current, "{level:?} has committed offset {committed:?}, but would resume from {offset}");
+    }
+
     /// Checks what `read_committed` consumers get from the two partitions that every transaction writes to, and the
     /// offset that the transactions committed. Each transaction commits its own number as the offset.
     pub(super) fn check_transactions(&self, level: Level, partitions: &[Vec<Record>; 2], offset: i64) {

@@ -95,6 +95,9 @@ impl Producer<'_> {
 
     async fn run_transaction(&mut self) -> Option<()> {
         let number = self.clients.ledger.borrow().transactions.get(&self.level).map_or(0, Vec::len);
+        if let Some(offset) = self.clients.committed_offset(id_of(self.level), TRANSACTIONAL_TOPIC).await {
+            self.clients.ledger.borrow().check_resume_offset(self.level, offset);
+        }
         self.note(number, Outcome::Aborted);
         if self.level == Level::One {
             self.add_partitions_and_group().await?;
