@@ -3,10 +3,11 @@
 //! Each begins with a healthy cluster, so it is known which disk may be lost without losing the last copy of a record.
 //! Victims, durations and the ways in which nodes stop are still random.
 
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use klamm_host::Host;
-use klamm_log::disk::{Disk, DiskOperation};
+use klamm_log::disk::{Disk, DiskOperation, Fault};
 
 use super::clients::PartitionState;
 use super::loads::{Load, PLAIN_TOPIC};
@@ -161,7 +162,7 @@ impl Operator<'_> {
         }
     }
 
-    /// An isolated leader keeps accepting records. When it returns it must truncate, and may lose power right then.
+    /// An isolated leader keeps accepting records. When it returns it must truncate, and may crash right then.
     async fn let_leader_diverge(&mut self, partition: &PartitionState) {
         let leader = partition.leader;
         for other in self.cluster.nodes.clone().into_iter().filter(|node| *node != leader) {
@@ -176,8 +177,9 @@ impl Operator<'_> {
         }
         self.heal();
         self.cluster.start(leader);
-        if self.plan.is_flushed && self.wait_for_truncation(leader).await {
-            let disk = self.cluster.machine(leader).disk.clone();
+        let Some(segment) = self.wait_for_truncation(leader).await else { return };
+        let disk = self.cluster.machine(leader).disk.clone();
+        if self.plan.is_flushed && self.clients.one_in(2) {
             disk.cut_power_after(self.clients.below(12));
             let deadline = self.clients.host.mono().plus_ms(1_000);
             while !disk.is_off() && self.clients.host.mono() < deadline {
@@ -187,22 +189,35 @@ impl Operator<'_> {
             // The process may have ended by itself when its disk went away.
             let machine = self.cluster.machine(leader);
             machine.disk = machine.disk.after_power_cut(self.clients.below(u64::MAX)).into();
+        } else {
+            // The process dies in the middle of its next append: nothing after the first few bytes reaches the file.
+            let torn = Fault::ShortWrite(1 + self.clients.below(70) as usize);
+            for fault in [torn, Fault::Write(ErrorKind::Other), Fault::SetLen(ErrorKind::Other)] {
+                disk.inject_at(&segment.to_string_lossy(), 0, fault);
+            }
+            self.pass(20, 200).await;
+            self.cluster.kill(leader);
+            disk.clear_faults();
         }
     }
 
-    /// Returns true as soon as `node` truncates its replica of the plain topic.
-    async fn wait_for_truncation(&mut self, node: i32) -> bool {
-        let is_truncation = |operation: &DiskOperation| {
-            matches!(operation, DiskOperation::SetLen(path, _) if path.to_string_lossy().contains(PLAIN_TOPIC)
-                && path.extension().is_some_and(|extension| extension == "log"))
+    /// Returns the segment of the plain topic as soon as `node` truncates one.
+    async fn wait_for_truncation(&mut self, node: i32) -> Option<PathBuf> {
+        let is_segment = |path: &Path| {
+            path.to_string_lossy().contains(PLAIN_TOPIC)
+                && path.extension().is_some_and(|extension| extension == "log")
         };
-        for _ in 0..FAILOVER_MS / 2 {
-            self.cluster.pass(2).await;
-            if self.cluster.machine(node).disk.take_journal().iter().any(is_truncation) {
-                return true;
+        for _ in 0..FAILOVER_MS {
+            self.cluster.pass(1).await;
+            for operation in self.cluster.machine(node).disk.take_journal() {
+                if let DiskOperation::SetLen(path, _) = operation
+                    && is_segment(&path)
+                {
+                    return Some(path);
+                }
             }
         }
-        false
+        None
     }
 
     /// A replica that has fallen behind is elected while the others are down. What it commits from then on must stay.
