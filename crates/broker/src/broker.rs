@@ -196,7 +196,7 @@ impl<H: Host> Broker<H> {
             let is_behind = |partition: &PartitionImage| {
                 let is_expected =
                     partition.replicas.contains(&node) && !partition.adding_replicas.contains(&node);
-                is_expected && partition.has_leader() && !partition.isr.contains(&node)
+                is_expected && !(partition.has_leader() && partition.isr.contains(&node))
             };
             topic
                 .partitions
@@ -221,16 +221,17 @@ impl<H: Host> Broker<H> {
         };
         let now = self.host.mono();
         // The followers vouch for it while no controller can be reached.
-        membership.has_session(now)
+        membership.is_in_contact(now)
+            || partition.is_leadership_confirmed_since(now)
             || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
     }
 
-    /// True if no other broker led `partition` at `since`. Without a session this waits for the followers to confirm it.
+    /// True if no other broker led `partition` at `since`. Without the controller this waits for the followers.
     pub(crate) async fn confirm_leadership(&self, partition: &Partition, since: MonoMs) -> bool {
         let Some(membership) = &self.membership else { return true };
         loop {
             let now = self.host.mono();
-            if membership.has_session(now) || partition.is_leadership_confirmed_since(since) {
+            if membership.is_in_contact(now) || partition.is_leadership_confirmed_since(since) {
                 return true;
             }
             if now.since_ms(since) >= FOLLOWED_MS_MAX {

@@ -41,6 +41,10 @@ enum Wish {
     Leave,
 }
 
+/// How late a heartbeat may be before the broker doubts its metadata. The length of its session is not used for that: the
+/// controller's setting decides it, and a reassignment does not wait for it.
+const CONTACT_SLACK_MS: u64 = 1_000;
+
 /// What the controller has said.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Standing {
@@ -48,8 +52,8 @@ struct Standing {
     may_stop: bool,
     /// The last heartbeat was answered.
     is_heard: bool,
-    /// The time in which the controller has certainly not fenced this broker, and the broker knows of earlier fencings.
-    session: Range<MonoMs>,
+    /// The time in which heartbeats have been answered without a gap, so that the broker can trust its metadata.
+    contact: Range<MonoMs>,
     /// Why the broker cannot go on, if so.
     lost: Option<String>,
 }
@@ -76,7 +80,7 @@ impl Membership {
             is_fenced: true,
             may_stop: false,
             is_heard: true,
-            session: MonoMs(0)..MonoMs(0),
+            contact: MonoMs(0)..MonoMs(0),
             lost: None,
         };
         let (told, standing) = watch::channel(standing);
@@ -87,7 +91,6 @@ impl Membership {
             dirs,
             identity,
             interval_ms: quorum.heartbeat_interval_ms,
-            session_ms: quorum.session_timeout_ms,
             failure_ms_max: quorum.log_dir_failure_timeout_ms,
             untold_since: None,
             has_complained: false,
@@ -137,9 +140,9 @@ impl Membership {
         }
     }
 
-    /// False if the controller may have fenced this broker, and given its partitions to others, without its knowing.
-    pub(crate) fn has_session(&self, now: MonoMs) -> bool {
-        self.standing.borrow().session.contains(&now)
+    /// False if the controller may have given this broker's partitions to others without its knowing.
+    pub(crate) fn is_in_contact(&self, now: MonoMs) -> bool {
+        self.standing.borrow().contact.contains(&now)
     }
 
     /// Why clients should not be sent here, if so.
@@ -160,7 +163,6 @@ struct Heartbeats<H: Host> {
     dirs: Arc<LogDirs>,
     identity: BrokerIdentity,
     interval_ms: u64,
-    session_ms: u64,
     /// So long the controller may not know of a failed directory (B12).
     failure_ms_max: u64,
     untold_since: Option<MonoMs>,
@@ -241,12 +243,12 @@ impl<H: Host> Heartbeats<H> {
         let now = self.host.mono();
         self.told.send_if_modified(|standing| {
             if answer.is_some_and(|answer| !answer.is_fenced) {
-                let has_lapsed = standing.session.end > MonoMs(0) && now >= standing.session.end;
+                let has_lapsed = standing.contact.end > MonoMs(0) && now >= standing.contact.end;
                 if has_lapsed {
-                    // This heartbeat may have unfenced the broker again. The metadata needs time to say what it has lost.
-                    standing.session.start = now.plus_ms(self.interval_ms);
+                    // The metadata needs time to say what this broker has lost meanwhile.
+                    standing.contact.start = now.plus_ms(CONTACT_SLACK_MS);
                 }
-                standing.session.end = sent_at.plus_ms(self.session_ms);
+                standing.contact.end = sent_at.plus_ms(self.interval_ms + CONTACT_SLACK_MS);
             }
             let before = standing.clone();
             standing.is_heard = answer.is_some();

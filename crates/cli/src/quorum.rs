@@ -19,11 +19,17 @@ pub enum QuorumCommand {
 }
 
 const RECOVER_HELP: &str = "\
-Stop every node first, and run this on one controller only. It shows what it found, asks before it changes anything, and
+Stop every node first, and run this on one controller only, as the user that runs the node. It shows what it found, asks before it changes anything, and
 keeps a copy of what it replaces. Then start that controller, and after it the other nodes. Controllers with empty
 directories become voters again by themselves.
 
 While a majority of the controllers still has its disks, do not use this command: start the others with empty directories.";
+
+const NEXT_STEPS: &str = "\
+The quorum is rebuilt. Next:
+  1. Start this node, and then the others that have kept their disks.
+  2. If partitions have no leader, run `klamm cluster elect --unclean`.
+  3. Only then start the nodes with empty disks. Otherwise step 2 may elect an empty replica.";
 
 /// Options of `klamm quorum recover`.
 #[derive(Args)]
@@ -65,6 +71,6 @@ pub fn run(QuorumCommand::Recover(args): QuorumCommand) -> Result<ExitCode> {
         }
     }
     recovery.apply()?;
-    writeln!(stdout, "\nThe quorum is rebuilt. Start this node, and then the others.")?;
+    writeln!(stdout, "\n{NEXT_STEPS}")?;
     Ok(ExitCode::SUCCESS)
 }

@@ -18,6 +18,7 @@ use crate::snapshot::records_of;
 /// setting through their snapshots, and never act on it or list it.
 const HOLDER: NodeId = NodeId(i32::MAX);
 const KEY: &str = "klamm.metadata.history.id";
+const ANCESTORS_KEY: &str = "klamm.metadata.history.ancestors";
 
 /// How far a recovery advances every epoch, so that it is above any that the lost part of the log may have used.
 const EPOCH_MARGIN: i32 = 10_000;
@@ -64,14 +65,40 @@ impl HistoryId {
     /// The record that sets this id.
     #[must_use]
     pub fn record(self) -> MetadataRecord {
-        let holder = ConfigResource::broker(HOLDER);
-        let record = ConfigRecord {
-            resource_type: holder.resource_type.code(),
-            resource_name: holder.name.to_string().into(),
-            name: KEY.into(),
-            value: Some(self.to_string().into()),
+        setting(KEY, self.to_string())
+    }
+}
+
+fn setting(key: &'static str, value: String) -> MetadataRecord {
+    let holder = ConfigResource::broker(HOLDER);
+    let record = ConfigRecord {
+        resource_type: holder.resource_type.code(),
+        resource_name: holder.name.to_string().into(),
+        name: key.into(),
+        value: Some(value.into()),
+    };
+    record.into()
+}
+
+/// A log that a rebuilt quorum continues. A copy of it that reaches further holds decisions that the quorum lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ancestor {
+    /// That log's id.
+    pub id: HistoryId,
+    /// Where the copy ended from which the quorum was rebuilt.
+    pub end: Offset,
+}
+
+impl Ancestor {
+    /// The ancestors of the log that `image` was replayed from, the oldest first.
+    #[must_use]
+    pub fn all_of(image: &MetadataImage) -> Vec<Self> {
+        let parse = |entry: &str| {
+            let (id, end) = entry.split_once(':')?;
+            Some(Self { id: id.parse().ok()?, end: Offset(end.parse().ok()?) })
         };
-        record.into()
+        let list = image.config_value(&ConfigResource::broker(HOLDER), ANCESTORS_KEY);
+        list.map(|list| list.split(',').filter_map(parse).collect()).unwrap_or_default()
     }
 }
 
@@ -106,12 +133,16 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Continues from `image`, whose log has reached `epoch`. The copy may lack the last changes, which brokers and clients
-    /// have already seen, so every counter skips ahead: no offset, epoch or producer id is used twice.
+    /// Continues from `image` as the history `id`. The copy may lack the last changes, which brokers and clients have already
+    /// seen, so every counter skips far past the latest known `offset` and `epoch`: no number is used twice.
     #[must_use]
-    pub fn from_image(image: &MetadataImage, epoch: LeaderEpoch) -> Self {
+    pub fn from_image(image: &MetadataImage, id: HistoryId, offset: Offset, epoch: LeaderEpoch) -> Self {
         let mut records = records_of(image);
         records.retain(|record| !matches!(record, MetadataRecord::ProducerIds(_)));
+        let parent = HistoryId::of_image(image).map(|id| Ancestor { id, end: image.next_offset() });
+        let ancestors = Ancestor::all_of(image).into_iter().chain(parent);
+        let ancestors: Vec<String> = ancestors.map(|it| format!("{}:{}", it.id, it.end)).collect();
+        records.extend([id.record(), setting(ANCESTORS_KEY, ancestors.join(","))]);
         for record in &mut records {
             if let MetadataRecord::Partition(partition) = record {
                 partition.leader_epoch = partition.leader_epoch.saturating_add(EPOCH_MARGIN);
@@ -121,7 +152,7 @@ impl Recovered {
         let next_producer_id = image.next_producer_id().0.saturating_add(OFFSET_MARGIN);
         records.push(ProducerIdsRecord { broker_id: -1, broker_epoch: -1, next_producer_id }.into());
         Self {
-            end_offset: Offset(image.next_offset().0.saturating_add(OFFSET_MARGIN)),
+            end_offset: Offset(offset.0.saturating_add(OFFSET_MARGIN)),
             epoch: LeaderEpoch(epoch.0.saturating_add(EPOCH_MARGIN)),
             records,
         }
@@ -137,9 +168,10 @@ mod tests {
     use crate::snapshot::image_of;
 
     #[test]
-    fn a_recovery_keeps_the_history_id_and_skips_every_counter_ahead() {
+    fn a_recovery_starts_a_new_history_and_skips_every_counter_ahead() {
         let id = HistoryId::from_random(u64::MAX);
         assert_eq!(HistoryId::of_record(&id.record()), Some(id));
+        let new_id = HistoryId::from_random(8);
         let topic_id = Uuid(7);
         let partition = PartitionRecord {
             topic_id,
@@ -149,10 +181,12 @@ mod tests {
             ..Default::default()
         };
         let records = [id.record(), TopicRecord { name: "t".into(), topic_id }.into(), partition.into()];
-        let recovered = Recovered::from_image(&image_of(Offset(50), &records), LeaderEpoch(2));
+        let recovered =
+            Recovered::from_image(&image_of(Offset(50), &records), new_id, Offset(50), LeaderEpoch(2));
         assert_eq!((recovered.end_offset, recovered.epoch), (Offset(100_000_050), LeaderEpoch(10_002)));
         let image = image_of(recovered.end_offset, &recovered.records);
-        assert_eq!(HistoryId::of_image(&image), Some(id));
+        assert_eq!(HistoryId::of_image(&image), Some(new_id));
+        assert_eq!(Ancestor::all_of(&image), [Ancestor { id, end: Offset(50) }]);
         assert_eq!(image.next_producer_id().0, 100_000_000);
         let partition = image.partition(TopicId(topic_id), PartitionIndex(0)).unwrap();
         assert_eq!(partition.leader_epoch, LeaderEpoch(10_003));

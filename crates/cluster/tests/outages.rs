@@ -72,6 +72,7 @@ fn a_replica_whose_directory_was_replaced_or_removed_is_not_elected() {
         fence(&mut world, &[1, 2, 3]);
         let previous_epoch = was_clean.then_some(world.identity(NodeId(3)).epoch);
         start(&mut world, 3, |process| process.previous_epoch = previous_epoch);
+        place(&mut world, 3, DirectoryId::LOST);
         place(&mut world, 3, directory(NodeId(3)));
         assert!(!partition(&world).has_leader());
         start(&mut world, 2, |_| {});
@@ -97,6 +98,16 @@ fn without_eligible_leader_replicas_an_empty_broker_is_not_elected() {
     start(&mut world, 3, |process| process.directories = vec![SECOND_DIRECTORY]);
     place(&mut world, 3, SECOND_DIRECTORY);
     assert!(!partition(&world).has_leader());
+}
+
+#[test]
+fn full_disks_do_not_shrink_the_isr_below_its_minimum() {
+    let mut world = cluster();
+    configure(&mut world, &[TWO]);
+    for node in 1..=3 {
+        withdraw(&mut world, node, &[]);
+    }
+    assert_eq!(partition(&world).isr, nodes(&[2, 3]));
 }
 
 #[test]

@@ -70,12 +70,12 @@ impl LogFacts {
                     || end == start.end_offset && epoch != start.epoch
                     || epoch < start.epoch
             };
-            if end == Offset(0) || self.start.is_some_and(is_gone) {
+            if end <= Offset(0) || self.start.is_some_and(is_gone) {
                 return Continuation::Snapshot(snapshot);
             }
         }
         let (known, known_end) = self.end_of(epoch);
-        if known == epoch && end <= known_end {
+        if known == epoch && (Offset(0)..=known_end).contains(&end) {
             Continuation::Records
         } else {
             Continuation::Diverging(known, known_end)

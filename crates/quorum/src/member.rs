@@ -94,8 +94,10 @@ pub struct Member {
     questions: u64,
     /// For each voter, how many of its possible addresses have been tried since it last answered a vote request there.
     addresses_tried: BTreeMap<NodeId, usize>,
-    /// The node that this one has allowed to bootstrap a quorum.
-    founder: Option<NodeId>,
+    /// The node that this one has last allowed to bootstrap a quorum, and when.
+    founder: Option<(NodeId, MonoMs)>,
+    /// True if the log recorded another address for this node when it started.
+    has_moved: bool,
     random: u64,
     actions: Vec<Action>,
 }
@@ -128,9 +130,11 @@ impl Member {
             questions: 0,
             addresses_tried: BTreeMap::new(),
             founder: None,
+            has_moved: false,
             random: seed,
             actions: Vec::new(),
         };
+        this.has_moved = this.is_recorded_elsewhere(log);
         this.election_at = this.election_timeout(now);
         if let Some(leader) = election.leader.filter(|leader| *leader != own) {
             let address = this.address_of(leader, log);
@@ -281,12 +285,12 @@ impl Member {
             // A node that has moved was restored elsewhere, probably with the others. The original cluster may still
             // run at the recorded addresses, and must not be disturbed.
             let is_listed = self.settings.observer.bootstrap_servers.contains(&recorded);
-            (is_listed || !self.has_moved(log)).then_some(recorded)
+            (is_listed || !self.has_moved).then_some(recorded)
         })
     }
 
     /// True if the log records another address for this node than it has now.
-    fn has_moved(&self, log: &LogFacts) -> bool {
+    fn is_recorded_elsewhere(&self, log: &LogFacts) -> bool {
         let own = log.voters.all.iter().find(|voter| self.key().is(voter));
         log.voters.is_dynamic
             && own.is_some_and(|own| own.endpoints.first() != self.settings.endpoints.first())

@@ -8,7 +8,7 @@ use klamm_protocol::messages::fetch::{
 };
 use klamm_protocol::messages::vote::VoteRequest;
 use klamm_protocol::time::MonoMs;
-use klamm_quorum::log_facts::{LogFacts, Voters};
+use klamm_quorum::log_facts::{Continuation, LogFacts, Voters};
 use klamm_quorum::member::messages::{BeginEpoch, EndEpoch, Reply, Vote};
 use klamm_quorum::member::{
     Action, AskerId, Election, Event, Member, MemberSettings, ReplicaKey, Request, Response, Start,
@@ -213,6 +213,11 @@ fn an_empty_controller_lets_only_one_node_bootstrap_a_quorum() {
             .any(|action| matches!(action, Action::Answer(_, Response::Reply(reply)) if reply.is_granted))
     };
     assert_eq!([is_granted(1), is_granted(2), is_granted(1)], [true, false, true]);
+}
+
+#[test]
+fn a_copy_cannot_continue_at_a_negative_offset() {
+    assert_ne!(log().continuation(Offset(-1), LeaderEpoch(3)), Continuation::Records);
 }
 
 #[test]

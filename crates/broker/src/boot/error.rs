@@ -117,7 +117,7 @@ pub enum StartError {
     },
     /// This node is the only voter of its own log, and the controllers that its settings name form another quorum.
     #[error(
-        "this node is the only voter of its own metadata log, but {server} belongs to a quorum without it, so there are two \
+        "this node is the only voter of its own metadata log, but {server} belongs to another quorum, so there are two \
          clusters with one id. Empty the directories of the nodes whose data you give up, and start them again"
     )]
     RivalQuorum {

@@ -1,6 +1,6 @@
 //! A node that is its own controller: it leads the metadata log in its own directory.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use klamm_cluster::controller::{
@@ -17,7 +17,7 @@ use super::registration::{
 };
 use super::seat::is_this_node;
 use super::serving::{Booted, layers_of, open_partitions};
-use crate::config::BrokerConfig;
+use crate::config::{BrokerConfig, HostPort};
 use crate::metadata::inspect::Inspected;
 use crate::metadata::parts::Starting;
 use crate::metadata::past::Past;
@@ -74,11 +74,25 @@ pub(super) async fn found<H: Host>(
     Ok(Booted { published, metadata, identity, dirs, coordinators, membership: None })
 }
 
+/// True for a loopback or wildcard address that cannot split a cluster: it has this node's port, or no cluster id is given.
+fn is_harmless(config: &BrokerConfig, server: &HostPort) -> bool {
+    let address = server.host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let is_localhost =
+        server.host.eq_ignore_ascii_case("localhost") || address == Some(Ipv6Addr::LOCALHOST.into());
+    let is_own_port = config.controller_listeners.first().is_some_and(|own| own.bind.port == server.port);
+    let is_local = is_localhost || server.is_wildcard();
+    let is_loopback = is_local || address.is_some_and(|address| address.is_loopback());
+    is_local && is_own_port || is_loopback && config.cluster_id.is_none()
+}
+
 /// Kafka grows a quorum by giving every node the first controller as its only bootstrap server. Each of those nodes would
 /// become a cluster of its own here.
 async fn refuse_another_controller<H: Host>(host: &H, config: &BrokerConfig) -> Result<(), StartError> {
     let Some(server) = &config.sole_controller else { return Ok(()) };
-    if read_past(host, config).await? != Past::Empty || is_this_node(host, config, server).await {
+    if read_past(host, config).await? != Past::Empty
+        || is_harmless(config, server)
+        || is_this_node(host, config, server).await
+    {
         return Ok(());
     }
     Err(StartError::NotTheSoleController { server: server.to_string() })

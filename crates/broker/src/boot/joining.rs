@@ -158,14 +158,18 @@ fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<Rep
         return Vec::new();
     };
     let online = dirs.online();
-    if earlier.directories.len() == online.len() && online.iter().all(|id| earlier.directories.contains(id)) {
-        return Vec::new();
-    }
+    let has_changed = earlier.directories.len() != online.len()
+        || !online.iter().all(|id| earlier.directories.contains(id));
+    // The start that registered the new directories may have ended before its report.
+    let is_gone = |id: DirectoryId| {
+        ![DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&id) && !online.contains(&id)
+    };
     let mut lost = Vec::new();
     for topic in image.topics().values() {
         for (index, partition) in &topic.partitions {
             let is_replicated = partition.replicas.len() > 1 && partition.replicas.contains(&node);
-            if is_replicated && dirs.is_missing(&topic.name, *index) {
+            let may_be_lost = has_changed || is_gone(partition.directory_of(node));
+            if is_replicated && may_be_lost && dirs.is_missing(&topic.name, *index) {
                 lost.push(ReplicaPlace { topic: topic.id, partition: *index, directory: DirectoryId::LOST });
             }
         }

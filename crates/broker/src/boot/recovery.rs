@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use klamm_cluster::controller::METADATA_TOPIC;
+use klamm_cluster::history::HistoryId;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_host::{Host, Pool};
+use klamm_log::Reserve;
 use klamm_log::directory::{
     DirectoryKind, LogDirectory, MetaProperties, PartitionDirectory, meta_properties,
 };
 use klamm_log::disk::Disk;
-use klamm_protocol::ids::{DirectoryId, NodeId, PartitionIndex};
+use klamm_protocol::ids::{DirectoryId, NodeId, Offset, PartitionIndex};
 use klamm_protocol::time::WallMs;
 use klamm_storage::log_dirs::LogDirsError;
 
@@ -27,6 +29,11 @@ use crate::config::{BrokerConfig, HostPort};
 use crate::metadata::error::MetadataError;
 use crate::metadata::recovery::Survivor;
 use crate::security::Security;
+
+const ADVICE: &str = "\
+Metadata changes after that log end are lost, and with them the records of newer topics and leaders.
+Recover from the copy with the highest offset on any node, brokers included. A node with a more
+recent copy will refuse to join.";
 
 /// Why a quorum cannot be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +83,10 @@ pub struct QuorumRecovery {
     properties: MetaProperties,
     source: PathBuf,
     survivor: Survivor,
+    /// Where the target's own copy ends, if that is after the source's end.
+    own_later_end: Option<Offset>,
     voter: Voter,
+    history_id: HistoryId,
     backup: PathBuf,
     now: WallMs,
 }
@@ -103,7 +113,11 @@ impl QuorumRecovery {
         let endpoints = vec![(listener.clone(), seat.address.host, seat.address.port)];
         let voter = Voter { node: config.node_id, directory: DirectoryId(draw_uuid(host)), endpoints };
         let target = config.metadata_log_dir.clone();
-        let source = from.map_or_else(|| target.clone(), Path::to_owned);
+        let source = match from {
+            Some(dir) if dir.ends_with(METADATA_DIRECTORY) => dir.join(".."),
+            Some(dir) => dir.to_owned(),
+            None => target.clone(),
+        };
         // Kafka and Klamm leave a directory with a stray partition's name alone.
         let backup = PartitionDirectory::marked_name(
             METADATA_TOPIC,
@@ -113,7 +127,9 @@ impl QuorumRecovery {
         );
         let disk = host.disk();
         let now = host.wall();
-        host.offload(Pool::Flush, move || Self::read(disk, &target, source, voter, &backup, now)).await
+        let history_id = HistoryId::from_random(host.random() as u64);
+        host.offload(Pool::Flush, move || Self::read(disk, &target, source, voter, history_id, &backup, now))
+            .await
     }
 
     /// `voter` has the directory id for a target that has none yet.
@@ -122,6 +138,7 @@ impl QuorumRecovery {
         target: &Path,
         source: PathBuf,
         mut voter: Voter,
+        history_id: HistoryId,
         backup: &str,
         now: WallMs,
     ) -> Result<Self, RecoveryError> {
@@ -153,7 +170,22 @@ impl QuorumRecovery {
             return Err(StartError::from(error).into());
         }
         voter.directory = *properties.directory_id.get_or_insert(voter.directory);
-        Ok(Self { disk, directory, properties, source, survivor, voter, backup: target.join(backup), now })
+        let own = Survivor::read(&*disk, &target.join(METADATA_DIRECTORY)).ok().flatten();
+        let own_later_end =
+            own.map(|own| own.image.next_offset()).filter(|end| *end > survivor.image.next_offset());
+        let backup = target.join(backup);
+        Ok(Self {
+            disk,
+            directory,
+            properties,
+            source,
+            survivor,
+            own_later_end,
+            voter,
+            history_id,
+            backup,
+            now,
+        })
     }
 
     /// Carries out the plan. This blocks.
@@ -161,9 +193,11 @@ impl QuorumRecovery {
     /// # Errors
     /// Returns [`RecoveryError::Metadata`] if a file cannot be read or written. The command can then be run again.
     pub fn apply(self) -> Result<(), RecoveryError> {
+        // The node refills its reserve when it starts.
+        Reserve::find(self.disk.clone(), self.directory.path()).open();
         self.directory.write_meta_properties(&self.properties).map_err(MetadataError::from)?;
         let dir = self.directory.path().join(METADATA_DIRECTORY);
-        Ok(self.survivor.install(&*self.disk, &dir, &self.backup, self.voter, self.now)?)
+        Ok(self.survivor.install(&*self.disk, &dir, &self.backup, self.voter, self.history_id, self.now)?)
     }
 }
 
@@ -190,10 +224,9 @@ impl fmt::Display for QuorumRecovery {
             "  2. Make node {}, at {host}:{port}, the only voter, with the metadata above.",
             self.voter.node
         )?;
-        writeln!(
-            f,
-            "\nMetadata changes after that log end are lost. If other nodes have kept their disks, stop them, and"
-        )?;
-        writeln!(f, "recover from the copy with the highest offset.")
+        if let Some(end) = self.own_later_end {
+            writeln!(f, "\nWARNING: this node's own metadata is more recent. It ends at offset {end}.")?;
+        }
+        writeln!(f, "\n{ADVICE}")
     }
 }

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use klamm_cluster::controller::NodeRegistration;
 use klamm_cluster::features::KLAMM_CONTROLLER;
 use klamm_cluster::image::{Endpoint, FeatureRange};
+use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
@@ -29,6 +30,8 @@ use super::registration::{controller_settings, draw_uuid, mark, new_cluster_id, 
 use super::seat::{Resolution, Seat, resolve};
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller::{ControllerNode, QuorumIdentity};
+use crate::metadata::error::MetadataError;
+use crate::metadata::history::{self, Lineage};
 use crate::metadata::member::{ControllerPart, MemberHandle};
 use crate::metadata::observed::Observed;
 use crate::metadata::past::{self, Past};
@@ -80,6 +83,9 @@ pub(super) async fn vote<H: Host>(
     }
     let starting = Starting { host, caller, config, quorum, voter, seat, past };
     let found = starting.ask_others().await?;
+    if found.as_ref().is_some_and(|found| found.leader.is_some()) {
+        starting.refuse_other_history().await?;
+    }
     let voters = starting.static_voters(found.as_ref())?;
     let dirs = open(host, config, paths, starting.cluster_id(found.as_ref()).await?).await?;
     let own_voter = starting.voter(config.node_id, dirs.metadata_directory_id(), &starting.seat.address);
@@ -252,13 +258,41 @@ impl<H: Host> Starting<'_, H> {
         Ok(())
     }
 
-    /// For the only voter of a log: none of the listed controllers may belong to a quorum that does not know it.
+    /// For the only voter of a log: none of the listed controllers may belong to a quorum with another leader or sole voter.
     async fn refuse_rival_quorum(&self) -> Result<(), StartError> {
         let ask = |server| ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(server));
         for found in join_all(self.seat.others.iter().map(ask)).await.into_iter().flatten() {
-            let is_known = found.voters.iter().any(|(node, _)| *node == self.config.node_id);
-            if !is_known && found.leader.is_some_and(|leader| leader != self.config.node_id) {
+            let sole_voter = match &found.voters[..] {
+                [(node, _)] if found.is_dynamic => Some(*node),
+                _ => None,
+            };
+            if found.leader.or(sole_voter).is_some_and(|node| node != self.config.node_id) {
                 return Err(StartError::RivalQuorum { server: found.server.to_string() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the quorum's leader for its history before this node takes part. Votes carry no history id, so the others might
+    /// otherwise elect this node.
+    async fn refuse_other_history(&self) -> Result<(), StartError> {
+        let (disk, dir) = (self.host.disk(), self.config.metadata_log_dir.join(METADATA_DIRECTORY));
+        let path = dir.clone();
+        let Some(own) = self.host.offload(Pool::Flush, move || history::read(&*disk, &dir)).await? else {
+            return Ok(());
+        };
+        let ask = |server: &HostPort| {
+            let server = server.clone();
+            within(self.host, self.quorum.request_timeout_ms, async move {
+                let peer = Peer::connect(self.host, &server.host, server.port, self.caller).await?;
+                Ok((server, peer.ask(&history::probe(), 0).await?.1))
+            })
+        };
+        for (server, response) in join_all(self.seat.others.iter().map(ask)).await.into_iter().flatten() {
+            if let Lineage::Foreign(theirs) = history::lineage(&response, own) {
+                return Err(
+                    MetadataError::OtherHistory { path, own, leader: server.to_string(), theirs }.into()
+                );
             }
         }
         Ok(())
@@ -287,8 +321,18 @@ impl<H: Host> Starting<'_, H> {
             if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {
                 // It has started since, and this says so with both ids.
                 self.cluster_id(self.ask_others().await?.as_ref()).await?;
-            } else if replies.iter().any(|reply| !reply.is_granted) {
+            } else if replies.iter().any(|reply| !reply.is_granted && reply.leader.epoch > epoch) {
                 return Ok(());
+            } else if replies.iter().any(|reply| !reply.is_granted) {
+                // Another node may be about to bootstrap the quorum, or may have given that up.
+                if self.ask_others().await?.is_some_and(|found| !found.voters.is_empty()) {
+                    return Ok(());
+                }
+                progress.set(
+                    "another controller takes itself for the first; give all the same list in the same order",
+                );
+                host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
+                continue;
             } else if silent.is_empty() {
                 let (disk, dir, own, now) = (host.disk(), dirs.metadata_path(), own.clone(), host.wall());
                 return Ok(host.offload(Pool::Flush, move || past::found(&*disk, &dir, own, now)).await?);

@@ -78,8 +78,6 @@ pub struct ControllerQuorum {
     pub fetch_snapshot_max_bytes: i32,
     /// `broker.heartbeat.interval.ms`.
     pub heartbeat_interval_ms: u64,
-    /// `broker.session.timeout.ms`.
-    pub session_timeout_ms: u64,
     /// `initial.broker.registration.timeout.ms`.
     pub registration_timeout_ms: u64,
     /// `log.dir.failure.timeout.ms`.
@@ -177,7 +175,6 @@ impl ControllerQuorum {
             fetch_max_bytes: read.int("controller.quorum.fetch.max.bytes"),
             fetch_snapshot_max_bytes: read.int("controller.quorum.fetch.snapshot.max.bytes"),
             heartbeat_interval_ms: ms("broker.heartbeat.interval.ms").max(1),
-            session_timeout_ms: ms("broker.session.timeout.ms"),
             registration_timeout_ms: if waits_for_ever { u64::MAX } else { ms(REGISTRATION_TIMEOUT) },
             log_dir_failure_timeout_ms: ms("log.dir.failure.timeout.ms"),
             has_controlled_shutdown: read.flag("controlled.shutdown.enable"),

@@ -33,11 +33,26 @@ impl<H: Host> ControllerNode<H> {
             return Err(ApiError::new(ErrorCode::InconsistentClusterId, message));
         }
         if let VoterChange::Add { voter, .. } = &change {
+            self.refuse_to_grow_from_a_list_of_one()?;
             self.reach(voter).await?;
         }
         let (asker, answer) = oneshot::channel();
         let _ = self.asked.send(Asked::ChangeVoters(change, asker)).await;
         answer.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
+    }
+
+    /// A controller whose settings name no other bootstraps a new quorum whenever its disk is empty.
+    fn refuse_to_grow_from_a_list_of_one(&self) -> Result<(), ApiError> {
+        let has_list_of_one = self.config.controller_quorum.as_ref().is_some_and(|it| it.servers.len() == 1);
+        if !has_list_of_one || self.observed.borrow().voters.all.len() > 1 {
+            return Ok(());
+        }
+        let message = format!(
+            "List all controllers in controller.quorum.bootstrap.servers of node {}, and restart it. With only itself \
+             there, it would start a second cluster after losing its disk",
+            self.config.node_id
+        );
+        Err(ApiError::new(ErrorCode::InvalidRequest, message))
     }
 
     /// A voter that nobody can ask for its vote is found out now, not at the next election.

@@ -1,7 +1,7 @@
 //! Finds out when a log directory is full, and has the other replicas take over meanwhile (docs/adr/0010-full-disk.md).
 //!
-//! While a directory is full, the broker asks the controller to take its replicas there out of their ISRs, and does not
-//! fetch for them. The controller never removes the last replica that can lead, so reads and deletions keep working.
+//! While a directory is full, the broker asks the controller to take its replicas there out of their ISRs, and then stops
+//! fetching for them. The controller never shrinks an ISR below its minimum for this, so reads and deletions keep working.
 
 use std::sync::Arc;
 
@@ -79,7 +79,8 @@ fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
                 continue;
             }
             let is_unwritable = match local.replica(*index) {
-                Ok(replica) => !replica.is_writable(),
+                // A leader waits until its successor has all its records. The successor may be full, too.
+                Ok(replica) => !replica.is_writable() && (!replica.is_led() || replica.is_committed()),
                 // For instance, there was no space to create it.
                 Err(missing) => missing == Missing::Offline,
             };

@@ -85,10 +85,27 @@ pub enum MetadataError {
         /// As read.
         read: Offset,
     },
+    /// The quorum was rebuilt from an older copy of the log than this node has.
+    #[error(
+        "{} ends at offset {end}, but the quorum at {leader} was rebuilt from a copy that ended at offset {rebuilt_at}. \
+         Following it could erase records, so this node's files were left as they are. Stop all nodes, and run `klamm \
+         quorum recover --from` with a copy of this directory. To give up the later changes instead, remove this directory",
+        path.display()
+    )]
+    AheadOfRecovery {
+        /// The log's directory.
+        path: PathBuf,
+        /// The end of that log.
+        end: Offset,
+        /// The leader's address.
+        leader: String,
+        /// The end of the copy from which the quorum was rebuilt.
+        rebuilt_at: Offset,
+    },
     /// The quorum's leader has another log under the same cluster id.
     #[error(
         "{} is a copy of the metadata history {own}, but the controller at {leader} leads the history {theirs}, so the \
-         cluster was created again under the same id. This node's metadata and partitions were left as they are. To \
+         cluster was created again under the same id, or was rebuilt. This node's files were left as they are. To \
          restore the old cluster from them, see `klamm quorum recover --help`; to join the new one, empty this node's \
          directories",
         path.display()

@@ -6,32 +6,40 @@
 
 use std::path::Path;
 
-use klamm_cluster::history::HistoryId;
+use klamm_cluster::controller::METADATA_TOPIC;
+use klamm_cluster::history::{Ancestor, HistoryId};
 use klamm_log::disk::Disk;
-use klamm_quorum::member::Response;
-use klamm_quorum::observer::Answer;
+use klamm_protocol::ids::{Offset, Uuid};
+use klamm_protocol::messages::fetch::{
+    AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
+};
 
 use super::error::{MetadataError, io_error};
 
 /// The file's name. Kafka ignores it.
 pub(super) const HISTORY_ID: &str = "history-id";
 const FILE_BYTES_MAX: u64 = 64;
-/// Sent by a leader whose log has no id yet. The id travels in `last_stable_offset`, which KRaft leaves at -1.
+/// Fixed by Kafka.
+const METADATA_TOPIC_ID: Uuid = Uuid(1);
+/// Sent by a leader whose log has no id yet. The id travels in `last_stable_offset`, and the ancestors in
+/// `aborted_transactions`; KRaft uses neither.
 const NO_ID_YET: i64 = 0;
 
 /// How a response relates to the log that this node is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lineage {
+pub(crate) enum Lineage {
     /// It comes from the same log, or does not say.
     Compatible,
     /// It comes from a leader whose log has no id yet, which therefore lacks a committed record.
     Unidentified,
+    /// It comes from a quorum that was rebuilt from a copy of this node's log. That copy ended at this offset.
+    RebuiltAt(Offset),
     /// It comes from the leader of the log with this id.
     Foreign(HistoryId),
 }
 
 /// The id that the log in `dir` is bound to.
-pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<HistoryId>, MetadataError> {
+pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<HistoryId>, MetadataError> {
     let path = dir.join(HISTORY_ID);
     match disk.read_file(&path, FILE_BYTES_MAX) {
         // A damaged file is written again from the log.
@@ -49,24 +57,39 @@ pub(super) fn write(disk: &dyn Disk, dir: &Path, id: HistoryId) -> Result<(), Me
         .map_err(|source| io_error("write", &path, source))?)
 }
 
-/// Puts the id of a leader's log into its response to a fetch.
-pub(super) fn stamp(response: &mut Response, id: Option<HistoryId>) {
-    if let Response::Follow(Answer::Fetch(response)) = response {
-        for partition in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            partition.last_stable_offset = id.map_or(NO_ID_YET, HistoryId::number);
+/// Puts the id and the ancestors of a leader's log into its response to a fetch.
+pub(super) fn stamp(response: &mut FetchResponse, id: Option<HistoryId>, ancestors: &[Ancestor]) {
+    let entry = |ancestor: &Ancestor| AbortedTransaction {
+        producer_id: ancestor.id.number(),
+        first_offset: ancestor.end.0,
+    };
+    for partition in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        partition.last_stable_offset = id.map_or(NO_ID_YET, HistoryId::number);
+        if !ancestors.is_empty() {
+            partition.aborted_transactions = Some(ancestors.iter().map(entry).collect());
         }
     }
 }
 
+/// A fetch that changes nothing. The leader rejects its epoch, but stamps the response like any other.
+pub(crate) fn probe() -> FetchRequest {
+    let partitions = vec![FetchPartition { current_leader_epoch: 0, ..Default::default() }];
+    let topic = FetchTopic { topic: METADATA_TOPIC.into(), topic_id: METADATA_TOPIC_ID, partitions };
+    FetchRequest { topics: vec![topic], ..Default::default() }
+}
+
 /// Compares a response with the id that this node is `bound` to.
-pub(super) fn lineage(response: &Response, bound: HistoryId) -> Lineage {
-    let Response::Follow(Answer::Fetch(response)) = response else { return Lineage::Compatible };
-    let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
-    match partitions.next().map(|partition| partition.last_stable_offset) {
-        Some(NO_ID_YET) => Lineage::Unidentified,
-        number => {
-            let foreign = number.and_then(HistoryId::from_number).filter(|id| *id != bound);
-            foreign.map_or(Lineage::Compatible, Lineage::Foreign)
-        }
+pub(crate) fn lineage(response: &FetchResponse, bound: HistoryId) -> Lineage {
+    let Some(partition) = response.responses.iter().flat_map(|topic| &topic.partitions).next() else {
+        return Lineage::Compatible;
+    };
+    if partition.last_stable_offset == NO_ID_YET {
+        return Lineage::Unidentified;
     }
+    let Some(theirs) = HistoryId::from_number(partition.last_stable_offset).filter(|id| *id != bound) else {
+        return Lineage::Compatible;
+    };
+    let ancestor =
+        partition.aborted_transactions.iter().flatten().find(|entry| entry.producer_id == bound.number());
+    ancestor.map_or(Lineage::Foreign(theirs), |entry| Lineage::RebuiltAt(Offset(entry.first_offset)))
 }

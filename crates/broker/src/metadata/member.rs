@@ -393,9 +393,7 @@ impl<H: Host> MemberTask<H> {
                 });
             }
             Message::Answer(asker, mut response) => {
-                if self.member.leads().is_some() {
-                    history::stamp(&mut response, self.history_of_log());
-                }
+                self.stamp(&mut response);
                 if let Some(asker) = self.askers.remove(&asker) {
                     let _ = asker.send(response);
                 }

@@ -12,7 +12,7 @@ mod controller_host;
 mod deletions;
 pub(crate) mod error;
 pub(crate) mod follower;
-mod history;
+pub(crate) mod history;
 pub(crate) mod inspect;
 mod log;
 pub mod member;

@@ -43,6 +43,8 @@ impl Observed {
     pub(crate) fn not_synced_because(&self, voter: Option<ReplicaKey>) -> Option<&'static str> {
         if let Some(reason) = self.not_ready_because() {
             Some(reason)
+        } else if self.trouble.is_some() {
+            Some("cannot follow the metadata; see the log")
         } else if self.lag > 0 {
             Some("catching up with the metadata")
         } else {

@@ -54,21 +54,22 @@ impl Survivor {
         dir: &Path,
         backup: &Path,
         voter: Voter,
+        history_id: HistoryId,
         now: WallMs,
     ) -> Result<(), MetadataError> {
         copy_files(disk, dir, backup)?;
         disk.create_dir_all(dir).map_err(|source| io_error("create", dir, source))?;
         // What the directory held may have got further, or may be the result of an earlier recovery.
-        let mut image = self.image.clone();
-        let mut epoch = self.epoch;
+        let (mut offset, mut epoch) = (self.image.next_offset(), self.epoch);
         if let Ok(replaced) = Inspected::look(disk, dir.to_owned()) {
-            image.advance_to(replaced.end.max(image.next_offset()));
+            offset = offset.max(replaced.end);
             epoch = epoch.max(replaced.epoch);
         }
-        let Recovered { end_offset, epoch, records } = Recovered::from_image(&image, epoch);
+        let Recovered { end_offset, epoch, records } =
+            Recovered::from_image(&self.image, history_id, offset, epoch);
         let image = image_of(end_offset, &records);
         let id = CheckpointId { end_offset, epoch };
-        // The binding is removed first, because the metadata may come from another history than the directory's.
+        // The binding is removed first, because the new snapshot has another history id.
         let binding = dir.join(HISTORY_ID);
         if disk.exists(&binding).map_err(|source| io_error("look at", &binding, source))? {
             disk.remove_file(&binding).map_err(|source| io_error("remove", &binding, source))?;
@@ -82,7 +83,7 @@ impl Survivor {
         let form = QuorumForm::Dynamic { voted_directory: DirectoryId::UNASSIGNED };
         let state = QuorumState { leader: NodeId(-1), epoch, voted: NodeId(-1), form };
         write_file(disk, &dir.join(QUORUM_STATE), state.encode().as_bytes())?;
-        HistoryId::of_image(&image).map_or(Ok(()), |id| history::write(disk, dir, id))
+        history::write(disk, dir, history_id)
     }
 }
 
@@ -94,7 +95,8 @@ fn copy_files(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), MetadataErr
             disk.read_file(&path, SNAPSHOT_BYTES_MAX).map_err(|source| io_error("read", &path, source))?;
         write_file(disk, &to.join(name), &bytes)?;
     }
-    Ok(())
+    let parent = to.parent().unwrap_or(to);
+    Ok(disk.sync_dir(parent).map_err(|source| io_error("flush", parent, source))?)
 }
 
 fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), MetadataError> {

@@ -198,8 +198,14 @@ impl<H: Host> Fetcher<H> {
         self.pauses.retain(|key, (epoch, until)| {
             now < *until && partitions.get(key).is_some_and(|partition| partition.leader_epoch() == *epoch)
         });
+        let image = self.broker.image.load();
+        // The high watermark waits for a member of the ISR to report its position, even if it cannot write.
+        let is_awaited = |(topic, index): &Key| {
+            image.partition(*topic, *index).is_some_and(|it| it.isr.contains(&self.broker.config.node_id))
+        };
         let is_due = |key: &Key, partition: &Partition| {
-            !self.pauses.contains_key(key) && !partition.is_led() && partition.is_writable()
+            let may_fetch = partition.is_writable() || !partition.is_offline() && is_awaited(key);
+            !self.pauses.contains_key(key) && !partition.is_led() && may_fetch
         };
         let due = partitions.iter().filter(|(key, partition)| is_due(key, partition));
         due.map(|(key, partition)| (*key, Want::of(partition))).collect()

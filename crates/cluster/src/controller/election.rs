@@ -90,9 +90,7 @@ pub(super) fn assignment_change(
         PartitionChangeRecord { topic_id: topic.id.0, partition_id: index.0, ..Default::default() };
     let elector = Elector::new(controller, topic);
     let may_lead = !partition.has_leader() && controller.image().is_active(node);
-    // A broker that moves a replica out of a directory which it does not have has created the log anew.
-    let is_emptied = directory == DirectoryId::LOST || !elector.is_online(partition, node);
-    let event = if is_emptied && partition.replicas.len() > 1 {
+    let event = if directory == DirectoryId::LOST && partition.replicas.len() > 1 {
         Some(NodeEvent::Emptied)
     } else {
         (may_lead || !elector.is_online(&placed, node)).then_some(NodeEvent::Activated)
@@ -106,7 +104,7 @@ pub(super) fn assignment_change(
 }
 
 /// The record by which `node` leaves a partition's ISR and gives up its leadership. Returns `None` if it is not in the ISR,
-/// or if no other member could lead.
+/// if no other member could lead, or if the ISR would fall below its minimum.
 pub(super) fn withdrawal(
     controller: &Controller,
     topic: &TopicImage,
@@ -118,7 +116,9 @@ pub(super) fn withdrawal(
     let elector = Elector { silent, ..Elector::new(controller, topic) };
     let has_successor =
         partition.isr.iter().any(|other| *other != node && elector.is_alive(partition, *other));
-    if !partition.isr.contains(&node) || !has_successor {
+    // Below min ISR nothing is committed, and a new leader could not even report its high watermark.
+    let is_needed = partition.isr.len() <= elector.min_insync_replicas;
+    if !partition.isr.contains(&node) || !has_successor || is_needed {
         return None;
     }
     elector.record(topic.id, index, partition, &elector.target(partition, node, NodeEvent::Deactivated))

@@ -115,8 +115,8 @@ impl Controller {
         partition_changes_by(self, earlier.id, &next.silent_brokers, |topic, partition| {
             let directory = partition.directory_of(earlier.id);
             let is_unknown = [DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&directory);
-            // A known directory that is missing may only be offline. Its replicas cannot lead meanwhile, and count as
-            // emptied once the broker reports them in another directory.
+            // A known directory that is missing may only be offline, or its logs may have been moved by hand. Its replicas
+            // cannot lead until the broker has reported them as lost or in another directory.
             let is_emptied = has_lost_all || has_lost_any && is_unknown && partition.replicas.len() > 1;
             let was_clean = next.previous_epoch == Some(earlier.epoch);
             let is_flushed = is_kept(&directory) && self.has_flushed(earlier, &topic.name);

@@ -10,6 +10,10 @@ use super::{At, Member, Next, QuestionId, ReplicaKey, Request, Role};
 use crate::log_facts::LogFacts;
 use crate::observer::{Address, Told};
 
+/// How long a node that was allowed to bootstrap a quorum keeps that right without asking again. It asks several times a
+/// second until it has bootstrapped the quorum.
+const FOUNDER_MS_MAX: u64 = 30_000;
+
 /// A question for votes.
 #[derive(Clone, Debug)]
 pub(super) struct Poll {
@@ -182,8 +186,14 @@ impl Member {
             && if vote.is_pre { self.would_vote() } else { self.may_vote_for(vote.candidate) };
         // A founder names no voter. Nodes whose lists of controllers differ might each take themselves for the first.
         let is_founding = is_granted && vote.is_pre && vote.voter.is_none() && vote.end == Offset(0);
-        if is_founding && *self.founder.get_or_insert(vote.candidate.node) != vote.candidate.node {
-            return (ErrorCode::None, false);
+        if is_founding {
+            let is_taken = |(founder, since): (NodeId, MonoMs)| {
+                founder != vote.candidate.node && at.now.since_ms(since) < FOUNDER_MS_MAX
+            };
+            if self.founder.is_some_and(is_taken) {
+                return (ErrorCode::None, false);
+            }
+            self.founder = Some((vote.candidate.node, at.now));
         }
         if is_granted && !vote.is_pre && self.vote().is_none() {
             self.voted = Some((self.epoch(), vote.candidate));

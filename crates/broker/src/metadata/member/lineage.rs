@@ -1,9 +1,9 @@
 //! Binds the log to its history, and rejects the responses of leaders that have another one.
 
-use klamm_cluster::history::HistoryId;
+use klamm_cluster::history::{Ancestor, HistoryId};
 use klamm_host::Host;
 use klamm_quorum::member::{Lost, Response};
-use klamm_quorum::observer::Address;
+use klamm_quorum::observer::{Address, Answer};
 
 use super::super::error::MetadataError;
 use super::super::history::{self, Lineage};
@@ -11,17 +11,21 @@ use super::MemberTask;
 use super::asking::Missing;
 
 impl<H: Host> MemberTask<H> {
-    /// The id in this node's log, committed or not.
-    pub(super) fn history_of_log(&self) -> Option<HistoryId> {
-        HistoryId::of_image(self.replay.image()).or_else(|| self.replica.uncommitted_history())
+    /// Adds the history of this node's log, committed or not, to a response that it sends as the leader.
+    pub(super) fn stamp(&self, response: &mut Response) {
+        if let Response::Follow(Answer::Fetch(response)) = response
+            && self.member.leads().is_some()
+        {
+            let image = self.replay.image();
+            let id = HistoryId::of_image(image).or_else(|| self.replica.uncommitted_history());
+            history::stamp(response, id, &Ancestor::all_of(image));
+        }
     }
 
-    /// Records the id once it is committed.
+    /// Records the id once it is committed, and again when the snapshot of a rebuilt quorum has replaced it.
     pub(super) async fn bind_history(self) -> Result<Self, MetadataError> {
-        if self.history.is_some() {
-            return Ok(self);
-        }
-        let Some(id) = HistoryId::of_image(self.replay.image()) else { return Ok(self) };
+        let committed = HistoryId::of_image(self.replay.image());
+        let Some(id) = committed.filter(|id| self.history != Some(*id)) else { return Ok(self) };
         self.offload(move |this| {
             this.history = Some(id);
             let write = || history::write(&*this.host.disk(), &this.log.dir, id);
@@ -43,19 +47,33 @@ impl<H: Host> MemberTask<H> {
         from: &Address,
         answer: Result<Response, Missing>,
     ) -> Result<Result<Response, Missing>, MetadataError> {
-        let (Ok(response), Some(own)) = (&answer, self.history) else { return Ok(answer) };
-        let reason = match history::lineage(response, own) {
+        // The file is written after the snapshot, so the image is the more recent of the two.
+        let own = HistoryId::of_image(self.replay.image()).or(self.history);
+        let (Ok(Response::Follow(Answer::Fetch(response))), Some(own)) = (&answer, own) else {
+            return Ok(answer);
+        };
+        let path = || self.log.dir.clone();
+        let leader = || format!("{}:{}", from.host, from.port);
+        let error = match history::lineage(response, own) {
             Lineage::Compatible => return Ok(answer),
-            Lineage::Unidentified => "its metadata log lacks records that are committed here".to_owned(),
-            Lineage::Foreign(theirs) => {
-                let leader = format!("{}:{}", from.host, from.port);
-                let error = MetadataError::OtherHistory { path: self.log.dir.clone(), own, leader, theirs };
-                if !self.published.borrow().has_caught_up {
-                    return Err(error);
+            Lineage::Unidentified => {
+                let reason = "its metadata log lacks records that are committed here".to_owned();
+                return Ok(Err(Missing(Lost::Silent, reason)));
+            }
+            Lineage::RebuiltAt(rebuilt_at) => {
+                let end = self.replica.facts().end;
+                if end <= rebuilt_at {
+                    return Ok(answer);
                 }
-                error.to_string()
+                MetadataError::AheadOfRecovery { path: path(), end, leader: leader(), rebuilt_at }
+            }
+            Lineage::Foreign(theirs) => {
+                MetadataError::OtherHistory { path: path(), own, leader: leader(), theirs }
             }
         };
-        Ok(Err(Missing(Lost::Silent, reason)))
+        if !self.published.borrow().has_caught_up {
+            return Err(error);
+        }
+        Ok(Err(Missing(Lost::Silent, error.to_string())))
     }
 }

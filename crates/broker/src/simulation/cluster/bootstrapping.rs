@@ -87,6 +87,11 @@ fn a_disk_from_an_earlier_cluster_of_the_same_id_is_refused_and_left_alone() {
     for layout in [STATIC, DYNAMIC] {
         run(1, &[layout], async |cluster| {
             cluster.begin_with_a_record().await;
+            // A higher epoch than the new cluster's would win its elections.
+            for _ in 0..3 {
+                cluster.stop_all().await;
+                cluster.calm().await;
+            }
             cluster.stop_all().await;
             let old_disk = std::mem::take(&mut cluster.machine(3).disk);
             let before = logs_on(&old_disk);
@@ -147,5 +152,62 @@ fn a_quorum_that_has_a_leader_is_not_recovered() {
         cluster.kill(3);
         cluster.pass(5_000).await;
         assert!(matches!(cluster.recover_quorum(3).await, Err(RecoveryError::QuorumIsAlive { .. })));
+    });
+}
+
+#[test]
+fn a_node_with_newer_metadata_than_a_recovery_does_not_join_until_it_is_recovered_from() {
+    run(1, &[DYNAMIC], async |cluster| {
+        cluster.begin_with_a_record().await;
+        cluster.kill(3);
+        cluster.pass(5_000).await;
+        assert_eq!(cluster.ask(1, &creation("newer", &[2])).await.unwrap().topics[0].error_code, 0);
+        cluster.pass(1_000).await;
+        cluster.kill(2);
+        cluster.lose_disk(1);
+        cluster.recover_quorum(3).await.unwrap();
+        cluster.start(3);
+        cluster.pass(5_000).await;
+        let before = logs_on(&cluster.machine(2).disk);
+        cluster.start(2);
+        let said = cluster.last_words(2).await;
+        assert!(said.contains("was rebuilt from a copy that ended at offset"), "{said}");
+        assert!(logs_on(&cluster.machine(2).disk) == before, "the newer copy was changed");
+        cluster.lose_disk(3);
+        cluster.recover_quorum(2).await.unwrap();
+        cluster.calm().await;
+        assert_eq!(cluster.read(1, 1).await, ["kept"]);
+    });
+}
+
+#[test]
+fn nodes_that_have_kept_their_disks_follow_a_rebuilt_quorum() {
+    run(1, &[DYNAMIC], async |cluster| {
+        cluster.begin_with_a_record().await;
+        cluster.pass(1_000).await;
+        NODES.into_iter().for_each(|node| cluster.kill(node));
+        cluster.recover_quorum(2).await.unwrap();
+        cluster.start(2);
+        cluster.pass(5_000).await;
+        for _ in 0..2 {
+            cluster.calm().await;
+            assert_eq!(cluster.read(1, 1).await, ["kept"]);
+            NODES.into_iter().for_each(|node| cluster.cut_power(node));
+        }
+    });
+}
+
+#[test]
+fn a_recovered_controller_does_not_start_beside_its_old_quorum() {
+    run(1, &[DYNAMIC], async |cluster| {
+        cluster.begin_with_a_record().await;
+        cluster.stop_all().await;
+        cluster.recover_quorum(3).await.unwrap();
+        cluster.start(1);
+        cluster.start(2);
+        cluster.pass(20_000).await;
+        cluster.start(3);
+        assert!(cluster.last_words(3).await.contains("or was rebuilt"));
+        assert_eq!(cluster.ask(1, &creation("later", &[1, 2])).await.unwrap().topics[0].error_code, 0);
     });
 }

@@ -110,6 +110,25 @@ fn a_move_is_reported_until_the_controller_has_heard_of_it() {
 }
 
 #[test]
+fn a_log_that_was_moved_by_hand_out_of_a_removed_directory_still_leads() {
+    run(1, &TWO_DIRECTORIES, async |cluster| {
+        cluster.begin_pair().await;
+        cluster.pass(5_000).await;
+        for node in [1, 2] {
+            cluster.terminate(node);
+            cluster.last_words(node).await;
+            let machine = cluster.machine(node);
+            let is_in_a = machine.disk.exists(Path::new("/a/t-0")).unwrap();
+            let [from, to] = if is_in_a { ["/a", "/b"] } else { ["/b", "/a"] }.map(Path::new);
+            machine.disk.rename(&from.join("t-0"), &to.join("t-0")).unwrap();
+            machine.settings.push(format!("log.dirs={}", to.display()));
+        }
+        cluster.start_all();
+        assert_eq!(cluster.read(1, 1).await, ["committed"]);
+    });
+}
+
+#[test]
 fn list_offsets_returns_the_high_watermark_under_min_isr() {
     run(1, &[], async |cluster| {
         let topic = cluster.begin_pair().await;
