@@ -52,7 +52,7 @@ impl Partition {
 
 /// Each shape once, after a few transactions. Every second round has partitions that outlast `request.timeout.ms`.
 fn plan(round: u64, random: &mut Random) -> Vec<(u64, Partition)> {
-    let durations_ms = if round % 2 == 0 { 4_000..=7_000 } else { 1_000..=40_000 };
+    let durations_ms = if round.is_multiple_of(2) { 4_000..=7_000 } else { 1_000..=40_000 };
     let partition = |shape| {
         let node = random.between(0..=2) as usize;
         (random.between(3..=20), Partition { shape, node, duration_ms: random.between(durations_ms.clone()) })

@@ -20,6 +20,10 @@ use klamm_host::Host;
 const ROUND_COMMANDS_MAX: usize = 128;
 
 /// What the controller's task hears.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "`Close` is sent once, and a box would cost every command an allocation"
+)]
 pub(super) enum ControllerMessage {
     Command { command: ControllerCommand, asker: Asker },
     Close,

@@ -95,6 +95,7 @@ fn run_seed(seed: u64) -> Totals {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the real clock only decides how many seeds run")]
 fn a_cluster_keeps_its_promises_through_random_faults() {
     let asked = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = asked("KLAMM_CLUSTER_SEED").unwrap_or(0);
