@@ -20,7 +20,26 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::ProducerId;
 
 use crate::broker::Broker;
+use crate::coordinator::Unavailable;
 use klamm_host::Host;
+
+/// The coordinator's response to a producer's request, unless another broker may have taken over.
+///
+/// Many responses need no write, such as that a partition is already in the transaction. A deposed coordinator would give
+/// them about an earlier transaction, and the producer's next records would end up in that one.
+async fn ask_as_leader<H: Host, A>(
+    broker: &Broker<H>,
+    transactional_id: &str,
+    question: Question<TransactionCoordinator, A>,
+) -> Result<A, ErrorCode> {
+    let since = broker.host.mono();
+    let shard = broker.coordinators.transactions.of_key(transactional_id).ok_or(ErrorCode::NotCoordinator)?;
+    let answer = shard.answer(question).await.map_err(Unavailable::error_code)?;
+    if !broker.confirm_leadership(shard.partition(), since).await {
+        return Err(ErrorCode::NotCoordinator);
+    }
+    Ok(answer)
+}
 
 /// Who a producer is now, with a producer id that nobody had before if the coordinator needs one.
 pub(crate) async fn ask_with_fresh_id<H: Host>(
@@ -28,14 +47,13 @@ pub(crate) async fn ask_with_fresh_id<H: Host>(
     transactional_id: &str,
     question: impl Fn(Option<ProducerId>) -> Question<TransactionCoordinator, NextProducer>,
 ) -> Result<Producer, ErrorCode> {
-    let coordinators = &broker.coordinators.transactions;
-    if let Some(result) = coordinators.ask(transactional_id, question(None)).await? {
+    if let Some(result) = ask_as_leader(broker, transactional_id, question(None)).await? {
         return result;
     }
     // Without an id the client asks again.
     let fresh = broker.producer_ids.next(&broker.controller).await;
     let fresh = fresh.map_err(|_| ErrorCode::CoordinatorNotAvailable)?;
-    let answer = coordinators.ask(transactional_id, question(Some(fresh))).await?;
+    let answer = ask_as_leader(broker, transactional_id, question(Some(fresh))).await?;
     answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }
 
@@ -51,7 +69,7 @@ pub(crate) async fn verify<H: Host>(
 ) -> Result<Partitions, ErrorCode> {
     let id = not_empty(transactional_id)?;
     let question = questions::verify_partitions(id, producer, partitions);
-    broker.coordinators.transactions.ask(transactional_id, question).await?
+    ask_as_leader(broker, transactional_id, question).await?
 }
 
 /// Lets `partitions` join the transaction of `producer`, whose client follows `client_version`.
@@ -67,7 +85,7 @@ pub(crate) async fn add<H: Host>(
 ) -> Result<(), ErrorCode> {
     let id = not_empty(transactional_id)?;
     let request = AddPartitions { transactional_id: id, producer, partitions, client_version };
-    broker.coordinators.transactions.ask(transactional_id, questions::add_partitions(request)).await?
+    ask_as_leader(broker, transactional_id, questions::add_partitions(request)).await?
 }
 
 /// As [`add`] or [`verify`], wherever the coordinator of `transactional_id` is. What was to be verified and is not in the

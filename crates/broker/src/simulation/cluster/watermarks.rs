@@ -181,6 +181,35 @@ fn stable_offsets_come_only_from_a_coordinator_that_still_leads() {
 }
 
 #[test]
+fn a_transaction_coordinator_that_is_cut_off_confirms_nothing_from_memory() {
+    run(1, &[], async |cluster| {
+        cluster.begin_pair().await;
+        cluster.ask(1, &creation("__transaction_state", &[1, 2])).await.unwrap();
+        cluster.pass(1_000).await;
+        let init = message!(init_producer_id::InitProducerIdRequest {
+            transactional_id = Some("id".into()), transaction_timeout_ms = 60_000
+        });
+        let producer = cluster.ask(1, &init).await.unwrap();
+        let request = message!(add_partitions_to_txn::AddPartitionsToTxnRequest {
+            transactions [
+                transactional_id = "id".into(), producer_id = producer.producer_id,
+                producer_epoch = producer.producer_epoch, topics [name = TOPIC.into(), partitions = vec![0]]
+            ]
+        });
+        let add = async |cluster: &mut Cluster| {
+            let mut response = cluster.ask(1, &request).await.unwrap();
+            let topic = response.results_by_transaction.remove(0).topic_results.remove(0);
+            ErrorCode::of(topic.results_by_partition[0].partition_error_code)
+        };
+        assert_eq!(add(cluster).await, ErrorCode::None);
+        cluster.separate(1, 2);
+        cluster.separate(1, CONTROLLER);
+        cluster.pass(15_000).await;
+        assert_eq!(add(cluster).await, ErrorCode::NotCoordinator);
+    });
+}
+
+#[test]
 fn a_producer_is_answered_when_a_reassignment_removes_the_follower_that_it_waits_for() {
     run(1, &[], async |cluster| {
         let topic = cluster.begin_pair().await;
