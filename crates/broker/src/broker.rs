@@ -214,24 +214,37 @@ impl<H: Host> Broker<H> {
         self.follower.wait_for(|| self.image.load().broker(node).is_some_and(|own| !own.is_fenced)).await;
     }
 
-    /// False if another broker may have taken over `partition` without this one knowing, as after a long pause.
-    pub(crate) fn is_leadership_recent(&self, partition: &Partition) -> bool {
-        let Some(membership) = self.membership.as_ref().filter(|_| !partition.is_alone()) else {
+    /// True if this broker would learn at once that `partition` has another leader. Heartbeats alone do not show that: they
+    /// continue on a full disk, where the broker hands its partitions over and cannot store the metadata that says so.
+    fn trusts_its_role(&self, partition: &Partition, now: MonoMs) -> bool {
+        let (Some(membership), Some(controller)) = (&self.membership, self.controller.remote()) else {
             return true;
         };
+        membership.is_in_contact(now)
+            && partition.is_writable()
+            && controller.observed().borrow().not_synced_because(None).is_none()
+    }
+
+    /// False if another broker may have taken over `partition` without this one knowing, as after a long pause.
+    pub(crate) fn is_leadership_recent(&self, partition: &Partition) -> bool {
+        if partition.is_alone() {
+            return true;
+        }
         let now = self.host.mono();
         // The followers vouch for it while no controller can be reached.
-        membership.is_in_contact(now)
+        self.trusts_its_role(partition, now)
             || partition.is_leadership_confirmed_since(now)
             || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
     }
 
     /// True if no other broker led `partition` at `since`. Without the controller this waits for the followers.
     pub(crate) async fn confirm_leadership(&self, partition: &Partition, since: MonoMs) -> bool {
-        let Some(membership) = &self.membership else { return true };
+        if partition.is_alone() {
+            return true;
+        }
         loop {
             let now = self.host.mono();
-            if membership.is_in_contact(now) || partition.is_leadership_confirmed_since(since) {
+            if self.trusts_its_role(partition, now) || partition.is_leadership_confirmed_since(since) {
                 return true;
             }
             if now.since_ms(since) >= FOLLOWED_MS_MAX {

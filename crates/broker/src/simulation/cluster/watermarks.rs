@@ -181,6 +181,26 @@ fn stable_offsets_come_only_from_a_coordinator_that_still_leads() {
 }
 
 #[test]
+fn a_coordinator_whose_disk_is_too_full_to_learn_of_its_successor_returns_no_stable_offsets() {
+    run(1, &[], async |cluster| {
+        let topic_id = cluster.begin_pair().await;
+        cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
+        cluster.ask(1, &setting(OF_TOPIC, "__consumer_offsets", "min.insync.replicas", "1")).await;
+        cluster.pass(1_000).await;
+        cluster.machine(1).disk.set_capacity_bytes(Some(0));
+        cluster.send(1, topic_id, &"a".repeat(100_000)).await;
+        cluster.pass(10_000).await;
+        let request = message!(offset_fetch::OffsetFetchRequest { require_stable = true, groups [group_id = "g".into()] });
+        for (node, expected) in [(2, ErrorCode::None), (1, ErrorCode::NotCoordinator)] {
+            assert_eq!(
+                ErrorCode::of(cluster.ask(node, &request).await.unwrap().groups[0].error_code),
+                expected
+            );
+        }
+    });
+}
+
+#[test]
 fn a_transaction_coordinator_that_is_cut_off_confirms_nothing_from_memory() {
     run(1, &[], async |cluster| {
         cluster.begin_pair().await;
