@@ -19,9 +19,8 @@ pub enum QuorumCommand {
 }
 
 const RECOVER_HELP: &str = "\
-Stop every node first, and run this on one controller only, as the user that runs the node. It shows what it found, asks before it changes anything, and
-keeps a copy of what it replaces. Then start that controller, and after it the other nodes. Controllers with empty
-directories become voters again by themselves.
+Stop every node first. Run this on one controller only, as the user that runs the node. It shows what it found, asks before
+it changes anything, and keeps a copy of what it replaces. Afterwards it says in which order to start the nodes.
 
 While a majority of the controllers still has its disks, do not use this command: start the others with empty directories.";
 
