@@ -245,7 +245,7 @@ impl<H: Host> Heartbeats<H> {
             if answer.is_some_and(|answer| !answer.is_fenced) {
                 let has_lapsed = standing.contact.end > MonoMs(0) && now >= standing.contact.end;
                 if has_lapsed {
-                    // The metadata needs time to say what this broker has lost meanwhile.
+                    // Leave time to fetch the leadership changes that were made during the gap.
                     standing.contact.start = now.plus_ms(CONTACT_SLACK_MS);
                 }
                 standing.contact.end = sent_at.plus_ms(self.interval_ms + CONTACT_SLACK_MS);

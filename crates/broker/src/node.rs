@@ -200,7 +200,7 @@ impl<H: Host> Broker<H> {
                 reason = membership.lost() => return Err(StartError::Lost(reason)),
             }
         }
-        // Until now connections waited in the backlog. A fenced broker's Metadata response may list no broker at all.
+        // Connections wait in the backlog until here, because a fenced broker's Metadata response may list no broker.
         for (name, socket, _) in sockets {
             broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopping.clone()));
         }

@@ -79,6 +79,7 @@ fn network_partitions_lose_nothing_and_keep_transactions_atomic() {
     let cluster = Cluster::start_on(&network.machines(), folder.path(), false, SETTINGS);
     let suffer = |partition: &Partition| {
         partition.cuts().into_iter().for_each(|cut| network.cut(cut));
+        // The length of the partition is the fault itself, not a wait for a condition.
         std::thread::sleep(Duration::from_millis(partition.duration_ms));
         network.heal();
         cluster.wait_for_all_in_sync();

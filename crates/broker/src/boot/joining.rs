@@ -177,7 +177,7 @@ fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<Rep
     lost
 }
 
-/// Done before the logs are created anew, because an empty log looks like any other afterwards.
+/// Reports lost replicas before their logs are recreated. Once a log exists, nothing shows that it was lost.
 async fn report_lost<H: Host>(
     host: &H,
     controller: &ControllerClient<H>,

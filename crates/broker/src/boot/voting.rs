@@ -329,7 +329,8 @@ impl<H: Host> Starting<'_, H> {
                     return Ok(());
                 }
                 progress.set(
-                    "another controller takes itself for the first; give all the same list in the same order",
+                    "another controller is bootstrapping the cluster; if this lasts, check that \
+                     controller.quorum.bootstrap.servers is identical on all nodes",
                 );
                 host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
                 continue;

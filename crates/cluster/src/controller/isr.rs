@@ -1,4 +1,5 @@
-//! What a leader says of who is in sync (AlterPartition, KIP-497, KIP-841, KIP-903), and the other ways to leave an ISR.
+//! ISR changes: those that a leader requests (AlterPartition, KIP-497, KIP-841, KIP-903), and the removal of fenced or
+//! unwritable replicas.
 //!
 //! Each partition fails alone, in the order of Kafka's checks.
 
