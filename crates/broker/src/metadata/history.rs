@@ -8,8 +8,9 @@ use std::path::Path;
 
 use klamm_cluster::controller::METADATA_TOPIC;
 use klamm_cluster::history::{Ancestor, HistoryId};
+use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
 use klamm_log::disk::Disk;
-use klamm_protocol::ids::{Offset, Uuid};
+use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::fetch::{
     AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
 };
@@ -19,8 +20,6 @@ use super::error::{MetadataError, io_error};
 /// The file's name. Kafka ignores it.
 pub(super) const HISTORY_ID: &str = "history-id";
 const FILE_BYTES_MAX: u64 = 64;
-/// Fixed by Kafka.
-const METADATA_TOPIC_ID: Uuid = Uuid(1);
 /// Sent by a leader whose log has no id yet. The id travels in `last_stable_offset`, and the ancestors in
 /// `aborted_transactions`; KRaft uses neither.
 const NO_ID_YET: i64 = 0;
@@ -74,7 +73,7 @@ pub(super) fn stamp(response: &mut FetchResponse, id: Option<HistoryId>, ancesto
 /// A fetch that changes nothing. The leader rejects its epoch, but stamps the response like any other.
 pub(crate) fn probe() -> FetchRequest {
     let partitions = vec![FetchPartition { current_leader_epoch: 0, ..Default::default() }];
-    let topic = FetchTopic { topic: METADATA_TOPIC.into(), topic_id: METADATA_TOPIC_ID, partitions };
+    let topic = FetchTopic { topic: METADATA_TOPIC.into(), topic_id: METADATA_TOPIC_ID.0, partitions };
     FetchRequest { topics: vec![topic], ..Default::default() }
 }
 
