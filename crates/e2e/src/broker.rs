@@ -8,6 +8,7 @@ use crate::small_disk::SmallDisk;
 use crate::wait::DEADLINE;
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -260,6 +261,18 @@ impl Broker {
     /// The URL of its console.
     pub fn console(&self) -> String {
         self.line_with(&["  console    http"]).replace("console", "").trim().to_owned()
+    }
+
+    /// The whole response of its HTTP port to a GET without credentials.
+    ///
+    /// # Panics
+    /// When there is none.
+    pub fn http_get(&self, path: &str) -> String {
+        let line = self.line_with(&["http", "/metrics"]);
+        let address = line.split('/').nth(2).expect("a URL").parse().expect("an address");
+        let mut stream = crate::raw::connect(address);
+        write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("send the request");
+        std::io::read_to_string(stream).expect("read the response")
     }
 
     /// The URL of its schema registry.

@@ -56,9 +56,20 @@ fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
         }
         disk.fill();
         broker = options.start_on(&disk);
+        assert_eq!(produce(&broker, "kept", 1, SHORT_MS), 0);
+        wait_for_gauge(&broker, "1");
         let admin = clients::admin(&broker.bootstrap());
         let deleted = clients::block_on(admin.delete_topics(&[topic], &AdminOptions::new())).expect("asked");
         assert_eq!(deleted, [Ok(topic.to_owned())]);
-        wait::until("room", || (produce(&broker, "kept", 1, SHORT_MS) == 1).then_some(()));
+        // The broker probes for space with a temporary file. A disk that is filled beside that file does not stay full.
+        wait_for_gauge(&broker, "0");
+        assert_eq!(produce(&broker, "kept", 1, PATIENT_MS), 1);
     }
+}
+
+fn wait_for_gauge(broker: &Broker, value: &str) {
+    let has_value = |line: &str| line.starts_with("klamm_log_directory_full{") && line.ends_with(value);
+    wait::until("the gauge of a full disk", || {
+        broker.http_get("/metrics").lines().any(has_value).then_some(())
+    });
 }
