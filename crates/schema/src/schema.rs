@@ -69,6 +69,13 @@ impl Schema {
         Ok(Self { language, canonical, structure_hash: OnceLock::new() })
     }
 
+    /// Frees the regular expressions that encoding has compiled, up to 64 MiB. A server calls it before it keeps the schema.
+    pub fn release_patterns(&self) {
+        if let Language::Json(json) = &self.language {
+            json.release_patterns();
+        }
+    }
+
     /// Its language.
     pub fn schema_type(&self) -> SchemaType {
         match self.language {

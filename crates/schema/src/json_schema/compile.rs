@@ -126,10 +126,6 @@ impl<'a> Compiler<'a> {
         if let Some(mistake) = keywords.mistake.filter(|_| is_strict) {
             return Err(mistake);
         }
-        node.pattern_properties
-            .keys()
-            .chain(&node.pattern)
-            .for_each(|source| self.graph.patterns.add(source));
         self.graph.nodes[index] = node;
         for keyword in
             ["$ref", "$recursiveRef", "$dynamicRef"].into_iter().filter(|keyword| draft.has(keyword))

@@ -5,8 +5,7 @@
 use crate::limits::BYTES_PER_STEP;
 use regex::{Regex, RegexBuilder};
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Tried in turn, since the size of a program is not told: most fit the first, `\p{L}{1,100}` needs the last.
 const PROGRAM_SIZES_BYTES: [usize; 3] = [32 << 10, 512 << 10, 8 << 20];
@@ -16,15 +15,28 @@ const PROGRAMS_BYTES_MAX: usize = 64 << 20;
 const SOURCE_BYTES_MAX: usize = 10_000;
 
 #[derive(Default)]
-pub(super) struct Patterns {
-    /// By their source, each with the size it fits.
-    programs: BTreeMap<String, OnceLock<Option<(Regex, usize)>>>,
-    spent_bytes: AtomicUsize,
+pub(super) struct Patterns(Mutex<Programs>);
+
+#[derive(Default)]
+struct Programs {
+    /// Each with the size that it fits; `None` if it cannot be compiled.
+    by_source: BTreeMap<String, Option<(Arc<Regex>, usize)>>,
+    spent_bytes: usize,
 }
 
 impl Patterns {
-    pub(super) fn add(&mut self, source: &str) {
-        self.programs.entry(source.to_owned()).or_default();
+    /// Frees the compiled programs, which can be a hundred thousand times the size of their source.
+    pub(super) fn release(&self) {
+        *self.lock() = Programs::default();
+    }
+
+    #[cfg(test)]
+    pub(super) fn spent_bytes(&self) -> usize {
+        self.lock().spent_bytes
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Programs> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// `None` if it cannot be told. `spend` is asked for the steps beforehand.
@@ -34,20 +46,28 @@ impl Patterns {
         text: &str,
         spend: impl FnOnce(usize) -> Result<(), Spent>,
     ) -> Result<Option<bool>, Spent> {
-        let program = self
-            .programs
-            .get(source)
-            .and_then(|program| program.get_or_init(|| self.compile(source)).as_ref());
-        let weight = program.map_or(0, |(_, size_bytes)| size_bytes / PROGRAM_SIZES_BYTES[0]);
+        let program = self.lock().get(source);
+        let weight = program.as_ref().map_or(0, |(_, size_bytes)| size_bytes / PROGRAM_SIZES_BYTES[0]);
         spend(1 + source.len() / BYTES_PER_STEP + text.len().saturating_mul(weight) / 2)?;
         Ok(program.map(|(regex, _)| regex.is_match(text)))
     }
+}
 
-    fn compile(&self, source: &str) -> Option<(Regex, usize)> {
+impl Programs {
+    fn get(&mut self, source: &str) -> Option<(Arc<Regex>, usize)> {
+        if let Some(program) = self.by_source.get(source) {
+            return program.clone();
+        }
+        let program = self.compile(source);
+        self.by_source.insert(source.to_owned(), program.clone());
+        program
+    }
+
+    fn compile(&mut self, source: &str) -> Option<(Arc<Regex>, usize)> {
         let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
         for size_bytes in PROGRAM_SIZES_BYTES {
-            let add = |spent: usize| Some(spent + size_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX);
-            self.spent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+            self.spent_bytes =
+                Some(self.spent_bytes + size_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
             // The compiler recurses, and may be called from deep in a walk.
             match RegexBuilder::new(&translated)
                 .nest_limit(40)
@@ -56,7 +76,7 @@ impl Patterns {
                 .build()
             {
                 Err(regex::Error::CompiledTooBig(_)) => {}
-                outcome => return Some((outcome.ok()?, size_bytes)),
+                outcome => return Some((Arc::new(outcome.ok()?), size_bytes)),
             }
         }
         None

@@ -54,7 +54,15 @@ impl JsonSchema {
     }
 
     pub(crate) fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
-        self.graph.reads(&writer.graph, policy)
+        let found = self.graph.reads(&writer.graph, policy);
+        // A registry caches schemas by the size of their text.
+        self.release_patterns();
+        writer.release_patterns();
+        found
+    }
+
+    pub(crate) fn release_patterns(&self) {
+        self.graph.patterns.release();
     }
 
     pub(crate) fn decode(payload: &[u8]) -> Result<String, Fault> {
@@ -74,5 +82,22 @@ fn read(text: &str) -> Result<Json, Fault> {
     match json::parse(text)? {
         document @ (Json::Object(_) | Json::Bool(_)) => Ok(document),
         other => fail!("expected an object, true or false, found {}", other.in_short()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comparison_keeps_no_compiled_pattern() {
+        let [reader, writer] = [
+            r#"{"patternProperties":{"^a+$":{"type":"string"}}}"#,
+            r#"{"properties":{"aa":{"type":"null"}}}"#,
+        ]
+        .map(|text| JsonSchema::parse(text, &[], Validation::Lenient).unwrap());
+        assert!(reader.encode(r#"{"aa":1}"#).is_err() && reader.graph.patterns.spent_bytes() > 0);
+        assert!(!reader.reads(&writer, Policy::Strict).unwrap().is_empty());
+        assert_eq!(reader.graph.patterns.spent_bytes(), 0);
     }
 }
