@@ -16,10 +16,8 @@ use axum::{Extension, Router, routing::get};
 use clap::{Args, Subcommand};
 use klamm_broker::BrokerServer;
 use klamm_client::admin::Operation;
-use klamm_client::wire::{Http, Tokio};
-use klamm_client::{Bootstrap, Properties};
+use klamm_client::{Bootstrap, Error, Properties};
 use klamm_gate::{Admission, Credential, Door, Peer, Port, Refusal};
-use klamm_security::jaas;
 
 use crate::{configuration, logging};
 
@@ -97,34 +95,21 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
     let properties = Bootstrap::from(&given).common()?;
     let credential = match &args.token_file {
         Some(path) => Some(Credential::Token(configuration::read("--token-file", path)?.trim().to_owned())),
-        None => password(&properties),
+        None => Credential::of_client(&properties),
     };
-    let authorization = credential.as_ref().map(Credential::authorization);
-    let headers = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
-    let http =
-        Http::new(&format!("{}{ROUTE}", args.url.trim_end_matches('/')), &properties).context("--url")?;
-    let answer =
-        tokio::time::timeout(PATIENCE, http.call(&Tokio::current(), &headers, None, BUNDLE_BYTES_MAX)).await;
+    let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
+    let request = klamm_gate::get(&url, &properties, credential.as_ref(), BUNDLE_BYTES_MAX);
     let advice = "no broker answers; --url names another HTTP port, --offline reads a stopped one's files";
-    let (status, body) = answer.context(advice)?.context(advice)?;
-    let text = String::from_utf8_lossy(&body).into_owned();
+    let (status, text) = match tokio::time::timeout(PATIENCE, request).await.context(advice)? {
+        Err(error @ Error::Network { .. }) => return Err(error).context(advice),
+        outcome => outcome.context("--url")?,
+    };
     match status {
         200 if text.starts_with("== node") => Ok(text),
-        401 => bail!("{}; see --command-config and --token-file", text.trim()),
+        401 => bail!("{:.200}; see --url, --command-config and --token-file", text.trim()),
         403 | 503 => bail!("{}; --offline reads its files", text.trim()),
         _ => bail!("status {status} and no bundle: {advice}"),
     }
-}
-
-fn password(properties: &Properties) -> Option<Credential> {
-    let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).ok()?;
-    let field = |name: &str| {
-        properties
-            .get(&format!("sasl.{name}"))
-            .map(str::to_owned)
-            .or_else(|| modules.first()?.options.get(name).cloned())
-    };
-    Some(Credential::Password(field("username")?, field("password")?))
 }
 
 /// The route, for the users behind `door`.

@@ -1,6 +1,7 @@
 //! The HTTP port: taken before the broker starts, opened once it serves or waits for other nodes.
 //!
-//! A peer that says nothing, or reads nothing, keeps its place for a limited time, and there are only so many.
+//! A peer that says nothing, or reads nothing, keeps its connection for a limited time, or until another needs the
+//! slot ([`crate::http_connections`]).
 #![allow(clippy::disallowed_methods, reason = "outside the simulated world: real sockets and timers")]
 
 use std::io::ErrorKind;
@@ -11,6 +12,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::Router;
+use axum::body::{Body, HttpBody as _};
+use axum::response::Response;
+use http_body_util::BodyExt as _;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -18,23 +22,34 @@ use hyper_util::service::TowerToHyperService;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_gate::{Peer, Port, Rules};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket};
-use tokio::sync::{Semaphore, watch};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-/// Monitors, probes and a browser or two.
-const CONNECTIONS_MAX: usize = 256;
+use crate::http_connections::{Connection, Connections};
+
+/// For monitors, probes and a browser or two. A search that goes on has an offset for each partition in its address.
+const LIMITS: Limits = Limits { connections_max: 256, head_bytes_max: 96 << 10 };
+/// A response up to this size is not counted among those that wait for their readers.
+const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
 /// From a connection's beginning, or its last answer, until the next request is there.
 const REQUEST_SECONDS_MAX: u64 = 60;
 /// A connection is asked to end after so long, and ends soon after: a monitor makes another one.
 const CONNECTION_SECONDS_MAX: u64 = 600;
 const FAREWELL_SECONDS_MAX: u64 = 10;
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// A search that goes on has an offset for each partition in its address.
-const HEAD_BYTES_MAX: usize = 96 << 10;
 const BACKLOG: u32 = 128;
 /// The pause after a failed accept, for want of file descriptors for example: they come back when others end.
 const ACCEPT_RETRY_MS: u64 = 100;
+
+/// The limits in which ports differ.
+#[derive(Clone, Copy)]
+pub struct Limits {
+    /// A further connection makes the longest idle one close.
+    pub connections_max: usize,
+    /// Of a request's line and headers.
+    pub head_bytes_max: usize,
+}
 
 /// The address, taken.
 pub struct HttpPort {
@@ -46,8 +61,8 @@ pub struct HttpPort {
     wanted: HostPort,
     /// Another port will do.
     is_default: bool,
-    /// Further ones wait; counts from the first `serve`.
-    pub connections_max: usize,
+    /// They count from the first `serve`.
+    pub limits: Limits,
 }
 
 impl HttpPort {
@@ -81,7 +96,7 @@ impl HttpPort {
             routes: watch::Sender::default(),
             wanted,
             is_default,
-            connections_max: CONNECTIONS_MAX,
+            limits: LIMITS,
         })
     }
 
@@ -101,35 +116,26 @@ impl HttpPort {
         };
         let listener = listener.with_context(|| hint(wanted))?;
         self.address = listener.local_addr().context("cannot read the HTTP port's address")?;
-        tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone(), self.connections_max));
+        tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone(), self.limits));
         Ok(self.address)
     }
 }
 
-async fn accept(
-    listener: TcpListener,
-    routes: watch::Receiver<Router>,
-    rules: Rules,
-    connections_max: usize,
-) {
-    let places = Arc::new(Semaphore::new(connections_max));
+async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: Rules, limits: Limits) {
+    let connections = Connections::new(limits.connections_max);
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, from)) => {
-                let (router, rules, peer) =
-                    (routes.borrow().clone(), rules.clone(), Peer(from.ip().to_canonical()));
-                let _ = stream.set_nodelay(true);
+                let peer = Peer(from.ip().to_canonical());
+                let connection = connections.add(peer.0);
+                let router = routes.borrow().clone();
+                let client = Client { peer, router, limits, connection: connection.clone() };
+                let serving = client.serve(stream, rules.clone());
                 tokio::spawn(async move {
-                    if !rules.has_tls() {
-                        serve_connection(stream, peer, router).await;
-                    } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || rules.tls()).await
-                        && let Ok(Ok(stream)) =
-                            tokio::time::timeout(HANDSHAKE, TlsAcceptor::from(tls).accept(stream)).await
-                    {
-                        serve_connection(stream, peer, router).await;
+                    tokio::select! {
+                        () = serving => {}
+                        () = connection.evicted() => {}
                     }
-                    drop(place);
                 });
             }
             Err(error) => {
@@ -140,14 +146,52 @@ async fn accept(
     }
 }
 
-async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, peer: Peer, router: Router) {
-    let routes = TowerToHyperService::new(router);
+/// What serving one connection needs.
+struct Client {
+    peer: Peer,
+    router: Router,
+    limits: Limits,
+    connection: Arc<Connection>,
+}
+
+impl Client {
+    async fn serve(self, stream: TcpStream, rules: Rules) {
+        let _ = stream.set_nodelay(true);
+        if !rules.has_tls() {
+            serve_http(stream, self).await;
+        } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || rules.tls()).await
+            && let Ok(Ok(stream)) =
+                tokio::time::timeout(HANDSHAKE, TlsAcceptor::from(tls).accept(stream)).await
+        {
+            serve_http(stream, self).await;
+        }
+    }
+}
+
+/// Every route's response passes here, so that large ones count until they have been sent.
+fn counted(response: Response, connection: Arc<Connection>) -> Response {
+    connection.note_activity();
+    if response.body().size_hint().lower() <= SMALL_RESPONSE_BYTES {
+        return response;
+    }
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| frame.map_data(|bytes| connection.count_unsent(bytes))))
+    })
+}
+
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
+    let routes = TowerToHyperService::new(client.router);
     let service = service_fn(|mut request| {
-        request.extensions_mut().insert(peer);
-        routes.call(request)
+        let connection = client.connection.clone();
+        connection.note_activity();
+        request.extensions_mut().insert(client.peer);
+        let response = routes.call(request);
+        async move { response.await.map(|response| counted(response, connection)) }
     });
     let mut http = http1::Builder::new();
-    http.max_buf_size(HEAD_BYTES_MAX)
+    // Without `writev`, hyper would copy a response into a buffer that is not counted.
+    http.max_buf_size(client.limits.head_bytes_max)
+        .writev(true)
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_secs(REQUEST_SECONDS_MAX));
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));

@@ -6,6 +6,7 @@ mod console;
 mod debug;
 mod dev_cluster;
 mod host_name;
+mod http_connections;
 mod http_port;
 mod logging;
 mod manual;

@@ -16,13 +16,13 @@ use klamm_registry::{Registry, Settings};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::http_port::HttpPort;
+use crate::http_port::{HttpPort, Limits};
 use crate::visitors::through;
 
 const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
-/// Each producer and consumer may keep one open.
-const CONNECTIONS_MAX: usize = 4096;
+/// Each producer and consumer may keep a connection open. A head fits the longest subject beside a large token.
+const LIMITS: Limits = Limits { connections_max: 4096, head_bytes_max: 32 << 10 };
 
 /// Options of `klamm registry`.
 #[derive(Args)]
@@ -156,7 +156,7 @@ impl Listener {
             .with_context(|| format!("{LISTENER}: write HOST:PORT"))?;
         let mut port =
             HttpPort::at(wanted.clone(), false, rules).await.map_err(|why| not_listening(wanted, &why))?;
-        port.connections_max = CONNECTIONS_MAX;
+        port.limits = LIMITS;
         Ok(Self { port, is_default: address.is_none() })
     }
 

@@ -191,7 +191,7 @@ async fn show(
     let (mut rows, mut columns) =
         (Vec::from_iter(rows), "group type state members lag lag_seconds".to_owned());
     if let Some(url) = filter.monitor.as_deref().or(session.properties.get(monitor::KEY)) {
-        let statuses = monitor::statuses(url, admin)
+        let statuses = monitor::statuses(url, admin, &session.properties)
             .await
             .map_err(|error| session.report.fail("the monitor", &Error::Invalid(told(&error))))
             .unwrap_or_default();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use klamm_client::wire::{Http, Runtime, Tokio};
-use klamm_client::{Admin, Properties};
+use klamm_client::{Admin, Bootstrap, Error, Properties};
+use klamm_gate::Credential;
 use serde_json::Value;
 
 /// The key of a context or a file that names a monitor.
@@ -13,7 +13,9 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// By group: `status` and `reason`. The cluster is found by its id, so a monitor of another cannot pass for its own.
-pub(crate) async fn statuses(url: &str, admin: &Admin) -> Result<Value> {
+pub(crate) async fn statuses(url: &str, admin: &Admin, properties: &Properties) -> Result<Value> {
+    let properties = Bootstrap::from(properties).common()?;
+    let get = async |url: &str| get(url, &properties).await;
     let base = format!(
         "{}{}/v3/kafka",
         if url.contains("://") { "" } else { "http://" },
@@ -31,11 +33,21 @@ pub(crate) async fn statuses(url: &str, admin: &Admin) -> Result<Value> {
     Ok(groups.get_mut("statuses").map(Value::take).unwrap_or_default())
 }
 
-async fn get(url: &str) -> Result<Value> {
-    let (http, runtime): (_, &dyn Runtime) = (Http::new(url, &Properties::new())?, &Tokio::current());
-    let (status, body) = tokio::time::timeout(LIMIT, http.call(runtime, &[], None, ANSWER_BYTES_MAX))
-        .await
-        .context("it does not answer")??;
-    ensure!(status == 200, "status {status}: {:.200}", String::from_utf8_lossy(&body).trim());
-    serde_json::from_slice(&body).context("its answer is no JSON")
+/// Logs in as the cluster's user if the monitor asks for it.
+async fn get(url: &str, properties: &Properties) -> Result<Value> {
+    let credential = Credential::of_client(properties);
+    let with =
+        async |ssl: &Properties| klamm_gate::get(url, ssl, credential.as_ref(), ANSWER_BYTES_MAX).await;
+    let request = async {
+        match with(&Properties::new()).await {
+            // The monitor's certificate may come from the cluster's authority.
+            Err(Error::Network { .. } | Error::Config { .. }) if url.starts_with("https:") => {
+                with(properties).await
+            }
+            outcome => outcome,
+        }
+    };
+    let (status, body) = tokio::time::timeout(LIMIT, request).await.context("it does not answer")??;
+    ensure!(status == 200, "status {status}: {:.200}", body.trim());
+    serde_json::from_str(&body).context("its answer is no JSON")
 }

@@ -15,7 +15,7 @@ use crate::session::{Consent, Session};
 pub enum Verb {
     /// The users, with their mechanisms.
     List,
-    /// Make a user, or change a password. It is asked for, or is the first line of stdin.
+    /// Make a user, or change a password, which ends no connection. It is asked for, or is the first line of stdin.
     Set {
         name: String,
         /// SCRAM-SHA-256 or SCRAM-SHA-512 [default: both]
@@ -25,7 +25,7 @@ pub enum Verb {
         #[arg(long, value_name = "N", default_value_t = 4096)]
         iterations: i32,
     },
-    /// Delete users. Their open connections and their ACLs stay.
+    /// Delete users. Their ACLs stay. Klamm closes their connections at the next request; Kafka keeps them open.
     Delete {
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,

@@ -5,16 +5,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use klamm_gate::{Admission, Anonymous, Credential, Door, Port, Seal};
+use klamm_gate::{Admission, Anonymous, Credential, Door, Port, Seal, Slots};
 use klamm_registry::Remote;
-use tokio::sync::Semaphore;
 
 use crate::lag::cluster::ClusterLag;
 use crate::monitor::Published;
 use crate::survey::kept::Kept;
 use crate::survey::rows::Survey;
 
-/// Each is counted by cluster, so that one that hangs takes nothing from the others.
+/// Each is counted by cluster, so that one that hangs takes nothing from the others. One user gets half.
 const REQUESTS_MAX: usize = 64;
 /// One may hold a batch of the largest size.
 const READERS_MAX: usize = 4;
@@ -40,9 +39,9 @@ pub(crate) struct Cluster {
     pub(crate) registry: Option<Registry>,
     pub(crate) surveys: Kept<Survey>,
     pub(crate) cut_lags: Kept<ClusterLag>,
-    pub(crate) requests: Semaphore,
-    pub(crate) readers: Arc<Semaphore>,
-    pub(crate) downloads: Arc<Semaphore>,
+    pub(crate) requests: Slots,
+    pub(crate) readers: Slots,
+    pub(crate) downloads: Slots,
 }
 
 #[derive(Clone)]
@@ -69,9 +68,9 @@ impl Cluster {
             registry,
             surveys: Kept::new(true),
             cut_lags: Kept::new(false),
-            requests: Semaphore::new(REQUESTS_MAX),
-            readers: Arc::new(Semaphore::new(READERS_MAX)),
-            downloads: Arc::new(Semaphore::new(READERS_MAX)),
+            requests: Slots::new(REQUESTS_MAX, REQUESTS_MAX / 2),
+            readers: Slots::new(READERS_MAX, READERS_MAX / 2),
+            downloads: Slots::new(READERS_MAX, READERS_MAX / 2),
         }
     }
 }

@@ -1,4 +1,18 @@
-//! Numbers as people read them.
+//! Numbers and names as people read them.
+
+use std::borrow::Cow;
+
+/// The longest label or client name in metrics and in Burrow's API. Every topic name fits.
+const LABEL_BYTES_MAX: usize = 256;
+
+/// A name that a client has chosen, short enough to repeat for every partition. A hash keeps long names apart.
+pub(crate) fn label(name: &str) -> Cow<'_, str> {
+    if name.len() <= LABEL_BYTES_MAX {
+        return name.into();
+    }
+    let hash = format!("~{:016x}", xxhash_rust::xxh3::xxh3_64(name.as_bytes()));
+    (name[..name.floor_char_boundary(LABEL_BYTES_MAX - hash.len())].to_owned() + &hash).into()
+}
 
 pub(crate) fn span(ms: i64) -> String {
     match ms / 1_000 {
@@ -41,4 +55,16 @@ pub(crate) fn beginning(text: &str, bytes_max: usize) -> String {
         &text[..text.floor_char_boundary(bytes_max)],
         if text.len() > bytes_max { "…" } else { "" }
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_names_are_truncated_and_stay_distinct() {
+        let [one, other] = ["1", "2"].map(|end| label(&("語".repeat(10_000) + end)).into_owned());
+        assert!(one != other && one.len() <= LABEL_BYTES_MAX, "{one}");
+        assert_eq!(label(&"x".repeat(LABEL_BYTES_MAX)).len(), LABEL_BYTES_MAX);
+    }
 }

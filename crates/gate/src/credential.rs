@@ -3,6 +3,8 @@
 use aws_lc_rs::hmac;
 use axum::http::{HeaderMap, header};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
+use klamm_client::Properties;
+use klamm_security::jaas;
 
 /// A secret: it has no `Debug`.
 #[derive(Clone, PartialEq, Eq)]
@@ -27,6 +29,17 @@ impl Credential {
         let text = String::from_utf8(bytes)
             .unwrap_or_else(|it| it.into_bytes().into_iter().map(char::from).collect());
         text.split_once(':').map(|(user, password)| Self::Password(user.to_owned(), password.to_owned()))
+    }
+
+    /// The user and password of a client's properties, if they have both.
+    #[must_use]
+    pub fn of_client(properties: &Properties) -> Option<Self> {
+        let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).ok()?;
+        let field = |name: &str| {
+            let own = properties.get(&format!("sasl.{name}")).map(str::to_owned);
+            own.or_else(|| modules.first()?.options.get(name).cloned())
+        };
+        Some(Self::Password(field("username")?, field("password")?))
     }
 
     /// As the value of that header.

@@ -1,17 +1,22 @@
 //! Logs in to one cluster as whoever asks.
 //!
 //! **Invariants:** no part of a configured SASL login is left in a visitor's; an address tries one password at a time, and
-//! waits out the broker's pause for a wrong one even if it hangs up.
+//! waits out the broker's pause for a wrong one even if it hangs up. A credential that was accepted from that address
+//! before is no guess and does not queue, so callers behind one proxy cannot hold up each other's renewals.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use klamm_client::wire::BoxFuture;
 use klamm_client::{Admin, Bootstrap, Error, Properties};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
+use crate::attempts::{Attempt, Attempts};
 use crate::credential::{Credential, Seal};
+use crate::slots::Slots;
 
 /// Then the login is made anew: an old password counts for so long at most.
 const REMEMBERED: Duration = Duration::from_secs(60);
@@ -19,6 +24,8 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 const VISITORS_MAX: usize = 256;
 /// Somebody waits for the answer.
 const CALL_MS_MAX: u64 = 5_000;
+/// Commands of every release recognize a Klamm port by this text before they send a credential, so it must not change.
+pub(crate) const LOGIN_CHALLENGE: &str = "log in as a user of the cluster";
 const OAUTHBEARER: &str = "OAUTHBEARER";
 
 /// What a cluster wants of its clients.
@@ -43,13 +50,17 @@ struct Inner {
     way: Box<dyn Fn(IpAddr) -> Bootstrap + Send + Sync>,
     seal: Seal,
     visitors: Mutex<BTreeMap<String, Arc<Visitor>>>,
-    turns: Mutex<BTreeMap<IpAddr, Weak<tokio::sync::Mutex<()>>>>,
+    attempts: Mutex<Attempts>,
+    /// One login at a time for each credential, for each user name from an address, and for each address.
+    turns: [Slots; 3],
 }
 
 /// Somebody whom the cluster has let in.
 pub struct Visitor {
     /// The user; `ANONYMOUS` without a login.
     pub name: String,
+    /// The name under which they share [`Slots`]: the user, or the address where nobody logs in.
+    pub caller: String,
     /// Acts as them. Other clients can be made from it.
     pub admin: Admin,
 }
@@ -58,7 +69,7 @@ pub struct Visitor {
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     /// A login is needed, and none was brought.
-    #[error("log in as a user of the cluster")]
+    #[error("{LOGIN_CHALLENGE}")]
     Missing,
     /// The cluster has refused it.
     #[error("the user or the password is wrong")]
@@ -80,7 +91,8 @@ impl Door {
             way: Box::new(way),
             seal: Seal::default(),
             visitors: Mutex::default(),
-            turns: Mutex::default(),
+            attempts: Mutex::default(),
+            turns: [(); 3].map(|()| Slots::new(Semaphore::MAX_PERMITS, 1)),
         }))
     }
 
@@ -134,34 +146,48 @@ impl Door {
         let (credential, address) = (credential.filter(|_| self.needs_login()), ip.to_string());
         let key = match credential {
             None if self.needs_login() => return Err(Refusal::Missing),
-            None => address,
+            None => address.clone(),
             Some(Credential::Password(user, password)) => self.0.seal.of(&[&address, user, password]),
             Some(Credential::Token(token)) => self.0.seal.of(&[&address, token]),
         };
-        let known = || lock(&self.0.visitors).get(&key).cloned();
-        if let Some(visitor) = known() {
-            return Ok(visitor);
+        if let Some(outcome) = self.remembered(&key) {
+            return outcome;
         }
-        let turn = self.turn_of(ip).lock_owned().await;
-        if let Some(visitor) = known() {
-            return Ok(visitor);
+        let claim = self.0.wants.subject_claim.as_deref().unwrap_or("sub");
+        let name = credential.map_or("ANONYMOUS".to_owned(), |it| it.name(claim));
+        let caller = credential.map_or(address.clone(), |_| format!("User:{name}"));
+        let [of_credential, of_user, of_address] = &self.0.turns;
+        let mut turns = vec![of_credential.take(&key).await];
+        if let Some(outcome) = self.remembered(&key) {
+            return outcome;
+        }
+        let was_accepted = lock(&self.0.attempts).last(&key, Instant::now()) == Some(Attempt::Accepted);
+        if !was_accepted {
+            turns.push(of_user.take(&self.0.seal.of(&[&address, &name])).await);
+            turns.push(of_address.take(&address).await);
         }
         let (this, credential) = (self.clone(), credential.cloned());
         let entering = tokio::spawn(async move {
-            let (_turn, claim) = (turn, this.0.wants.subject_claim.as_deref().unwrap_or("sub"));
-            let name = credential.as_ref().map_or("ANONYMOUS".to_owned(), |it| it.name(claim));
-            let admin = this.log_in(credential, ip).await?;
-            Ok(this.remember(key, Arc::new(Visitor { name, admin })))
+            let _turns = turns;
+            let outcome = this.log_in(credential, ip).await;
+            match outcome {
+                Ok(_) => lock(&this.0.attempts).note(key.clone(), Attempt::Accepted, Instant::now()),
+                Err(Refusal::Wrong) => {
+                    lock(&this.0.attempts).note(key.clone(), Attempt::Refused, Instant::now())
+                }
+                Err(_) => {}
+            }
+            Ok(this.remember(key, Arc::new(Visitor { name, caller, admin: outcome? })))
         });
         entering.await.unwrap_or(Err(Refusal::Unreachable(Error::Closed)))
     }
 
-    fn turn_of(&self, ip: IpAddr) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = lock(&self.0.turns);
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = turns.get(&ip).and_then(Weak::upgrade).unwrap_or_default();
-        turns.insert(ip, Arc::downgrade(&turn));
-        turn
+    fn remembered(&self, key: &str) -> Option<Result<Arc<Visitor>, Refusal>> {
+        if let Some(visitor) = lock(&self.0.visitors).get(key) {
+            return Some(Ok(visitor.clone()));
+        }
+        let was_refused = lock(&self.0.attempts).last(key, Instant::now()) == Some(Attempt::Refused);
+        was_refused.then_some(Err(Refusal::Wrong))
     }
 
     fn log_in(&self, credential: Option<Credential>, ip: IpAddr) -> BoxFuture<'_, Result<Admin, Refusal>> {

@@ -95,3 +95,23 @@ fn references_end_at_a_hundred_and_in_circles() {
         assert!(answer.contains(words), "{answer}");
     }
 }
+
+#[test]
+fn a_list_of_schemas_is_bounded_in_bytes_and_its_refusal_names_a_limit_that_fits() {
+    let mut registry = Rehearsal::default();
+    let mut call = |method, target: &str, body| registry.call(method, target, body, false);
+    let large = json!({ "type": "record", "name": "R", "doc": "x".repeat(900_000), "fields": [] });
+    call("POST", "/subjects/large/versions", json!({ "schema": large.to_string() }));
+    for index in 0..40 {
+        let references = json!([{ "name": "R", "subject": "large", "version": 1 }]);
+        let body = json!({ "schema": schema("USER"), "references": references });
+        assert!(call("POST", &format!("/subjects/s{index}/versions"), body)["id"].is_number());
+    }
+    let refusal = call("GET", "/schemas?format=resolved", Value::Null);
+    assert!(
+        refusal["message"].as_str().is_some_and(|it| it.contains("limit=37")),
+        "{:.200}",
+        refusal.to_string()
+    );
+    assert_eq!(call("GET", "/schemas?format=resolved&limit=37", Value::Null).as_array().unwrap().len(), 37);
+}

@@ -15,6 +15,7 @@ use super::{Lags, unescaped};
 use crate::lag::cluster::{ClusterLag, Group, Placement};
 use crate::lag::ends::Ends;
 use crate::lag::pair::{Pair, Status};
+use crate::words;
 
 /// With more pairs in a cluster, its series by group and partition are left out.
 const PAIRS_MAX: usize = 50_000;
@@ -120,7 +121,7 @@ fn omitted(lag: &ClusterLag) -> usize {
 /// The reason without its numbers, which would make a new series of each round.
 fn trouble(lag: &ClusterLag, out: &mut Writer) {
     for (name, group) in lag.shown_groups().filter(|(_, group)| group.status() > Status::Ok) {
-        out.sample(&[("group", name), ("reason", &group.gist())], Some(group.status() as i64));
+        out.sample(&[("group", &words::label(name)), ("reason", &group.gist())], Some(group.status() as i64));
     }
 }
 
@@ -173,7 +174,7 @@ impl Writer {
                 for (name, group) in Vec::from_iter(
                     lag.shown_groups().filter(|(_, group)| lag.grain.is_recent(group.seen_at, lag.time)),
                 ) {
-                    self.write_group(of, lag, name, group);
+                    self.write_group(of, lag, &words::label(name), group);
                     self.send_if_full().await?;
                 }
             }

@@ -19,6 +19,7 @@ use self::commit_log::{CommitLog, Commits};
 use crate::lag::cluster::{ClusterLag, Placement};
 use crate::lag::pair::{Owner, Probe, Status};
 use crate::words::counted;
+use crate::words::label;
 
 /// What changes seldom is asked for in one round of so many.
 const FULL_ROUND_EVERY: u64 = 6;
@@ -281,7 +282,9 @@ impl Monitor {
                 self.note_each("members", admin.describe_groups(some).await)
             {
                 let owners = members.into_iter().map(|it| {
-                    (Owner { member_id: it.member_id, client_id: it.client_id, host: it.host }, it.assignment)
+                    let [member_id, client_id] =
+                        [&it.member_id, &it.client_id].map(|name| label(name).into_owned());
+                    (Owner { member_id, client_id, host: it.host }, it.assignment)
                 });
                 self.lag.change(|lag| {
                     lag.groups.get_mut(&name).map(|group| group.handle_members(owners.collect()))

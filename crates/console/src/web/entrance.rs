@@ -132,7 +132,7 @@ impl Entrance<'_> {
             .enter(credential.as_ref(), self.ip)
             .await
             .map_err(|refusal| self.refuse(cluster, refusal))?;
-        let _place = cluster.requests.try_acquire().map_err(|_| {
+        let _place = cluster.requests.try_take(&visitor.caller).ok_or_else(|| {
             Stop::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "Too many requests wait for this cluster; try again in a moment.".to_owned(),
@@ -162,6 +162,7 @@ impl Entrance<'_> {
             admin: &visitor.admin,
             registry,
             user: &visitor.name,
+            caller: &visitor.caller,
             ip: self.ip,
             key: self.site.key_of(cluster, credential.as_ref(), self.ip),
             may_change: admission == Admission::Full,

@@ -29,6 +29,8 @@ pub(super) struct Visit<'a> {
     pub(super) admin: &'a Admin,
     pub(super) registry: Option<Remote>,
     pub(super) user: &'a str,
+    /// The name under which slots are taken.
+    pub(super) caller: &'a str,
     pub(super) ip: IpAddr,
     /// Of what is kept for the visitor.
     pub(super) key: String,

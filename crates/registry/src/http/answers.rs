@@ -17,6 +17,8 @@ use crate::names::{
 use crate::state::{Decision, Desk, Shown, State, Submission, Version};
 
 const SCHEMAS_MAX: usize = 1000;
+/// Of a list of schemas. In a resolved format each may repeat all that it refers to.
+const SCHEMAS_BYTES_MAX: usize = 32 << 20;
 /// The format in which a schema shows what it refers to.
 const RESOLVED: &str = "resolved";
 const ASSOCIATION: [&str; 9] = [
@@ -56,7 +58,7 @@ impl Call {
     /// Those whose rights the answer may depend on.
     pub fn topics(&self, state: &State) -> BTreeSet<String> {
         let mut subjects = Vec::new();
-        let mut versions: Vec<_> = match &self.route {
+        let versions: Vec<_> = match &self.route {
             Route::Constant(_) | Route::ClusterId => Vec::new(),
             Route::Contexts | Route::Subjects | Route::Schemas => self.listed(state).collect(),
             Route::Id(id, _) => state.with_id(*id).collect(),
@@ -74,12 +76,15 @@ impl Call {
                 }
             }
         };
-        if self.is_resolved() {
-            let all = versions.iter().flat_map(|it| state.dependencies(it.context(), it.content())).flatten();
-            versions.extend(Vec::from_iter(all.map(|(_, version)| version)));
+        let mut all: BTreeSet<&str> = subjects.iter().map(|subject| topic_of(subject)).collect_ordered();
+        for version in versions {
+            all.insert(topic_of(&version.subject));
+            if self.is_resolved() {
+                let referred = state.dependencies(version.context(), version.content()).unwrap_or_default();
+                all.extend(referred.into_iter().map(|(_, version)| topic_of(&version.subject)));
+            }
         }
-        let all = versions.iter().map(|it| &*it.subject).chain(subjects.iter().map(String::as_str));
-        all.map(|subject| topic_of(subject).to_owned()).collect_ordered()
+        all.into_iter().map(str::to_owned).collect_ordered()
     }
 
     /// Ids are everybody's: who picks them can use them up, or give that of a deleted schema to another.
@@ -129,7 +134,7 @@ impl<'a> Asked<'a> {
                         .copied()
                         .collect();
                 }
-                call.page(all)?.take(SCHEMAS_MAX).map(|it| self.version(it)).collect::<Result<_>>()?
+                self.versions(call.page(all)?.take(SCHEMAS_MAX))?
             }
             Route::Id(id, what) => self.of_id(*id, *what)?,
             Route::Guid(guid) => self.schema(self.with_guid(*guid)?[0])?,
@@ -310,6 +315,24 @@ impl<'a> Asked<'a> {
             }
         }
         Ok(all)
+    }
+
+    fn versions(self, versions: impl Iterator<Item = &'a Version>) -> Result<Value> {
+        let mut all = Vec::new();
+        let mut size_bytes = 0;
+        for version in versions {
+            let one = self.version(version)?;
+            size_bytes += one.to_string().len();
+            if size_bytes > SCHEMAS_BYTES_MAX && !all.is_empty() {
+                refuse!(
+                    TooLarge,
+                    "the response would have more than {SCHEMAS_BYTES_MAX} bytes; ask for limit={}, and go on with offset",
+                    all.len()
+                );
+            }
+            all.push(one);
+        }
+        Ok(all.into())
     }
 
     fn version(self, version: &Version) -> Result<Value> {

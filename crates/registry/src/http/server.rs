@@ -3,7 +3,7 @@
 //! **Invariant:** nothing is refused or called unknown by a view that may be behind. A consumer meets an id a moment
 //! after another registry has given it.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,15 +16,17 @@ use axum::response::Response;
 use http_body_util::BodyExt as _;
 use klamm_client::Admin;
 use klamm_client::admin::Operation;
-use klamm_gate::{Admission, Credential, Door, Peer, Port, Refusal, Visitor};
+use klamm_gate::{Admission, Credential, Door, Peer, Port, Refusal, Slot, Slots, Visitor};
+use klamm_protocol::ordered::singleton;
 use serde_json::{Value, json};
-use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
+use tokio::sync::OnceCell;
 
 use super::answers::Asked;
+use super::audit::AuditLine;
 use super::call::{Action, Call, OfId, Route};
 use super::rights::{Grants, Rights};
 use crate::error::{Code, Error, Result, refuse};
-use crate::names::{DEFAULT_CONTEXT, split};
+use crate::names::{DEFAULT_CONTEXT, split, topic_of};
 use crate::state::{Decision, Desk, Parsed};
 use crate::store::{Aside, Reader, Topic, View, Writer};
 
@@ -34,6 +36,7 @@ const DRAINED_BYTES_MAX: usize = 16 << 20;
 /// Bodies above the first are in memory only so many at a time.
 const SMALL_BODY_BYTES: usize = 16 << 10;
 const LARGE_BODIES_MAX: usize = 16;
+const LARGE_BODIES_PER_CALLER_MAX: usize = 4;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
 /// An id keeps its schema, so this is only how long it outlives a permanent deletion at another registry.
 const ID_AGE_MS_MAX: u64 = 1_000;
@@ -50,8 +53,18 @@ pub struct Server {
     parsed: Arc<Parsed>,
     for_bodies: Aside,
     for_others: Aside,
-    large_bodies: Semaphore,
+    /// In front of the threads for bodies and of the others, so that one caller's backlog does not queue before others.
+    turns: [Slots; 2],
+    large_bodies: Slots,
     cluster_id: OnceCell<String>,
+}
+
+/// Who sent a request.
+struct Caller {
+    /// The name under which slots are taken.
+    name: String,
+    /// Whom to ask for rights; `None` where all have all.
+    visitor: Option<Arc<Visitor>>,
 }
 
 impl Server {
@@ -67,7 +80,8 @@ impl Server {
             parsed: Arc::default(),
             for_bodies: Aside::threads(THREADS_MAX),
             for_others: Aside::threads(THREADS_MAX),
-            large_bodies: Semaphore::new(LARGE_BODIES_MAX),
+            turns: [(); 2].map(|()| Slots::new(THREADS_MAX, THREADS_MAX)),
+            large_bodies: Slots::new(LARGE_BODIES_MAX, LARGE_BODIES_PER_CALLER_MAX),
             cluster_id: OnceCell::new(),
         }
     }
@@ -84,25 +98,46 @@ impl Server {
     async fn answer(&self, port: Option<&Port>, request: Request) -> Result<Value> {
         let (head, body) = request.into_parts();
         let admission = port.map_or(Ok(Admission::Full), |port| self.admit(port, &head))?;
-        let visitor = self.enter(&head).await?;
+        let ip = head.extensions.get::<Peer>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0);
+        let visitor = self.enter(&head, ip).await?;
         let takes_all = head
             .headers
             .get("confluent-accept-unknown-properties")
             .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"true"));
-        let mut call =
+        let call =
             Call::of(head.method.as_str(), head.uri.path(), head.uri.query().unwrap_or_default(), takes_all)?;
+        let request =
+            format!("{} {:.500}", head.method, head.uri.path_and_query().map_or("", |it| it.as_str()));
+        let mut audit = AuditLine::new(visitor.as_ref().map(|it| &*it.name), ip, request, &call);
+        let caller = Caller {
+            name: visitor.as_ref().map_or_else(|| ip.to_string(), |it| it.caller.clone()),
+            visitor: visitor.filter(|_| self.has_authorizer),
+        };
+        let outcome = self.perform(call, body, admission, &caller, &mut audit).await;
+        audit.note_outcome(&outcome);
+        outcome
+    }
+
+    async fn perform(
+        &self,
+        mut call: Call,
+        body: Body,
+        admission: Admission,
+        caller: &Caller,
+        audit: &mut AuditLine,
+    ) -> Result<Value> {
         let mut _place = None;
         match call.route {
             Route::Constant(answer) => return Ok(answer),
             Route::ClusterId => return Box::pin(self.cluster_id()).await,
-            _ if call.has_body() => (call.body, _place) = Box::pin(self.body(body)).await?,
+            _ if call.has_body() => (call.body, _place) = Box::pin(self.body(body, &call, caller)).await?,
             _ => {}
         }
         if admission == Admission::ReadOnly && call.operation() != Operation::Describe {
             refuse!(NotAllowed, "nothing can be changed here, by klamm.console.anonymous=read");
         }
         let call = Arc::new(call);
-        let decide = |view| self.decide(&call, visitor.as_ref(), view);
+        let decide = |view| self.decide(&call, caller, view);
         let (mut view, mut is_fresh) =
             self.reader.recent(if is_by_id(&call) { ID_AGE_MS_MAX } else { 0 }).await?;
         if !is_fresh && !is_enough(&call, &view) {
@@ -119,7 +154,10 @@ impl Server {
         }
         match decision? {
             decision if decision.records.is_empty() => Ok(decision.answer),
-            decision => Box::pin(self.writer.write(view, decision, decide)).await,
+            decision => {
+                audit.note_write(&call.body);
+                Box::pin(self.writer.write(view, decision, decide)).await
+            }
         }
     }
 
@@ -137,36 +175,48 @@ impl Server {
         }
     }
 
-    /// Whom to ask for rights; `None` where all have all.
-    async fn enter(&self, head: &Parts) -> Result<Option<Arc<Visitor>>> {
+    /// `None` where there are neither logins nor rights.
+    async fn enter(&self, head: &Parts, ip: IpAddr) -> Result<Option<Arc<Visitor>>> {
         if !self.has_authorizer && !self.door.needs_login() {
             return Ok(None);
         }
-        let ip = head.extensions.get::<Peer>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0);
         match self.door.enter(Credential::of(&head.headers).as_ref(), ip).await {
-            Ok(visitor) => Ok(self.has_authorizer.then_some(visitor)),
+            Ok(visitor) => Ok(Some(visitor)),
             Err(why @ (Refusal::Missing | Refusal::Wrong)) => Err(Code::NotLoggedIn.because(why)),
             Err(why) => Err(Code::StoreFailed.because(why)),
         }
     }
 
-    async fn body(&self, mut body: Body) -> Result<(Value, Option<SemaphorePermit<'_>>)> {
-        let (mut bytes, mut size_bytes, mut place) = (Vec::new(), 0, None);
+    /// A slot for a large body, which only a caller with the right to the subject gets.
+    async fn admit_large_body(&self, call: &Call, caller: &Caller) -> Result<Slot> {
+        if let (Some(visitor), Route::Subject(subject, _)) = (&caller.visitor, &call.route) {
+            let topics = singleton(topic_of(subject).to_owned());
+            self.grants.rights(visitor, topics, call.operation()).await?.check(call.operation(), subject)?;
+        }
+        Ok(self.large_bodies.take(&caller.name).await)
+    }
+
+    async fn body(&self, mut body: Body, call: &Call, caller: &Caller) -> Result<(Value, Option<Slot>)> {
+        let mut bytes = Vec::new();
+        let mut size_bytes = 0;
+        let mut place: Option<Result<Slot>> = None;
         while size_bytes < DRAINED_BYTES_MAX
             && let Some(frame) = body.frame().await
         {
             let data = frame.map_err(|why| Code::BadRequest.because(why))?.into_data().unwrap_or_default();
             size_bytes += data.len();
             if size_bytes > SMALL_BODY_BYTES && place.is_none() {
-                place = self.large_bodies.acquire().await.ok();
+                place = Some(self.admit_large_body(call, caller).await);
             }
-            if size_bytes <= BODY_BYTES_MAX {
+            if size_bytes <= BODY_BYTES_MAX && !matches!(place, Some(Err(_))) {
                 bytes.extend_from_slice(&data);
             }
         }
+        let place = place.transpose()?;
         if size_bytes > BODY_BYTES_MAX {
             refuse!(TooLarge, "a request has at most {BODY_BYTES_MAX} bytes");
         }
+        let _turn = self.turns[0].take(&caller.name).await;
         let parsing = self.for_bodies.run(move |_| match serde_json::from_slice(&bytes) {
             Ok(all) => Ok(Value::Object(all)),
             Err(why) => refuse!(BadRequest, "the body is no JSON object: {why}"),
@@ -174,22 +224,17 @@ impl Server {
         Ok((parsing.await?, place))
     }
 
-    async fn decide(
-        &self,
-        call: &Arc<Call>,
-        visitor: Option<&Arc<Visitor>>,
-        view: Arc<View>,
-    ) -> Result<Decision> {
-        let rights = match visitor {
+    async fn decide(&self, call: &Arc<Call>, caller: &Caller, view: Arc<View>) -> Result<Decision> {
+        let rights = match &caller.visitor {
             None => Rights::All,
             Some(visitor) => {
                 let view = view.clone();
-                let topics = self.work(call, move |call, _| Ok(call.topics(&view.state))).await?;
+                let topics = self.work(call, caller, move |call, _| Ok(call.topics(&view.state))).await?;
                 self.grants.rights(visitor, topics, call.operation()).await?
             }
         };
         let parsed = self.parsed.clone();
-        let deciding = self.work(call, move |call, is_abandoned| {
+        let deciding = self.work(call, caller, move |call, is_abandoned| {
             let desk = Desk { state: &view.state, parsed: &parsed, is_abandoned };
             // A long list is printed here too.
             Asked { call, desk, rights: &rights }
@@ -202,13 +247,16 @@ impl Server {
     async fn work<T: Send + 'static>(
         &self,
         call: &Arc<Call>,
+        caller: &Caller,
         work: impl FnOnce(&Call, &dyn Fn() -> bool) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         // The hop to another thread would cost more than the lookup.
         if is_by_id(call) && call.text("format").is_none() {
             return work(call, &|| false);
         }
-        let (aside, call) = (if call.has_body() { &self.for_bodies } else { &self.for_others }, call.clone());
+        let _turn = self.turns[usize::from(!call.has_body())].take(&caller.name).await;
+        let aside = if call.has_body() { &self.for_bodies } else { &self.for_others };
+        let call = call.clone();
         aside.run(move |is_abandoned| work(&call, is_abandoned)).await
     }
 

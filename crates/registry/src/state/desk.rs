@@ -146,7 +146,9 @@ impl Desk<'_> {
             .map(Arc::new)
             .map_err(|why| Code::InvalidSchema.because(format!("the schema is not valid: {why}")))?;
         let size_bytes: usize = texts.iter().map(|(name, text)| name.len() + text.len()).sum();
-        self.parsed.0.insert(texts, schema.clone(), size_bytes.max(PARSED_BYTES_MIN));
+        if size_bytes <= PARSED_BYTES_MAX / 2 {
+            self.parsed.0.insert(texts, schema.clone(), size_bytes.max(PARSED_BYTES_MIN));
+        }
         Ok(schema)
     }
 }

@@ -121,7 +121,7 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
         .as_ref()
         .filter(|_| bounds.len() > 1)
         .map(|key| klamm_client::wire::partition_of(key.as_bytes(), partition_count));
-    let _place = visit.cluster.readers.acquire().await;
+    let _place = visit.cluster.readers.take(visit.caller).await;
     let search = Search {
         admin: visit.admin,
         registry: visit.registry.as_ref(),

@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use klamm_client::admin::TopicDescription;
 use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
+use klamm_gate::Slot;
 use klamm_protocol::ordered::{CollectOrdered, singleton};
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::lag::pair::Status;
 use crate::page::input::{self, Mistake};
@@ -65,7 +65,7 @@ pub(super) fn say_missing(page: &mut Page, missing: &Missing) {
 /// A record, with its place among those who may hold one.
 pub(super) struct Held {
     pub(super) record: OwnedRecord,
-    _place: Option<OwnedSemaphorePermit>,
+    _place: Slot,
 }
 
 impl Held {
@@ -74,14 +74,14 @@ impl Held {
         struct Owner {
             record: OwnedRecord,
             part: Part,
-            _place: OwnedSemaphorePermit,
+            _place: Slot,
         }
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
                 self.part.of(&self.record.get()).unwrap_or_default()
             }
         }
-        let busy = |_| {
+        let busy = || {
             Stop::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "Too many downloads are under way; try again when one has ended.".to_owned(),
@@ -90,7 +90,7 @@ impl Held {
         Ok(Bytes::from_owner(Owner {
             record: self.record,
             part,
-            _place: visit.cluster.downloads.clone().try_acquire_owned().map_err(busy)?,
+            _place: visit.cluster.downloads.try_take(visit.caller).ok_or_else(busy)?,
         }))
     }
 }
@@ -229,7 +229,7 @@ impl Visit<'_> {
             TopicPartition::new(topic, number("partition", partition)?.try_into().unwrap_or(i32::MAX)),
             number("offset", offset)?,
         );
-        let place = self.cluster.readers.clone().acquire_owned().await.ok();
+        let place = self.cluster.readers.take(self.caller).await;
         while offset < i64::MAX {
             let mut fetched = self
                 .admin

@@ -84,7 +84,9 @@ async fn encoded(
         ("schema", Some(registry)) => {
             let (id, schema) =
                 registry.latest(&format!("{topic}-{part}")).await.map_err(|why| wrong(&why))?;
-            Ok([id.prefix(), schema.encode(text, None).map_err(|why| wrong(&why))?].concat())
+            let encoded = schema.encode(text, None);
+            schema.release_patterns();
+            Ok([id.prefix(), encoded.map_err(|why| wrong(&why))?].concat())
         }
         _ => Ok(text.into()),
     }

@@ -1,0 +1,88 @@
+//! The client's side of a port: a GET that sends a credential only where it is asked for and safe.
+//!
+//! Commands default to port 8080, where another program may listen. So the first request carries no credential.
+
+use klamm_client::wire::{Http, Tokio};
+use klamm_client::{Error, Properties};
+
+use crate::credential::Credential;
+use crate::door::{LOGIN_CHALLENGE, names_loopback};
+
+/// Returns the status and the body. `ssl` has the properties for an `https://` URL. The caller bounds the time.
+///
+/// # Errors
+/// There is no response, or the server asks for a credential that would cross the network unencrypted.
+pub async fn get(
+    url: &str,
+    ssl: &Properties,
+    credential: Option<&Credential>,
+    body_bytes_max: usize,
+) -> Result<(u16, String), Error> {
+    let http = Http::new(url, ssl)?;
+    let runtime = Tokio::current();
+    let (mut status, mut body) = http.call(&runtime, &[], None, body_bytes_max).await?;
+    let is_challenge = status == 401 && String::from_utf8_lossy(&body).contains(LOGIN_CHALLENGE);
+    if let Some(credential) = credential.filter(|_| is_challenge) {
+        if !is_private(url) {
+            return Err(Error::Invalid(
+                "the server asks for a login, which is not sent by http:// to another machine; use https://"
+                    .to_owned(),
+            ));
+        }
+        let headers = [("authorization", &*credential.authorization())];
+        (status, body) = http.call(&runtime, &headers, None, body_bytes_max).await?;
+    }
+    Ok((status, String::from_utf8_lossy(&body).into_owned()))
+}
+
+fn is_private(url: &str) -> bool {
+    let Ok(url) = url.parse::<axum::http::Uri>() else { return false };
+    url.scheme_str() == Some("https") || url.host().is_some_and(names_loopback)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+
+    use super::*;
+
+    #[test]
+    fn only_tls_and_loopback_are_private() {
+        for (url, expected) in [
+            ("https://broker.example/", true),
+            ("http://localhost:8080/", true),
+            ("http://[::1]:8080/", true),
+            ("http://broker.example:8080/", false),
+            ("http://localhost@broker.example/", false),
+            ("http://127.0.0.1.example/", false),
+        ] {
+            assert_eq!(is_private(url), expected, "{url}");
+        }
+    }
+
+    #[tokio::test]
+    #[allow(clippy::disallowed_methods, reason = "a mock server on a real socket")]
+    async fn a_credential_goes_only_to_a_server_that_asks_as_klamm_does() {
+        for (status, text, expected) in [
+            (200, "hello", &[false][..]),
+            (401, "Unauthorized", &[false]),
+            (401, LOGIN_CHALLENGE, &[false, true]),
+        ] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let url = format!("http://{}/", listener.local_addr().unwrap());
+            let (seen, had_credentials) = std::sync::mpsc::channel();
+            std::thread::spawn(move || {
+                for mut stream in listener.incoming().flatten() {
+                    let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+                    seen.send(head.iter().any(|line| line.starts_with("authorization"))).unwrap();
+                    write!(stream, "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{text}", text.len())
+                        .unwrap();
+                }
+            });
+            let credential = Credential::Password("admin".to_owned(), "secret".to_owned());
+            get(&url, &Properties::new(), Some(&credential), 1_000).await.unwrap();
+            assert_eq!(Vec::from_iter(had_credentials.try_iter()), expected, "{text}");
+        }
+    }
+}

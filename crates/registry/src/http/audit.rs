@@ -1,0 +1,65 @@
+//! The registry's lines in the audit log: every change and every denial, with the user, the address and the subject.
+//!
+//! Registering a schema that is already there is not a change; serializers do it at every start.
+
+use std::net::IpAddr;
+
+use klamm_client::admin::Operation;
+use serde_json::Value;
+
+use super::call::{Call, Route};
+use crate::error::{Code, Result};
+
+/// Written when it is dropped, because a caller that hangs up does not take a change back.
+pub struct AuditLine {
+    principal: String,
+    host: IpAddr,
+    /// The method, the path and the query.
+    request: String,
+    subject: Option<String>,
+    /// The compatibility level or mode that is set.
+    value: Option<String>,
+    is_change: bool,
+    /// `None` while the request has no outcome.
+    outcome: Option<Result<(), Code>>,
+}
+
+impl AuditLine {
+    pub fn new(user: Option<&str>, host: IpAddr, request: String, call: &Call) -> Self {
+        Self {
+            principal: format!("User:{}", user.unwrap_or("ANONYMOUS")),
+            host,
+            request,
+            subject: if let Route::Subject(subject, _) = &call.route { Some(subject.clone()) } else { None },
+            value: None,
+            is_change: matches!(call.operation(), Operation::Delete | Operation::AlterConfigs),
+            outcome: None,
+        }
+    }
+
+    /// The request goes on to write to the topic.
+    pub fn note_write(&mut self, body: &Value) {
+        self.is_change = true;
+        self.value =
+            body["compatibility"].as_str().or(body["mode"].as_str()).map(|value| format!("{value:.50}"));
+    }
+
+    pub fn note_outcome<T>(&mut self, outcome: &Result<T>) {
+        self.outcome = Some(outcome.as_ref().map(drop).map_err(|error| error.code));
+    }
+}
+
+impl Drop for AuditLine {
+    fn drop(&mut self) {
+        let Self { principal, host, request, subject, value, .. } = &*self;
+        let (event, outcome) = match self.outcome {
+            Some(Err(Code::NotAllowed)) => ("denied", None),
+            _ if !self.is_change => return,
+            Some(Ok(())) => ("change", Some("ok".to_owned())),
+            Some(Err(code)) => ("change", Some((code as u32).to_string())),
+            None => ("change", Some("unanswered".to_owned())),
+        };
+        let host = host.to_string();
+        tracing::info!(target: "klamm::audit", principal, host, api = "registry", request, subject, value, outcome, "{event}");
+    }
+}
