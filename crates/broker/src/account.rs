@@ -1,6 +1,7 @@
 //! What one client's requests are charged to: its quotas and its counts (ADR 0024).
 //!
-//! **Invariant:** work is done and then paid for by waiting, so nobody waits for good; only partitions are refused.
+//! **Invariants:** work is done and then paid for by waiting, so nobody waits for good; only partitions are refused. The
+//! first records of a connection wait for its user's earlier debts, so reconnecting gains nothing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,7 +29,21 @@ pub(crate) struct Account {
     is_node: AtomicBool,
     /// When the records that it has acquired are paid for.
     acquires_from_ms: AtomicU64,
+    /// It has been charged for records, and so has taken its place among the clients that share its quota.
+    has_fetched: AtomicBool,
+    /// Bytes that it has paid for and not received yet.
+    prepaid_bytes: AtomicU64,
+    prepaid_at_ms: AtomicU64,
     pub(crate) counts: Arc<ClientCounts>,
+}
+
+/// How a fetch is paid for; the client waits for the throttle time in both cases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FetchPayment {
+    /// The records are sent now.
+    Afterwards { throttle_ms: u32 },
+    /// The response is empty, and the next one brings the records at no further charge.
+    InAdvance { throttle_ms: u32 },
 }
 
 impl Account {
@@ -49,6 +64,9 @@ impl Account {
             window_ms: quotas.window_ms,
             is_node: false.into(),
             acquires_from_ms: 0.into(),
+            has_fetched: false.into(),
+            prepaid_bytes: 0.into(),
+            prepaid_at_ms: 0.into(),
             counts,
         }
     }
@@ -108,8 +126,31 @@ impl Account {
         self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(soon()) as u64).max(1))
     }
 
-    /// The same for a ShareFetch; 0 until the last one is paid for.
+    /// Charges a fetch that has found `bytes` of records.
+    pub(crate) fn pay_for_fetch(&self, bytes: u64, now: impl FnOnce() -> MonoMs) -> FetchPayment {
+        let Some(bucket) = self.bucket(Quota::Fetch) else {
+            return FetchPayment::Afterwards { throttle_ms: 0 };
+        };
+        let now = now();
+        let is_first = bytes > 0 && !self.has_fetched.swap(true, Ordering::Relaxed);
+        if is_first && bucket.spend(0.0, now) > 0 {
+            self.prepaid_bytes.store(bytes, Ordering::Relaxed);
+            self.prepaid_at_ms.store(now.0, Ordering::Relaxed);
+            return FetchPayment::InAdvance { throttle_ms: self.charge(Quota::Fetch, bytes, || now) };
+        }
+        let covered_bytes = bytes.min(self.prepaid_bytes.load(Ordering::Relaxed));
+        self.prepaid_bytes.fetch_sub(covered_bytes, Ordering::Relaxed);
+        FetchPayment::Afterwards { throttle_ms: self.charge(Quota::Fetch, bytes - covered_bytes, || now) }
+    }
+
+    /// As [`Account::fetch_bytes_max`] for a ShareFetch; 0 until the last one is paid for.
     pub(crate) fn acquired_bytes_max(&self, host: &impl Host) -> u64 {
+        if let Some(bucket) = self.bucket(Quota::Fetch)
+            && !self.has_fetched.swap(true, Ordering::Relaxed)
+        {
+            let owed_ms = bucket.spend(0.0, host.mono());
+            self.acquires_from_ms.store(host.mono().plus_ms(owed_ms.into()).0, Ordering::Relaxed);
+        }
         let is_paid = host.mono().0 >= self.acquires_from_ms.load(Ordering::Relaxed);
         if is_paid { self.fetch_bytes_max(host) } else { 0 }
     }
@@ -133,6 +174,17 @@ impl Account {
         self.buckets[quota as usize]
             .as_deref()
             .filter(|_| quota != Quota::Request || !self.is_node.load(Ordering::Relaxed))
+    }
+}
+
+impl Drop for Account {
+    /// Refunds the records that the connection paid for and never received.
+    fn drop(&mut self) {
+        let prepaid_bytes = *self.prepaid_bytes.get_mut();
+        let prepaid_at = MonoMs(*self.prepaid_at_ms.get_mut());
+        if let Some(bucket) = self.bucket(Quota::Fetch).filter(|_| prepaid_bytes > 0) {
+            bucket.spend(-(prepaid_bytes as f64), prepaid_at);
+        }
     }
 }
 

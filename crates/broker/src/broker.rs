@@ -20,6 +20,7 @@ use crate::exposition::Exposition;
 use crate::fetch_sessions::FetchSessions;
 use crate::in_flight::InFlight;
 use crate::limits::connections::{Allowed, ConnectionLimits};
+use crate::limits::fair::FairBudget;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
 use crate::limits::unfinished::UnfinishedRequests;
@@ -68,6 +69,7 @@ pub struct Broker<H: Host> {
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) read_buffers: Arc<ReadBuffers>,
     pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) response_memory: Arc<FairBudget>,
     pub(crate) limits: Arc<ConnectionLimits>,
     pub(crate) unfinished: Arc<UnfinishedRequests>,
     pub(crate) ip_overrides: IpOverrides,
@@ -134,6 +136,12 @@ impl<H: Host> Broker<H> {
             let [count, took_us] = dir.flushes();
             out.timed(&[("directory", &dir.path.to_string_lossy())], count, took_us);
         }
+        out.family(
+            "response_memory_bytes",
+            "gauge",
+            "Memory reserved by large requests or held by unread responses",
+        );
+        out.sample("", &[], self.response_memory.used());
         out.family("log_directory_full", "gauge", "1 while a log directory's disk is full");
         for dir in self.dirs.states() {
             out.sample("", &[("directory", &dir.path.to_string_lossy())], u8::from(dir.is_full()));
@@ -260,11 +268,6 @@ impl<H: Host> Broker<H> {
         let is_own = self.controller.remote().is_none() || image.is_active(own);
         let alive = || image.brokers().values().find(|broker| !broker.is_fenced).map(|broker| broker.id);
         if is_own { own } else { alive().unwrap_or(NO_NODE) }
-    }
-
-    /// `connections.max.idle.ms`; a negative value is "never".
-    pub(crate) fn idle_ms_max(&self) -> u64 {
-        u64::try_from(self.config.connections_max_idle_ms).unwrap_or(u64::MAX)
     }
 
     /// Notes a new connection; when it may begin by `max.connection.creation.rate`, the broker's and its listener's.

@@ -5,7 +5,7 @@
 //! do: read anything.
 //!
 //! **Invariants:** a session's epoch grows by one with each request and wraps to 1; at
-//! most `slots_max` sessions exist; partitions are answered in the order of the session,
+//! most `slots_max` sessions exist, with [`PARTITIONS_MAX`] partitions in all; partitions are answered in the order of the session,
 //! and one that had records moves to the end so that no partition starves.
 
 use std::collections::BTreeMap;
@@ -19,6 +19,12 @@ use klamm_storage::read::plan::{FetchKey, FetchWanted};
 /// A session that was not used for this long may make room for a new one
 /// (Kafka's `min.incremental.fetch.session.eviction.ms`, fixed there too).
 const EVICTION_MS: u64 = 120_000;
+
+/// The partitions of all sessions together, about 100 MiB. Beyond that, clients fetch without a session.
+const PARTITIONS_MAX: usize = 500_000;
+
+/// A session may have so many partitions more than the cluster: this broker may not have heard of them yet.
+pub(crate) const UNKNOWN_PARTITIONS_MAX: usize = 1_000;
 
 /// The epoch that opens a session.
 const INITIAL_EPOCH: i32 = 0;
@@ -94,12 +100,15 @@ pub(crate) struct SessionRequest {
     pub(crate) uses_topic_ids: bool,
     pub(crate) wanted: Vec<(FetchKey, FetchWanted)>,
     pub(crate) forgotten: Vec<FetchKey>,
+    /// The size that this request may grow its session to.
+    pub(crate) partition_count_max: usize,
 }
 
 struct Slot {
     session: Arc<Mutex<SessionState>>,
     last_used: MonoMs,
     opened: MonoMs,
+    partition_count: usize,
 }
 
 /// Every session of the broker.
@@ -131,6 +140,7 @@ impl FetchSessions {
             by_id.remove(&request.session_id);
             if request.epoch == FINAL_EPOCH
                 || request.wanted.is_empty()
+                || request.wanted.len() > request.partition_count_max
                 || !make_room(&mut by_id, self.slots_max, request.wanted.len(), now)
             {
                 return Ok((FetchContext::Sessionless, request.wanted));
@@ -147,7 +157,11 @@ impl FetchSessions {
                 state.put(key.clone(), wanted.clone());
             }
             let session = Arc::new(Mutex::new(state));
-            by_id.insert(session_id, Slot { session: session.clone(), last_used: now, opened: now });
+            let partition_count = request.wanted.len();
+            by_id.insert(
+                session_id,
+                Slot { session: session.clone(), last_used: now, opened: now, partition_count },
+            );
             return Ok((FetchContext::Full { session_id, session }, request.wanted));
         }
         let slot = by_id.get_mut(&request.session_id).ok_or(SessionError::NotFound)?;
@@ -162,6 +176,7 @@ impl FetchSessions {
             return Err(SessionError::TopicIdError);
         }
         state.next_epoch = if request.epoch == i32::MAX { 1 } else { request.epoch + 1 };
+        let count_before = state.order.len();
         for key in &request.forgotten {
             state.forget(key);
         }
@@ -171,12 +186,32 @@ impl FetchSessions {
         if state.order.is_empty() {
             // Nothing is left to remember: the client gets session id 0 and begins anew, as in Kafka.
             drop(state);
-            self.by_id.lock().expect("nothing panics in here").remove(&request.session_id);
+            self.close(request.session_id);
             return Ok((FetchContext::Sessionless, Vec::new()));
         }
-        let all = state.order.values().map(|cached| (cached.key.clone(), cached.wanted.clone())).collect();
+        let all: Vec<_> =
+            state.order.values().map(|cached| (cached.key.clone(), cached.wanted.clone())).collect();
         drop(state);
+        if all.len() != count_before {
+            self.resize(request.session_id, all.len(), request.partition_count_max)?;
+        }
         Ok((FetchContext::Incremental { session_id: request.session_id, session }, all))
+    }
+
+    pub(crate) fn close(&self, session_id: i32) {
+        self.by_id.lock().expect("nothing panics in here").remove(&session_id);
+    }
+
+    /// Notes a session's new size. One that has grown too large is closed, and its client goes on without a session.
+    fn resize(&self, session_id: i32, count: usize, count_max: usize) -> Result<(), SessionError> {
+        let mut by_id = self.by_id.lock().expect("nothing panics in here");
+        let slot = by_id.get_mut(&session_id).ok_or(SessionError::NotFound)?;
+        let has_grown = count > std::mem::replace(&mut slot.partition_count, count);
+        if has_grown && (count > count_max || partition_count(&by_id) > PARTITIONS_MAX) {
+            by_id.remove(&session_id);
+            return Err(SessionError::NotFound);
+        }
+        Ok(())
     }
 }
 
@@ -251,18 +286,24 @@ impl SessionState {
 /// True if there is room for one more of `size` partitions, after evicting the longest unused session if nobody has used
 /// it for long, or else the smallest of those that are not new if it is smaller: it saves less.
 fn make_room(by_id: &mut BTreeMap<i32, Slot>, slots_max: usize, size: usize, now: MonoMs) -> bool {
-    if by_id.len() < slots_max {
+    let has_room = |by_id: &BTreeMap<i32, Slot>| {
+        by_id.len() < slots_max && partition_count(by_id) + size <= PARTITIONS_MAX
+    };
+    if has_room(by_id) {
         return true;
     }
     let oldest = by_id.iter().min_by_key(|(_, slot)| slot.last_used).map(|(id, slot)| (*id, slot.last_used));
     let unused = oldest.filter(|(_, last_used)| now.since_ms(*last_used) > EVICTION_MS).map(|(id, _)| id);
     let evicted = unused.or_else(|| {
-        let size_of = |slot: &Slot| slot.session.lock().expect("nothing panics in here").order.len();
         let settled = by_id.iter().filter(|(_, slot)| now.since_ms(slot.opened) > EVICTION_MS);
-        let smallest = settled.map(|(id, slot)| (size_of(slot), *id)).min();
+        let smallest = settled.map(|(id, slot)| (slot.partition_count, *id)).min();
         smallest.filter(|(smallest, _)| *smallest < size).map(|(_, id)| id)
     });
-    evicted.is_some_and(|id| by_id.remove(&id).is_some())
+    evicted.is_some_and(|id| by_id.remove(&id).is_some()) && has_room(by_id)
+}
+
+fn partition_count(by_id: &BTreeMap<i32, Slot>) -> usize {
+    by_id.values().map(|slot| slot.partition_count).sum()
 }
 
 #[cfg(test)]
@@ -287,6 +328,7 @@ mod tests {
 
     fn request(session_id: i32, epoch: i32, partitions: &[(i32, i64)], forgotten: &[i32]) -> SessionRequest {
         SessionRequest {
+            partition_count_max: usize::MAX,
             session_id,
             epoch,
             uses_topic_ids: false,
@@ -404,5 +446,24 @@ mod tests {
         assert_eq!(open(0), 1);
         assert_eq!(open(EVICTION_MS), 0);
         assert_eq!(open(EVICTION_MS + 1), 2);
+    }
+
+    #[test]
+    fn a_session_and_all_sessions_together_are_bounded_in_partitions() {
+        let sessions = FetchSessions::new(10);
+        let resolve = |id, epoch, partitions: std::ops::Range<usize>, partition_count_max| {
+            let partitions: Vec<_> = partitions.map(|index| (index as i32, 0)).collect();
+            let request = SessionRequest { partition_count_max, ..request(id, epoch, &partitions, &[]) };
+            sessions.resolve(MonoMs(0), request, || id).map(|(context, _)| context.session_id())
+        };
+        assert_eq!(resolve(1, 0, 0..4, 3), Ok(0));
+        assert_eq!(resolve(1, 0, 0..2, 3), Ok(1));
+        assert_eq!(resolve(1, 1, 2..3, 3), Ok(1));
+        assert_eq!(resolve(1, 2, 3..4, 3), Err(SessionError::NotFound));
+        assert_eq!(resolve(2, 0, 0..1, 3), Ok(2));
+        sessions.resize(2, PARTITIONS_MAX - 2, usize::MAX).unwrap();
+        assert_eq!(resolve(3, 0, 0..3, 3), Ok(0));
+        assert_eq!(resolve(3, 0, 0..2, 3), Ok(3));
+        assert_eq!(resolve(3, 1, 2..3, 3), Err(SessionError::NotFound));
     }
 }

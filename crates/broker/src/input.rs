@@ -5,8 +5,10 @@
 //! it.
 
 use bytes::{Bytes, BytesMut};
+use klamm_protocol::time::MonoMs;
 
 use crate::limits::memory::{MemoryBudget, MemoryClaim};
+use crate::limits::unfinished::UnfinishedRequest;
 use crate::request::CloseReason;
 use std::sync::Arc;
 
@@ -58,12 +60,7 @@ impl Input {
             || spare < missing.min(READ_BYTES / 4)
             || self.buffer.is_empty() && spare < self.expected_bytes / 4
         {
-            let wanted = match self.buffer.len() {
-                0 => self.expected_bytes,
-                1..READ_BYTES => READ_BYTES,
-                len => missing.min(len.max(WHOLE_FRAME_BYTES_MAX)).max(READ_BYTES),
-            };
-            let mut wanted = wanted;
+            let mut wanted = self.growth_bytes();
             if !self.claim.resize(self.buffer.len() + wanted) {
                 if self.buffer.len() >= ALWAYS_GRANTED_BYTES {
                     return None;
@@ -76,9 +73,37 @@ impl Input {
         Some(&mut self.buffer)
     }
 
+    /// How much room the next read should get.
+    fn growth_bytes(&self) -> usize {
+        match self.buffer.len() {
+            0 => self.expected_bytes,
+            1..READ_BYTES => READ_BYTES,
+            len => self.missing_bytes().min(len.max(WHOLE_FRAME_BYTES_MAX)).max(READ_BYTES),
+        }
+    }
+
+    /// Records the progress of the request at the front. If [`Input::room`] found no memory and the request's owner is within
+    /// its share, this makes room beyond the budget. Returns whether the connection still has to wait for memory.
+    pub(crate) fn report(&mut self, request: &UnfinishedRequest, now: MonoMs, mut is_starved: bool) -> bool {
+        if is_starved && request.is_within_share(self.claim.budget_bytes()) {
+            let wanted = self.growth_bytes();
+            if self.claim.overdraw(self.buffer.len() + wanted) {
+                self.buffer.reserve(wanted);
+                is_starved = false;
+            }
+        }
+        request.note(now, self.buffer.len(), self.claim.bytes(), is_starved);
+        is_starved
+    }
+
     /// True for a part of a frame that holds as much as every connection may have, or more.
     pub(crate) fn is_large_and_unfinished(&self) -> bool {
         self.buffer.capacity() >= ALWAYS_GRANTED_BYTES && !self.buffer.is_empty() && !self.has_frame()
+    }
+
+    /// True if its claim is more than every connection may have.
+    pub(crate) fn has_large_claim(&self) -> bool {
+        self.claim.bytes() > ALWAYS_GRANTED_BYTES
     }
 
     /// The next complete frame, without its length bytes.

@@ -26,6 +26,7 @@ mod framing;
 mod handlers;
 pub mod http;
 mod in_flight;
+mod input;
 mod limits;
 pub mod loggers;
 mod membership;

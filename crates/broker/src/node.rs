@@ -22,6 +22,7 @@ use crate::config::BrokerConfig;
 use crate::directories::{moving, space, watching};
 use crate::fetch_sessions::FetchSessions;
 use crate::handlers::delegation_tokens;
+use crate::limits::fair::FairBudget;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
 use crate::metadata::applier::Published;
@@ -115,7 +116,8 @@ impl<H: Host> Broker<H> {
             read_buffers: Arc::default(),
             in_flight: Arc::default(),
             fetch_sessions: FetchSessions::new(count_of(config.max_incremental_fetch_session_cache_slots)),
-            memory: MemoryBudget::new(usize::try_from(config.queued_max_request_bytes).unwrap_or(usize::MAX)),
+            memory: MemoryBudget::new(config.request_memory_bytes()),
+            response_memory: FairBudget::new(config.response_memory_bytes()),
             limits: Arc::default(),
             unfinished: Arc::default(),
             ip_overrides: IpOverrides::default(),

@@ -9,9 +9,16 @@ use klamm_cluster::controller::ApiError;
 use klamm_host::OutPart;
 use klamm_log::AppendError;
 use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::cost::request_cost;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::wire::{self, Decoder, Message, Outcome, Part, Request, RequestHeader};
+use klamm_protocol::wire::{
+    self, DecodeError, Decoder, EncodeError, Message, Outcome, Part, Request, RequestHeader, ResponseLimits,
+};
 
+use crate::limits::FREE_BYTES;
+
+/// A body up to this size cannot cost more than [`FREE_BYTES`], so it is not estimated.
+const SMALL_BODY_BYTES: usize = 256;
 /// What decoding may allocate beside the frame: arrays of structs are larger in memory than on the
 /// wire, about eightfold for the worst message that is honest.
 const DECODE_BUDGET_BYTES: usize = 1024 * 1024;
@@ -36,6 +43,8 @@ pub(crate) enum CloseReason {
     Idle,
     /// An unfinished request held memory that others needed, and came on more slowly than any other.
     Slowest,
+    /// It held more than its share of memory or connection slots while others needed them.
+    Evicted,
     /// No controller has answered what only a controller can.
     NoController(String),
     /// The broker stops.
@@ -65,6 +74,9 @@ impl fmt::Display for CloseReason {
             Self::Refused(why) => f.write_str(why),
             Self::Idle => f.write_str("idle"),
             Self::Slowest => f.write_str("a request came on too slowly while others needed its memory"),
+            Self::Evicted => {
+                f.write_str("it held more than its share of memory or connections while others needed them")
+            }
             Self::NoController(why) => write!(f, "no answer from a controller: {why}"),
             Self::Stopping => f.write_str("the broker stops"),
         }
@@ -80,12 +92,21 @@ pub(crate) struct Frame {
     pub(crate) begun_us: u64,
     /// What its answer tells at least.
     pub(crate) throttle_ms: u32,
+    /// What must be reserved of the memory for responses before it is handled; 0 for a small request.
+    pub(crate) cost_bytes: usize,
+    /// `klamm.response.max.bytes`.
+    response_bytes_max: usize,
     body: Decoder,
 }
 
 impl Frame {
-    /// Decodes the header of a request of one of the APIs that are `served`.
-    pub(crate) fn parse(bytes: Bytes, served: &[ApiKey]) -> Result<Self, CloseReason> {
+    /// Decodes the header of a request of one of the APIs that are `served`, and refuses the request if answering it would take
+    /// more than `response_bytes_max`. Every request of every listener passes here.
+    pub(crate) fn parse(
+        bytes: Bytes,
+        served: &[ApiKey],
+        response_bytes_max: usize,
+    ) -> Result<Self, CloseReason> {
         let mut body = decoder(bytes);
         let header = RequestHeader::decode(&mut body)
             .map_err(|error| CloseReason::Malformed(format!("request header: {error}")))?;
@@ -96,7 +117,28 @@ impl Frame {
         if !is_served {
             return Err(CloseReason::NotServed(format!("{} version {}", api.name(), header.api_version)));
         }
-        Ok(Self { api, header, begun_us: 0, throttle_ms: 0, body })
+        let mut frame =
+            Self { api, header, begun_us: 0, throttle_ms: 0, cost_bytes: 0, response_bytes_max, body };
+        if frame.body.left_bytes() > SMALL_BODY_BYTES && api.versions().contains(&frame.header.api_version) {
+            frame.cost_bytes = frame.estimate_cost()?;
+        }
+        Ok(frame)
+    }
+
+    fn estimate_cost(&self) -> Result<usize, CloseReason> {
+        let estimate = request_cost(self.api, self.header.api_version, &self.body, self.response_bytes_max);
+        let estimate_bytes = estimate.map_err(|error| match error {
+            DecodeError::BudgetExceeded { .. } => too_large(self.api, self.response_bytes_max),
+            malformed => self.malformed(&malformed),
+        })?;
+        // A request that waits keeps its bytes. Records are limited on their way to the log instead.
+        let kept_bytes = if self.api == ApiKey::Produce { 0 } else { self.body.left_bytes() };
+        let cost_bytes = (estimate_bytes + kept_bytes).min(self.response_bytes_max);
+        Ok(if cost_bytes > FREE_BYTES { cost_bytes } else { 0 })
+    }
+
+    fn malformed(&self, error: &DecodeError) -> CloseReason {
+        CloseReason::Malformed(format!("{} version {}: {error}", self.api.name(), self.header.api_version))
     }
 
     pub(crate) fn meta(&self) -> Meta {
@@ -106,6 +148,8 @@ impl Frame {
             correlation_id: self.header.correlation_id,
             begun_us: self.begun_us,
             throttle_ms: self.throttle_ms,
+            cost_bytes: self.cost_bytes,
+            response_bytes_max: self.response_bytes_max,
         }
     }
 
@@ -123,14 +167,17 @@ impl Frame {
 
     /// The whole body.
     pub(crate) fn decode<R: Request>(&mut self) -> Result<R, CloseReason> {
-        wire::decode_request_body(&mut self.body, self.header.api_version).map_err(|error| {
-            CloseReason::Malformed(format!(
-                "{} version {}: {error}",
-                self.api.name(),
-                self.header.api_version
-            ))
-        })
+        wire::decode_request_body(&mut self.body, self.header.api_version)
+            .map_err(|error| self.malformed(&error))
     }
+}
+
+fn too_large(api: ApiKey, response_bytes_max: usize) -> CloseReason {
+    CloseReason::Refused(format!(
+        "the response to its {} request would take more than {response_bytes_max} bytes; the client must ask for less at \
+         once, or raise klamm.response.max.bytes",
+        api.name()
+    ))
 }
 
 fn decoder(bytes: Bytes) -> Decoder {
@@ -146,6 +193,9 @@ pub(crate) struct Meta {
     pub(crate) correlation_id: i32,
     pub(crate) begun_us: u64,
     pub(crate) throttle_ms: u32,
+    /// As in [`Frame`].
+    pub(crate) cost_bytes: usize,
+    pub(crate) response_bytes_max: usize,
 }
 
 /// An encoded response, ready to send.
@@ -220,14 +270,15 @@ impl Meta {
         body: &M,
         mut region: impl FnMut(u32) -> Option<OutPart>,
     ) -> Result<Response, CloseReason> {
-        let encoded = wire::encode_throttled_response(
-            body,
-            self.api,
-            self.version,
-            self.correlation_id,
-            self.throttle_ms.cast_signed(),
-        );
+        let throttle_ms = self.throttle_ms.cast_signed();
+        let limits =
+            ResponseLimits { throttle_time_ms: throttle_ms, inline_bytes_max: self.response_bytes_max };
+        let encoded =
+            wire::encode_limited_response(body, self.api, self.version, self.correlation_id, limits);
         let (parts, outcome) = encoded.map_err(|error| {
+            if let EncodeError::FrameTooLarge { .. } = error {
+                return too_large(self.api, self.response_bytes_max);
+            }
             // Only a handler's mistake leads here; the client must not wait for ever.
             tracing::error!(api = self.api.name(), version = self.version, %error, "cannot encode a response");
             CloseReason::Malformed(format!("response: {error}"))

@@ -3,6 +3,7 @@
 //! Same seed, same trace: that is what makes a failure found here repeatable.
 
 mod administration;
+mod budgets;
 mod cluster;
 mod cold_reads;
 mod commit_journal;
@@ -189,7 +190,8 @@ pub(crate) fn fetch_request(topic: &str, partition: i32, offset: i64, max_wait_m
 }
 
 pub(crate) fn values(response: &FetchResponse) -> Vec<String> {
-    let Some(Records::Inline(bytes)) = &response.responses[0].partitions[0].records else {
+    let records = response.responses.first().and_then(|topic| topic.partitions[0].records.as_ref());
+    let Some(Records::Inline(bytes)) = records else {
         return Vec::new();
     };
     let mut values = Vec::new();

@@ -3,7 +3,7 @@
 pub(crate) use klamm_cluster::controller::is_internal;
 
 /// The longest topic name, so that a directory name with partition and suffix fits a file system.
-const LENGTH_MAX: usize = 249;
+pub(crate) const LENGTH_MAX: usize = 249;
 
 /// True for a name that a topic may have.
 pub(crate) fn is_valid(name: &str) -> bool {

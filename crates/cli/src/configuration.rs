@@ -1,5 +1,6 @@
 //! A node's settings from file, environment and options; and `klamm config check`, which says what a start would.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -54,7 +55,17 @@ pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    Ok(Sources { file, environment, set: set.to_vec() })
+    Ok(Sources { file, environment, set: set.to_vec(), read_file: Some(read_provided) })
+}
+
+/// A device that is named by mistake must not fill the memory.
+fn read_provided(path: &Path) -> std::io::Result<Vec<u8>> {
+    const BYTES_MAX: u64 = 8 << 20;
+    let mut bytes = Vec::new();
+    match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
+        ..=BYTES_MAX => Ok(bytes),
+        _ => Err(std::io::Error::other(format!("it is larger than {BYTES_MAX} bytes"))),
+    }
 }
 
 /// Only who listens on every interface and does not say as whom needs this machine's name, which may take a while.

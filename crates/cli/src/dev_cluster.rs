@@ -3,6 +3,7 @@
 //! A node that ends comes back after a while, so that people can kill one and watch. One Ctrl-C ends all.
 #![allow(clippy::disallowed_methods, reason = "outside the simulated world: it starts processes")]
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -10,12 +11,31 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
+use clap::ValueEnum as _;
+use klamm_broker::config::{BrokerConfig, Given, HostPort, key_of_variable};
 use klamm_broker::host::RealHost;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::logging::LogFormat;
+
+const HOST: &str = "127.0.0.1";
+const LISTENERS: &str = "listeners";
+const HTTP_LISTENER: &str = "klamm.http.listener";
+const REGISTRY_LISTENER: &str = "klamm.registry.listener";
+/// Settings that differ between the nodes, and that the cluster chooses itself.
+const CHOSEN_KEYS: [&str; 8] = [
+    "advertised.listeners",
+    "broker.id",
+    "controller.listener.names",
+    "controller.quorum.bootstrap.servers",
+    "controller.quorum.voters",
+    "metadata.log.dir",
+    "node.id",
+    "process.roles",
+];
 /// Where clients and browsers look first.
 const FIRST_PORT: u16 = 9092;
 const FIRST_HTTP_PORT: u16 = 8080;
@@ -24,57 +44,133 @@ const RETURN_SECONDS: u64 = 10;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What all nodes are started with.
+pub struct Options {
+    /// Further properties.
+    pub set: Vec<String>,
+    pub cluster_id: Option<String>,
+    pub log: LogFormat,
+}
+
 /// A node, and how it is started.
 struct Node {
     number: usize,
     port: u16,
-    http_port: u16,
-    registry_port: u16,
+    /// `None` where it is turned off.
+    http_port: Option<u16>,
+    registry_port: Option<u16>,
     controller_port: u16,
     data: PathBuf,
 }
 
-/// Runs `count` nodes until a signal says otherwise; `set` are further properties of all.
-pub fn run(
-    count: usize,
-    data: &Path,
-    set: &[String],
-    cluster_id: Option<String>,
-) -> anyhow::Result<ExitCode> {
+/// The first node's port of one kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FirstPort {
+    Off,
+    /// The next free one.
+    From(u16),
+    /// The user has asked for it; 0 is any.
+    Exactly(u16),
+}
+
+/// Refuses settings that the nodes would not get.
+pub fn check(given: &BTreeMap<String, Given>) -> anyhow::Result<()> {
+    for (key, Given { value, origin }) in given {
+        let advice = "remove it, or start the nodes one by one as docs/cluster.md shows";
+        if CHOSEN_KEYS.contains(&key.as_str()) {
+            bail!("{origin}: {key}: --dev-cluster chooses this for each node; {advice}");
+        }
+        if ["log.dirs", "log.dir"].contains(&key.as_str()) && value.contains(',') {
+            bail!("{origin}: {key}: --dev-cluster takes one directory; {advice}");
+        }
+        if [LISTENERS, HTTP_LISTENER, REGISTRY_LISTENER].contains(&key.as_str()) {
+            first_port(key, value).with_context(|| format!("{origin}: {key}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn first_port(key: &str, value: &str) -> anyhow::Result<FirstPort> {
+    let scheme = if key == LISTENERS { "PLAINTEXT://" } else { "" };
+    if value.trim().is_empty() && key != LISTENERS {
+        return Ok(FirstPort::Off);
+    }
+    match value.trim().strip_prefix(scheme).and_then(HostPort::parse) {
+        Some(HostPort { host, port }) if [HOST, "localhost"].contains(&host.as_str()) => {
+            Ok(FirstPort::Exactly(port))
+        }
+        _ => bail!(
+            "--dev-cluster takes only {scheme}{HOST}:PORT here; for anything else start the nodes one by one as \
+             docs/cluster.md shows"
+        ),
+    }
+}
+
+/// Runs `count` nodes until a signal says otherwise. The settings have passed [`check`].
+pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Result<ExitCode> {
+    let wanted = |key: &str, default: u16| match config.layers.given.get(key) {
+        Some(value) => first_port(key, value),
+        None => Ok(FirstPort::From(default)),
+    };
+    let first_ports = [
+        wanted(LISTENERS, FIRST_PORT)?,
+        wanted(HTTP_LISTENER, FIRST_HTTP_PORT)?,
+        wanted(REGISTRY_LISTENER, FIRST_HTTP_PORT)?,
+    ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let nodes = plan(count, data)?;
-        let cluster_id = cluster_id
+        let nodes = plan(count, &config.log_dirs[0], first_ports)?;
+        let cluster_id = options
+            .cluster_id
+            .clone()
             .or_else(|| known_id(&nodes[0].data))
             .unwrap_or_else(|| klamm_broker::new_cluster_id(&RealHost::new()));
-        serve(&nodes, set, &cluster_id).await
+        serve(&nodes, &options, &cluster_id).await
     })
 }
 
-fn plan(count: usize, data: &Path) -> anyhow::Result<Vec<Node>> {
-    let mut taken = Vec::new();
-    let mut free = |from: u16| {
-        let is_free = |port: &u16| !taken.contains(port) && TcpListener::bind(("127.0.0.1", *port)).is_ok();
-        let port = (from..u16::MAX).find(is_free).context("no port is free")?;
-        taken.push(port);
-        anyhow::Ok(port)
+/// `first_ports` are those for clients, for HTTP and for the registry.
+fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Result<Vec<Node>> {
+    // A port stays bound until all are chosen, so none is chosen twice.
+    let mut bound = Vec::new();
+    let mut take = |first: FirstPort| {
+        let listener = match first {
+            FirstPort::Off => return Ok(None),
+            FirstPort::Exactly(port) => {
+                TcpListener::bind((HOST, port)).with_context(|| format!("cannot listen on {HOST}:{port}"))?
+            }
+            FirstPort::From(port) => (port..u16::MAX)
+                .find_map(|port| TcpListener::bind((HOST, port)).ok())
+                .context("no port is free")?,
+        };
+        let port = listener.local_addr()?.port();
+        bound.push(listener);
+        anyhow::Ok(Some(port))
     };
-    let ports: Vec<u16> = (0..count).map(|_| free(FIRST_PORT)).collect::<Result<_, _>>()?;
-    let http_ports: Vec<u16> = (0..count).map(|_| free(FIRST_HTTP_PORT)).collect::<Result<_, _>>()?;
-    let behind = ports.last().map_or(FIRST_PORT, |last| last + 1);
-    let node = |(index, (port, http_port)): (usize, (u16, u16))| {
-        let number = index + 1;
-        let data = data.join(format!("node-{number}"));
+    let mut ports: [Vec<Option<u16>>; 3] = Default::default();
+    for (ports, first) in ports.iter_mut().zip(first_ports) {
+        if let FirstPort::Exactly(_) = first {
+            ports.push(take(first)?);
+        }
+    }
+    for (ports, first) in ports.iter_mut().zip(first_ports) {
+        while ports.len() < count {
+            ports.push(take(ports.last().copied().flatten().map_or(first, FirstPort::From))?);
+        }
+    }
+    let [client_ports, http_ports, registry_ports] = ports;
+    let client_ports: Vec<u16> = client_ports.into_iter().flatten().collect();
+    let node = |index: usize| {
         Ok(Node {
-            number,
-            port,
-            http_port,
-            registry_port: free(FIRST_HTTP_PORT)?,
-            controller_port: free(behind)?,
-            data,
+            number: index + 1,
+            port: client_ports[index],
+            http_port: http_ports[index],
+            registry_port: registry_ports[index],
+            controller_port: take(FirstPort::From(client_ports[count - 1]))?.expect("it is not off"),
+            data: data.join(format!("node-{}", index + 1)),
         })
     };
-    ports.into_iter().zip(http_ports).enumerate().map(node).collect()
+    (0..count).map(node).collect()
 }
 
 /// The cluster that a directory belongs to.
@@ -83,19 +179,19 @@ fn known_id(data: &Path) -> Option<String> {
     text.lines().find_map(|line| line.strip_prefix("cluster.id=")).map(|id| id.trim().to_owned())
 }
 
-async fn serve(nodes: &[Node], set: &[String], cluster_id: &str) -> anyhow::Result<ExitCode> {
+async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::Result<ExitCode> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let started = Instant::now();
     let mut running = Vec::new();
     for node in nodes {
-        running.push(start(node, nodes, set, cluster_id)?);
+        running.push(start(node, nodes, options, cluster_id)?);
     }
     for (node, child) in nodes.iter().zip(&mut running) {
         wait_until_it_serves(child).await.with_context(|| format!("node {} does not start", node.number))?;
     }
     let pids = running.iter().map(|child| child.id().unwrap_or(0));
-    let text = banner(nodes, set, pids, cluster_id, started.elapsed());
+    let text = banner(nodes, pids, cluster_id, started.elapsed());
     // Nobody may be reading; the cluster serves all the same.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
@@ -115,7 +211,7 @@ async fn serve(nodes: &[Node], set: &[String], cluster_id: &str) -> anyhow::Resu
             _ = interrupt.recv() => break,
             () = tokio::time::sleep(Duration::from_secs(RETURN_SECONDS)) => {}
         }
-        running[index] = start(&nodes[index], nodes, set, cluster_id)?;
+        running[index] = start(&nodes[index], nodes, options, cluster_id)?;
         wait_until_it_serves(&mut running[index]).await?;
         println!("node {number} is back, as process {}", running[index].id().unwrap_or(0));
     }
@@ -133,7 +229,8 @@ async fn serve(nodes: &[Node], set: &[String], cluster_id: &str) -> anyhow::Resu
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn start(node: &Node, nodes: &[Node], set: &[String], cluster_id: &str) -> anyhow::Result<Child> {
+fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::Result<Child> {
+    let address = |port: Option<u16>| port.map(|port| format!("{HOST}:{port}")).unwrap_or_default();
     let voter = |node: &Node| format!("{}@127.0.0.1:{}", node.number, node.controller_port);
     let voters = nodes.iter().map(voter).collect::<Vec<_>>().join(",");
     let own = [
@@ -145,14 +242,21 @@ fn start(node: &Node, nodes: &[Node], set: &[String], cluster_id: &str) -> anyho
         ),
         "controller.listener.names=CONTROLLER".to_owned(),
         format!("log.dirs={}", node.data.display()),
-        format!("klamm.http.listener=127.0.0.1:{}", node.http_port),
+        format!("{HTTP_LISTENER}={}", address(node.http_port)),
+        format!("{REGISTRY_LISTENER}={}", address(node.registry_port)),
     ];
     let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
-    command.args(["serve", "--cluster-id", cluster_id]);
+    let log = options.log.to_possible_value().expect("no format is hidden");
+    command.args(["serve", "--cluster-id", cluster_id, "--log", log.get_name()]);
     // Topics that clients create by using them outlive a node, too.
     let defaults = ["default.replication.factor=3", "min.insync.replicas=2"].map(str::to_owned);
-    let registry = format!("klamm.registry.listener=127.0.0.1:{}", node.registry_port);
-    for property in defaults.iter().chain([&registry]).chain(set).chain(&own) {
+    let key_of = |property: &str| property.split('=').next().unwrap_or_default().trim().to_owned();
+    let in_environment: Vec<_> =
+        std::env::vars_os().filter_map(|(name, _)| key_of_variable(name.to_str()?)).collect();
+    let is_among =
+        |others: &[String], property: &str| others.iter().any(|other| key_of(other) == key_of(property));
+    let defaults = defaults.iter().filter(|it| !is_among(&options.set, it) && !is_among(&in_environment, it));
+    for property in defaults.chain(options.set.iter().filter(|it| !is_among(&own, it))).chain(&own) {
         command.args(["--set", property]);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
@@ -181,13 +285,7 @@ async fn first_end(running: &mut [Child]) -> (usize, String) {
     }
 }
 
-fn banner(
-    nodes: &[Node],
-    set: &[String],
-    pids: impl Iterator<Item = u32>,
-    cluster_id: &str,
-    took: Duration,
-) -> String {
+fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, took: Duration) -> String {
     let mut text = format!(
         "klamm {}: a cluster of {} nodes for trying out, {cluster_id}, after {} ms\n",
         env!("CARGO_PKG_VERSION"),
@@ -197,15 +295,12 @@ fn banner(
     // Writing to a String cannot fail.
     for (node, pid) in nodes.iter().zip(pids) {
         let Node { number, port, http_port, data, .. } = node;
-        let _ = writeln!(
-            text,
-            "  node {number}   127.0.0.1:{port}   http://127.0.0.1:{http_port}   process {pid}   {}",
-            data.display()
-        );
+        let http = http_port.map(|port| format!("   http://{HOST}:{port}")).unwrap_or_default();
+        let _ = writeln!(text, "  node {number}   {HOST}:{port}{http}   process {pid}   {}", data.display());
     }
-    if !set.iter().any(|property| property.starts_with("klamm.registry.listener")) {
-        let urls: Vec<_> =
-            nodes.iter().map(|node| format!("http://127.0.0.1:{}", node.registry_port)).collect();
+    let urls: Vec<_> =
+        nodes.iter().filter_map(|node| Some(format!("http://{HOST}:{}", node.registry_port?))).collect();
+    if !urls.is_empty() {
         let _ = writeln!(text, "  registry {}", urls.join(","));
     }
     let all: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
@@ -221,11 +316,45 @@ mod tests {
 
     #[test]
     fn no_two_nodes_share_a_port_or_a_directory() {
-        let nodes = plan(3, Path::new("data")).unwrap();
+        let nodes = plan(3, Path::new("data"), [FirstPort::From(FIRST_PORT); 3]).unwrap();
         let ports = nodes
             .iter()
-            .flat_map(|node| [node.port, node.http_port, node.registry_port, node.controller_port]);
-        assert_eq!(ports.collect::<std::collections::BTreeSet<_>>().len(), 12);
+            .flat_map(|it| [Some(it.port), it.http_port, it.registry_port, Some(it.controller_port)]);
+        assert_eq!(ports.flatten().collect::<std::collections::BTreeSet<_>>().len(), 12);
         assert_eq!(nodes[2].data, Path::new("data/node-3"));
+    }
+
+    #[test]
+    fn a_port_that_was_asked_for_is_used_or_named() {
+        let taken = TcpListener::bind((HOST, 0)).unwrap();
+        let port = taken.local_addr().unwrap().port();
+        let first_ports = [FirstPort::Exactly(port), FirstPort::Off, FirstPort::Off];
+        let error = plan(3, Path::new("data"), first_ports).err().unwrap();
+        assert_eq!(error.to_string(), format!("cannot listen on {HOST}:{port}"));
+        let nodes =
+            plan(3, Path::new("data"), [FirstPort::Exactly(0), FirstPort::Off, FirstPort::Off]).unwrap();
+        assert!(nodes[0].port < nodes[1].port && nodes[2].http_port.is_none());
+    }
+
+    #[test]
+    fn a_setting_that_would_be_dropped_is_refused() {
+        let checked = |property: &str| {
+            let sources =
+                klamm_broker::config::Sources { set: vec![property.to_owned()], ..Default::default() };
+            check(&sources.merge().unwrap().0)
+        };
+        for property in ["listeners=PLAINTEXT://localhost:1", "klamm.http.listener=", "num.partitions=3"] {
+            assert!(checked(property).is_ok(), "{property}");
+        }
+        for property in [
+            "listeners=SASL_SSL://127.0.0.1:1",
+            "listeners=PLAINTEXT://0.0.0.0:1",
+            "listeners=PLAINTEXT://127.0.0.1:1,SSL://127.0.0.1:2",
+            "klamm.registry.listener=:1",
+            "node.id=7",
+            "log.dirs=a,b",
+        ] {
+            assert!(checked(property).is_err(), "{property}");
+        }
     }
 }

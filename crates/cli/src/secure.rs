@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -44,6 +44,15 @@ pub struct Secure {
     password: String,
 }
 
+/// From here on the process creates files for its owner only, unless the data has been open to others from its beginning:
+/// a backup job may rely on that.
+fn keep_new_data_private(config: &BrokerConfig) {
+    let existing = fs::metadata(config.metadata_log_dir.join("meta.properties"));
+    if !existing.is_ok_and(|file| file.permissions().mode() & 0o077 != 0) {
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    }
+}
+
 impl Secure {
     /// Adds to `sources` what they do not say themselves. Nothing is written yet.
     pub fn configure(dir: &Path, sources: &mut Sources) -> anyhow::Result<Self> {
@@ -78,6 +87,7 @@ impl Secure {
                 open.bind
             );
         }
+        keep_new_data_private(config);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         made.with_context(|| format!("cannot make {}", self.dir.display()))?;
         let host = RealHost::new();

@@ -37,7 +37,8 @@ pub struct ServeArgs {
     /// The id of the cluster that new directories belong to; the same on all nodes.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     cluster_id: Option<String>,
-    /// Start N nodes as a cluster for trying out, on loopback, with their data in one directory (log.dirs).
+    /// Start N nodes as a cluster for trying out, on loopback, with their data in one directory (log.dirs). The first
+    /// node takes the ports of listeners, klamm.http.listener and klamm.registry.listener, and the others the next free ones.
     #[arg(long, value_name = "N", conflicts_with = "config", value_parser = clap::value_parser!(u8).range(3..=9))]
     dev_cluster: Option<u8>,
     /// Ask for TLS, a login and rights; an authority, an admin and files for clients are made in DIR.
@@ -55,12 +56,17 @@ pub struct ServeArgs {
 pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     logging::init(args.log)?;
+    if args.dev_cluster.is_some() {
+        dev_cluster::check(&configuration::sources(None, &args.set)?.merge()?.0)?;
+    }
     let (mut config, mut secure) = load_config(&args)?;
     if let Some(secure) = &mut secure {
         secure.prepare(&mut config)?;
     }
     if let Some(count) = args.dev_cluster {
-        return dev_cluster::run(usize::from(count), &config.log_dirs[0], &args.set, args.cluster_id);
+        let options =
+            dev_cluster::Options { set: args.set, cluster_id: config.cluster_id.clone(), log: args.log };
+        return dev_cluster::run(usize::from(count), &config, options);
     }
     raise_open_files_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -319,10 +325,7 @@ fn other_arguments(arguments: Vec<String>) -> Vec<String> {
         if argument == "--set" && rest.next_if(|value| value.starts_with("listeners=")).is_some() {
             continue;
         }
-        if ["password", "jaas", "keystore.key", "key.pem", "secret", "notify.url", "notify.headers"]
-            .iter()
-            .any(|word| argument.contains(word))
-        {
+        if has_secret(others.last().map(String::as_str), &argument) {
             others.push("'(as before)'".to_owned());
             continue;
         }
@@ -333,6 +336,19 @@ fn other_arguments(arguments: Vec<String>) -> Vec<String> {
         });
     }
     others
+}
+
+/// Whether an argument that follows `previous` may have a secret in it, by the rules of the support bundle.
+fn has_secret(previous: Option<&str>, argument: &str) -> bool {
+    let (option, value) = match argument.split_once('=') {
+        Some((option, value)) if option.starts_with("--") => (Some(option), value),
+        _ => (previous, argument),
+    };
+    match (option, value.split_once('=')) {
+        (Some("--set"), Some((key, value))) => config::is_secret(key.trim(), value),
+        (Some("--add-scram"), _) => !value.starts_with('@'),
+        _ => false,
+    }
 }
 
 fn absolute(dir: &Path) -> String {
@@ -359,5 +375,18 @@ mod tests {
             ["klamm", "serve", "--set", "listeners=A://:1", "--set", "log.dirs=/my data", "--log", "json"];
         let kept = other_arguments(given.map(str::to_owned).to_vec()).join(" ");
         assert_eq!(kept, "klamm serve --set 'log.dirs=/my data' --log json");
+    }
+
+    #[test]
+    fn the_line_to_copy_has_no_secret() {
+        for given in [
+            "--set sasl.oauthbearer.jwks.endpoint.url=https://ann:SECRET@host/",
+            "--set klamm.cluster.far.basic.auth.user.info=ann:SECRET",
+            "--set=ssl.key.password=SECRET",
+            "--add-scram SCRAM-SHA-512=[name=ann,saltedpassword=SECRET]",
+        ] {
+            let kept = other_arguments(given.split(' ').map(str::to_owned).collect()).join(" ");
+            assert!(!kept.contains("SECRET") && kept.contains("as before"), "{kept}");
+        }
     }
 }

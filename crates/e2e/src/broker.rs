@@ -380,6 +380,11 @@ pub fn resident_bytes_peak(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmHWM:")
 }
 
+/// The size of a process's address space in bytes (Linux).
+pub fn address_space_bytes(process_id: u32) -> Option<u64> {
+    status_bytes(process_id, "VmSize:")
+}
+
 fn status_bytes(process_id: u32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process_id}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(field))?;

@@ -19,6 +19,7 @@ mod java_tools;
 mod joined;
 mod kafka_directory;
 mod kcat;
+mod limits;
 mod observer;
 mod package;
 mod partitions;

@@ -1,6 +1,7 @@
 //! Rights beside Kafka's: the same ACLs and the same requests get the same answers.
 //!
-//! Users have no right, one, all but one, or all. Where Kafka answers a user as it answers a super user, Klamm must do so
+//! Users have no right, one, all, or all with a DENY of one; the last also without the rights on the cluster, which
+//! stand in for several others. Where Kafka answers a user as it answers a super user, Klamm must do so
 //! too; every other answer equals Kafka's, but for the order of lists and the fields of [`UNSTEADY`].
 //! `KLAMM_RIGHTS_LONG=1` asks every version in place of the lowest and the highest, and a million random questions.
 
@@ -54,6 +55,7 @@ const ABSENT: &str = "x-absent";
 /// Types of resources with their operations: topic, group, cluster, transactional id.
 const RIGHTS: [(i8, &[i8]); 4] =
     [(2, &[3, 4, 5, 6, 7, 8, 10, 11]), (3, &[3, 6, 8, 10, 11]), (4, &[5, 7, 8, 9, 10, 11, 12]), (5, &[4, 8])];
+const CLUSTER: i8 = 4;
 const ALL: i8 = 2;
 const DENY: i8 = 2;
 const ALLOW: i8 = 3;
@@ -105,13 +107,19 @@ fn users() -> Vec<(String, Vec<[i8; 3]>)> {
         for &operation in operations {
             users.push((format!("only_{kind}_{operation}"), vec![[kind, operation, ALLOW]]));
             users.push((format!("not_{kind}_{operation}"), [&all[..], &[[kind, operation, DENY]]].concat()));
+            if kind != CLUSTER {
+                let of_tenant = all.iter().copied().filter(|[kind, ..]| *kind != CLUSTER);
+                let rights = of_tenant.chain([[kind, operation, DENY]]).collect();
+                users.push((format!("tenant_not_{kind}_{operation}"), rights));
+            }
         }
     }
     users
 }
 
 fn acl(user: &str, [resource_type, operation, permission_type]: [i8; 3]) -> AclCreation {
-    let (name, resource_pattern_type) = if resource_type == 4 { ("kafka-cluster", 3) } else { ("x-", 4) };
+    let (name, resource_pattern_type) =
+        if resource_type == CLUSTER { ("kafka-cluster", 3) } else { ("x-", 4) };
     let (resource_name, principal, host) = (name.into(), format!("User:{user}").into(), "*".into());
     AclCreation {
         resource_type,

@@ -52,6 +52,7 @@ fn o1_secure_is_used_by_what_it_prints() {
     for file in std::fs::read_dir(desk.path("secure")).unwrap() {
         assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
+    assert_eq!(desk.sh("find data -perm /077"), "", "the data is open to other users");
     broker.kill_9();
     assert!(refusal(&desk.options("PLAINTEXT")).contains("authorizer.class.name"));
     let _broker = options.start();
@@ -187,4 +188,41 @@ fn who_loses_a_right_or_its_user_does_not_read_on() {
     assert!(read.contains("Topic authorization failed"), "{read}");
     broker.line_with(&["its user is deleted"]);
     broker.line_with(&["denied", "User:ann", "Fetch"]);
+}
+
+#[test]
+fn placeholders_never_become_the_password() {
+    let folder = klamm_e2e::broker::folder();
+    let jaas = folder.path().join("jaas.conf");
+    std::fs::write(&jaas, format!("KafkaServer {{ {PLAIN} required user_bob=\"${{bob.pw}}\"; }};")).unwrap();
+    std::fs::write(folder.path().join("pw"), "real\n").unwrap();
+    let options = Options::new(&folder.path().join("data"))
+        .set("listeners", "SASL_PLAINTEXT://127.0.0.1:0")
+        .set("sasl.enabled.mechanisms", "PLAIN");
+    let with_variables = |variables: &[String]| {
+        let words = ["/usr/bin/env".to_owned()].into_iter().chain(variables.iter().cloned());
+        let words = words.map(Into::into).chain([klamm_e2e::binary::klamm().into()]);
+        options.clone().launcher(&Vec::from_iter(words))
+    };
+    let of_file = format!("KAFKA_OPTS=-Djava.security.auth.login.config={}", jaas.display());
+    let of_provider = format!("${{secrets:{}:pw}}", folder.path().display());
+    let of_bitnami = [
+        format!("KAFKA_CFG_LISTENER_NAME_SASL_PLAINTEXT_PLAIN_SASL_JAAS_CONFIG={PLAIN} required user_bob=\"{of_provider}\";"),
+        "KAFKA_CFG_CONFIG_PROVIDERS=secrets".to_owned(),
+        "KAFKA_CFG_CONFIG_PROVIDERS_SECRETS_CLASS=org.apache.kafka.common.config.provider.DirectoryConfigProvider".to_owned(),
+    ];
+    assert!(
+        refusal(&with_variables(std::slice::from_ref(&of_file)))
+            .contains("user_bob has a ${NAME} that is not set")
+    );
+    assert!(refusal(&with_variables(&of_bitnami[..1])).contains("config.providers does not name"));
+    for (variables, placeholder) in
+        [(&[of_file + " -Dbob.pw=real"][..], "${bob.pw}"), (&of_bitnami, &of_provider)]
+    {
+        let broker = with_variables(variables).start();
+        assert_eq!(
+            ["real", placeholder].map(|password| raw::log_in(broker.address(), "bob", password).is_ok()),
+            [true, false]
+        );
+    }
 }

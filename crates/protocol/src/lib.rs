@@ -6,6 +6,7 @@
 //! I/O, clocks, threads.
 
 pub mod api_key;
+pub mod cost;
 pub mod error_code;
 pub mod ids;
 pub mod messages;

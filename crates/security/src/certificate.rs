@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 use x509_parser::asn1_rs::{Tag, ToDer};
-use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate, X509Name};
+use x509_parser::prelude::{
+    AttributeTypeAndValue, FromDer, GeneralName, X509Certificate, X509Name, X509Version,
+};
 use x509_parser::time::ASN1Time;
 
 /// The facts of one certificate. Nothing here is verified.
@@ -17,6 +19,7 @@ pub struct Certificate {
     pub common_name: Option<String>,
     /// Host names and addresses among its alternative names.
     pub names: BTreeSet<String>,
+    pub(crate) is_version_3: bool,
     pub(crate) issuer: String,
     pub(crate) public_key: Vec<u8>,
     not_before: ASN1Time,
@@ -42,6 +45,7 @@ impl Certificate {
             subject: distinguished(parsed.subject()),
             common_name: parsed.subject().iter_common_name().last().and_then(text_of),
             names: names.collect_ordered(),
+            is_version_3: parsed.version() == X509Version::V3,
             issuer: distinguished(parsed.issuer()),
             public_key: parsed.public_key().raw.to_vec(),
             not_before: parsed.validity().not_before,

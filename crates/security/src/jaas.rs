@@ -29,6 +29,11 @@ pub struct Module {
 #[error("cannot be read; write MODULE required key=\"value\" …; with the semicolon")]
 pub struct Malformed;
 
+/// A placeholder without a value. It is not named, because it may be part of a password that only looks like one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("has a ${{NAME}} that is not set; add -DNAME=VALUE to KAFKA_OPTS")]
+pub struct UnsetProperty;
+
 /// The modules of a `sasl.jaas.config`.
 ///
 /// # Errors
@@ -50,6 +55,28 @@ pub fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<Module>>, Malformed
         rest = inner[end + 1..].strip_prefix(&[";"]).ok_or(Malformed)?;
     }
     if rest.is_empty() { Ok(sections) } else { Err(Malformed) }
+}
+
+/// Replaces each `${name}` in an option of a JAAS file with that system property, as Java does.
+///
+/// # Errors
+/// A property is not set.
+pub fn expand(value: &str, properties: &BTreeMap<String, String>) -> Result<String, UnsetProperty> {
+    let mut expanded = String::new();
+    let mut rest = value;
+    while let Some((before, inner)) = rest.split_once("${") {
+        // Java leaves `${{…}}` and an unclosed `${` as they are.
+        let end = if inner.starts_with('{') { "}}" } else { "}" };
+        let Some((name, after)) = inner.split_once(end) else { break };
+        expanded += before;
+        match name {
+            _ if end == "}}" => expanded.extend(["${", name, end]),
+            "/" => expanded.push('/'),
+            _ => expanded += properties.get(name).ok_or(UnsetProperty)?,
+        }
+        rest = after;
+    }
+    Ok(expanded + rest)
 }
 
 fn tokens(text: &str) -> Vec<&str> {
@@ -96,6 +123,13 @@ fn value(token: &str) -> Result<String, Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn placeholders_are_expanded_as_in_java() {
+        let properties = BTreeMap::from([("bob.pw".to_owned(), "${x}".to_owned())]);
+        assert_eq!(expand("a${bob.pw}${/}${{b}}$c${d", &properties).as_deref(), Ok("a${x}/${{b}}$c${d"));
+        assert_eq!(expand("${ann.pw}", &properties), Err(UnsetProperty));
+    }
 
     #[test]
     fn s11_texts_are_read_as_people_write_them() {

@@ -74,6 +74,44 @@ impl Identity {
     }
 }
 
+/// How a node shows its certificate to other nodes.
+#[derive(Clone, Copy, Debug)]
+pub struct Roles<'a> {
+    /// They connect to it.
+    pub is_server: bool,
+    /// The name that they check then.
+    pub server_name: Option<&'a str>,
+    /// They ask for its certificate when it connects to them.
+    pub is_client: bool,
+}
+
+/// Why a node with the same trust store would reject a certificate.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OwnCertificateError {
+    /// Only the other nodes' trust stores can tell.
+    #[error(
+        "the certificate is self-signed and not in this node's trust store; those of the other nodes must have it"
+    )]
+    SelfSigned,
+    /// OpenSSL makes version 1 when a certificate has no extensions.
+    #[error("it is not X.509 version 3; issue it again with an extension such as subjectAltName")]
+    Version,
+    /// The chain does not lead to a trusted certificate.
+    #[error(
+        "no authority in the trust store has signed it; add the authority there, or intermediates to the key store"
+    )]
+    Authority,
+    /// With the name that is missing.
+    #[error("it is not valid for {0}, by which they connect; add that name to its subjectAltName")]
+    Name(String),
+    /// With the usage that is missing.
+    #[error("its extendedKeyUsage lacks {0}")]
+    Usage(&'static str),
+    /// Any other reason, in the words of rustls.
+    #[error("{0}")]
+    Other(String),
+}
+
 /// The versions and cipher suites that may be used.
 pub struct Ciphers {
     provider: Arc<CryptoProvider>,
@@ -154,6 +192,52 @@ impl Ciphers {
         };
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
+    }
+
+    /// Verifies a node's own certificate as a node with the same trust store would.
+    ///
+    /// # Errors
+    /// [`OwnCertificateError`].
+    pub fn verify_own(
+        &self,
+        own: &Identity,
+        store: &Store,
+        roles: Roles<'_>,
+        now: WallMs,
+    ) -> Result<(), OwnCertificateError> {
+        use rustls::CertificateError as Invalid;
+        let other = |error: Error| OwnCertificateError::Other(error.to_string());
+        let (leaf, chain) = own.key.cert.split_first().expect("an identity has a certificate");
+        if (roles.is_server || roles.is_client) && !own.certificate.is_version_3 {
+            return Err(OwnCertificateError::Version);
+        }
+        let name = roles.server_name.and_then(|name| ServerName::try_from(name).ok());
+        let trust = self.trust(store, name.is_some()).map_err(other)?;
+        let name = name.unwrap_or(ServerName::IpAddress(core::net::Ipv4Addr::UNSPECIFIED.into()));
+        let now = UnixTime::since_unix_epoch(core::time::Duration::from_millis(now.0.unsigned_abs()));
+        let is_unlisted = own.certificate.subject == own.certificate.issuer && !trust.is_listed(leaf, now);
+        let explained = |error: Error, usage: &'static str| match error {
+            _ if is_unlisted => OwnCertificateError::SelfSigned,
+            Error::InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => {
+                OwnCertificateError::Authority
+            }
+            Error::InvalidCertificate(Invalid::NotValidForName | Invalid::NotValidForNameContext { .. }) => {
+                OwnCertificateError::Name(name.to_str().into_owned())
+            }
+            Error::InvalidCertificate(Invalid::InvalidPurpose | Invalid::InvalidPurposeContext { .. }) => {
+                OwnCertificateError::Usage(usage)
+            }
+            error => other(error),
+        };
+        if roles.is_server {
+            trust
+                .verify_server_cert(leaf, chain, &name, &[], now)
+                .map_err(|error| explained(error, "serverAuth"))?;
+        }
+        if roles.is_client {
+            trust.verify_client_cert(leaf, chain, now).map_err(|error| explained(error, "clientAuth"))?;
+        }
+        Ok(())
     }
 
     fn trust(&self, store: &Store, is_strict: bool) -> Result<Arc<Trust>, Error> {
@@ -273,6 +357,28 @@ impl ServerCertVerifier for Trust {
 mod tests {
     use super::*;
     use crate::authority;
+
+    #[test]
+    fn a_node_finds_out_that_others_will_reject_its_certificate() {
+        let read = |pem: &str| Store::read(pem.as_bytes(), None, Some("")).unwrap();
+        let now = WallMs(1_800_000_000_000);
+        let [(key, ours), (_, other)] = [(); 2].map(|()| authority::found(now).unwrap());
+        let issued = authority::issue(&key, "b", vec!["a".to_owned()], now).unwrap();
+        let verified = |own: &str, trusted: &str, server_name| {
+            let roles = Roles { is_server: true, server_name, is_client: false };
+            Ciphers::new(&[], &[]).unwrap().verify_own(
+                &Identity::of(&read(own), now).unwrap(),
+                &read(trusted),
+                roles,
+                now,
+            )
+        };
+        assert_eq!(verified(&issued, &ours, Some("a")), Ok(()));
+        assert_eq!(verified(&issued, &ours, None), Ok(()));
+        assert_eq!(verified(&issued, &ours, Some("c")), Err(OwnCertificateError::Name("c".to_owned())));
+        assert_eq!(verified(&issued, &other, None), Err(OwnCertificateError::Authority));
+        assert_eq!(verified(&(key + &ours), &other, None), Err(OwnCertificateError::SelfSigned));
+    }
 
     #[test]
     fn t12_another_node_needs_the_authority_its_name_and_its_dates() {

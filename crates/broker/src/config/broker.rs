@@ -54,6 +54,8 @@ pub struct BrokerConfig {
     pub has_authorizer: bool,
     /// The JAAS file that the environment names.
     pub jaas_file: Option<PathBuf>,
+    /// The system properties that Java would get, for the placeholders in that file.
+    pub java_properties: BTreeMap<String, String>,
     /// Without one the keys for OAUTHBEARER come from a file only.
     pub key_fetcher: Option<KeyFetcher>,
     /// Users that the start brings.
@@ -87,6 +89,8 @@ pub struct BrokerConfig {
     pub socket_request_max_bytes: i32,
     /// `queued.max.request.bytes`: memory for requests over all connections; never unbounded, unlike Kafka's.
     pub queued_max_request_bytes: i64,
+    /// `klamm.response.max.bytes`: the most memory that answering one request may take.
+    pub response_bytes_max: usize,
     /// `fetch.max.bytes`: the largest fetch response.
     pub fetch_max_bytes: i32,
     /// `klamm.fetch.check.crcs`.
@@ -141,6 +145,21 @@ pub struct InternalTopicConfig {
 }
 
 impl BrokerConfig {
+    /// `connections.max.idle.ms`, where a negative value means never.
+    pub(crate) fn idle_ms_max(&self) -> u64 {
+        u64::try_from(self.connections_max_idle_ms).unwrap_or(u64::MAX)
+    }
+
+    /// The memory for the requests of all connections.
+    pub(crate) fn request_memory_bytes(&self) -> usize {
+        usize::try_from(self.queued_max_request_bytes).unwrap_or(usize::MAX)
+    }
+
+    /// The memory for the responses of all connections. The largest request leaves half of it to others.
+    pub(crate) fn response_memory_bytes(&self) -> usize {
+        self.response_bytes_max.saturating_mul(2)
+    }
+
     /// Builds the typed values from given ones that each pass their own check; also warnings.
     pub(super) fn build(
         given: &BTreeMap<String, Given>,
@@ -196,6 +215,7 @@ impl BrokerConfig {
                 .or_else(|| Some(read.list("controller.listener.names")?.first()?.to_uppercase())),
             has_authorizer: has_authorizer(&read)?,
             jaas_file: None,
+            java_properties: BTreeMap::new(),
             key_fetcher: None,
             first_users: FirstUsers::default(),
             is_broker: place != Place::Controller,
@@ -224,6 +244,7 @@ impl BrokerConfig {
                 i64::from(socket_request_max_bytes),
                 &mut warnings,
             )?,
+            response_bytes_max: read.int("klamm.response.max.bytes").unsigned_abs() as usize,
             fetch_max_bytes: read.int("fetch.max.bytes"),
             fetch_check_crcs: match read.text("klamm.fetch.check.crcs").as_deref() {
                 Some("always") => FetchCheckCrcs::Always,

@@ -3,7 +3,7 @@
 //! All problems are reported at once. An unknown key is a warning with the nearest known one; a key of Kafka's without
 //! effect here is a warning; one whose neglect would weaken safety stops the start.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use klamm_cluster::config::{
     ConfigError, Definition, Support, broker_definition, broker_definitions, is_security_of_a_listener,
@@ -12,6 +12,8 @@ use klamm_cluster::config::{
 
 use super::{
     broker::BrokerConfig,
+    providers,
+    secrets::{is_stray, without_embedded},
     sources::{Given, Origin, SourceError, Sources},
 };
 
@@ -59,52 +61,87 @@ pub enum ConfigProblems {
 
 /// Reads and checks all that was given. `host_name` is the machine's, for listeners on every interface.
 pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, ConfigProblems> {
-    let (given, mut warnings) = sources.merge()?;
-    let mut problems = Vec::new();
-    for (key, given) in &given {
-        match judge(key, given) {
-            Ok(None) => {}
-            Ok(Some(warning))
-                if warning == UNKNOWN
-                    && matches!(given.origin, Origin::File { .. })
-                    && is_stray(key, &given.value) =>
-            {
-                warnings.push(format!(
-                    "{}: this line has no known key and no effect; is it the rest of the line before?",
-                    given.origin
-                ));
-            }
-            Ok(Some(warning)) => warnings.push(format!("{}: {key} {warning}", given.origin)),
-            Err(problem) => {
-                problems.push(ConfigProblem { origin: given.origin.to_string(), key: key.clone(), problem });
-            }
-        }
+    let (mut given, mut warnings) = sources.merge()?;
+    let mut problems = providers::resolve(&mut given, sources);
+    if problems.is_empty() {
+        problems = judge_all(&given, &mut warnings);
     }
     if problems.is_empty() {
         match BrokerConfig::build(&given, host_name) {
             Ok((mut config, more)) => {
                 warnings.extend(more);
-                warnings.extend(given.iter().filter_map(|(key, given)| {
-                    Some(format!(
-                        "{}: {key} has no effect without {}",
-                        given.origin,
-                        lacking(&config, key, given)?
-                    ))
-                }));
-                config.jaas_file = sources.jaas_file();
+                problems = check_guards(&config, &given, &mut warnings);
+                config.java_properties = sources.java_properties();
+                config.jaas_file = jaas_file(&config.java_properties);
                 match sources.cluster_id() {
                     Ok(id) => config.cluster_id = id,
                     Err(warning) => warnings.push(warning),
                 }
-                return Ok(Loaded { config, warnings });
+                if problems.is_empty() {
+                    return Ok(Loaded { config, warnings });
+                }
             }
-            Err((key, problem)) => {
-                let origin = origin_of(&given, key);
-                problems.push(ConfigProblem { origin, key: key.to_owned(), problem });
-            }
+            Err((key, problem)) => problems.push((key.to_owned(), problem)),
         }
     }
-    Err(ConfigProblems::Values(problems))
+    let described = |(key, problem): (String, String)| ConfigProblem {
+        origin: origin_of(&given, &key),
+        problem: without_embedded(&problem, given.get(&key).map_or("", |given| &given.value)),
+        key,
+    };
+    Err(ConfigProblems::Values(problems.into_iter().map(described).collect()))
+}
+
+/// The JAAS file that Java would read.
+fn jaas_file(java_properties: &BTreeMap<String, String>) -> Option<PathBuf> {
+    let path = java_properties.get("java.security.auth.login.config")?.trim_start_matches('=');
+    Some(path.strip_prefix("file:").unwrap_or(path).into())
+}
+
+/// Judges each key by itself; returns the problems by key.
+fn judge_all(given: &BTreeMap<String, Given>, warnings: &mut Vec<String>) -> Vec<(String, String)> {
+    let mut problems = Vec::new();
+    for (key, given) in given {
+        let origin = &given.origin;
+        match judge(key, given) {
+            Ok(None) => {}
+            Ok(Some(warning))
+                if warning == UNKNOWN
+                    && matches!(origin, Origin::File { .. })
+                    && is_stray(key, &given.value) =>
+            {
+                warnings.push(format!(
+                    "{origin}: this line has no known key and no effect; is it the rest of the line before?"
+                ));
+            }
+            Ok(Some(warning)) => warnings.push(format!("{origin}: {key} {warning}")),
+            Err(problem) => problems.push((key.clone(), problem)),
+        }
+    }
+    problems
+}
+
+/// Finds security settings that guard nothing; returns the problems by key.
+fn check_guards(
+    config: &BrokerConfig,
+    given: &BTreeMap<String, Given>,
+    warnings: &mut Vec<String>,
+) -> Vec<(String, String)> {
+    let mut problems = Vec::new();
+    for (key, given) in given {
+        if let Some(problem) = misspelt_guard(config, key, &given.value) {
+            problems.push((key.clone(), problem));
+        } else if let Some(lacking) = lacking(config, key, given) {
+            warnings.push(format!("{}: {key} has no effect without {lacking}", given.origin));
+        } else if key.ends_with("sasl.jaas.config") && given.value.contains("\"${") {
+            warnings.push(format!(
+                "{}: {key} has a value that begins with ${{; it is taken literally, as in Kafka. For a variable, see \
+                 config.providers",
+                given.origin
+            ));
+        }
+    }
+    problems
 }
 
 /// What a key of security would need to guard anything.
@@ -130,9 +167,32 @@ fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static s
     }
 }
 
-/// Of an unknown key: a secret's next line is read as one where the backslash before it is missing.
-pub(crate) fn is_stray(key: &str, value: &str) -> bool {
-    !key.contains('.') || value.trim_matches('=').is_empty()
+/// A key that asks for protection and would have no effect, because its name is slightly wrong.
+fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<String> {
+    const CLIENT_AUTH: &str = "ssl.client.auth";
+    if value.trim().is_empty() || value.trim().eq_ignore_ascii_case("none") {
+        return None;
+    }
+    let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
+    let has_tls = config.protocols.values().any(|protocol| protocol.has_tls());
+    let base = listener.map_or(key, |(_, base)| base);
+    let missing =
+        [(!config.has_authorizer).then_some("authorizer.class.name"), has_tls.then_some(CLIENT_AUTH)];
+    let missing = || missing.into_iter().flatten();
+    let is_variant = |guard: &&str| base.starts_with(guard) || base.contains('.') && guard.starts_with(base);
+    let meant = missing().find(is_variant).or_else(|| nearest_key(base, missing()));
+    match (listener, meant) {
+        _ if base.starts_with("tls.") && base.ends_with(".client.auth") => has_tls.then(|| {
+            format!("Klamm does not read this setting of Bitnami's image; set listener.name.NAME.{CLIENT_AUTH} instead")
+        }),
+        (_, Some(meant)) if broker_definition(key).is_none() => {
+            Some(format!("is not a known key, and starting without it would leave the broker open; did you mean {meant}?"))
+        }
+        (Some((name, CLIENT_AUTH)), _) if has_tls && !config.protocols.contains_key(&name.to_uppercase()) => {
+            Some(format!("there is no listener {}, so no client would be asked for a certificate", name.to_uppercase()))
+        }
+        _ => None,
+    }
 }
 
 fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
@@ -290,8 +350,27 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_does_not_repeat_a_password_that_a_backslash_has_pulled_in() {
+        for key in ["ssl.client.auth=required", "listeners=SSL://:1", "num.partitions=1"] {
+            let refusal = refusal(&format!("{key} \\\nssl.key.password=Tr0ub4dor"));
+            assert!(!refusal.to_lowercase().contains("tr0ub4dor"), "{refusal}");
+        }
+    }
+
+    #[test]
     fn what_guards_stops_the_start() {
-        for guard in ["create.topic.policy.class.name=Policy", "config.providers=file"] {
+        let tls = "listeners=SSL://:1\n";
+        for (file, expected) in [
+            ("authorizer.class=x".to_owned(), "did you mean authorizer.class.name?"),
+            (format!("{tls}ssl.client.auht=required"), "did you mean ssl.client.auth?"),
+            (format!("{tls}listener.name.ssl.ssl.clientauth=required"), "did you mean ssl.client.auth?"),
+            (format!("{tls}listener.name.extern.ssl.client.auth=required"), "no listener EXTERN"),
+            (format!("{tls}tls.client.auth=required"), "Bitnami"),
+            ("ssl.key.password=${env:PW}".to_owned(), "config.providers does not name"),
+        ] {
+            assert!(refusal(&file).contains(expected), "{}", refusal(&file));
+        }
+        for guard in ["create.topic.policy.class.name=Policy", "alter.config.policy.class.name=Policy"] {
             assert!(refusal(guard).contains("would weaken"), "{guard}");
         }
 

@@ -47,9 +47,10 @@ fn the_page_lists_every_honoured_broker_key() {
     let mut expected =
         "| key | type | default | while running | what it decides |\n|---|---|---|---|---|\n".to_owned();
     for definition in broker_definitions().iter().filter(is_honoured) {
-        // Listeners are dynamic in Kafka and read at start only here.
-        let is_dynamic =
-            definition.update_mode == UpdateMode::ClusterWide || definition.name == "cordoned.log.dirs";
+        // Listeners and providers are dynamic in Kafka and read at start only here.
+        let is_dynamic = definition.update_mode == UpdateMode::ClusterWide
+            && definition.name != "config.providers"
+            || definition.name == "cordoned.log.dirs";
         expected.push_str(&row(definition, if is_dynamic { "yes" } else { "no" }));
     }
     assert_eq!(table_of_page("broker keys"), expected, "the table should be:\n{expected}");

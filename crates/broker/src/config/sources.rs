@@ -9,6 +9,9 @@ use klamm_protocol::ids::Uuid;
 
 use klamm_protocol::properties::{MalformedEscape, parse_properties};
 
+/// Bitnami's image takes settings from variables that begin with this.
+const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
+
 /// Where a value was given.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
@@ -49,11 +52,16 @@ pub struct Given {
 pub struct Sources {
     /// The configuration file's name and content.
     pub file: Option<(String, String)>,
-    /// The process's environment; only `KAFKA_` variables and `CLUSTER_ID` matter.
+    /// The process's environment; `KAFKA_` variables are settings, and providers may name any other.
     pub environment: Vec<(String, String)>,
     /// The arguments of `--set`, each `key=value`.
     pub set: Vec<String>,
+    /// For the files that configuration providers name.
+    pub read_file: Option<FileReader>,
 }
+
+/// Reads a whole file.
+pub type FileReader = fn(&std::path::Path) -> std::io::Result<Vec<u8>>;
 
 /// Why sources cannot be read at all.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,19 +85,32 @@ pub fn is_cluster_id(text: &str) -> bool {
 }
 
 impl Sources {
-    /// The JAAS file that `KAFKA_OPTS` names, as Kafka's images have it.
-    pub(super) fn jaas_file(&self) -> Option<std::path::PathBuf> {
-        let (_, options) = self.environment.iter().find(|(name, _)| name == "KAFKA_OPTS")?;
-        let path = options
-            .split_whitespace()
-            .find_map(|it| it.strip_prefix("-Djava.security.auth.login.config="))?;
-        Some(path.trim_start_matches('=').trim_matches(['"', '\'']).into())
+    pub(super) fn variable(&self, name: &str) -> Option<&str> {
+        self.environment.iter().find(|(variable, _)| variable == name).map(|(_, value)| value.as_str())
     }
 
-    /// `CLUSTER_ID`, by which Kafka's container images format a directory. Others use the name for things of their own.
+    /// The `-Dname=value` options that Kafka's start script would pass to Java. They name the JAAS file and fill its
+    /// placeholders.
+    pub(super) fn java_properties(&self) -> BTreeMap<String, String> {
+        let variables = ["JAVA_TOOL_OPTIONS", "KAFKA_OPTS", "EXTRA_ARGS"].into_iter();
+        let options = variables.filter_map(|name| self.variable(name)).flat_map(str::split_whitespace);
+        let mut properties = BTreeMap::new();
+        for option in options {
+            if let Some((name, value)) = unquoted(option).strip_prefix("-D").and_then(|it| it.split_once('='))
+            {
+                properties.insert(name.to_owned(), unquoted(value).to_owned());
+            }
+        }
+        properties
+    }
+
+    /// The id by which Kafka's or Bitnami's container images format a directory. Others use `CLUSTER_ID` for things of their
+    /// own.
     pub(super) fn cluster_id(&self) -> Result<Option<String>, String> {
+        let is_bitnamis = self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX));
+        let bitnamis = ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"].into_iter().filter(|_| is_bitnamis);
         let given =
-            self.environment.iter().find(|(name, _)| name == "CLUSTER_ID").map(|(_, value)| value.trim());
+            ["CLUSTER_ID"].into_iter().chain(bitnamis).find_map(|name| self.variable(name)).map(str::trim);
         match given.filter(|id| !id.is_empty()) {
             Some(id) if !is_cluster_id(id) => Err(format!(
                 "CLUSTER_ID: {id:?} is no cluster id, which has 22 characters as from kafka-storage.sh random-uuid; it has \
@@ -109,6 +130,7 @@ impl Sources {
         for layer in [self.file_values()?, self.environment_values(), self.argument_values()?] {
             let mut own: BTreeMap<String, Given> = BTreeMap::new();
             for (key, given) in layer {
+                let key = with_lowercase_listener(key);
                 let origin = given.origin.clone();
                 if let Some(hidden) = own.insert(key.clone(), given) {
                     warnings.push(format!("{origin}: {key} is given again; {} loses", hidden.origin));
@@ -142,7 +164,8 @@ impl Sources {
                 ));
             }
         }
-        found.sort_by(|(a, _), (b, _)| a.cmp(b));
+        // Of two variables for one key the later wins, which is Bitnami's.
+        found.sort_by_key(|(key, given)| (key.clone(), given.origin.to_string().starts_with(BITNAMI_PREFIX)));
         found
     }
 
@@ -152,17 +175,22 @@ impl Sources {
                 let given = Given { value: value.to_owned(), origin: Origin::CommandLine };
                 Ok((key.trim().to_owned(), given))
             }
-            _ => Err(SourceError::Argument(argument.clone())),
+            _ => {
+                // What follows the key may be a password.
+                let key_end =
+                    argument.find(|c: char| !c.is_alphanumeric() && c != '.').unwrap_or(argument.len());
+                Err(SourceError::Argument(argument[..key_end].to_owned()))
+            }
         };
         self.set.iter().map(split).collect()
     }
 }
 
 /// The key that an environment variable gives, as Kafka's container images map them: `_` is `.`, `__` is `_`, `___`
-/// is `-`.
+/// is `-`. Bitnami's have `KAFKA_CFG_` in front, and keep the `_` in `SASL_SSL` and `SASL_PLAINTEXT`.
 pub fn key_of_variable(variable: &str) -> Option<String> {
     /// Variables of Kafka's start scripts, images and of container platforms.
-    const NOT_KEYS: [&str; 18] = [
+    const NOT_KEYS: [&str; 19] = [
         "CLASSPATH",
         "CLUSTER_ID",
         "DEBUG",
@@ -173,6 +201,7 @@ pub fn key_of_variable(variable: &str) -> Option<String> {
         "JMX_OPTS",
         "JMX_PORT",
         "JVM_PERFORMANCE_OPTS",
+        "KRAFT_CLUSTER_ID",
         "LOG4J_CMD_OPTS",
         "LOG4J_LOGGERS",
         "LOG4J_OPTS",
@@ -182,12 +211,28 @@ pub fn key_of_variable(variable: &str) -> Option<String> {
         "TOOLS_LOG4J_LOGLEVEL",
         "VERSION",
     ];
-    let name = variable.strip_prefix("KAFKA_")?;
+    let of_bitnami = variable.strip_prefix(BITNAMI_PREFIX);
+    let name = of_bitnami.or(variable.strip_prefix("KAFKA_"))?;
     if name.is_empty() || NOT_KEYS.contains(&name) {
         return None;
     }
     let dashes = name.replace("___", "-").replace("__", "\u{0}").replace('_', ".");
-    Some(dashes.replace('\u{0}', "_").to_lowercase())
+    let key = dashes.replace('\u{0}', "_").to_lowercase();
+    Some(match of_bitnami {
+        Some(_) => key
+            .replace("name.sasl.ssl.", "name.sasl_ssl.")
+            .replace("name.sasl.plaintext.", "name.sasl_plaintext."),
+        None => key,
+    })
+}
+
+/// Kafka ignores a listener's key that has the name in upper case, even one that demands certificates.
+fn with_lowercase_listener(key: String) -> String {
+    if key.starts_with("listener.name.") { key.to_lowercase() } else { key }
+}
+
+fn unquoted(text: &str) -> &str {
+    ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(text)
 }
 
 fn twins(key: &str) -> Vec<&str> {
@@ -206,6 +251,11 @@ mod tests {
             ("KAFKA_LOG_DIRS", Some("log.dirs")),
             ("KAFKA_NODE_ID", Some("node.id")),
             ("KAFKA_A__B_C___D", Some("a_b.c-d")),
+            ("KAFKA_CFG_AUTHORIZER_CLASS_NAME", Some("authorizer.class.name")),
+            (
+                "KAFKA_CFG_LISTENER_NAME_SASL_SSL_SSL_CLIENT_AUTH",
+                Some("listener.name.sasl_ssl.ssl.client.auth"),
+            ),
             ("KAFKA_HEAP_OPTS", None),
             ("KAFKA_", None),
             ("PATH", None),
@@ -230,6 +280,7 @@ mod tests {
                 "broker.rack=a=b".to_owned(),
                 "log.dir=/b".to_owned(),
             ],
+            read_file: None,
         }
     }
 
@@ -252,9 +303,18 @@ mod tests {
     }
 
     #[test]
+    fn a_listeners_key_counts_in_any_case() {
+        let sources = Sources {
+            set: vec!["listener.name.SSL.ssl.client.auth=required".to_owned()],
+            ..Sources::default()
+        };
+        assert!(sources.merge().unwrap().0.contains_key("listener.name.ssl.ssl.client.auth"));
+    }
+
+    #[test]
     fn unreadable_sources_are_named() {
         let mut sources = sources();
-        sources.set.push("novalue".to_owned());
+        sources.set.push("novalue:secret".to_owned());
         assert_eq!(sources.merge().expect_err("refused").to_string(), "--set novalue: expected key=value");
         sources.file = Some(("a.properties".to_owned(), "\nx=\\uzzzz".to_owned()));
         assert_eq!(

@@ -44,7 +44,7 @@ pub(super) fn handle<H: Host>(
     let Some(asker) = asker_of(&request).map(Arc::new) else {
         return refused(ErrorCode::PrincipalDeserializationFailure);
     };
-    let Ok(embedded) = Frame::parse(request.request_data, apis::served()) else {
+    let Ok(embedded) = Frame::parse(request.request_data, apis::served(), meta.response_bytes_max) else {
         return refused(ErrorCode::UnsupportedVersion);
     };
     if !FORWARDED.contains(&embedded.api) {

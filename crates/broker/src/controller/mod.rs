@@ -26,6 +26,9 @@ use klamm_security::quota::Quotas;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::BrokerConfig;
+use crate::limits::fair::FairBudget;
+use crate::limits::memory::MemoryBudget;
+use crate::limits::unfinished::UnfinishedRequests;
 use crate::metadata::active::ActiveController;
 use crate::metadata::member::{Asked, MemberHandle};
 use crate::metadata::observed::Observed;
@@ -60,6 +63,11 @@ pub(crate) struct ControllerNode<H: Host> {
     authorizing: Option<Authorizing>,
     /// Partitions are counted here for the whole cluster.
     quotas: Quotas,
+    connection_slots: Arc<FairBudget>,
+    /// These are not the broker's budgets, so that its clients cannot hold up the quorum.
+    request_memory: Arc<MemoryBudget>,
+    response_memory: Arc<FairBudget>,
+    unfinished: Arc<UnfinishedRequests>,
     asked: mpsc::Sender<Asked>,
     active: watch::Receiver<Option<ActiveController>>,
     observed: watch::Receiver<Observed>,
@@ -86,6 +94,10 @@ impl<H: Host> ControllerNode<H> {
             security,
             authorizing: Authorizing::of(&config),
             quotas: Quotas::new(&config.layers),
+            connection_slots: FairBudget::new(CONNECTIONS_MAX),
+            request_memory: MemoryBudget::new(config.request_memory_bytes()),
+            response_memory: FairBudget::new(config.response_memory_bytes()),
+            unfinished: Arc::default(),
             config,
             asked: member.asked(),
             active: member.active(),

@@ -2,7 +2,7 @@
 //!
 //! A resource that is named twice is refused as a whole, as in Kafka. Loggers are [`super::logger_changes`]'.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_cluster::config::{
     AlterOp, ConfigChange, Support, broker_definitions, group_definitions, topic_definitions,
@@ -16,6 +16,7 @@ use klamm_protocol::messages::alter_configs::{self as full, AlterConfigsRequest,
 use klamm_protocol::messages::incremental_alter_configs::{
     self as incremental, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
 };
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
 use crate::metadata::client::ControllerClient;
@@ -166,8 +167,10 @@ impl<C> Alterations<C> {
 
 /// Whoever set such a key may wait for something to happen.
 fn tell(without_effect: &[(ConfigResource, String)], outcomes: &[Outcome]) {
+    let altered = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(resource, _)| resource);
+    let altered: BTreeSet<_> = altered.collect_ordered();
     for (resource, key) in without_effect {
-        if outcomes.iter().any(|(altered, outcome)| altered == resource && outcome.is_ok()) {
+        if altered.contains(resource) {
             tracing::warn!(
                 key,
                 resource = &*resource.name,

@@ -8,13 +8,16 @@
 //! | error | when |
 //! |---|---|
 //! | UNKNOWN_TOPIC_OR_PARTITION, INVALID_TOPIC_EXCEPTION | no such topic, no topic name |
-//! | INVALID_REQUEST | another broker's id, or a resource type that does not exist |
+//! | INVALID_REQUEST | another broker's id, or a resource type that does not exist; more than `klamm.response.max.bytes` allows |
+
+use std::collections::BTreeSet;
 
 use klamm_cluster::config::{
     ConfigEntry, ConfigScope, ConfigSource, describe_broker, describe_broker_defaults,
     describe_client_metrics, describe_group, describe_topic,
 };
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataImage};
+use klamm_protocol::cost::ITEM_COST_BYTES;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
@@ -31,12 +34,17 @@ use klamm_host::Host;
 
 /// The resource type of a broker's loggers.
 pub(super) const BROKER_LOGGER: i8 = 8;
+const TOO_MANY: &str =
+    "The response would exceed klamm.response.max.bytes; describe fewer resources at once.";
 
 pub(super) async fn handle<H: Host>(
     cx: Context<H>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     let image = cx.broker.image.load();
+    // Each resource has dozens of entries. Existing topics are bounded by the cluster's size, and anything else by this.
+    let mut entries_left = cx.broker.config.response_bytes_max / ITEM_COST_BYTES;
+    let mut described_topics = BTreeSet::new();
     let results = request
         .resources
         .iter()
@@ -46,8 +54,17 @@ pub(super) async fn handle<H: Host>(
                 resource_name: resource.resource_name.clone(),
                 ..Default::default()
             };
-            match describe(&cx.broker, &image, resource) {
+            let is_free = ConfigResourceType::from_code(resource.resource_type) == ConfigResourceType::Topic
+                && described_topics.insert(&resource.resource_name);
+            let described = match is_free || entries_left > 0 {
+                true => describe(&cx.broker, &image, resource),
+                false => Err((ErrorCode::InvalidRequest, TOO_MANY.to_owned())),
+            };
+            match described {
                 Ok(entries) => {
+                    if !is_free {
+                        entries_left = entries_left.saturating_sub(entries.len());
+                    }
                     let scope = scope_of(resource.resource_type).filter(|_| request.include_documentation);
                     let wanted = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                     result.configs = entries

@@ -18,6 +18,7 @@ use klamm_protocol::messages::describe_log_dirs::{
 };
 
 use super::context::Context;
+use super::distinct::distinct_partitions;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::{Described, LogDirs};
 use klamm_storage::partition::registry::Topic;
@@ -30,12 +31,14 @@ pub(super) async fn handle<H: Host>(
     let described = cx.broker.host.offload(Pool::ColdRead, move || dirs.describe()).await;
     let mut results: Vec<DescribeLogDirsResult> = described.into_iter().map(result).collect();
     let topics = cx.broker.topics.load_full();
-    match &request.topics {
+    match request.topics {
         None => topics.topics().for_each(|topic| list(&cx.broker.dirs, &mut results, topic, None)),
         Some(wanted) => {
-            for wanted in wanted {
-                if let Some(topic) = topics.by_name(&wanted.topic) {
-                    list(&cx.broker.dirs, &mut results, topic, Some(&wanted.partitions));
+            for (name, partitions) in
+                distinct_partitions(wanted.into_iter().map(|it| (it.topic, it.partitions)))
+            {
+                if let Some(topic) = topics.by_name(&name) {
+                    list(&cx.broker.dirs, &mut results, topic, Some(&partitions));
                 }
             }
         }
@@ -63,12 +66,12 @@ fn lag(limits: &Limits, size: u64, copied: u64) -> i64 {
     i64::try_from(count * left / i128::from(size.max(1))).unwrap_or(0)
 }
 
-/// Adds a topic's partitions, or some of them, to the directories that they lie in.
+/// Adds a topic's partitions, or the sorted `wanted` ones, to the directories that they lie in.
 fn list(dirs: &LogDirs, results: &mut [DescribeLogDirsResult], topic: &Topic, wanted: Option<&[i32]>) {
     let mut by_dir: BTreeMap<PathBuf, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for partition in topic.partitions.load().iter().flatten() {
         let index = partition.index.0;
-        if partition.is_offline() || wanted.is_some_and(|wanted| !wanted.contains(&index)) {
+        if partition.is_offline() || wanted.is_some_and(|wanted| wanted.binary_search(&index).is_err()) {
             continue;
         }
         let (limits, segments) = partition.view.load();

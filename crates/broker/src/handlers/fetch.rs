@@ -10,14 +10,14 @@
 //!   the follower.
 //! - Replicas read to the log's end, and are known by how far they ask (`super::replica_fetch`); so does Kafka's debugging
 //!   consumer, which has the replica id -2.
-//! - A quota makes an answer smaller and the client wait behind it; it never empties one (ADR 0024).
+//! - A quota makes an answer smaller and the client wait behind it; it empties only the first answer of a connection whose
+//!   quota is already overdrawn (ADR 0024).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::acl::Operation;
-use klamm_cluster::quota::Quota;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{
@@ -28,11 +28,14 @@ use klamm_protocol::wire::Records;
 
 use super::context::Context;
 use super::{leader_hints, replica_fetch};
+use crate::account::FetchPayment;
 use crate::broker::Broker;
 use crate::config::FetchCheckCrcs;
-use crate::fetch_sessions::{Answer, FetchContext, SessionError, SessionRequest, each_once};
+use crate::fetch_sessions::{
+    Answer, FetchContext, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX, each_once,
+};
 use crate::request::{Frame, Handled, Meta};
-use crate::rights;
+use crate::{rights, topic_names};
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
 use klamm_storage::read::plan::{
@@ -188,6 +191,14 @@ impl Fetch {
 
     fn answer<H: Host>(&self, cx: &Context<H>, result: ReadResult) -> Handled {
         let broker = &cx.broker;
+        let payment = match self.is_replica {
+            true => FetchPayment::Afterwards { throttle_ms: 0 },
+            false => cx.account.pay_for_fetch(result.bytes, || broker.host.mono()),
+        };
+        let throttle_time_ms = match payment {
+            FetchPayment::Afterwards { throttle_ms } => throttle_ms.cast_signed(),
+            FetchPayment::InAdvance { throttle_ms } => return self.answer_throttled(broker, throttle_ms),
+        };
         let mut regions: VecDeque<OutPart> = VecDeque::new();
         let mut responses: Vec<FetchableTopicResponse> = Vec::new();
         let mut has_error = false;
@@ -213,10 +224,6 @@ impl Fetch {
             }
         }
         broker.metrics.fetched_bytes.inc_by(result.bytes);
-        let throttle_time_ms = match self.is_replica {
-            true => 0,
-            false => cx.account.charge(Quota::Fetch, result.bytes, || broker.host.mono()).cast_signed(),
-        };
         let mut body = FetchResponse {
             throttle_time_ms,
             session_id: self.context.session_id(),
@@ -231,6 +238,19 @@ impl Fetch {
             Ok(response) => Handled::Reply(response),
             Err(reason) => Handled::Close(reason),
         }
+    }
+
+    /// Kafka's response to a throttled fetch: it has no partitions, and opens no session.
+    fn answer_throttled<H: Host>(&self, broker: &Broker<H>, throttle_ms: u32) -> Handled {
+        let mut session_id = self.context.session_id();
+        if let FetchContext::Full { .. } = self.context {
+            broker.fetch_sessions.close(std::mem::take(&mut session_id));
+        }
+        self.meta.reply(&FetchResponse {
+            throttle_time_ms: throttle_ms.cast_signed(),
+            session_id,
+            ..Default::default()
+        })
     }
 }
 
@@ -271,7 +291,21 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
     }
     let (session_id, epoch) =
         if version >= 7 { (request.session_id, request.session_epoch) } else { (0, -1) };
-    SessionRequest { session_id, epoch, uses_topic_ids: version >= 13, wanted: each_once(wanted), forgotten }
+    // A name that no topic can have is answered with an error, and never remembered.
+    let partition_count_max =
+        match request.topics.iter().any(|topic| topic.topic.len() > topic_names::LENGTH_MAX) {
+            true => 0,
+            false => broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX,
+        };
+    let uses_topic_ids = version >= 13;
+    SessionRequest {
+        session_id,
+        epoch,
+        uses_topic_ids,
+        wanted: each_once(wanted),
+        forgotten,
+        partition_count_max,
+    }
 }
 
 fn told(read: &PartitionRead) -> Answer {

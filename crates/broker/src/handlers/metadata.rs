@@ -33,7 +33,11 @@ const NO_LEADER: i32 = -1;
 pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest) -> MetadataResponse {
     if let Some(topics) = &mut request.topics {
         let mut seen = BTreeSet::new();
-        topics.retain(|topic| seen.insert((topic.topic_id, topic.name.clone())));
+        // A topic that has an id is looked up by that, whatever name comes with it.
+        topics.retain(|topic| {
+            let name = (topic.topic_id == Uuid::ZERO).then(|| topic.name.clone());
+            seen.insert((topic.topic_id, name))
+        });
     }
     let image = cx.broker.image.load_full();
     let mut to_create = topics_to_create(&cx.broker, &image, &request);

@@ -20,6 +20,7 @@
 //! | what the transaction coordinator says | see `transactional` |
 //! | what the checks of record batches say | see `klamm_protocol::records` |
 //! | OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH | idempotence (KIP-98) |
+//! | REQUEST_TIMED_OUT | recompression has grown the batches before it by more than `klamm.response.max.bytes` |
 //! | KAFKA_STORAGE_ERROR | the log directory failed |
 
 mod transactional;
@@ -63,6 +64,10 @@ const ADMIN_CLIENT_ID: &str = "__admin_client";
 /// What a batch may unpack to on its connection's thread: a millisecond at most (gzip), and the hop elsewhere costs
 /// a twentieth of that.
 const HERE_BYTES_MAX: usize = 256 * 1024;
+/// What the batches of one read may grow by on their connection's thread, when a topic stores them in another codec.
+const HERE_GROWTH_BYTES_MAX: usize = 1024 * 1024;
+/// So many records of one request get an error of their own; further batches are refused as a whole.
+const RECORD_ERRORS_MAX: usize = ProduceReject::RECORD_ERRORS_MAX;
 /// The slot of a batch that nobody waits for (acks=0).
 const NO_SLOT: u64 = u64::MAX;
 
@@ -80,6 +85,8 @@ pub(crate) struct ProduceGroup {
     entries: Vec<Entry>,
     slots: Vec<u64>,
     scratch: Scratch,
+    /// How much larger the batches are than they were sent.
+    growth_bytes: usize,
     /// A request with acks=0 was refused in part; the connection closes once the rest is in the log.
     has_unacknowledged_failure: bool,
 }
@@ -95,7 +102,7 @@ pub(crate) enum Collected {
     /// Its batches are in the group.
     Parked(ParkedProduce),
     /// They are, and nobody waits for an answer.
-    Unanswered,
+    Unanswered(Meta),
     /// A transaction coordinator must be asked first: a barrier, as all APIs but Produce.
     Unverified(UnverifiedProduce),
 }
@@ -147,6 +154,8 @@ fn collect_within<H: Host>(
     let index = broker.topics.load();
     let first_entry = group.entries.len();
     let mut has_failed = false;
+    let mut record_errors_left = RECORD_ERRORS_MAX;
+    let is_aside = bytes_max == usize::MAX;
     let mut transaction = Transaction::default();
     let mut responses = Vec::with_capacity(request.topic_data.len());
     for (topic_place, data) in request.topic_data.into_iter().enumerate() {
@@ -170,15 +179,32 @@ fn collect_within<H: Host>(
             let mut response = failed(partition_data.index, ErrorCode::None);
             match topic {
                 Err(error) => response.error_code = error.code(),
+                Ok(_) if is_aside && group.growth_bytes > meta.response_bytes_max => {
+                    // Producers retry this, and the batches before it are out of the way by then.
+                    response.error_code = ErrorCode::RequestTimedOut.code();
+                    response.error_message =
+                        Some("Recompressing this request exceeds klamm.response.max.bytes.".into());
+                }
+                Ok(_) if !is_aside && group.growth_bytes > HERE_GROWTH_BYTES_MAX => {
+                    group.entries.truncate(first_entry);
+                    return Ok(None);
+                }
                 Ok(topic) => {
+                    let sent_bytes = partition_data.records.as_ref().map_or(0, Records::len_bytes);
                     let sent = Sent { acks: request.acks, version: meta.version };
                     match accept(broker, bytes_max, &mut group.scratch, topic, partition_data, sent) {
-                        Err(refused) => refused.put_into(&mut response),
+                        Err(mut refused) => {
+                            refused.record_errors.truncate(record_errors_left);
+                            refused.record_errors.shrink_to_fit();
+                            record_errors_left -= refused.record_errors.len();
+                            refused.put_into(&mut response);
+                        }
                         Ok(None) => {
                             group.entries.truncate(first_entry);
                             return Ok(None);
                         }
                         Ok(Some((partition, batch))) => {
+                            group.growth_bytes += batch.bytes.len().saturating_sub(sent_bytes);
                             response.log_start_offset = partition.view.limits().log_start.0;
                             let place = (topic_place as u32, partition_place as u32);
                             let waits_for_commit = request.acks == -1;
@@ -224,7 +250,7 @@ fn collect_within<H: Host>(
     }
     if !is_answered {
         group.has_unacknowledged_failure |= has_failed;
-        return Ok(Some(Collected::Unanswered));
+        return Ok(Some(Collected::Unanswered(meta)));
     }
     let waiting_count = (group.entries.len() - first_entry) as u32;
     group.slots.push(slot);
@@ -365,6 +391,7 @@ pub(crate) fn append<H: Host>(
     uncommitted: &mut Vec<Arc<DirState>>,
 ) -> Result<(), CloseReason> {
     let mut has_unacknowledged_failure = std::mem::take(&mut group.has_unacknowledged_failure);
+    group.growth_bytes = 0;
     if group.entries.is_empty() && group.slots.is_empty() {
         return if has_unacknowledged_failure { Err(CloseReason::UnacknowledgedFailure) } else { Ok(()) };
     }

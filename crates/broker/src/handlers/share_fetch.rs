@@ -29,6 +29,7 @@ use klamm_protocol::wire::Records;
 use super::context::Context;
 use super::leader_hints;
 use super::share_requests::{by_topic, member, said};
+use crate::fetch_sessions::UNKNOWN_PARTITIONS_MAX;
 use crate::in_flight::sessions::{INITIAL_EPOCH, Member, Resolved, SessionRequest, TopicPartition};
 use crate::request::{Frame, Handled, Meta, told};
 use crate::rights::Guarded;
@@ -38,8 +39,6 @@ use crate::share::lookup;
 
 const BATCH_OPTIMIZED: i8 = 0;
 const RECORD_LIMIT: i8 = 1;
-/// A session may have so many partitions more than the cluster: this broker may not have heard of them yet.
-const UNKNOWN_PARTITIONS_MAX: usize = 1_000;
 
 pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let mut request: ShareFetchRequest = match frame.decode() {

@@ -42,6 +42,20 @@ impl MemoryClaim {
 
     /// Grows or shrinks the claim to `bytes`; false, and nothing changed, without room.
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
+        self.resize_within(bytes, self.budget.bytes_max)
+    }
+
+    /// The same within twice the budget, for an owner that others have crowded out.
+    pub(crate) fn overdraw(&mut self, bytes: usize) -> bool {
+        self.resize_within(bytes, self.budget.bytes_max.saturating_mul(2))
+    }
+
+    /// The size of the whole budget.
+    pub(crate) fn budget_bytes(&self) -> usize {
+        self.budget.bytes_max
+    }
+
+    fn resize_within(&mut self, bytes: usize, used_bytes_max: usize) -> bool {
         if bytes <= self.bytes {
             let freed = self.bytes - bytes;
             if freed > 0 {
@@ -51,7 +65,7 @@ impl MemoryClaim {
             return true;
         }
         let more = bytes - self.bytes;
-        let within = |used: usize| used.checked_add(more).filter(|sum| *sum <= self.budget.bytes_max);
+        let within = |used: usize| used.checked_add(more).filter(|sum| *sum <= used_bytes_max);
         let claimed = self.budget.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within);
         if claimed.is_ok() {
             self.bytes = bytes;

@@ -1,7 +1,8 @@
 //! Requests that have begun and do not come on, and which of them goes when others need the memory.
 //!
 //! Pure: time is an argument. It frees nothing itself: who is told closes its connection. Time in which a request could
-//! not be read for want of memory is not its peer's.
+//! not be read for want of memory is not its peer's. The owner that holds the most loses its requests first, and an owner
+//! within an equal share may overdraw the budget instead of waiting behind it.
 //!
 //! **Invariant:** while a request that began long ago can be read, nobody is told who had less than [`GRACE_MS`] to send.
 
@@ -27,12 +28,35 @@ pub(crate) struct UnfinishedRequests {
 struct Registered {
     next_id: u64,
     by_id: BTreeMap<u64, Progress>,
+    by_owner: BTreeMap<Arc<str>, Owner>,
+}
+
+#[derive(Debug, Default)]
+struct Owner {
+    request_count: usize,
+    held_bytes: usize,
+}
+
+impl Registered {
+    fn remove(&mut self, id: u64) -> Option<Progress> {
+        let progress = self.by_id.remove(&id)?;
+        let owner = self.by_owner.get_mut(&progress.owner).expect("every request has an owner");
+        owner.request_count -= 1;
+        owner.held_bytes -= progress.held_bytes;
+        if owner.request_count == 0 {
+            self.by_owner.remove(&progress.owner);
+        }
+        Some(progress)
+    }
 }
 
 #[derive(Debug)]
 struct Progress {
+    owner: Arc<str>,
     began: MonoMs,
     bytes: usize,
+    /// Its part of the budget.
+    held_bytes: usize,
     /// How long it could not be read, up to the last change of that.
     starved_ms: u64,
     starved_since: Option<MonoMs>,
@@ -70,10 +94,17 @@ pub(crate) struct UnfinishedRequest {
 
 impl UnfinishedRequests {
     /// A request has begun.
-    pub(crate) fn begin(self: &Arc<Self>, now: MonoMs, dismissal: Arc<Dismissal>) -> UnfinishedRequest {
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        owner: Arc<str>,
+        now: MonoMs,
+        dismissal: Arc<Dismissal>,
+    ) -> UnfinishedRequest {
         dismissal.is_told.store(false, Ordering::Relaxed);
         let progress = Progress {
+            owner: owner.clone(),
             began: now,
+            held_bytes: 0,
             bytes: 0,
             starved_ms: 0,
             starved_since: None,
@@ -83,18 +114,25 @@ impl UnfinishedRequests {
         let id = all.next_id;
         all.next_id += 1;
         all.by_id.insert(id, progress);
+        all.by_owner.entry(owner).or_default().request_count += 1;
         UnfinishedRequest { requests: self.clone(), id, dismissal }
     }
 
-    /// Somebody needs memory: the request that came on most slowly goes. If none can be read at all, the newest does.
+    /// Somebody needs memory: of the owner that holds the most, the request that came on most slowly goes. If none of that
+    /// owner's can be read at all, the newest does.
     pub(crate) fn dismiss_one(&self, now: MonoMs) {
         let mut all = self.all.lock().expect("nothing panics in here");
-        let slow = all.by_id.iter().filter(|(_, one)| one.readable_ms(now) >= GRACE_MS);
-        let slowest = slow.min_by_key(|(_, one)| one.bytes as u64 / one.readable_ms(now)).map(|(id, _)| *id);
+        let Some((largest, _)) = all.by_owner.iter().max_by_key(|(_, owner)| owner.held_bytes) else {
+            return;
+        };
+        let requests = || all.by_id.iter().filter(|(_, one)| one.owner == *largest);
+        let slow = requests().filter(|(_, one)| one.readable_ms(now) >= GRACE_MS);
+        let slowest = slow.min_by_key(|(_, one)| one.bytes as u64 / one.readable_ms(now));
         let is_stuck =
             |one: &Progress| one.starved_since.is_some_and(|since| now.since_ms(since) >= DEADLOCK_MS);
-        let newest = || all.by_id.keys().next_back().copied().filter(|_| all.by_id.values().all(is_stuck));
-        if let Some(gone) = slowest.or_else(newest).and_then(|id| all.by_id.remove(&id)) {
+        let newest = || requests().next_back().filter(|_| requests().all(|(_, one)| is_stuck(one)));
+        let id = slowest.or_else(newest).map(|(id, _)| *id);
+        if let Some(gone) = id.and_then(|id| all.remove(id)) {
             gone.dismissal.is_told.store(true, Ordering::Relaxed);
             gone.dismissal.notify.notify_one();
         }
@@ -102,10 +140,13 @@ impl UnfinishedRequests {
 }
 
 impl UnfinishedRequest {
-    /// So much of it is there, and whether there is memory for more.
-    pub(crate) fn note(&self, now: MonoMs, bytes: usize, is_starved: bool) {
-        let mut all = self.requests.all.lock().expect("nothing panics in here");
+    /// So much of it is there, so much of the budget it holds, and whether there is memory for more.
+    pub(crate) fn note(&self, now: MonoMs, bytes: usize, held_bytes: usize, is_starved: bool) {
+        let all = &mut *self.requests.all.lock().expect("nothing panics in here");
         let Some(progress) = all.by_id.get_mut(&self.id) else { return };
+        let owner = all.by_owner.get_mut(&progress.owner).expect("every request has an owner");
+        owner.held_bytes = owner.held_bytes - progress.held_bytes + held_bytes;
+        progress.held_bytes = held_bytes;
         progress.bytes = bytes;
         match progress.starved_since {
             None if is_starved => progress.starved_since = Some(now),
@@ -117,6 +158,13 @@ impl UnfinishedRequest {
         }
     }
 
+    /// True if other owners compete for a budget of `bytes_max`, and its own holds less than an equal share.
+    pub(crate) fn is_within_share(&self, bytes_max: usize) -> bool {
+        let all = self.requests.all.lock().expect("nothing panics in here");
+        let Some(progress) = all.by_id.get(&self.id) else { return false };
+        all.by_owner.len() > 1 && all.by_owner[&progress.owner].held_bytes < bytes_max / all.by_owner.len()
+    }
+
     pub(crate) fn has_to_go(&self) -> bool {
         self.dismissal.is_told.load(Ordering::Relaxed)
     }
@@ -124,7 +172,7 @@ impl UnfinishedRequest {
 
 impl Drop for UnfinishedRequest {
     fn drop(&mut self) {
-        self.requests.all.lock().expect("nothing panics in here").by_id.remove(&self.id);
+        self.requests.all.lock().expect("nothing panics in here").remove(self.id);
     }
 }
 
@@ -138,8 +186,8 @@ mod tests {
         bytes: usize,
         is_starved: bool,
     ) -> UnfinishedRequest {
-        let request = requests.begin(MonoMs(at), Arc::default());
-        request.note(MonoMs(at), bytes, is_starved);
+        let request = requests.begin("ann".into(), MonoMs(at), Arc::default());
+        request.note(MonoMs(at), bytes, bytes, is_starved);
         request
     }
 
@@ -159,11 +207,23 @@ mod tests {
         requests.dismiss_one(MonoMs(5_001));
         assert_eq!(gone(), [false, true, true, false]);
         // Once it can be read it has its time, too.
-        starved.note(MonoMs(5_001), 1, false);
+        starved.note(MonoMs(5_001), 1, 1, false);
         requests.dismiss_one(MonoMs(5_002));
         assert!(!starved.has_to_go());
         requests.dismiss_one(MonoMs(5_001 + GRACE_MS));
         assert!(starved.has_to_go());
+    }
+
+    #[test]
+    fn the_owner_that_holds_the_most_pays() {
+        let requests = Arc::default();
+        let anns = begin(&requests, 0, 10, false);
+        assert!(!anns.is_within_share(100), "nobody competes");
+        let bobs = requests.begin("bob".into(), MonoMs(0), Arc::default());
+        bobs.note(MonoMs(0), 90, 90, false);
+        assert_eq!([&anns, &bobs].map(|request| request.is_within_share(100)), [true, false]);
+        requests.dismiss_one(MonoMs(GRACE_MS));
+        assert_eq!([&anns, &bobs].map(UnfinishedRequest::has_to_go), [false, true]);
     }
 
     #[test]

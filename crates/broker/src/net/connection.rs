@@ -11,6 +11,7 @@
 //! than the peer takes them; nothing is handled while a quota has the client wait (KIP-219);
 //! the task ends with a reason.
 
+mod budget;
 mod waiting;
 
 use std::future::Future;
@@ -25,14 +26,17 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
-use super::input::Input;
+use self::budget::Deferred;
 use super::rare_events::RareEvents;
 use crate::audit;
 use crate::broker::Broker;
 use crate::handlers;
 use crate::handlers::context::{ConnectionContext, Context};
 use crate::handlers::produce::{Collected, ParkedProduce, ProduceGroup, UnverifiedProduce};
+use crate::input::Input;
+use crate::limits::RETRY_MS;
 use crate::limits::connections::ConnectionPermit;
+use crate::limits::fair::Holding;
 use crate::limits::memory::MemoryClaim;
 use crate::limits::unfinished::{Dismissal, UnfinishedRequest};
 use crate::request::CloseReason;
@@ -59,9 +63,6 @@ const OUT_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Record bytes that wait behind appenders above which nothing more is handled: a slow disk
 /// reaches producers through TCP, also those that want no answer.
 const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-/// How often a connection that found the memory budget spent looks again.
-const MEMORY_RETRY_MS: u64 = 10;
 
 type Answer = Pin<Box<dyn Future<Output = Handled> + Send>>;
 type Unpacking = Pin<Box<dyn Future<Output = Unpacked> + Send>>;
@@ -137,6 +138,9 @@ fn connection<H: Host>(
     );
     let waker = Arc::<ProduceWaker>::default();
     let mut connection = Connection {
+        holding: broker.response_memory.holding(context.session.owner()),
+        reserved_bytes: 0,
+        deferred: None,
         context,
         rare_events: RareEvents::new(waker.clone()),
         waker,
@@ -163,6 +167,7 @@ fn connection<H: Host>(
     };
     connection.set_idle_timer(now);
     connection.await_dismissal();
+    connection.await_eviction();
     connection.rare_events.push(async move {
         let _ = stop.wait_for(|stop| *stop).await;
         Notice::Stop
@@ -203,6 +208,11 @@ struct Connection<H: Host> {
     unfinished: Option<UnfinishedRequest>,
     /// Notified when that request has to go.
     dismissal: Arc<Dismissal>,
+    /// Its part of the memory for responses.
+    holding: Holding,
+    /// How much of that the requests under way have reserved.
+    reserved_bytes: usize,
+    deferred: Option<Box<Deferred>>,
     /// What is under way is answered, then the connection ends for this.
     ending: Option<CloseReason>,
 }
@@ -227,6 +237,7 @@ enum Notice {
     ThrottleTimer,
     IdleTimer,
     Dismissed,
+    Evicted,
     Stop,
 }
 
@@ -252,6 +263,7 @@ impl<H: Host> Connection<H> {
                     Notice::ThrottleTimer => self.on_throttle_timer(),
                     Notice::IdleTimer => self.on_timer()?,
                     Notice::Dismissed => self.on_dismissal()?,
+                    Notice::Evicted => return Err(CloseReason::Evicted),
                     Notice::Stop => self.ending = Some(CloseReason::Stopping),
                 }
             }
@@ -266,6 +278,7 @@ impl<H: Host> Connection<H> {
             self.send_ready();
             handled?;
             let is_full = self.flush()?;
+            self.update_holding();
             self.context.account.note_work(&self.broker.host, self.turn_us);
             // After all appends: one flush for what one read brought.
             while let Some(dir) = self.uncommitted.pop() {
@@ -280,6 +293,7 @@ impl<H: Host> Connection<H> {
             if self.is_peer_gone
                 && !has_more
                 && self.is_quiet()
+                && self.deferred.is_none()
                 && !(self.throttled_until.is_some() && self.input.has_frame())
             {
                 return Err(CloseReason::PeerClosed);
@@ -288,7 +302,9 @@ impl<H: Host> Connection<H> {
                 tokio::task::yield_now().await;
                 continue;
             }
-            self.input.settle();
+            if self.deferred.is_none() {
+                self.input.settle();
+            }
             self.out.shrink();
             self.note_unfinished();
             match self.next_event().await? {
@@ -345,7 +361,7 @@ impl<H: Host> Connection<H> {
     }
 
     fn may_read(&self) -> bool {
-        if self.is_peer_gone {
+        if self.is_peer_gone || self.deferred.is_some() {
             return false;
         }
         if self.is_blocked() || self.ending.is_some() {
@@ -373,16 +389,16 @@ impl<H: Host> Connection<H> {
         }
         match self.held {
             Some(_) => self.slots.is_empty(),
-            None => !self.is_blocked() && self.input.has_frame(),
+            None => !self.is_blocked() && self.deferred.is_none() && self.input.has_frame(),
         }
     }
 
+    fn has_request_under_way(&self) -> bool {
+        self.barrier.is_some() || self.unpacking.is_some() || self.held.is_some() || !self.slots.is_empty()
+    }
+
     fn is_quiet(&self) -> bool {
-        self.barrier.is_none()
-            && self.unpacking.is_none()
-            && self.held.is_none()
-            && self.slots.is_empty()
-            && self.out.is_empty()
+        !self.has_request_under_way() && self.out.is_empty()
     }
 
     /// Handles complete frames, up to a turn's worth.
@@ -402,10 +418,8 @@ impl<H: Host> Connection<H> {
             if handled_count == TURN_FRAMES_MAX {
                 break;
             }
-            let Some(bytes) = self.input.cut()? else { break };
+            let Some(frame) = self.next_frame()? else { break };
             handled_count += 1;
-            self.unfinished = None;
-            let Some(frame) = self.admit(bytes)? else { break };
             let barrier = if frame.api == ApiKey::Produce {
                 let slot = self.slots.next();
                 let cx = Context::of(&self.context, &frame);
@@ -441,7 +455,8 @@ impl<H: Host> Connection<H> {
                 self.slots.push_parked(parked);
                 None
             }
-            Collected::Unanswered => {
+            Collected::Unanswered(meta) => {
+                self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
                 self.context.account.counts.note_answer(ApiKey::Produce, 0, 0);
                 None
             }
@@ -464,7 +479,8 @@ impl<H: Host> Connection<H> {
     /// Reads a request's header and charges it; `None` if its login is over.
     fn admit(&mut self, bytes: Bytes) -> Result<Option<Frame>, CloseReason> {
         let (len_bytes, now, image) = (bytes.len() as u64, self.now(), self.broker.image.load());
-        let mut frame = Frame::parse(bytes, handlers::served(&self.broker))?;
+        let mut frame =
+            Frame::parse(bytes, handlers::served(&self.broker), self.broker.config.response_bytes_max)?;
         if let Some(lease) = &self.lease
             && let Err(reason) = lease.check(&self.broker.host, frame.api, Some(&image))
         {
@@ -556,6 +572,7 @@ impl<H: Host> Connection<H> {
 
     fn send(&mut self, Response { parts, meta, outcome }: Response, now_us: u64) {
         self.context.account.counts.note_answer(meta.api, now_us - meta.begun_us, outcome.error_code);
+        self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
         if outcome.throttle_time_ms > meta.throttle_ms.cast_signed() {
             self.throttle(MonoMs(now_us / 1_000), outcome.throttle_time_ms.cast_unsigned());
         }
@@ -587,7 +604,7 @@ impl<H: Host> Connection<H> {
         let is_starved = self.starved_since.is_some();
         let interest = Interest { read: self.may_read() && !is_starved, write: !self.out.is_empty() };
         let host = &self.broker.host;
-        let retry = async { host.sleep_until(host.mono().plus_ms(MEMORY_RETRY_MS)).await };
+        let retry = async { host.sleep_until(host.mono().plus_ms(RETRY_MS)).await };
         // A fetch that has waited does all its work here, between two turns (L6).
         let answer = std::future::poll_fn(|task| match &mut self.barrier {
             Some(barrier) => self.context.account.timed(host, || barrier.as_mut().poll(task)),
@@ -601,7 +618,7 @@ impl<H: Host> Connection<H> {
                 Ok(()) => Ok(Event::Socket),
                 Err(error) => Err(CloseReason::Io(error.to_string())),
             },
-            () = retry, if is_starved => Ok(Event::MemoryRetry),
+            () = retry, if is_starved || self.deferred.is_some() => Ok(Event::MemoryRetry),
         }
     }
 }

@@ -188,7 +188,7 @@ fn who_asks_in_the_moment_when_its_time_is_over_is_answered() {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
-        let idle_ms_max = running.broker().idle_ms_max();
+        let idle_ms_max = running.broker().config.idle_ms_max();
         for _ in 0..3 {
             client.send(&request, 9).await;
             client.receive().await.expect("it is not idle");

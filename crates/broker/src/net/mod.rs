@@ -6,6 +6,5 @@
 pub(crate) mod connection;
 #[cfg(test)]
 mod connection_tests;
-pub(crate) mod input;
 pub(crate) mod listener;
 mod rare_events;

@@ -125,11 +125,19 @@ impl Guarded for create_partitions::CreatePartitionsRequest {
 
 impl Guarded for delete_topics::DeleteTopicsRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        let check = |name: &str| match access.cluster_or_topic(Delete, name) {
-            Err(_) if access.sees(name) && access.image.topic_by_name(name).is_none() => {
-                Err(ErrorCode::UnknownTopicOrPartition)
+        let may_delete_all = access.allows_on_cluster(Delete);
+        // By name Kafka also demands Describe, which a DENY can take from a user who has Delete.
+        let check_name = |name: &str| {
+            if may_delete_all {
+                return Ok(());
             }
-            checked => checked,
+            access.topic(Describe, name)?;
+            match access.topic(Delete, name) {
+                Err(_) if access.image.topic_by_name(name).is_none() => {
+                    Err(ErrorCode::UnknownTopicOrPartition)
+                }
+                checked => checked,
+            }
         };
         let refuse = |name, topic_id, error_code| delete_topics::DeletableTopicResult {
             name,
@@ -139,12 +147,15 @@ impl Guarded for delete_topics::DeleteTopicsRequest {
         };
         let mut denied = take_denied(
             &mut self.topic_names,
-            |name| check(name),
+            |name| check_name(name),
             |name, code| refuse(Some(name), Uuid::ZERO, code),
         );
         denied.extend(take_denied(
             &mut self.topics,
-            |topic| check(access.name_of(topic.name.as_deref().unwrap_or_default(), topic.topic_id)?),
+            |topic| match topic.topic_id {
+                Uuid::ZERO => check_name(topic.name.as_deref().unwrap_or_default()),
+                id => access.cluster_or_topic(Delete, access.name_of("", id)?),
+            },
             |topic, code| {
                 let seen = access.name_of("", topic.topic_id).ok().filter(|name| access.sees(name));
                 refuse(topic.name.or(seen.map(|name| name.to_owned().into())), topic.topic_id, code)

@@ -15,6 +15,9 @@ use klamm_security::acl::{Asker, Authorizer};
 use crate::config::BrokerConfig;
 use crate::request::Frame;
 
+/// A denial is logged with this much of the name, which a client may make 32 KiB long.
+const LOGGED_NAME_BYTES_MAX: usize = 500;
+
 /// The authorizer that `config` asks for, without ACLs.
 pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
     let super_users = config.layers.text("super.users").unwrap_or_default();
@@ -102,6 +105,7 @@ impl Access {
         self.in_force.authorizer.check(&self.asker, operation, kind, name).map_err(|rule| {
             self.in_force.denial_count.fetch_add(1, Ordering::Relaxed);
             let (principal, host, api) = (&self.asker.principal, self.asker.host(), self.api.name());
+            let name = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES_MAX)];
             tracing::info!(target: "klamm::audit", principal, host, ?operation, resource = ?kind, name, api, ?rule, "denied");
             match kind {
                 ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,

@@ -8,6 +8,8 @@ use klamm_log::disk::Disk;
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_security::sasl::Mechanism;
 
+use crate::config::secrets::without_embedded;
+
 /// A system's whole bundle of authorities has a twentieth.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
@@ -29,14 +31,26 @@ pub(super) struct Keys {
     /// By path.
     files: BTreeMap<String, Result<Vec<u8>, String>>,
     pub(super) jaas_file: Option<String>,
+    pub(super) java_properties: BTreeMap<String, String>,
 }
 
 impl Keys {
     /// Reads the files; may block.
-    pub(super) fn read(name: &str, layers: &ConfigLayers, jaas_file: Option<&Path>, disk: &dyn Disk) -> Self {
+    pub(super) fn read(
+        name: &str,
+        layers: &ConfigLayers,
+        jaas_file: Option<&Path>,
+        java_properties: BTreeMap<String, String>,
+        disk: &dyn Disk,
+    ) -> Self {
         let jaas_file = jaas_file.map(|path| path.display().to_string());
-        let mut this =
-            Self { name: name.to_owned(), layers: layers.clone(), files: BTreeMap::new(), jaas_file };
+        let mut this = Self {
+            name: name.to_owned(),
+            layers: layers.clone(),
+            files: BTreeMap::new(),
+            jaas_file,
+            java_properties,
+        };
         let paths = [
             this.get("ssl.keystore.location"),
             this.get("ssl.truststore.location"),
@@ -93,8 +107,9 @@ impl Keys {
 
     /// Blames the key that counts.
     pub(super) fn error(&self, key: &str, problem: impl std::fmt::Display) -> SecurityError {
+        let problem = without_embedded(&problem.to_string(), self.get(key).unwrap_or_default());
         match self.own(key) {
-            Some(_) => SecurityError { key: self.prefixed(key), problem: problem.to_string() },
+            Some(_) => SecurityError { key: self.prefixed(key), problem },
             None => {
                 SecurityError { key: key.to_owned(), problem: format!("{problem} (listener {})", self.name) }
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
-use klamm_cluster::image::MetadataImage;
+use klamm_cluster::image::{Incarnation, MetadataImage, ScramCredential};
 use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
@@ -19,6 +19,7 @@ use klamm_security::acl::Asker;
 use klamm_security::jwt::Rejection;
 use klamm_security::sasl::{Mechanism, Server, Step, Tokens, Users};
 
+use super::listener::ListenerSecurity;
 use super::node::{Secured, Security};
 use crate::request::{CloseReason, Frame, Handled};
 
@@ -37,6 +38,8 @@ pub(crate) struct Lease {
     /// From the first success on.
     holder: Option<Holder>,
     phase: Phase,
+    /// The image in which the login under way has looked up its user.
+    login_image: Option<Arc<MetadataImage>>,
     may_renew_at: MonoMs,
     /// By which the login lasts longer than the client was told.
     grace_ms: u64,
@@ -46,6 +49,10 @@ struct Holder {
     /// As the image has the users of SCRAM.
     user: (i8, Arc<str>),
     token_id: Option<Arc<str>>,
+    /// Which user of that name it was; `None` for a token, and for a login before there was any metadata.
+    incarnation: Option<Incarnation>,
+    /// Loading a snapshot renews all incarnations, and leaves this as it is.
+    credential: Option<Arc<ScramCredential>>,
 }
 
 enum Phase {
@@ -69,6 +76,7 @@ impl Lease {
             mechanism,
             holder: None,
             phase,
+            login_image: None,
             may_renew_at: MonoMs(0),
             grace_ms: 0,
         }
@@ -93,7 +101,8 @@ impl Lease {
         self.grace_ms = (self.grace_ms + u64::from(ms)).min(GRACE_MS_MAX);
     }
 
-    /// Whether a request of `api` is served. A deleted user or token is let go; Kafka serves such a connection on.
+    /// Whether a request of `api` is served. A deleted user or token is let go, even if the name has been set again; Kafka
+    /// serves such a connection on. A new password alone ends no connection.
     pub(crate) fn check(
         &self,
         host: &impl Host,
@@ -187,6 +196,7 @@ impl Lease {
         let own =
             settings.login.as_ref().filter(|login| image.is_none() && login.mechanism == self.mechanism);
         let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
+        self.login_image = self.login_image.take().or_else(|| image.clone());
         let users = Users { plain: &settings.plain_users, image: &image.unwrap_or_default(), extra };
         let signed = issuer.as_ref().map(|issuer| (issuer.keys.load_full(), issuer.expected.clone()));
         server.tokens = Tokens { signed, delegated: self.security.token_key.clone(), now: host.wall() };
@@ -196,7 +206,7 @@ impl Lease {
             server.step(token, users, host.random())
         };
         let (token, session_ms) = match (step, server.rejection) {
-            (Step::Done(user, token), _) => (token, self.grant(host, &user, &server)?),
+            (Step::Done(user, token), _) => (token, self.grant(host, &user, &server, &settings)?),
             (Step::More(token), rejection) => {
                 // Told in this round: some clients hang up before the next.
                 rejection.into_iter().for_each(|why| self.fail(why.to_string()));
@@ -223,7 +233,13 @@ impl Lease {
     }
 
     /// Gives the length of the session; 0 has no end.
-    fn grant(&mut self, host: &impl Host, user: &str, server: &Server) -> Option<u64> {
+    fn grant(
+        &mut self,
+        host: &impl Host,
+        user: &str,
+        server: &Server,
+        settings: &ListenerSecurity,
+    ) -> Option<u64> {
         if self
             .holder
             .as_ref()
@@ -245,7 +261,17 @@ impl Lease {
             self.may_renew_at = host.mono().plus_ms(RENEWAL_INTERVAL_MS_MIN.min(session_ms.unwrap_or(0) / 2));
         }
         let hash = if let Mechanism::Scram(hash) = self.mechanism { hash as i8 } else { 0 };
-        self.holder = Some(Holder { user: (hash, user.into()), token_id: server.token_id.clone() });
+        let (key, image) = ((hash, user.into()), self.login_image.take().unwrap_or_default());
+        let incarnation = match self.mechanism {
+            Mechanism::Plain => settings.plain_incarnations.get(user),
+            _ => image.scram_incarnation(&key),
+        };
+        self.holder = Some(Holder {
+            incarnation: incarnation.cloned(),
+            credential: image.scram().get(&key).cloned(),
+            user: key,
+            token_id: server.token_id.clone(),
+        });
         let way = if server.token_id.is_some() { "delegation token" } else { name };
         self.listener.note_login(
             way,
@@ -264,14 +290,22 @@ impl Lease {
 
     /// A controller without metadata knows of no change.
     fn is_revoked(&self, host: &impl Host, image: Option<&MetadataImage>) -> bool {
-        let Some(Holder { user, token_id }) = &self.holder else { return true };
+        let Some(Holder { user, token_id, incarnation, credential }) = &self.holder else { return true };
+        let is_same = |current: Option<&Incarnation>| {
+            current.is_some_and(|current| incarnation.as_ref().is_none_or(|own| own.is(current)))
+        };
         match (self.mechanism, token_id, image) {
-            (Mechanism::Plain, ..) => !self.listener.in_force.load().plain_users.contains_key(&*user.1),
+            (Mechanism::Plain, ..) => {
+                !is_same(self.listener.in_force.load().plain_incarnations.get(&*user.1))
+            }
             (Mechanism::OAuthBearer, ..) | (.., None) => false,
             (_, Some(id), Some(image)) => {
                 image.tokens().get(id).is_none_or(|token| token.has_expired(host.wall()))
             }
-            (_, None, Some(image)) => !image.scram().contains_key(user),
+            (_, None, Some(image)) => {
+                !is_same(image.scram_incarnation(user))
+                    && (credential.is_none() || image.scram().get(user) != credential.as_ref())
+            }
         }
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_cluster::config::broker_definition;
-use klamm_cluster::image::ScramCredential;
+use klamm_cluster::image::{Incarnation, ScramCredential};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 use klamm_security::acl::Asker;
@@ -15,10 +15,10 @@ use klamm_security::mapping::MappingRules;
 use klamm_security::rustls::{ClientConfig, ServerConfig};
 use klamm_security::sasl::{Login, Mechanism};
 use klamm_security::stores::Store;
-use klamm_security::tls::{Ciphers, Identity};
+use klamm_security::tls::{Ciphers, Identity, OwnCertificateError, Roles};
 
 use super::keys::{Keys, SecurityError};
-use crate::config::{SecurityProtocol, decode_text};
+use crate::config::{SecurityProtocol, decode_text, placeholders};
 
 const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";
@@ -38,13 +38,14 @@ const CLASSES_OF_SASL: [&str; 4] = [
 ];
 
 /// What this node does with a listener.
-#[derive(Clone, Copy)]
 pub(super) struct Uses {
     pub(super) protocol: SecurityProtocol,
     /// It opens it; with whether only this machine reaches it.
     pub(super) opens: Option<bool>,
     /// It connects to that of other nodes; with the key that names its mechanism.
     pub(super) connects: Option<&'static str>,
+    /// The name that other nodes expect in its certificate.
+    pub(super) host_for_nodes: Option<String>,
 }
 
 /// One listener's TLS and SASL, replaced as a whole.
@@ -62,6 +63,8 @@ pub(crate) struct ListenerSecurity {
     /// None where nobody logs in.
     pub(crate) mechanisms: Vec<Mechanism>,
     pub(super) plain_users: BTreeMap<String, String>,
+    /// A user who stays through a reload keeps theirs.
+    pub(super) plain_incarnations: BTreeMap<String, Incarnation>,
     /// `connections.max.reauth.ms` by the name of each mechanism that has one.
     pub(super) session_ms_max: BTreeMap<&'static str, u64>,
     /// As whom this node logs in to others.
@@ -69,11 +72,13 @@ pub(crate) struct ListenerSecurity {
     /// What a server would keep of that, for SCRAM.
     pub(super) own_credential: Option<ScramCredential>,
     pub(super) frame_bytes_max: usize,
+    /// For the start.
+    pub(super) warning: Option<String>,
 }
 
 impl ListenerSecurity {
     /// Opening a store takes milliseconds.
-    pub(super) fn new(keys: &Keys, uses: Uses, now: WallMs, random: u128) -> Result<Self, SecurityError> {
+    pub(super) fn new(keys: &Keys, uses: &Uses, now: WallMs, random: u128) -> Result<Self, SecurityError> {
         let mut this = Self::default();
         if uses.protocol != SecurityProtocol::Plaintext || keys.get("authorizer.class.name").is_some() {
             refuse_unless_default(keys, "principal.builder.class")?;
@@ -114,7 +119,7 @@ impl ListenerSecurity {
         Err(keys.error(KEY_STORE, problem))
     }
 
-    fn add_tls(&mut self, keys: &Keys, uses: Uses, now: WallMs) -> Result<(), SecurityError> {
+    fn add_tls(&mut self, keys: &Keys, uses: &Uses, now: WallMs) -> Result<(), SecurityError> {
         refuse_unless_default(keys, "ssl.engine.factory.class")?;
         let ciphers = Ciphers::new(&keys.list("ssl.enabled.protocols"), &keys.list("ssl.cipher.suites"));
         let ciphers = ciphers.map_err(|(key, problem)| keys.error(key, problem))?;
@@ -131,14 +136,15 @@ impl ListenerSecurity {
         };
         let unusable = |error| keys.error(TRUST_STORE, error);
         let checks_name = keys.get("ssl.endpoint.identification.algorithm").is_some();
+        // Beside logins only the listener's own key counts, as in Kafka.
+        let wish = if uses.protocol.has_sasl() { keys.own(CLIENT_AUTH) } else { keys.get(CLIENT_AUTH) };
+        let wish = wish.filter(|wish| !wish.eq_ignore_ascii_case("none"));
         if uses.opens.is_some() {
             let identity = self
                 .identity
                 .as_ref()
                 .ok_or_else(|| keys.error(KEY_STORE, "is missing; TLS needs a key and its certificate"))?;
-            // Beside logins only the listener's own key counts (T5).
-            let wish = if uses.protocol.has_sasl() { keys.own(CLIENT_AUTH) } else { keys.get(CLIENT_AUTH) };
-            let clients = match wish.filter(|wish| !wish.eq_ignore_ascii_case("none")) {
+            let clients = match wish {
                 Some(wish) => Some((trust("clients")?, !wish.eq_ignore_ascii_case("requested"))),
                 None => None,
             };
@@ -160,11 +166,28 @@ impl ListenerSecurity {
                     .client(self.identity.as_ref(), trust("the other nodes")?, checks_name)
                     .map_err(unusable)?,
             );
+            let roles = Roles {
+                is_server: uses.opens.is_some(),
+                server_name: uses.host_for_nodes.as_deref().filter(|_| checks_name),
+                is_client: wish.is_some(),
+            };
+            let trusted = trust("the other nodes")?;
+            match self.identity.as_ref().map_or(Ok(()), |own| ciphers.verify_own(own, trusted, roles, now)) {
+                Ok(()) => {}
+                Err(doubt @ OwnCertificateError::SelfSigned) => {
+                    self.warning = Some(keys.error(KEY_STORE, doubt).to_string());
+                }
+                Err(why) => {
+                    return Err(
+                        keys.error(KEY_STORE, format!("other nodes will reject this certificate: {why}"))
+                    );
+                }
+            }
         }
         Ok(())
     }
 
-    fn add_sasl(&mut self, keys: &Keys, uses: Uses, random: u128) -> Result<(), SecurityError> {
+    fn add_sasl(&mut self, keys: &Keys, uses: &Uses, random: u128) -> Result<(), SecurityError> {
         let named = |key, name: &str| {
             Mechanism::named(name).ok_or_else(|| keys.error(key, format!("names {name:?}; {SERVED}")))
         };
@@ -175,6 +198,9 @@ impl ListenerSecurity {
                 let options = options(keys, mechanism)?;
                 if mechanism == Mechanism::Plain {
                     self.plain_users = plain_users(keys, options, is_loopback || uses.protocol.has_tls())?;
+                    let incarnations =
+                        self.plain_users.keys().map(|user| (user.clone(), Incarnation::default()));
+                    self.plain_incarnations = incarnations.collect_ordered();
                 }
                 self.mechanisms.push(mechanism);
                 let session_ms = keys
@@ -276,13 +302,25 @@ pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<Stri
         .chain(validator)
         .try_for_each(|key| refuse_unless_default(keys, &keys.of_mechanism(mechanism, key)))?;
     let modules: Vec<Module> = match (keys.own(&format!("{prefix}{JAAS}")), &keys.jaas_file) {
+        (Some(text), _) if placeholders(text).next().is_some() => {
+            return Err(jaas_error(
+                keys,
+                mechanism,
+                "has a placeholder; providers are read at the start only",
+            ));
+        }
         (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(keys, mechanism, error))?,
         (None, Some(path)) => {
             let sections = jaas::parse_file(&decode_text(keys.file("KAFKA_OPTS", path)?));
             let mut sections =
                 sections.map_err(|error| keys.error("KAFKA_OPTS", format!("{path} {error}")))?;
             let own = sections.remove(&format!("{}.KafkaServer", keys.name.to_lowercase()));
-            own.or_else(|| sections.remove("KafkaServer")).unwrap_or_default()
+            let mut modules = own.or_else(|| sections.remove("KafkaServer")).unwrap_or_default();
+            for (option, value) in modules.iter_mut().flat_map(|module| &mut module.options) {
+                *value = jaas::expand(value, &keys.java_properties)
+                    .map_err(|error| keys.error("KAFKA_OPTS", format!("{path}: {option} {error}")))?;
+            }
+            modules
         }
         (None, None) => Vec::new(),
     };

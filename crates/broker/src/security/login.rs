@@ -25,6 +25,7 @@ use super::listener::ListenerSecurity;
 use super::node::{Secured, Security};
 use crate::config::SecurityProtocol;
 use crate::framing::send_all;
+use crate::limits::FREE_BYTES;
 use crate::limits::memory::MemoryClaim;
 use crate::request::{CloseReason, Frame, Handled};
 
@@ -45,6 +46,14 @@ pub(crate) struct Session {
 type Entered<T> = (Channel<T>, Session, Option<Box<Lease>>);
 
 impl Session {
+    /// The name under which its connections share a budget: the user, or the address of a client that has not logged in.
+    pub(crate) fn owner(&self) -> Arc<str> {
+        match self.asker.principal == Asker::ANONYMOUS {
+            true => self.asker.host().into(),
+            false => self.asker.principal.as_str().into(),
+        }
+    }
+
     pub(crate) fn within(principal: &str) -> Self {
         Self { asker: Arc::new(Asker::new(principal.to_owned(), [127, 0, 0, 1].into())) }
     }
@@ -85,7 +94,7 @@ impl<H: Host> Entrance<'_, H> {
     pub(crate) fn tell(&self, reason: &CloseReason) {
         let complain = |what| self.security.complain(self.listener, self.peer, self.host.mono(), what);
         match reason {
-            CloseReason::Refused(_) => complain(reason),
+            CloseReason::Refused(_) | CloseReason::Evicted => complain(reason),
             CloseReason::FrameLength(length) if length >> 16 == 0x1603 => {
                 complain(&"the other end speaks TLS, and this is plaintext")
             }
@@ -225,7 +234,7 @@ struct Stranger<T> {
 
 impl<T: Transport> Stranger<T> {
     async fn request(&mut self, expected: &[ApiKey]) -> Result<Frame, CloseReason> {
-        Frame::parse(self.frame().await?, expected).map_err(|reason| match reason {
+        Frame::parse(self.frame().await?, expected, FREE_BYTES).map_err(|reason| match reason {
             CloseReason::NotServed(what) => {
                 CloseReason::Refused(format!("it sends {what} without a login, which this listener asks for"))
             }

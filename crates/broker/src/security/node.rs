@@ -39,7 +39,8 @@ pub fn check_security<H: Host>(host: &H, config: &BrokerConfig) -> Result<Vec<St
 /// A node's listeners.
 pub(crate) struct Security {
     pub(super) listeners: BTreeMap<String, Arc<Secured>>,
-    pub(super) jaas_file: Option<PathBuf>,
+    jaas_file: Option<PathBuf>,
+    java_properties: BTreeMap<String, String>,
     pub(super) strangers_memory: Arc<MemoryBudget>,
     /// `connection.failed.authentication.delay.ms`.
     pub(super) failure_delay_ms: u64,
@@ -169,7 +170,7 @@ impl Security {
     }
 
     pub(super) fn keys<H: Host>(&self, host: &H, name: &str, layers: &ConfigLayers) -> Keys {
-        Keys::read(name, layers, self.jaas_file.as_deref(), &*host.disk())
+        Keys::read(name, layers, self.jaas_file.as_deref(), self.java_properties.clone(), &*host.disk())
     }
 
     fn read<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Self, Vec<String>), SecurityError> {
@@ -182,6 +183,7 @@ impl Security {
                 .map(i64::unsigned_abs),
             listeners: BTreeMap::new(),
             jaas_file: config.jaas_file.clone(),
+            java_properties: config.java_properties.clone(),
             strangers_memory: MemoryBudget::new(STRANGERS_BYTES_MAX),
             failure_delay_ms: config
                 .layers
@@ -203,7 +205,8 @@ impl Security {
             let Some(uses) = uses_of(config, name, *protocol) else { continue };
             let keys = this.keys(host, name, &config.layers);
             let salt = if protocol.has_sasl() { host.random() } else { 0 };
-            let security = ListenerSecurity::new(&keys, uses, host.wall(), salt)?;
+            let security = ListenerSecurity::new(&keys, &uses, host.wall(), salt)?;
+            warnings.extend(security.warning.clone());
             let key = "ssl.client.auth";
             if *protocol == SecurityProtocol::SaslSsl && keys.own(key).is_none() && !keys.is(key, "none") {
                 warnings.push(format!(
@@ -257,5 +260,22 @@ fn uses_of(config: &BrokerConfig, name: &str, protocol: SecurityProtocol) -> Opt
         }
         _ => (config.inter_broker_listener_name == name).then_some("sasl.mechanism.inter.broker.protocol"),
     };
-    (opens.is_some() || connects.is_some()).then_some(Uses { protocol, opens, connects })
+    (opens.is_some() || connects.is_some()).then(|| Uses {
+        protocol,
+        opens,
+        connects,
+        host_for_nodes: host_for_nodes(config, name),
+    })
+}
+
+/// The name by which other nodes connect to this node's listener, as far as its own settings tell.
+fn host_for_nodes(config: &BrokerConfig, name: &str) -> Option<String> {
+    let voters = config
+        .controller_quorum
+        .iter()
+        .flat_map(|quorum| &quorum.voter)
+        .filter(|_| config.controller_listener_name.as_deref() == Some(name));
+    let own_entry = voters.flat_map(|voter| &voter.voters).find(|(node, _)| *node == config.node_id);
+    let advertised = || config.listeners.iter().find(|listener| listener.name == name)?.advertised.as_ref();
+    own_entry.map(|(_, address)| address).or_else(advertised).map(|address| address.host.clone())
 }

@@ -94,8 +94,14 @@ impl Security {
 }
 
 fn successor<H: Host>(host: &H, secured: &Secured, keys: &Keys) -> Result<ListenerSecurity, SecurityError> {
-    let next = ListenerSecurity::new(keys, secured.uses, host.wall(), host.random())?;
-    secured.in_force.load().check_successor(&next, keys)?;
+    let mut next = ListenerSecurity::new(keys, &secured.uses, host.wall(), host.random())?;
+    let current = secured.in_force.load();
+    current.check_successor(&next, keys)?;
+    for (user, incarnation) in &mut next.plain_incarnations {
+        if let Some(kept) = current.plain_incarnations.get(user) {
+            *incarnation = kept.clone();
+        }
+    }
     if secured.issuer.is_none() && next.mechanisms.contains(&Mechanism::OAuthBearer) {
         return Err(keys.error(
             "sasl.enabled.mechanisms",

@@ -3,6 +3,7 @@
 mod availability;
 mod bootstrapping;
 mod client;
+mod controller_port;
 mod histories;
 mod replicas;
 mod share_histories;

@@ -1,9 +1,14 @@
 //! Sessions that end, and delegation tokens, in virtual time.
 
+use klamm_protocol::messages::alter_user_scram_credentials::{
+    AlterUserScramCredentialsRequest, ScramCredentialDeletion, ScramCredentialUpsertion,
+};
 use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequest;
 use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_security::jaas::PLAIN_MODULE;
+use klamm_security::sasl::{Login, Mechanism};
+use klamm_security::scram::Hash;
 
 use super::*;
 
@@ -18,6 +23,19 @@ impl Client {
         let answer =
             self.call(&SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0pw").into() }, 1).await;
         ErrorCode::check(answer.error_code).map(|()| answer.session_lifetime_ms)
+    }
+
+    async fn log_in_by_scram(&mut self, user: &str, password: &str) {
+        self.shake_hands("SCRAM-SHA-256").await.unwrap();
+        let login = Login {
+            mechanism: Mechanism::Scram(Hash::Sha256),
+            user: user.to_owned(),
+            password: password.to_owned(),
+        };
+        let first = login.first(7);
+        let challenge = self.call(&SaslAuthenticateRequest { auth_bytes: first.clone().into() }, 1).await;
+        let (second, _) = login.second(&first, &challenge.auth_bytes).unwrap();
+        assert_eq!(self.call(&SaslAuthenticateRequest { auth_bytes: second.into() }, 1).await.error_code, 0);
     }
 
     async fn is_served(&mut self) -> bool {
@@ -90,6 +108,40 @@ fn s10_l4_a_request_that_was_sent_in_time_outlasts_its_throttle() {
         client.call(&quotas::quota("user", "producer_byte_rate", 1e3), 1).await;
         assert!(client.call(&quotas::records(20_000), 9).await.throttle_time_ms > 9_000);
         assert!(client.is_served().await);
+    });
+}
+
+#[test]
+fn a_deleted_user_loses_its_connections_even_if_the_name_is_set_again() {
+    sim::run(1, |host| async move {
+        let settings = [
+            "listeners=PLAINTEXT://127.0.0.1:9092,SASL_PLAINTEXT://127.0.0.1:9094",
+            "sasl.enabled.mechanisms=SCRAM-SHA-256",
+        ];
+        let running = start_with(&host, &settings.map(str::to_owned)).await.unwrap();
+        let mut admin = Client::connect(&host, &running);
+        let set = |password: &str| {
+            let salt = format!("salt of {password}");
+            let upsertion = ScramCredentialUpsertion {
+                name: "app".into(),
+                mechanism: Hash::Sha256 as i8,
+                iterations: 4096,
+                salted_password: Hash::Sha256.salted(password, salt.as_bytes(), 4096).into(),
+                salt: salt.into(),
+            };
+            AlterUserScramCredentialsRequest { upsertions: vec![upsertion], ..Default::default() }
+        };
+        let deletions = vec![ScramCredentialDeletion { name: "app".into(), mechanism: Hash::Sha256 as i8 }];
+        admin.call(&set("first"), 0).await;
+
+        let transport = host.connect_client(running.addresses()[1].1).unwrap();
+        let mut app = Client { transport, inbox: BytesMut::new(), next_correlation_id: 1 };
+        app.log_in_by_scram("app", "first").await;
+        admin.call(&set("second"), 0).await;
+        assert!(app.is_served().await, "a new password alone ends no connection");
+        admin.call(&AlterUserScramCredentialsRequest { deletions, ..Default::default() }, 0).await;
+        admin.call(&set("third"), 0).await;
+        assert!(!app.is_served().await);
     });
 }
 

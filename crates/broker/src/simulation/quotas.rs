@@ -110,6 +110,46 @@ fn l5_consumers_share_a_rate_evenly_even_if_one_batch_is_more_than_all_windows_h
 }
 
 #[test]
+fn reconnecting_does_not_escape_a_fetch_quota() {
+    under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
+        connect().call(&records(20_000), 9).await;
+        let fetch = FetchRequest { session_epoch: 0, ..fetch_request("t", 0, 0, 0) };
+        let began = host.mono();
+        assert_eq!(values(&connect().call(&fetch, 11).await).len(), 1);
+        for _ in 0..100 {
+            let refused = connect().call(&fetch, 11).await;
+            assert!(refused.responses.is_empty() && refused.session_id == 0 && refused.throttle_time_ms > 0);
+        }
+        host.sleep_until(began.plus_ms(30_000)).await;
+        let began = host.mono();
+        let times = join_all((0..5).map(async |_| {
+            let mut client = connect();
+            while client.call(&fetch, 11).await.responses.is_empty() {}
+            host.mono().since_ms(began) / 10_000
+        }))
+        .await;
+        assert_eq!(
+            times.iter().max(),
+            Some(&9),
+            "five batches of 20 seconds each, and 10 seconds saved up: {times:?}"
+        );
+    });
+}
+
+#[test]
+fn a_connection_that_gives_up_its_turn_leaves_no_debt() {
+    under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
+        connect().call(&records(20_000), 9).await;
+        let mut throttle_ms = 0;
+        for _ in 0..5 {
+            throttle_ms = connect().call(&fetch_request("t", 0, 0, 0), 11).await.throttle_time_ms;
+            host.sleep_until(host.mono().plus_ms(100)).await;
+        }
+        assert!((25_000..31_000).contains(&throttle_ms), "{throttle_ms}");
+    });
+}
+
+#[test]
 fn dead_letters_over_a_quota_hold_up_nothing_that_a_broker_asks_next() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &["listeners=PLAINTEXT://127.0.0.1:9092".to_owned()]).await.unwrap();

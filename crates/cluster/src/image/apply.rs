@@ -76,11 +76,13 @@ impl MetadataImage {
             }
             MetadataRecord::UserScramCredential(record) => {
                 let key = (record.mechanism, Arc::from(&*record.name));
+                self.scram_incarnations.entry(key.clone()).or_default();
                 self.scram.insert(key, Arc::new(ScramCredential::from_record(record)));
             }
             MetadataRecord::RemoveUserScramCredential(record) => {
                 let key = (record.mechanism, Arc::from(&*record.name));
                 self.scram.remove(&key);
+                self.scram_incarnations.remove(&key);
             }
             MetadataRecord::DelegationToken(record) => {
                 let token = DelegationToken::from_record(record);

@@ -25,7 +25,7 @@ use crate::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, Metada
 pub use cluster::{BrokerRegistration, ControllerRegistration, Endpoint, FeatureRange};
 pub use configs::{ConfigResource, ConfigResourceType, ConfigValues};
 pub use delta::MetadataDelta;
-pub use principals::{AclEntry, DelegationToken, QuotaEntity, ScramCredential, Secret};
+pub use principals::{AclEntry, DelegationToken, Incarnation, QuotaEntity, ScramCredential, Secret};
 pub(crate) use topics::NO_LEADER_CHANGE;
 pub use topics::{PartitionImage, RecoveryState, TopicImage};
 
@@ -44,6 +44,7 @@ pub struct MetadataImage {
     quotas: OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>,
     acls: OrdMap<Uuid, Arc<AclEntry>>,
     scram: OrdMap<(i8, Arc<str>), Arc<ScramCredential>>,
+    scram_incarnations: OrdMap<(i8, Arc<str>), Incarnation>,
     tokens: OrdMap<Arc<str>, Arc<DelegationToken>>,
 }
 
@@ -231,6 +232,12 @@ impl MetadataImage {
     #[must_use]
     pub fn scram(&self) -> &OrdMap<(i8, Arc<str>), Arc<ScramCredential>> {
         &self.scram
+    }
+
+    /// The incarnation of a user of [`MetadataImage::scram`].
+    #[must_use]
+    pub fn scram_incarnation(&self, user: &(i8, Arc<str>)) -> Option<&Incarnation> {
+        self.scram_incarnations.get(user)
     }
 
     /// Delegation tokens by id (KIP-48).

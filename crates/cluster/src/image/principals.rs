@@ -70,6 +70,26 @@ impl AclEntry {
     }
 }
 
+/// Tells a user apart from an earlier one of the same name that was deleted. A new password keeps the incarnation.
+///
+/// It exists in this process's memory only, so it has no part in the equality of images.
+#[derive(Clone, Debug, Default)]
+pub struct Incarnation(Arc<()>);
+
+impl Incarnation {
+    /// True if both are clones of one incarnation.
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl PartialEq for Incarnation {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
 /// A SCRAM credential (KIP-554).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScramCredential {

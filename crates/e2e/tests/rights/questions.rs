@@ -229,5 +229,6 @@ fn topics(matrix: &mut Matrix) {
             timeout_ms = 30_000,
             if (c.version < 6) { topic_names = vec![c.name()] }, if (c.version >= 6) { topics [topic_id = c.topic_id] }
         }
+        delete_topics::DeleteTopicsRequest { timeout_ms = 30_000, if (c.version >= 6) { topics [name = Some(c.name())] } }
     }
 }

@@ -144,3 +144,29 @@ fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_th
         over_tls(&broker, "ca")
     ));
 }
+
+#[test]
+#[ignore = "interop: needs Java, kcat and OpenSSL"]
+fn a_certificate_that_other_nodes_will_reject_fails_the_check() {
+    let Some(desk) = Desk::new() else { return };
+    desk.write(
+        "server.properties",
+        "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.voters=1@localhost:1,2@localhost:2,3@localhost:3
+         listeners=SSL://localhost:4,C://localhost:1\ncontroller.listener.names=C\ninter.broker.listener.name=SSL
+         listener.security.protocol.map=SSL:SSL,C:SSL\nssl.truststore.location=ca.crt\nssl.client.auth=required\n",
+    );
+    desk.sh("authority other; issue foreign other /CN=x; NAMES=DNS:elsewhere issue misnamed ca /CN=x
+        issue server-only ca /CN=x \"$ec -addext extendedKeyUsage=serverAuth\"
+        keytool -genkeypair -keyalg EC -dname CN=localhost -keystore own.jks -storepass secret");
+    let check =
+        |store: &str| format!("klamm config check server.properties --set ssl.keystore.location={store}");
+    desk.sh(&check("server.pem"));
+    assert!(desk.sh(&check("own.jks --set ssl.keystore.password=secret 2>&1")).contains("self-signed"));
+    for (store, said) in [
+        ("foreign.pem", "no authority in the trust store"),
+        ("misnamed.pem", "not valid for localhost"),
+        ("server-only.pem", "lacks clientAuth"),
+    ] {
+        desk.assert_fails(&check(store), said);
+    }
+}

@@ -252,7 +252,7 @@ impl Structure for ResponseEntryData {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.array(&self.entity, flexible, version)?;
         if flexible {
             s.tag_count([]);

@@ -154,7 +154,7 @@ impl Structure for AlterPartitionReassignmentsResponse {
             s.bool(self.allow_replication_factor_change);
         }
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.array(&self.responses, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -193,7 +193,7 @@ impl Structure for ReassignablePartitionResponse {
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }

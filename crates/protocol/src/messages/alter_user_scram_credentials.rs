@@ -160,7 +160,7 @@ impl Structure for AlterUserScramCredentialsResult {
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.user, true)?;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }

@@ -260,7 +260,7 @@ impl Structure for DescribedGroup {
 
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.string(&self.group_id, true)?;
         s.string(&self.group_state, true)?;
         s.i32(self.group_epoch);

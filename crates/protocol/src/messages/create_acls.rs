@@ -169,7 +169,7 @@ impl Structure for AclCreationResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         if flexible {
             s.tag_count([]);
         }

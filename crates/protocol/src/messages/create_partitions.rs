@@ -182,7 +182,7 @@ impl Structure for CreatePartitionsTopicResult {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         if flexible {
             s.tag_count([]);
         }

@@ -324,7 +324,7 @@ impl Structure for CreatableTopicResult {
             s.uuid(self.topic_id);
         }
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         if version >= 5 {
             s.i32(self.num_partitions);
         }

@@ -203,7 +203,7 @@ impl Structure for DeleteAclsMatchingAcl {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.i8(self.resource_type);
         s.string(&self.resource_name, flexible)?;
         s.i8(self.pattern_type);
@@ -254,7 +254,7 @@ impl Structure for DeleteAclsFilterResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.array(&self.matching_acls, flexible, version)?;
         if flexible {
             s.tag_count([]);

@@ -102,7 +102,7 @@ impl Structure for DeletableGroupResult {
         s.string(&self.group_id, flexible)?;
         s.error_code(self.error_code);
         if version >= 3 {
-            s.nullable_string(self.error_message.as_ref(), flexible)?;
+            s.nullable_message(self.error_message.as_ref(), flexible)?;
         }
         if flexible {
             s.tag_count([]);

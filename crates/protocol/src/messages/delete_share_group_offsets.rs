@@ -87,7 +87,7 @@ impl Structure for DeleteShareGroupOffsetsResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.array(&self.responses, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -127,7 +127,7 @@ impl Structure for DeleteShareGroupOffsetsResponseTopic {
         s.string(&self.topic_name, true)?;
         s.uuid(self.topic_id);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }

@@ -161,7 +161,7 @@ impl Structure for DeletableTopicResult {
         }
         s.error_code(self.error_code);
         if version >= 5 {
-            s.nullable_string(self.error_message.as_ref(), flexible)?;
+            s.nullable_message(self.error_message.as_ref(), flexible)?;
         }
         if flexible {
             s.tag_count([]);

@@ -121,7 +121,7 @@ impl Structure for DescribeAclsResponse {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.array(&self.resources, flexible, version)?;
         if flexible {
             s.tag_count([]);

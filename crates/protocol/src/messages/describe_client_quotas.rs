@@ -129,7 +129,7 @@ impl Structure for DescribeClientQuotasResponse {
         let flexible = version >= 1;
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.nullable_array(self.entries.as_ref(), flexible, version)?;
         if flexible {
             s.tag_count([]);

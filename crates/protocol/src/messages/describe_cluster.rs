@@ -111,7 +111,7 @@ impl Structure for DescribeClusterResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         if version >= 1 {
             s.i8(self.endpoint_type);
         } else {

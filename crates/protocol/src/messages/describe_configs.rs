@@ -296,7 +296,7 @@ impl Structure for DescribeConfigsResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.i8(self.resource_type);
         s.string(&self.resource_name, flexible)?;
         s.array(&self.configs, flexible, version)?;

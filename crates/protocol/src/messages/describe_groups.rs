@@ -205,7 +205,7 @@ impl Structure for DescribedGroup {
         let flexible = version >= 5;
         s.error_code(self.error_code);
         if version >= 6 {
-            s.nullable_string(self.error_message.as_ref(), flexible)?;
+            s.nullable_message(self.error_message.as_ref(), flexible)?;
         } else {
             EncodeError::unless_default(self.error_message.is_some(), "ErrorMessage", version)?;
         }

@@ -172,7 +172,7 @@ impl Structure for PartitionResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.array(&self.active_producers, true, version)?;
         s.tag_count([]);
         Ok(())

@@ -116,7 +116,7 @@ impl Structure for DescribeQuorumResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         if version >= 2 {
-            s.nullable_string(self.error_message.as_ref(), true)?;
+            s.nullable_message(self.error_message.as_ref(), true)?;
         }
         s.array(&self.topics, true, version)?;
         if version >= 2 {
@@ -254,7 +254,7 @@ impl Structure for ResponsePartitionData {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
         if version >= 2 {
-            s.nullable_string(self.error_message.as_ref(), true)?;
+            s.nullable_message(self.error_message.as_ref(), true)?;
         }
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);

@@ -171,7 +171,7 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
             s.i64(self.lag);
         }
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }
@@ -238,7 +238,7 @@ impl Structure for DescribeShareGroupOffsetsResponseGroup {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }

@@ -100,7 +100,7 @@ impl Structure for DescribeUserScramCredentialsResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.array(&self.results, true, version)?;
         s.tag_count([]);
         Ok(())
@@ -176,7 +176,7 @@ impl Structure for DescribeUserScramCredentialsResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.user, true)?;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.array(&self.credential_infos, true, version)?;
         s.tag_count([]);
         Ok(())

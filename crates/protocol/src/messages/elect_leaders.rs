@@ -170,7 +170,7 @@ impl Structure for PartitionResult {
         let flexible = version >= 2;
         s.i32(self.partition_id);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         if flexible {
             s.tag_count([]);
         }

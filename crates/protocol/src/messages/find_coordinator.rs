@@ -126,7 +126,7 @@ impl Structure for FindCoordinatorResponse {
             EncodeError::unless_default(self.error_code != 0, "ErrorCode", version)?;
         }
         if (1..=3).contains(&version) {
-            s.nullable_string(self.error_message.as_ref(), flexible)?;
+            s.nullable_message(self.error_message.as_ref(), flexible)?;
         }
         if version <= 3 {
             s.i32(self.node_id);
@@ -209,7 +209,7 @@ impl Structure for Coordinator {
         s.string(&self.host, true)?;
         s.i32(self.port);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }

@@ -201,7 +201,7 @@ impl Structure for AlterConfigsResourceResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.i8(self.resource_type);
         s.string(&self.resource_name, flexible)?;
         if flexible {

@@ -203,7 +203,7 @@ impl Structure for BatchIndexAndErrorMessage {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.i32(self.batch_index);
-        s.nullable_string(self.batch_index_error_message.as_ref(), flexible)?;
+        s.nullable_message(self.batch_index_error_message.as_ref(), flexible)?;
         if flexible {
             s.tag_count([]);
         }
@@ -319,7 +319,7 @@ impl Structure for PartitionProduceResponse {
             s.array(&self.record_errors, flexible, version)?;
         }
         if version >= 8 {
-            s.nullable_string(self.error_message.as_ref(), flexible)?;
+            s.nullable_message(self.error_message.as_ref(), flexible)?;
         }
         if version < 10 {
             EncodeError::unless_default(

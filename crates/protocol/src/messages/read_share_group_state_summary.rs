@@ -164,7 +164,7 @@ impl Structure for PartitionResult {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.i32(self.state_epoch);
         s.i32(self.leader_epoch);
         s.i64(self.start_offset);

@@ -82,7 +82,7 @@ impl Structure for SaslAuthenticateResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), flexible)?;
+        s.nullable_message(self.error_message.as_ref(), flexible)?;
         s.bytes(&self.auth_bytes, flexible)?;
         if version >= 1 {
             s.i64(self.session_lifetime_ms);

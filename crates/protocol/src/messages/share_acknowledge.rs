@@ -186,7 +186,7 @@ impl Structure for ShareAcknowledgeResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         if version >= 2 {
             s.i32(self.acquisition_lock_timeout_ms);
         }
@@ -255,7 +255,7 @@ impl Structure for PartitionData {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         self.current_leader.write(s, version)?;
         s.tag_count([]);
         Ok(())

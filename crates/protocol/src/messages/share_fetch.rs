@@ -249,7 +249,7 @@ impl Structure for ShareFetchResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.i32(self.acquisition_lock_timeout_ms);
         s.array(&self.responses, true, version)?;
         s.array(&self.node_endpoints, true, version)?;
@@ -357,9 +357,9 @@ impl Structure for PartitionData {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.error_code(self.acknowledge_error_code);
-        s.nullable_string(self.acknowledge_error_message.as_ref(), true)?;
+        s.nullable_message(self.acknowledge_error_message.as_ref(), true)?;
         self.current_leader.write(s, version)?;
         s.records(self.records.as_ref(), true)?;
         s.array(&self.acquired_records, true, version)?;

@@ -142,7 +142,7 @@ impl Structure for UpdateFeaturesResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         if version <= 1 {
             s.array(&self.results, true, version)?;
         }
@@ -183,7 +183,7 @@ impl Structure for UpdatableFeatureResult {
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.feature, true)?;
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.tag_count([]);
         Ok(())
     }

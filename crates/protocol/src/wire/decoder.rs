@@ -103,6 +103,11 @@ impl Decoder {
         self.budget_bytes
     }
 
+    /// The bytes that have not been read yet.
+    pub(crate) fn rest(&self) -> &[u8] {
+        &self.frame[self.position..self.end]
+    }
+
     /// All of it.
     pub fn take_rest(&mut self) -> Bytes {
         let start = std::mem::replace(&mut self.position, self.end);

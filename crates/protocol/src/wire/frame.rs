@@ -63,30 +63,43 @@ pub fn encode_response<M: Message>(
     version: i16,
     correlation_id: i32,
 ) -> Result<Vec<Part>, EncodeError> {
-    encode_throttled_response(body, api, version, correlation_id, 0).map(|(parts, _)| parts)
+    let limits = ResponseLimits { throttle_time_ms: 0, inline_bytes_max: usize::MAX };
+    encode_limited_response(body, api, version, correlation_id, limits).map(|(parts, _)| parts)
 }
 
-/// As [`encode_response`], with a throttle time of at least `throttle_time_ms`; also gives what the response says.
+/// What a server imposes on a response.
+#[derive(Clone, Copy, Debug)]
+pub struct ResponseLimits {
+    /// The response reports at least this throttle time.
+    pub throttle_time_ms: i32,
+    /// The largest buffer that may be allocated for it. Records that travel beside the buffer do not count.
+    pub inline_bytes_max: usize,
+}
+
+/// As [`encode_response`], within `limits`; also gives what the response says.
 ///
 /// # Errors
-/// When `version` cannot carry `body`.
-pub fn encode_throttled_response<M: Message>(
+/// When `version` cannot carry `body`; [`EncodeError::FrameTooLarge`] before anything is allocated for one that is too large.
+pub fn encode_limited_response<M: Message>(
     body: &M,
     api: ApiKey,
     version: i16,
     correlation_id: i32,
-    throttle_time_ms: i32,
+    limits: ResponseLimits,
 ) -> Result<(Vec<Part>, Outcome), EncodeError> {
     let is_tagged = api.response_header_version(version) >= 1;
     let header_bytes = 4 + usize::from(is_tagged);
     let size = body.size(version)?;
+    if size.inline_bytes > limits.inline_bytes_max {
+        return Err(EncodeError::FrameTooLarge { size_bytes: size.inline_bytes });
+    }
     let mut e = Encoder::with_parts(4 + header_bytes, size);
     e.i32(frame_length(header_bytes + size.total_bytes())?);
     e.i32(correlation_id);
     if is_tagged {
         e.tag_count([]);
     }
-    e.outcome.throttle_time_ms = throttle_time_ms;
+    e.outcome.throttle_time_ms = limits.throttle_time_ms;
     body.encode(&mut e, version);
     let outcome = e.outcome;
     Ok((e.into_parts(), outcome))

@@ -241,3 +241,15 @@ fn strings_end_where_kafkas_do() {
     assert!(request(32767).size(1).is_ok());
     assert_eq!(request(32768).size(1), Err(EncodeError::StringTooLong { length_bytes: 32768 }));
 }
+
+#[test]
+fn a_long_error_message_is_truncated_between_characters() {
+    use crate::messages::describe_acls::DescribeAclsResponse;
+    for version in [1, 3] {
+        let response =
+            DescribeAclsResponse { error_message: Some("語".repeat(20_000).into()), ..Default::default() };
+        let bytes = encode_data(&response, version).unwrap();
+        let decoded: DescribeAclsResponse = decode_data(bytes, version).unwrap();
+        assert_eq!(decoded.error_message.unwrap(), "語".repeat(1_364) + "...");
+    }
+}

@@ -29,9 +29,9 @@ mod tests;
 pub use decoder::{DecodeError, Decoder};
 pub use encoder::{Encoder, INLINE_RECORDS_BYTES_MAX, Outcome, Part};
 pub use frame::{
-    RequestHeader, decode_data, decode_request_body, decode_response, decode_versioned, embedded_request,
-    encode_data, encode_request, encode_request_parts, encode_response, encode_throttled_response,
-    encode_versioned,
+    RequestHeader, ResponseLimits, decode_data, decode_request_body, decode_response, decode_versioned,
+    embedded_request, encode_data, encode_limited_response, encode_request, encode_request_parts,
+    encode_response, encode_versioned,
 };
 pub use sizer::{EncodeError, MessageSize, Sizer};
 pub use text::WireStr;

@@ -32,7 +32,7 @@ pub enum EncodeError {
         /// Elements or bytes.
         length: usize,
     },
-    /// A frame beyond 31 bits.
+    /// A frame beyond 31 bits, or beyond a limit of the sender.
     #[error("a frame of {size_bytes} bytes")]
     FrameTooLarge {
         /// Without its length field.

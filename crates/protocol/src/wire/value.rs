@@ -8,6 +8,11 @@ use bytes::Bytes;
 use super::{DecodeError, EncodeError, WireStr};
 use crate::ids::Uuid;
 
+/// Longer error messages are truncated. They are long only when they quote a client's input.
+const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
+/// Ends a truncated message.
+const ELLIPSIS: &str = "...";
+
 /// What `records` fields hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Records {
@@ -266,6 +271,24 @@ pub trait Sink: Sized {
             None => self.i16(-1),
         }
         Ok(())
+    }
+
+    /// Text for people. It is truncated to fit, so that its length never makes a response fail.
+    #[inline(never)]
+    fn message(&mut self, value: &WireStr, flexible: bool) -> Result<(), EncodeError> {
+        if value.len() <= ERROR_MESSAGE_BYTES_MAX {
+            return self.string(value, flexible);
+        }
+        let kept = &value[..value.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX - ELLIPSIS.len())];
+        self.string(&[kept, ELLIPSIS].concat().into(), flexible)
+    }
+
+    #[inline(never)]
+    fn nullable_message(&mut self, value: Option<&WireStr>, flexible: bool) -> Result<(), EncodeError> {
+        match value {
+            Some(value) => self.message(value, flexible),
+            None => self.nullable_string(None, flexible),
+        }
     }
 
     /// The count of an array or the length of a byte string; `None` is null.

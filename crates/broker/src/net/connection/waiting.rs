@@ -4,11 +4,10 @@ use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
 
 use super::{Connection, Notice};
+use crate::limits::PATIENCE_MS;
 use crate::limits::unfinished::UnfinishedRequest;
 use crate::request::CloseReason;
 
-/// After so long without memory a connection asks for that of the slowest request.
-const STARVED_MS_MAX: u64 = 500;
 /// How often a throttled one looks whether the quotas have changed: a mistyped rate would else hold it for an hour.
 const QUOTAS_LOOK_MS: u64 = 1_000;
 
@@ -52,6 +51,7 @@ impl<H: Host> Connection<H> {
     /// keep the memory from everybody.
     pub(super) fn note_unfinished(&mut self) {
         let holds_much = match self.throttled_until {
+            _ if self.deferred.is_some() => self.input.has_large_claim(),
             Some(_) => self.input.shrink(),
             // While nothing is read, its peer cannot be slow.
             None => !self.is_blocked() && self.input.is_large_and_unfinished(),
@@ -61,10 +61,13 @@ impl<H: Host> Connection<H> {
             return;
         }
         let now = self.broker.host.mono();
-        let request =
-            self.unfinished.get_or_insert_with(|| self.broker.unfinished.begin(now, self.dismissal.clone()));
-        request.note(now, self.input.len(), self.starved_since.is_some());
-        if self.starved_since.is_some_and(|since| now.since_ms(since) >= STARVED_MS_MAX) {
+        let request = self.unfinished.get_or_insert_with(|| {
+            self.broker.unfinished.begin(self.holding.owner(), now, self.dismissal.clone())
+        });
+        if !self.input.report(request, now, self.starved_since.is_some()) {
+            self.starved_since = None;
+        }
+        if self.starved_since.is_some_and(|since| now.since_ms(since) >= PATIENCE_MS) {
             self.starved_since = Some(now);
             self.broker.unfinished.dismiss_one(now);
         }
@@ -89,7 +92,7 @@ impl<H: Host> Connection<H> {
 
     pub(super) fn on_timer(&mut self) -> Result<(), CloseReason> {
         let now = self.broker.host.mono();
-        let idle_ms_max = self.broker.idle_ms_max();
+        let idle_ms_max = self.broker.config.idle_ms_max();
         // A long poll under way is not idleness.
         let is_waiting = self.barrier.is_some()
             || self.unpacking.is_some()
@@ -103,7 +106,7 @@ impl<H: Host> Connection<H> {
     }
 
     pub(super) fn set_idle_timer(&mut self, from: MonoMs) {
-        let sleep = self.broker.host.sleep_until(from.plus_ms(self.broker.idle_ms_max()));
+        let sleep = self.broker.host.sleep_until(from.plus_ms(self.broker.config.idle_ms_max()));
         self.rare_events.push(async move {
             sleep.await;
             Notice::IdleTimer

@@ -93,7 +93,7 @@ impl Structure for StreamsGroupHeartbeatResponse {
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
-        s.nullable_string(self.error_message.as_ref(), true)?;
+        s.nullable_message(self.error_message.as_ref(), true)?;
         s.string(&self.member_id, true)?;
         s.i32(self.member_epoch);
         s.i32(self.heartbeat_interval_ms);
@@ -152,7 +152,7 @@ impl Structure for Status {
 
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i8(self.status_code);
-        s.string(&self.status_detail, true)?;
+        s.message(&self.status_detail, true)?;
         s.tag_count([]);
         Ok(())
     }

@@ -89,6 +89,9 @@ impl MessageCode<'_> {
             return format!("s.{nullable}array({by}{value}, {flexible}, version)?;\n");
         }
         match &field.base {
+            Base::String if field.name.ends_with("ErrorMessage") || field.name == "StatusDetail" => {
+                format!("s.{nullable}message({by}{value}, {flexible})?;\n")
+            }
             Base::String => format!("s.{nullable}string({by}{value}, {flexible})?;\n"),
             Base::Bytes => format!("s.{nullable}bytes({by}{value}, {flexible})?;\n"),
             Base::Records => format!("s.{nullable}records({value}, {flexible})?;\n"),

@@ -1,8 +1,8 @@
-//! What of a configuration stays out of a bundle. Pure.
+//! What of a configuration stays out of a support bundle and out of messages. Pure.
 //!
 //! **Invariant:** a value is shown only if its key is known and of no secret type.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_cluster::config::{
     broker_definition, client_metrics_definitions, group_definitions, topic_definitions,
@@ -10,13 +10,30 @@ use klamm_cluster::config::{
 use klamm_cluster::image::ConfigResourceType;
 use klamm_security::jaas;
 
-use crate::config::is_stray;
-
 /// Anything shorter is in most lines by chance.
 const SECRET_BYTES_MIN: usize = 4;
 
+/// Whether a broker's setting may hold a secret, and so must not be repeated.
+#[must_use]
+pub fn is_secret(key: &str, value: &str) -> bool {
+    broker_definition(key).is_none_or(|it| it.is_sensitive()) || embedded(value).next().is_some()
+}
+
+/// `message` without the secrets that are embedded in `value`, which it may quote.
+pub(crate) fn without_embedded(message: &str, value: &str) -> String {
+    let parts = embedded(value).map(str::trim).filter(|part| !part.is_empty());
+    let spellings =
+        parts.flat_map(|part| [part.escape_debug().to_string(), part.to_owned(), part.to_uppercase()]);
+    spellings.fold(message.to_owned(), |message, part| message.replace(&part, "[hidden]"))
+}
+
+/// Of an unknown key: a secret's next line is read as one where the backslash before it is missing.
+pub(crate) fn is_stray(key: &str, value: &str) -> bool {
+    !key.contains('.') || value.trim_matches('=').is_empty()
+}
+
 /// `key=value`, as far as that may be told.
-pub(super) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
+pub(crate) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
     let definition = match of {
         ConfigResourceType::Topic => topic_definitions().get(key),
         ConfigResourceType::Group => group_definitions().get(key),
@@ -24,7 +41,7 @@ pub(super) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
         _ => broker_definition(key),
     };
     match definition {
-        Some(it) if !it.is_sensitive() && in_url(value).chain(swallowed(value)).next().is_none() => {
+        Some(it) if !it.is_sensitive() && embedded(value).next().is_none() => {
             format!("{key}={}", value.escape_debug())
         }
         None if is_stray(key, value) => "[hidden]".to_owned(),
@@ -34,13 +51,13 @@ pub(super) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
 
 /// The texts of all secrets, and of their parts.
 #[derive(Default)]
-pub(super) struct Secrets(BTreeSet<String>);
+pub(crate) struct Secrets(BTreeSet<String>);
 
 impl Secrets {
-    pub(super) fn note(&mut self, key: &str, value: &str) {
-        in_url(value).chain(swallowed(value)).for_each(|part| self.add(part));
+    pub(crate) fn note(&mut self, key: &str, value: &str) {
+        embedded(value).for_each(|part| self.add(part));
         if key.ends_with("jaas.config") {
-            self.note_jaas(value);
+            self.note_jaas(value, &BTreeMap::new());
         } else if broker_definition(key).map_or(is_named_secret(key), |it| it.is_sensitive()) {
             self.add(value);
             // Lines of a key, tokens of headers, the password behind a user.
@@ -54,13 +71,15 @@ impl Secrets {
     }
 
     /// Of a `sasl.jaas.config` or a file.
-    pub(super) fn note_jaas(&mut self, text: &str) {
+    pub(crate) fn note_jaas(&mut self, text: &str, java_properties: &BTreeMap<String, String>) {
         let sections = jaas::parse_file(text).unwrap_or_default().into_values().chain(jaas::parse(text));
         let options = sections.flatten().flat_map(|module| module.options);
-        options.filter(|(key, _)| is_named_secret(key)).for_each(|(_, value)| self.add(&value));
+        for (_, value) in options.filter(|(key, _)| is_named_secret(key)) {
+            self.add(&jaas::expand(&value, java_properties).unwrap_or(value));
+        }
     }
 
-    pub(super) fn are_in(&self, line: &str) -> bool {
+    pub(crate) fn are_in(&self, line: &str) -> bool {
         self.0.iter().any(|secret| line.contains(secret))
     }
 
@@ -78,6 +97,11 @@ fn is_named_secret(key: &str) -> bool {
         || ["password", "secret", "token", "key", "key.pem", "passphrase", "user.info"]
             .iter()
             .any(|end| key.ends_with(end))
+}
+
+/// Secrets within a value that is not a secret by its key.
+fn embedded(value: &str) -> impl Iterator<Item = &str> {
+    in_url(value).chain(swallowed(value))
 }
 
 /// A backslash too many makes the next line part of a value: what is behind a secret's key there.

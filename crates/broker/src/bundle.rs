@@ -2,8 +2,6 @@
 //!
 //! **Invariant:** it holds no record and no secret. It does hold names: of topics, groups, users, hosts and files.
 
-mod secrets;
-
 use std::fmt::Write as _;
 use std::path::Path;
 
@@ -13,8 +11,8 @@ use klamm_host::Host;
 use klamm_log::disk::Disk;
 use klamm_protocol::ordered::CollectOrdered;
 
-use self::secrets::{Secrets, shown};
 use crate::broker::Broker;
+use crate::config::secrets::{Secrets, shown};
 use crate::config::{BrokerConfig, decode_text};
 use crate::metadata::inspect::Inspected;
 use crate::{loggers, process};
@@ -69,7 +67,7 @@ impl Bundle {
             .jaas_file
             .iter()
             .flat_map(|path| disk.read_file(path, JAAS_BYTES_MAX))
-            .for_each(|bytes| secrets.note_jaas(&decode_text(&bytes)));
+            .for_each(|bytes| secrets.note_jaas(&decode_text(&bytes), &config.java_properties));
         let mut this = Self { text: String::new(), secrets, withheld_count: 0 };
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let core_count = std::thread::available_parallelism().map_or(0, usize::from);

@@ -1,0 +1,218 @@
+//! Kafka's configuration providers (KIP-297, KIP-421): `${NAME:PATH:KEY}` in a value stands for text from a file or a variable.
+//!
+//! **Invariants:** a placeholder is never left in a secret, where its text would become the password; Kafka leaves it. An
+//! error names the placeholder and never its value.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+
+use klamm_cluster::config::{broker_definition, split_list};
+use klamm_protocol::properties::{decode_text, parse_properties};
+use regex::Regex;
+
+use super::sources::{Given, Sources};
+
+const PROVIDERS: &str = "config.providers";
+const PACKAGE: &str = "org.apache.kafka.common.config.provider.";
+
+/// A reference in a value.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Placeholder<'a> {
+    /// With `${` and `}`.
+    text: &'a str,
+    provider: &'a str,
+    path: &'a str,
+    key: &'a str,
+}
+
+/// The references in `value`, in order.
+pub(crate) fn placeholders(value: &str) -> impl Iterator<Item = Placeholder<'_>> {
+    let starts = value.match_indices("${").map(|(start, _)| start);
+    starts.filter_map(|start| {
+        let text = &value[start..=start + value[start..].find('}')?];
+        let (provider, rest) = text[2..text.len() - 1].split_once(':')?;
+        let (path, key) = rest.split_once(':').unwrap_or(("", rest));
+        let is_name =
+            !provider.is_empty() && provider.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+        is_name.then_some(Placeholder { text, provider, path, key })
+    })
+}
+
+/// Replaces the placeholders in all values, and takes the providers' own keys out. Returns the problems by key.
+pub(super) fn resolve(given: &mut BTreeMap<String, Given>, sources: &Sources) -> Vec<(String, String)> {
+    let settings = given.extract_if(.., |key, _| key.starts_with("config.providers."));
+    let providers = Providers {
+        settings: settings.collect(),
+        names: given.get(PROVIDERS).map(|given| split_list(&given.value)).unwrap_or_default(),
+        sources,
+    };
+    let mut problems = Vec::new();
+    for (key, given) in given {
+        let is_secret = broker_definition(key).is_some_and(|definition| definition.is_sensitive());
+        match providers.replace_in(&given.value, is_secret) {
+            Ok(value) => given.value = value,
+            Err(problem) => problems.push((key.clone(), problem)),
+        }
+    }
+    problems
+}
+
+struct Providers<'a> {
+    names: Vec<String>,
+    settings: BTreeMap<String, Given>,
+    sources: &'a Sources,
+}
+
+impl Providers<'_> {
+    /// What a provider returns is not searched for placeholders again.
+    fn replace_in(&self, value: &str, is_secret: bool) -> Result<String, String> {
+        let mut replaced = String::new();
+        let mut rest = value;
+        loop {
+            let Some(placeholder) = placeholders(rest).next() else { return Ok(replaced + rest) };
+            let Placeholder { text, provider, .. } = placeholder;
+            let (before, after) = rest.split_once(text).expect("it was found there");
+            replaced += before;
+            if self.names.iter().any(|name| name == provider) {
+                replaced +=
+                    &self.look_up(&placeholder).map_err(|why| format!("cannot resolve {text}: {why}"))?;
+            } else if is_secret {
+                return Err(format!(
+                    "has a placeholder for the provider {provider}, which {PROVIDERS} does not name; add it there, and set \
+                     {PROVIDERS}.{provider}.class"
+                ));
+            } else {
+                replaced += text;
+            }
+            rest = after;
+        }
+    }
+
+    fn setting(&self, provider: &str, name: &str) -> Option<&str> {
+        let given = self.settings.get(&format!("{PROVIDERS}.{provider}.{name}"))?;
+        Some(given.value.trim()).filter(|value| !value.is_empty())
+    }
+
+    fn look_up(&self, placeholder: &Placeholder<'_>) -> Result<String, String> {
+        let Placeholder { provider, path, key, .. } = *placeholder;
+        match self.setting(provider, "class").and_then(|class| class.strip_prefix(PACKAGE)) {
+            Some("EnvVarConfigProvider") if path.is_empty() => self.variable(provider, key),
+            Some("EnvVarConfigProvider") => {
+                Err(format!("a variable has no path; write ${{{provider}:NAME}}"))
+            }
+            Some("FileConfigProvider" | "DirectoryConfigProvider") if path.is_empty() => {
+                Err(format!("write ${{{provider}:PATH:KEY}}"))
+            }
+            Some("FileConfigProvider") => {
+                let entries = parse_properties(&self.read(provider, Path::new(path))?)
+                    .map_err(|error| error.to_string())?;
+                let entry = entries.into_iter().rfind(|entry| entry.key == key);
+                entry.map(|entry| entry.value).ok_or_else(|| format!("{path} has no key {key}"))
+            }
+            Some("DirectoryConfigProvider") if key.contains('/') => {
+                Err("the key is the name of a file".to_owned())
+            }
+            // Editors and `echo` end a file with a line break, which is not part of a password.
+            Some("DirectoryConfigProvider") => {
+                Ok(self.read(provider, &Path::new(path).join(key))?.trim_end_matches(['\r', '\n']).to_owned())
+            }
+            _ => Err(format!(
+                "set {PROVIDERS}.{provider}.class to FileConfigProvider, DirectoryConfigProvider or EnvVarConfigProvider \
+                 after {PACKAGE} (Klamm loads no other class)"
+            )),
+        }
+    }
+
+    fn variable(&self, provider: &str, name: &str) -> Result<String, String> {
+        if let Some(pattern) = self.setting(provider, "param.allowlist.pattern") {
+            let allowed = Regex::new(&format!("^(?:{pattern})$"))
+                .map_err(|_| "the provider's allowlist.pattern is not a regular expression".to_owned())?;
+            if !allowed.is_match(name) {
+                return Err("the provider's allowlist.pattern does not match the variable".to_owned());
+            }
+        }
+        self.sources.variable(name).map(str::to_owned).ok_or_else(|| "the variable is not set".to_owned())
+    }
+
+    fn read(&self, provider: &str, path: &Path) -> Result<String, String> {
+        let is_below = |allowed: &String| normalized(path).starts_with(normalized(Path::new(allowed)));
+        if self
+            .setting(provider, "param.allowed.paths")
+            .is_some_and(|all| !split_list(all).iter().any(is_below))
+        {
+            return Err("the file is outside the provider's allowed.paths".to_owned());
+        }
+        let read_file = self.sources.read_file.ok_or("files cannot be read here")?;
+        let bytes = read_file(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        Ok(decode_text(&bytes))
+    }
+}
+
+/// Without `.` and `..`.
+fn normalized(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::ParentDir => _ = normal.pop(),
+            Component::CurDir => {}
+            other => normal.push(other),
+        }
+    }
+    normal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolved(key: &str, value: &str) -> Result<String, String> {
+        let file = format!(
+            "config.providers=f, d,e,other\nconfig.providers.f.class={PACKAGE}FileConfigProvider\n\
+             config.providers.f.param.allowed.paths=/etc/klamm\nconfig.providers.d.class={PACKAGE}DirectoryConfigProvider\n\
+             config.providers.e.class={PACKAGE}EnvVarConfigProvider\nconfig.providers.e.param.allowlist.pattern=MY_.*\n\
+             config.providers.other.class=io.example.Vault\n{key}={value}"
+        );
+        let sources = Sources {
+            file: Some(("f".to_owned(), file)),
+            environment: ["MY_PW", "NOT_MY_PW"]
+                .map(|name| (name.to_owned(), "${e:MY_PW}!".to_owned()))
+                .into(),
+            read_file: Some(|path| match path.to_str() {
+                Some("/etc/klamm/a.properties") => Ok(b"\xef\xbb\xbfpw = first\r\npw=a:b\r\n".to_vec()),
+                Some("/run/secrets/pw") => Ok(b"of a file \n".to_vec()),
+                _ => Err(std::io::ErrorKind::NotFound.into()),
+            }),
+            ..Sources::default()
+        };
+        let mut given = sources.merge().unwrap().0;
+        match resolve(&mut given, &sources).pop() {
+            Some((_, problem)) => Err(problem),
+            None => Ok(given[key].value.clone()),
+        }
+    }
+
+    #[test]
+    fn files_directories_and_variables_are_read() {
+        let value = "<${f:/etc/klamm/a.properties:pw}|${d:/run/secrets:pw}|${e:MY_PW}|${x}|${>";
+        assert_eq!(resolved("ssl.key.password", value).unwrap(), "<a:b|of a file |${e:MY_PW}!|${x}|${>");
+        assert_eq!(resolved("klamm.cluster.far.sasl.password", "${env:A}").unwrap(), "${env:A}");
+    }
+
+    #[test]
+    fn a_placeholder_that_cannot_be_resolved_is_an_error() {
+        for (value, expected) in [
+            ("${env:MY_PW}", "does not name"),
+            ("${other:a:b}", "loads no other class"),
+            ("${e:MY_OTHER}", "is not set"),
+            ("${e:NOT_MY_PW}", "allowlist.pattern"),
+            ("${f:/etc/klamm/a.properties:user}", "has no key user"),
+            ("${f:/etc/klamm/../shadow:root}", "allowed.paths"),
+            ("${f:/etc/klamm/a.properties}", "write ${f:PATH:KEY}"),
+            ("${d:/run:secrets/pw}", "name of a file"),
+            ("${d:/run/secrets:absent}", "cannot read /run/secrets/absent"),
+        ] {
+            let problem = resolved("ssl.key.password", value).unwrap_err();
+            assert!(problem.contains(expected), "{value}: {problem}");
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! A connection's part of the memory for responses (docs/adr/0028-response-budget.md).
+//!
+//! A large request reserves its estimated cost before it is handled, and waits while that is not granted. Responses that the
+//! peer has not read yet are recorded afterwards.
+
+use klamm_host::{Host, OutPart};
+use klamm_protocol::time::MonoMs;
+
+use super::{Connection, Notice};
+use crate::limits::{FREE_BYTES, PATIENCE_MS};
+use crate::request::{CloseReason, Frame};
+
+/// A request that waits for memory. Nothing more is read meanwhile, and its bytes stay in the budget for requests.
+pub(super) struct Deferred {
+    frame: Frame,
+    since: MonoMs,
+}
+
+impl<H: Host> Connection<H> {
+    /// The next request that may be handled now, with its cost reserved.
+    pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, CloseReason> {
+        let now = self.now();
+        let (frame, since) = match self.deferred.take() {
+            Some(deferred) => (deferred.frame, deferred.since),
+            None => {
+                let Some(bytes) = self.input.cut()? else { return Ok(None) };
+                self.unfinished = None;
+                let Some(frame) = self.admit(bytes)? else { return Ok(None) };
+                (frame, now)
+            }
+        };
+        if frame.cost_bytes > 0 {
+            self.update_holding();
+        }
+        if !self.holding.try_grow(frame.cost_bytes, now, now.since_ms(since) >= PATIENCE_MS) {
+            self.deferred = Some(Box::new(Deferred { frame, since }));
+            return Ok(None);
+        }
+        self.reserved_bytes += frame.cost_bytes;
+        Ok(Some(frame))
+    }
+
+    /// Gives back what answered requests had reserved, and records the responses that wait in memory.
+    pub(super) fn update_holding(&mut self) {
+        if self.holding.amount() == 0 && self.out.bytes() <= FREE_BYTES {
+            return;
+        }
+        if !self.has_request_under_way() {
+            // An abandoned long poll has no response.
+            self.reserved_bytes = 0;
+        }
+        let in_memory = |part: &OutPart| if let OutPart::Bytes(bytes) = part { bytes.len() } else { 0 };
+        let unsent_bytes: usize = self.out.parts().map(in_memory).sum();
+        let unsent_bytes = if unsent_bytes > FREE_BYTES { unsent_bytes } else { 0 };
+        self.holding.set(self.reserved_bytes + unsent_bytes, self.now());
+    }
+
+    pub(super) fn await_eviction(&self) {
+        let eviction = self.holding.eviction();
+        self.rare_events.push(async move {
+            eviction.happened().await;
+            Notice::Evicted
+        });
+    }
+}

@@ -1,0 +1,183 @@
+//! The memory for responses, and requests that would multiply what the broker holds.
+
+use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use klamm_protocol::messages::describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest};
+use klamm_protocol::records::Codec;
+
+use super::*;
+
+/// One request may have about 2,000 items, and all connections together twice as many.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// With the topic `t` of two partitions.
+fn with_small_budget(scenario: impl AsyncFnOnce(&Broker<SimHost>, &dyn Fn() -> Client)) {
+    sim::run(1, |host| async move {
+        let running =
+            start_with(&host, &[format!("klamm.response.max.bytes={RESPONSE_BYTES_MAX}")]).await.unwrap();
+        Client::connect(&host, &running).create_topic("t", 2).await;
+        scenario(running.broker(), &|| Client::connect(&host, &running)).await;
+    });
+}
+
+/// It names one empty partition `count` times.
+fn long_poll(count: usize, max_wait_ms: i32) -> FetchRequest {
+    let mut request = fetch_request("t", 0, 0, max_wait_ms);
+    request.topics[0].partitions = vec![request.topics[0].partitions[0].clone(); count];
+    request
+}
+
+#[test]
+fn a_large_request_waits_for_memory_and_small_ones_do_not() {
+    with_small_budget(async |broker, connect| {
+        let began = broker.host.mono();
+        let mut polling = [connect(), connect()];
+        for client in &mut polling {
+            client.send(&long_poll(1_800, 1_000), 11).await;
+        }
+        broker.host.sleep_until(began.plus_ms(100)).await;
+        connect().call(&long_poll(100, 0), 11).await;
+        assert!(broker.host.mono().since_ms(began) < 500);
+        connect().call(&long_poll(1_800, 0), 11).await;
+        assert!(broker.host.mono().since_ms(began) >= 1_000);
+        for client in &mut polling {
+            assert!(client.receive().await.is_some());
+        }
+        assert_eq!(broker.response_memory.used(), 0);
+    });
+}
+
+#[test]
+fn endless_polls_do_not_keep_the_memory_from_others() {
+    with_small_budget(async |broker, connect| {
+        let mut polling = [connect(), connect()];
+        for client in &mut polling {
+            client.send(&long_poll(1_800, i32::MAX), 11).await;
+            broker.host.sleep_until(broker.host.mono().plus_ms(100)).await;
+        }
+        let began = broker.host.mono();
+        connect().call(&long_poll(1_800, 0), 11).await;
+        assert!(broker.host.mono().since_ms(began) < 3_000);
+        assert!(polling[0].receive().await.is_none());
+        drop(polling);
+        broker.host.sleep_until(broker.host.mono().plus_ms(100)).await;
+        assert_eq!(broker.response_memory.used(), 0);
+    });
+}
+
+#[test]
+fn pipelined_large_produce_requests_give_their_memory_back() {
+    with_small_budget(async |broker, connect| {
+        let mut client = connect();
+        let mut request = produce_request("t", 0, batch(&["a"]));
+        request.topic_data[0].partition_data = vec![request.topic_data[0].partition_data[0].clone(); 1_000];
+        let began = broker.host.mono();
+        for acks in [-1, 0, 0, 0, 0, 0, -1, -1, -1, -1] {
+            client.send(&ProduceRequest { acks, ..request.clone() }, 9).await;
+        }
+        for _ in 0..5 {
+            assert!(client.receive().await.is_some());
+        }
+        assert!(broker.host.mono().since_ms(began) < 2_000);
+        assert_eq!(broker.response_memory.used(), 0);
+    });
+}
+
+#[test]
+fn a_crowd_of_stalled_requests_does_not_delay_another_address() {
+    sim::run_world(1, |world| async move {
+        let [host, other] = ["broker", "other"].map(|name| world.start(name, Arc::default()));
+        let settings = [
+            "socket.request.max.bytes=1000000",
+            "queued.max.request.bytes=1000000",
+            "listeners=PLAINTEXT://broker:9092",
+        ];
+        let running = start_with(&host, &settings.map(str::to_owned)).await.unwrap();
+        let mut stalled = Vec::new();
+        for _ in 0..40 {
+            let mut part = 900_000_u32.to_be_bytes().to_vec();
+            part.resize(60_000, 0);
+            let mut client = Client::connect(&host, &running);
+            client.send_bytes(part.into()).await;
+            stalled.push(client);
+        }
+        let transport = other.connect("broker", 9092).await.unwrap();
+        let mut client = Client { transport, inbox: BytesMut::new(), next_correlation_id: 1 };
+        client.create_topic("t", 1).await;
+        let began = host.mono();
+        assert_eq!(base_offset(&client.call(&quotas::records(300_000), 9).await), 0);
+        assert!(host.mono().since_ms(began) < 400, "{}", host.mono().since_ms(began));
+    });
+}
+
+#[test]
+fn a_topic_that_is_named_again_is_described_once() {
+    with_small_budget(async |broker, connect| {
+        let topic_id = broker.image.load().topic_by_name("t").unwrap().id.0;
+        let alias = |index: i32| MetadataRequestTopic { topic_id, name: Some(index.to_string().into()) };
+        let request = MetadataRequest { topics: Some((0..100).map(alias).collect()), ..Default::default() };
+        assert_eq!(connect().call(&request, 12).await.topics.len(), 1);
+
+        let topic = DescribableLogDirTopic { topic: "t".into(), partitions: vec![1, 0] };
+        let described = connect().call(&DescribeLogDirsRequest { topics: Some(vec![topic; 100]) }, 4).await;
+        let topics = &described.results[0].topics;
+        assert_eq!((topics.len(), topics[0].partitions.len()), (1, 2));
+    });
+}
+
+#[test]
+fn configurations_beyond_the_budget_are_refused_and_existing_topics_never() {
+    with_small_budget(async |_, connect| {
+        let resource = |resource_type, name: &'static str| DescribeConfigsResource {
+            resource_type,
+            resource_name: name.into(),
+            configuration_keys: None,
+        };
+        let mut resources = vec![resource(4, "1"); 100];
+        resources.extend([resource(2, "t"), resource(2, "t")]);
+        let results =
+            connect().call(&DescribeConfigsRequest { resources, ..Default::default() }, 4).await.results;
+        let errors = [0, 99, 100, 101].map(|index| ErrorCode::of(results[index].error_code));
+        assert_eq!(
+            errors,
+            [ErrorCode::None, ErrorCode::InvalidRequest, ErrorCode::None, ErrorCode::InvalidRequest]
+        );
+    });
+}
+
+#[test]
+fn recompression_grows_a_request_by_no_more_than_the_budget() {
+    with_small_budget(async |_, connect| {
+        let configs = vec![AlterableConfig {
+            name: "compression.type".into(),
+            config_operation: 0,
+            value: Some("uncompressed".into()),
+        }];
+        let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: "t".into(), configs }];
+        connect().call(&IncrementalAlterConfigsRequest { resources, validate_only: false }, 1).await;
+        let mut builder = BatchBuilder::new().codec(Codec::Zstd);
+        builder.push(sim::WALL_START_MS, None, Some(&vec![b'x'; 200_000]), &[]);
+        let mut request = produce_request("t", 0, builder.build());
+        request.topic_data[0].partition_data = vec![request.topic_data[0].partition_data[0].clone(); 20];
+        let mut client = connect();
+        for _ in 0..2 {
+            let response = client.call(&request, 9).await;
+            let errors =
+                response.responses[0].partition_responses.iter().map(|it| ErrorCode::of(it.error_code));
+            assert_eq!(
+                Vec::from_iter(errors),
+                [&[ErrorCode::None; 6][..], &[ErrorCode::RequestTimedOut; 14]].concat()
+            );
+        }
+    });
+}
+
+#[test]
+fn a_name_that_no_topic_can_have_opens_no_fetch_session() {
+    with_small_budget(async |_, connect| {
+        for (name_bytes, has_session) in [(249, true), (250, false)] {
+            let request =
+                FetchRequest { session_epoch: 0, ..fetch_request(&"x".repeat(name_bytes), 0, 0, 0) };
+            assert_eq!(connect().call(&request, 11).await.session_id != 0, has_session);
+        }
+    });
+}

@@ -1,0 +1,227 @@
+//! One user cannot take the broker down, whatever well-formed requests they send.
+//!
+//! `KLAMM_LIMITS_SEEDS=N` runs the property test with N seeds in place of one.
+
+mod defaults;
+mod generator;
+mod users;
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use klamm_e2e::broker::{self, Broker, Options};
+use klamm_e2e::clients::{self, Delivery};
+use klamm_e2e::random::{Random, number_from_environment};
+use klamm_e2e::raw::{self, Answer, ask};
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::{self, *};
+use klamm_protocol::wire::{Request, encode_request};
+use rdkafka::producer::{BaseRecord, Producer};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use tempfile::TempDir;
+
+use self::generator::{KNOWN, Shape};
+use crate::desk::{AUTHORIZER, PLAIN};
+use crate::rights::request;
+
+/// The value of the budgets for requests and for one response.
+const BUDGET_BYTES: usize = 4 << 20;
+/// The broker's peak may exceed its memory at the start by so many budgets. That includes the topics and groups that
+/// the requests create, and what the allocator keeps.
+const PEAK_BUDGETS_MAX: u64 = 10;
+/// The address space that the broker may still take, as in a container.
+const SPARE_BYTES: u64 = 1 << 30;
+
+/// A broker under a memory cap. `ann` and `cy` are super users, and `bob` has no rights.
+struct Capped {
+    broker: Broker,
+    start_bytes: u64,
+    _folder: TempDir,
+}
+
+impl Capped {
+    fn start() -> Self {
+        let folder = broker::folder();
+        let mut options = Options::new(&folder.path().join("data"))
+            .set("listeners", "SASL_PLAINTEXT://127.0.0.1:0")
+            .set("sasl.enabled.mechanisms", "PLAIN")
+            .set(
+                "listener.name.sasl_plaintext.plain.sasl.jaas.config",
+                format!("{PLAIN} required user_ann=pw user_bob=pw user_cy=pw;"),
+            )
+            .set("authorizer.class.name", AUTHORIZER)
+            .set("super.users", "User:ann;User:cy")
+            .set("delegation.token.secret.key", "secret")
+            .set("auto.create.topics.enable", false)
+            .set("klamm.durability", "page_cache")
+            .set("group.min.session.timeout.ms", 1)
+            .set("group.initial.rebalance.delay.ms", 0);
+        for key in ["socket.request.max.bytes", "queued.max.request.bytes", "klamm.response.max.bytes"] {
+            options = options.set(key, BUDGET_BYTES);
+        }
+        let mut this = Self { broker: options.start(), start_bytes: 0, _folder: folder };
+        this.provide("ordinary", 1);
+        for key_type in 0..=2 {
+            let find = request! { find_coordinator::FindCoordinatorRequest {
+                key_type = key_type, coordinator_keys = vec![KNOWN.into()]
+            }};
+            ask(&mut this.connect("ann"), &find, 6).expect("answered");
+        }
+        let pid = this.broker.process_id().expect("our own broker");
+        let cap = Some(broker::address_space_bytes(pid).expect("it runs") + SPARE_BYTES);
+        prlimit(Pid::from_raw(pid as i32), Resource::As, Rlimit { current: cap, maximum: cap })
+            .expect("set the cap");
+        this.start_bytes = broker::resident_bytes(pid).expect("it runs");
+        this
+    }
+
+    fn connect(&self, user: &str) -> TcpStream {
+        raw::log_in(self.broker.address(), user, "pw").expect("a user")
+    }
+
+    /// Creates a topic unless it exists.
+    fn provide(&self, name: &'static str, partition_count: i32) -> Uuid {
+        let mut stream = self.connect("ann");
+        let create = request! { create_topics::CreateTopicsRequest {
+            topics [name = name.into(), num_partitions = partition_count, replication_factor = 1]
+        }};
+        ask(&mut stream, &create, 7).expect("answered");
+        let look = request! { metadata::MetadataRequest { topics [name = Some(name.into())] }};
+        ask(&mut stream, &look, 12).expect("answered").topics[0].topic_id
+    }
+
+    /// How far its peak is above its start, in budgets.
+    fn peak_budgets(&self) -> f64 {
+        let peak_bytes =
+            self.broker.process_id().and_then(broker::resident_bytes_peak).expect("the broker is up");
+        peak_bytes.saturating_sub(self.start_bytes) as f64 / BUDGET_BYTES as f64
+    }
+
+    /// Runs `work` while librdkafka produces as another user, and checks that every record is acknowledged.
+    fn beside_an_ordinary_client(&self, work: impl FnOnce()) {
+        let is_done = AtomicBool::new(false);
+        let settings = [
+            ("security.protocol", "SASL_PLAINTEXT"),
+            ("sasl.mechanism", "PLAIN"),
+            ("sasl.username", "cy"),
+            ("sasl.password", "pw"),
+            ("linger.ms", "0"),
+        ];
+        let producer = clients::producer(&self.broker.bootstrap(), &settings);
+        let outcome = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for number in 0.. {
+                    let was_done = is_done.load(Ordering::Relaxed);
+                    let record: BaseRecord<'_, [u8], [u8], _> =
+                        BaseRecord::with_opaque_to("ordinary", Box::new(number));
+                    clients::send(&producer, record.payload(b"x"));
+                    clients::flush(&producer);
+                    let deliveries = producer.context().take();
+                    assert!(matches!(deliveries[..], [(_, Delivery::Acknowledged(..))]), "{deliveries:?}");
+                    if was_done {
+                        break;
+                    }
+                    std::thread::sleep(std::time::Duration::from_millis(50));
+                }
+            });
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+            is_done.store(true, Ordering::Relaxed);
+            outcome
+        });
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let output = self.broker.output();
+        let faults =
+            Vec::from_iter(output.lines().filter(|line| line.contains("ERROR") || line.contains("panicked")));
+        assert!(faults.is_empty(), "{:.2000}", faults.join("\n"));
+        println!("the peak was {:.1} budgets above the start", self.peak_budgets());
+    }
+
+    /// Returns for each request within the limit whether it was answered.
+    fn try_all_versions<R: Request>(&self, random: &mut Random, served: &[i16]) -> Vec<bool> {
+        let mut answered = Vec::new();
+        // These are answered before and during a login, or would end this one.
+        let is_login = [ApiKey::SaslHandshake, ApiKey::SaslAuthenticate].contains(&R::API_KEY);
+        if is_login || !served.contains(&R::API_KEY.code()) {
+            return answered;
+        }
+        for version in R::API_KEY.versions().filter(|version| R::VERSIONS.contains(version)) {
+            let (shape, is_within) = Shape::draw::<R>(random, version, self.provide(KNOWN, 50), BUDGET_BYTES);
+            let client_id = "c".repeat(if shape.long_strings % 2 == 1 { i16::MAX as usize } else { 1 });
+            let frame =
+                encode_request(&shape.request::<R>(version), version, 1, Some(&client_id)).expect(R::NAME);
+            for user in ["bob", "ann"] {
+                let what = format!("{} version {version} by {user}, {shape:?}", R::NAME);
+                let mut stream = self.connect(user);
+                raw::write(&mut stream, &frame);
+                let answer = raw::read(&mut stream);
+                answered.extend(is_within.then_some(answer != Answer::Closed));
+                match answer {
+                    Answer::Frame(_) => {
+                        assert!(is_within, "{what}: answered although it is beyond the limit")
+                    }
+                    Answer::Closed => {}
+                    Answer::Silence => panic!("{what}: no response"),
+                }
+                assert!(
+                    self.peak_budgets() <= PEAK_BUDGETS_MAX as f64,
+                    "{what}: {} budgets",
+                    self.peak_budgets()
+                );
+            }
+        }
+        answered
+    }
+}
+
+#[test]
+fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
+    let seed_count = number_from_environment("KLAMM_LIMITS_SEEDS", 1);
+    for seed in 0..seed_count {
+        println!("seed {seed}");
+        let capped = Capped::start();
+        let versions = ask(&mut capped.connect("ann"), &api_versions::ApiVersionsRequest::default(), 0);
+        let served = Vec::from_iter(versions.expect("answered").api_keys.iter().map(|api| api.api_key));
+        let mut random = Random::of(seed);
+        capped.beside_an_ordinary_client(|| {
+            let mut answered = Vec::new();
+            macro_rules! try_all {
+                ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {
+                    $(answered.extend(capped.try_all_versions::<messages::$module::$request>(&mut random, &served));)*
+                };
+            }
+            klamm_protocol::for_each_api!(try_all);
+            // Some are malformed in a way that closes the connection, such as a negative cursor.
+            let answered_count = answered.iter().filter(|is_answered| **is_answered).count();
+            println!("{answered_count} of {} requests within the limit were answered", answered.len());
+            assert!(answered_count * 10 > answered.len() * 9);
+        });
+    }
+}
+
+/// Each response has about a megabyte, and the sockets take a few of them.
+#[test]
+fn responses_that_nobody_reads_stay_within_the_budget() {
+    let capped = Capped::start();
+    let names = (0..30).map(|index| format!("{index:032000}").into());
+    let request = delete_groups::DeleteGroupsRequest { groups_names: names.collect() };
+    let frame = encode_request(&request, 2, 1, None).unwrap();
+    capped.beside_an_ordinary_client(|| {
+        let flood = || {
+            let mut stream = capped.connect("bob");
+            stream.set_write_timeout(Some(std::time::Duration::from_secs(3))).unwrap();
+            let _ = (0..20).try_for_each(|_| stream.write_all(&frame));
+            stream
+        };
+        let _streams: Vec<_> = std::thread::scope(|scope| {
+            let threads = Vec::from_iter((0..50).map(|_| scope.spawn(flood)));
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        });
+        assert!(
+            ask(&mut capped.connect("ann"), &request, 2).is_some(),
+            "another user's large request is served"
+        );
+        assert!(capped.peak_budgets() <= PEAK_BUDGETS_MAX as f64, "{} budgets", capped.peak_budgets());
+    });
+}

@@ -1,0 +1,172 @@
+//! The limits of `docs/operations.md` at their defaults: well above the usual size, and just past each.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+
+use klamm_e2e::broker::Broker;
+use klamm_e2e::clients;
+use klamm_e2e::raw::{self, Answer, ask};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::*;
+use klamm_protocol::records::BatchBuilder;
+use klamm_protocol::wire::Records;
+
+use crate::rights::request;
+
+/// The address in a URL.
+pub fn address_of(url: &str) -> SocketAddr {
+    url.split('/').nth(2).and_then(|address| address.parse().ok()).expect("an address")
+}
+
+/// Sends `head`, which lacks its last line break, and `body`; returns the whole response.
+pub fn http(address: SocketAddr, head: &str, body: &str) -> String {
+    let mut stream = raw::connect(address);
+    let request = format!(
+        "{head}\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    raw::write(&mut stream, request.as_bytes());
+    let mut response = Vec::new();
+    // A server that has not read all of a request resets the connection after its response.
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8_lossy(&response).into_owned()
+}
+
+pub fn status(response: &str) -> &str {
+    response.split(' ').nth(1).unwrap_or_default()
+}
+
+fn produce(stream: &mut TcpStream, batches: Vec<bytes::Bytes>) -> Vec<produce::PartitionProduceResponse> {
+    let mut request = request! { produce::ProduceRequest { acks = -1, timeout_ms = 30_000, topic_data [name = "t".into()] }};
+    let data = |records| produce::PartitionProduceData { index: 0, records: Some(Records::Inline(records)) };
+    request.topic_data[0].partition_data = batches.into_iter().map(data).collect();
+    ask(stream, &request, 9).expect("answered").responses.remove(0).partition_responses
+}
+
+#[test]
+fn requests_and_batches() {
+    let broker = Broker::start();
+    clients::create_topic(&broker.bootstrap(), "t", 1, &[]);
+    let mut stream = raw::connect(broker.address());
+    let batch = |value_bytes| {
+        let mut builder = BatchBuilder::new();
+        builder.push(0, None, Some(&vec![0; value_bytes]), &[]);
+        builder.build()
+    };
+    let largest = 1_048_588 - (batch(1_000_000).len() - 1_000_000);
+    assert!(produce(&mut stream, vec![batch(largest); 60]).iter().all(|it| it.error_code == 0));
+    assert_eq!(
+        produce(&mut stream, vec![batch(largest + 1)])[0].error_code,
+        ErrorCode::MessageTooLarge.code()
+    );
+    assert_eq!(raw::exchange(broker.address(), &104_857_601_u32.to_be_bytes()), Answer::Closed);
+
+    let fetch = request! { fetch::FetchRequest { topics [topic = "t".into(), partitions [partition_max_bytes = i32::MAX]] }};
+    let fetched = ask(&mut stream, &fetch, 11).expect("answered").responses.remove(0).partitions.remove(0);
+    assert!((50 << 20..=57_671_680).contains(&fetched.records.expect("records").len_bytes()));
+}
+
+#[test]
+fn items_of_a_request() {
+    let broker = Broker::start();
+    let is_answered = |name: String, count| {
+        let mut request =
+            request! { describe_producers::DescribeProducersRequest { topics [name = name.into()] }};
+        request.topics[0].partition_indexes = (0..count).collect();
+        ask(&mut raw::connect(broker.address()), &request, 0).is_some()
+    };
+    assert!(is_answered("t".to_owned(), 261_000) && !is_answered("t".to_owned(), 262_144));
+    assert!(is_answered("t".repeat(249), 175_000) && !is_answered("t".repeat(32_000), 4_200));
+    broker.line_with(&["DescribeProducers", "klamm.response.max.bytes"]);
+}
+
+#[test]
+fn errors_of_records_and_long_messages() {
+    let broker = Broker::start();
+    clients::create_topic(&broker.bootstrap(), "t", 1, &[("cleanup.policy", "compact")]);
+    let mut stream = raw::connect(broker.address());
+    let mut without_keys = BatchBuilder::new();
+    (0..300).for_each(|_| _ = without_keys.push(0, None, None, &[]));
+    let refused = produce(&mut stream, vec![without_keys.build(); 3]);
+    assert_eq!(Vec::from_iter(refused.iter().map(|it| it.record_errors.len())), [300, 200, 0]);
+    assert!(refused.iter().all(|it| it.error_code == ErrorCode::InvalidRecord.code()));
+
+    for (name_bytes, is_whole) in [(4_000, true), (32_767, false)] {
+        let name = "?".repeat(name_bytes);
+        let describe = request! { describe_configs::DescribeConfigsRequest { resources [resource_type = 2, resource_name = name.clone().into()] }};
+        let message =
+            ask(&mut stream, &describe, 4).expect("answered").results.remove(0).error_message.unwrap();
+        assert!(message.len() <= 4_096 && message.contains(&name) == is_whole);
+    }
+}
+
+#[test]
+fn new_partitions_and_commit_metadata() {
+    let broker = Broker::start();
+    clients::create_topic(&broker.bootstrap(), "t", 1, &[]);
+    let mut stream = raw::connect(broker.address());
+    for (count, expected) in [(9_999, ErrorCode::None), (10_001, ErrorCode::PolicyViolation)] {
+        let create = request! { create_topics::CreateTopicsRequest {
+            validate_only = true, topics [name = "new".into(), num_partitions = count, replication_factor = 1]
+        }};
+        assert_eq!(
+            ErrorCode::of(ask(&mut stream, &create, 7).expect("answered").topics[0].error_code),
+            expected
+        );
+    }
+    ask(&mut stream, &request! { find_coordinator::FindCoordinatorRequest { key = "g".into() }}, 3);
+    for (metadata_bytes, expected) in [(4_096, ErrorCode::None), (4_097, ErrorCode::OffsetMetadataTooLarge)] {
+        let commit = request! { offset_commit::OffsetCommitRequest {
+            group_id = "g".into(), topics [name = "t".into(), partitions [committed_metadata = Some("m".repeat(metadata_bytes).into())]]
+        }};
+        let error = klamm_e2e::wait::until("the coordinator", || {
+            let error = ErrorCode::of(ask(&mut stream, &commit, 8)?.topics[0].partitions[0].error_code);
+            (![ErrorCode::CoordinatorLoadInProgress, ErrorCode::NotCoordinator].contains(&error))
+                .then_some(error)
+        });
+        assert_eq!(error, expected);
+    }
+}
+
+#[test]
+fn idle_connections_do_not_silence_the_probes() {
+    let broker = Broker::start();
+    let address = address_of(&broker.console());
+    let is_served = |stream: &mut TcpStream| {
+        let _ = stream.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        stream.read(&mut [0; 1_000]).is_ok_and(|count| count > 0)
+    };
+    let mut idle = Vec::new();
+    for _ in 0..256 {
+        let mut stream = raw::connect(address);
+        assert!(is_served(&mut stream));
+        idle.push(stream);
+    }
+    assert!(is_served(&mut idle[0]));
+    assert_eq!(status(&broker.http_get("/livez")), "200");
+    assert_eq!([0, 1, 2].map(|index| is_served(&mut idle[index])), [true, false, true]);
+}
+
+#[test]
+fn heads_bodies_and_subjects_over_http() {
+    let broker = Broker::start();
+    let [console, registry] = [broker.console(), broker.registry()].map(|url| address_of(&url));
+    for (address, path, head_bytes_max) in [(console, "/livez", 96 << 10), (registry, "/subjects", 32 << 10)]
+    {
+        let with_token =
+            |bytes| http(address, &format!("GET {path} HTTP/1.1\r\nX-Token: {}", "t".repeat(bytes)), "");
+        assert_eq!(status(&with_token(head_bytes_max - 200)), "200");
+        assert_eq!(status(&with_token(2 * head_bytes_max)), "431");
+    }
+    let register = |subject: &str, body_bytes: usize| {
+        let body = r#"{"schema":"\"int\""}"#;
+        let head = format!("POST /subjects/{subject}/versions HTTP/1.1");
+        http(registry, &head, &(body.to_owned() + &" ".repeat(body_bytes - body.len())))
+    };
+    assert_eq!(status(&register(&"s".repeat(4_095), 1 << 20)), "200");
+    assert!(register("s", (1 << 20) + 1).contains("42209"));
+    assert!(register(&"s".repeat(4_097), 100).contains("42208"));
+    let form = |bytes| http(console, "POST /c/local/topics HTTP/1.1", &"a".repeat(bytes));
+    assert!(form(2 << 20).contains("out of date"));
+    assert_eq!(status(&form((2 << 20) + 1)), "413");
+}

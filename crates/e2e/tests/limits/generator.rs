@@ -1,0 +1,203 @@
+//! Builds well-formed requests of any API and version that multiply as much as they can.
+
+use bytes::Bytes;
+use klamm_e2e::random::Random;
+use klamm_e2e::raw::Batch;
+use klamm_protocol::cost::request_cost;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::wire::{DecodeError, Decoder, Request, Source, Value, WireStr, encode_data};
+
+/// A topic and a group have this name.
+pub const KNOWN: &str = "known";
+const LONGEST_BYTES: usize = i16::MAX as usize;
+/// For arrays of single bytes, which cost next to nothing.
+const COUNT_MAX: usize = 100_000;
+
+/// One array of the request is as long as the limit allows, and the others have at most one element.
+#[derive(Clone, Debug)]
+pub struct Shape {
+    /// In the order in which the arrays begin.
+    long_array: usize,
+    count: usize,
+    /// Whether the long array's elements differ in their names, numbers and ids.
+    has_distinct_names: bool,
+    has_distinct_numbers: bool,
+    /// Which strings have the greatest length, by the bit of their position.
+    pub long_strings: u64,
+    /// Which arrays after the long one are empty, likewise.
+    empty_arrays: u64,
+    topic_id: Uuid,
+    seed: u64,
+}
+
+impl Shape {
+    /// A random shape whose cost is just within `bytes_max`, or now and then just beyond. The flag tells which.
+    pub fn draw<R: Request>(
+        random: &mut Random,
+        version: i16,
+        topic_id: Uuid,
+        bytes_max: usize,
+    ) -> (Self, bool) {
+        let mut shape = Self {
+            long_array: usize::MAX,
+            count: 1,
+            has_distinct_names: random.draw().is_multiple_of(2),
+            has_distinct_numbers: random.draw().is_multiple_of(2),
+            long_strings: [0, 0, 1, 2, random.draw(), u64::MAX][random.draw() as usize % 6],
+            empty_arrays: random.draw(),
+            topic_id,
+            seed: random.draw(),
+        };
+        let array_count = shape.build::<R>(version).1;
+        if array_count == 0 {
+            return (shape, true);
+        }
+        shape.long_array = random.draw() as usize % array_count;
+        let [one, two] = [1, 2].map(|count| Self { count, ..shape.clone() }.cost::<R>(version));
+        let Some(spare_bytes) = bytes_max.checked_sub(one) else { return (shape, false) };
+        let count_max = spare_bytes / (two - one).max(1) + 1;
+        shape.count = (count_max + usize::from(random.draw().is_multiple_of(8))).min(COUNT_MAX);
+        let is_within = shape.count <= count_max;
+        (shape, is_within)
+    }
+
+    pub fn request<R: Request>(&self, version: i16) -> R {
+        self.build(version).0
+    }
+
+    fn cost<R: Request>(&self, version: i16) -> usize {
+        let body = encode_data(&self.request::<R>(version), version).expect(R::NAME);
+        request_cost(R::API_KEY, version, &Decoder::new(body, 0), usize::MAX).expect(R::NAME)
+    }
+
+    /// With the number of its arrays.
+    fn build<R: Request>(&self, version: i16) -> (R, usize) {
+        let mut generator = Generator { shape: self, position: Position::default(), element: None };
+        (R::read(&mut generator, version).expect(R::NAME), generator.position.arrays)
+    }
+}
+
+/// How many values of each kind came before. It is the same for all elements of an array.
+#[derive(Clone, Copy, Default)]
+struct Position {
+    arrays: usize,
+    strings: usize,
+    numbers: u64,
+}
+
+struct Generator<'a> {
+    shape: &'a Shape,
+    position: Position,
+    /// Within the long array.
+    element: Option<usize>,
+}
+
+impl Generator<'_> {
+    fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
+        self.position.numbers += 1;
+        values[Random::of(self.shape.seed ^ self.position.numbers).draw() as usize % values.len()]
+    }
+
+    /// Small numbers are valid as indexes, counts, ids and timeouts alike.
+    fn number(&mut self) -> i32 {
+        let constant = self.one_of(&[0, 0, 1, 1, -1, 7]);
+        let is_distinct = self.one_of(&[true, true, false]) && self.shape.has_distinct_numbers;
+        self.element.filter(|_| is_distinct).map_or(constant, |index| index as i32)
+    }
+}
+
+impl Source for Generator<'_> {
+    fn bool(&mut self) -> Result<bool, DecodeError> {
+        Ok(self.one_of(&[false, true]))
+    }
+
+    fn i8(&mut self) -> Result<i8, DecodeError> {
+        Ok(self.one_of(&[0, 0, 1, 1, 2, 2, 4, 16, 32]))
+    }
+
+    /// Never 0, which as `acks` would have no response.
+    fn i16(&mut self) -> Result<i16, DecodeError> {
+        Ok(self.one_of(&[1, -1]))
+    }
+
+    fn u16(&mut self) -> Result<u16, DecodeError> {
+        Ok(1)
+    }
+
+    fn i32(&mut self) -> Result<i32, DecodeError> {
+        Ok(self.number())
+    }
+
+    fn u32(&mut self) -> Result<u32, DecodeError> {
+        Ok(1)
+    }
+
+    fn i64(&mut self) -> Result<i64, DecodeError> {
+        Ok(self.number().into())
+    }
+
+    fn f64(&mut self) -> Result<f64, DecodeError> {
+        Ok(1.0)
+    }
+
+    fn uuid(&mut self) -> Result<Uuid, DecodeError> {
+        Ok(match self.element.filter(|_| self.shape.has_distinct_numbers) {
+            Some(index) => Uuid(index as u128 + 100),
+            None => self.one_of(&[self.shape.topic_id, self.shape.topic_id, Uuid::ZERO]),
+        })
+    }
+
+    fn nullable_string(&mut self, flexible: bool) -> Result<Option<WireStr>, DecodeError> {
+        let text = self.string(flexible)?;
+        Ok(Some(text).filter(|_| self.one_of(&[true, true, false])))
+    }
+
+    fn string(&mut self, _: bool) -> Result<WireStr, DecodeError> {
+        let is_long = self.shape.long_strings >> (self.position.strings % 64) & 1 == 1;
+        self.position.strings += 1;
+        let name = match self.element.filter(|_| self.shape.has_distinct_names) {
+            Some(index) => format!("{index:06}"),
+            None => KNOWN.to_owned(),
+        };
+        Ok(if is_long { "x".repeat(LONGEST_BYTES - name.len()) + &name } else { name }.into())
+    }
+
+    fn nullable_bytes(&mut self, _: bool) -> Result<Option<Bytes>, DecodeError> {
+        static BATCH: std::sync::LazyLock<Bytes> =
+            std::sync::LazyLock::new(|| Batch::of_one_record().bytes().into());
+        Ok(Some(BATCH.clone()))
+    }
+
+    fn nullable_array<T: Value>(
+        &mut self,
+        flexible: bool,
+        version: i16,
+    ) -> Result<Option<Vec<T>>, DecodeError> {
+        let index = self.position.arrays;
+        self.position.arrays += 1;
+        if index != self.shape.long_array {
+            let is_empty = index > self.shape.long_array && self.shape.empty_arrays >> (index % 64) & 1 == 1;
+            return T::get_many(self, usize::from(!is_empty), flexible, version).map(Some);
+        }
+        let start = self.position;
+        let mut all = Vec::with_capacity(self.shape.count);
+        for element in 0..self.shape.count {
+            self.position = start;
+            self.element = Some(element);
+            all.push(T::get(self, flexible, version)?);
+        }
+        self.element = None;
+        Ok(Some(all))
+    }
+
+    fn presence(&mut self, _: bool) -> Result<bool, DecodeError> {
+        Ok(true)
+    }
+
+    fn tagged_fields(
+        &mut self,
+        mut field: impl FnMut(&mut Self, u32) -> Result<bool, DecodeError>,
+    ) -> Result<(), DecodeError> {
+        (0..4).try_for_each(|tag| field(self, tag).map(drop))
+    }
+}
