@@ -42,7 +42,7 @@ pub(crate) struct Account {
 pub(crate) enum FetchPayment {
     /// The records are sent now.
     Afterwards { throttle_ms: u32 },
-    /// The response is empty, and the next one brings the records at no further charge.
+    /// The response is empty. Unless the debt is very high, the next one brings the records at no further charge.
     InAdvance { throttle_ms: u32 },
 }
 
@@ -132,11 +132,17 @@ impl Account {
             return FetchPayment::Afterwards { throttle_ms: 0 };
         };
         let now = now();
-        let is_first = bytes > 0 && !self.has_fetched.swap(true, Ordering::Relaxed);
-        if is_first && bucket.spend(0.0, now) > 0 {
-            self.prepaid_bytes.store(bytes, Ordering::Relaxed);
-            self.prepaid_at_ms.store(now.0, Ordering::Relaxed);
-            return FetchPayment::InAdvance { throttle_ms: self.charge(Quota::Fetch, bytes, || now) };
+        if bytes > 0 && !self.has_fetched.load(Ordering::Relaxed) {
+            let owed_ms = bucket.spend(0.0, now);
+            if owed_ms > 0 && !bucket.is_refundable(bytes as f64, now) {
+                return FetchPayment::InAdvance { throttle_ms: self.charge(Quota::Fetch, 0, || now) };
+            }
+            self.has_fetched.store(true, Ordering::Relaxed);
+            if owed_ms > 0 {
+                self.prepaid_bytes.store(bytes, Ordering::Relaxed);
+                self.prepaid_at_ms.store(now.0, Ordering::Relaxed);
+                return FetchPayment::InAdvance { throttle_ms: self.charge(Quota::Fetch, bytes, || now) };
+            }
         }
         let covered_bytes = bytes.min(self.prepaid_bytes.load(Ordering::Relaxed));
         self.prepaid_bytes.fetch_sub(covered_bytes, Ordering::Relaxed);

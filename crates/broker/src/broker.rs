@@ -23,6 +23,7 @@ use crate::limits::connections::{Allowed, ConnectionLimits};
 use crate::limits::fair::FairBudget;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
+use crate::limits::turns::Turns;
 use crate::limits::unfinished::UnfinishedRequests;
 use crate::membership::Membership;
 use crate::metadata::client::ControllerClient;
@@ -70,6 +71,7 @@ pub struct Broker<H: Host> {
     pub(crate) read_buffers: Arc<ReadBuffers>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) response_memory: Arc<FairBudget>,
+    pub(crate) turns: Turns,
     pub(crate) limits: Arc<ConnectionLimits>,
     pub(crate) unfinished: Arc<UnfinishedRequests>,
     pub(crate) ip_overrides: IpOverrides,

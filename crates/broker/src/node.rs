@@ -118,6 +118,7 @@ impl<H: Host> Broker<H> {
             fetch_sessions: FetchSessions::new(count_of(config.max_incremental_fetch_session_cache_slots)),
             memory: MemoryBudget::new(config.request_memory_bytes()),
             response_memory: FairBudget::new(config.response_memory_bytes()),
+            turns: Default::default(),
             limits: Arc::default(),
             unfinished: Arc::default(),
             ip_overrides: IpOverrides::default(),

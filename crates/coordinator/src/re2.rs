@@ -3,11 +3,21 @@
 //! Rust's `regex` has its theory in common with RE2 and differs in what it takes for syntax: a quoted `\Q…\E`, a hyphen
 //! behind a class, a brace that repeats nothing. Here an expression is rewritten so that nothing in it can be read in
 //! two ways, and what RE2/J refuses is refused.
+//!
+//! Clients choose the expressions, so one that would take more than some milliseconds to compile is refused as well.
 
-use regex::Regex;
+use regex::{Regex, RegexBuilder};
 
 /// RE2/J repeats nothing more often.
 const REPEAT_MAX: u32 = 1_000;
+/// Of a compiled program; a list of a thousand topic names fits.
+const PROGRAM_BYTES_MAX: usize = 2 << 20;
+/// Each `\p` takes kilobytes before the program's size is checked.
+const PROPERTIES_MAX: usize = 32;
+/// Ignoring case visits every character of a class, which takes ten milliseconds for all of Unicode.
+const ALL_CHARS: usize = char::MAX as usize + 1;
+const FOLDED_CHARS_MAX: usize = 2 * ALL_CHARS;
+const TOO_LARGE: &str = "expression too large";
 /// How RE2/J names what is wrong where it is found while rewriting.
 const PERL_SYNTAX: &str = "invalid or unsupported Perl syntax";
 const NAMED_GROUP: &str = "invalid named capture";
@@ -22,9 +32,8 @@ const CLASS_RANGE: &str = "invalid character class range";
 /// # Errors
 /// What is wrong with `pattern`, in RE2/J's words.
 pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
-    let rewritten = rewrite(pattern).map_err(str::to_owned)?;
-    // Alone first: an open group must not be closed by what is put around it.
-    Regex::new(&rewritten).and_then(|_| Regex::new(&format!("\\A(?:{rewritten})\\z"))).map_err(|error| {
+    let whole = format!("\\A(?:{})\\z", rewrite(pattern).map_err(str::to_owned)?);
+    RegexBuilder::new(&whole).size_limit(PROGRAM_BYTES_MAX).build().map_err(|error| {
         let error = error.to_string();
         let found = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
         let known = REASONS.iter().find(|(ours, _)| found.starts_with(ours));
@@ -34,10 +43,10 @@ pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
 
 /// What is wrong, as it is called by `regex` and by RE2/J.
 const REASONS: [(&str, &str); 11] = [
+    ("Compiled regex exceeds", TOO_LARGE),
     ("unclosed character class", "missing closing ]"),
     ("invalid character class range", "invalid character class range"),
     ("unclosed group", "missing closing )"),
-    ("unopened group", "unexpected )"),
     ("repetition operator missing expression", "missing argument to repetition operator"),
     ("invalid repetition count range", "invalid repeat count"),
     ("unclosed capture group name", "invalid named capture"),
@@ -58,6 +67,9 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
     let mut out = String::with_capacity(pattern.len() * 2);
     // The last token repeats the one before it.
     let mut is_repeated = false;
+    let mut open_group_count: usize = 0;
+    let mut ignores_case = false;
+    let mut class_chars = 0;
     while let Some(c) = rest.next() {
         let was_repeated = std::mem::take(&mut is_repeated);
         match c {
@@ -73,15 +85,23 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
                 }
                 None => out.push_str("\\{"),
             },
-            '[' => class(&mut rest, &mut out)?,
+            '[' => class_chars += class(&mut rest, &mut out)?,
             '(' => {
+                let start = out.len();
                 out.push('(');
                 if rest.take("?") {
                     out.push('?');
                     flags(&mut rest, &mut out)?;
                 }
+                ignores_case |= out[start..].contains('i');
+                open_group_count += usize::from(!out.ends_with(')'));
             }
-            ')' | '|' | '^' | '$' | '.' => out.push(c),
+            ')' => {
+                // It must not close the group that is put around the whole.
+                open_group_count = open_group_count.checked_sub(1).ok_or("unexpected )")?;
+                out.push(c);
+            }
+            '|' | '^' | '$' | '.' => out.push(c),
             '\\' if rest.take("Q") => {
                 let (quoted, behind) = rest.0.split_once("\\E").unwrap_or((rest.0, ""));
                 out.push_str(&regex::escape(quoted));
@@ -98,6 +118,11 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
                 out.push('?');
             }
         }
+    }
+    let property_count = out.matches("\\p").count() + out.matches("\\P").count();
+    let folded_chars = if ignores_case { class_chars + property_count * ALL_CHARS } else { 0 };
+    if property_count > PROPERTIES_MAX || folded_chars > FOLDED_CHARS_MAX {
+        return Err(TOO_LARGE);
     }
     Ok(out)
 }
@@ -243,8 +268,10 @@ fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
     }
 }
 
-/// A class whose bracket was read. A hyphen that makes no range is one.
-fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
+/// A class whose bracket was read. A hyphen that makes no range is one. Returns about how many characters its ranges and
+/// negated parts have.
+fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<usize, &'static str> {
+    let mut char_count = 0;
     out.push('[');
     if rest.take("^") {
         out.push('^');
@@ -253,7 +280,7 @@ fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
     loop {
         if !is_first && rest.take("]") {
             out.push(']');
-            return Ok(());
+            return Ok(char_count);
         }
         is_first = false;
         if rest.0.starts_with("[:")
@@ -263,6 +290,7 @@ fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
             if !known {
                 return Err(CLASS_RANGE);
             }
+            char_count += if name.contains('^') { ALL_CHARS } else { 0 };
             out.push_str(name);
             out.push_str(":]");
             rest.0 = behind;
@@ -270,6 +298,7 @@ fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
         }
         if rest.0.starts_with("\\") && rest.0[1..].starts_with(['d', 'D', 'w', 'W', 's', 'S', 'p', 'P']) {
             rest.next();
+            char_count += if rest.0.starts_with(['D', 'W', 'S']) { ALL_CHARS } else { 0 };
             escape(rest, out, true)?;
             continue;
         }
@@ -281,6 +310,7 @@ fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
             if last < first {
                 return Err(CLASS_RANGE);
             }
+            char_count += last as usize - first as usize;
             out.push('-');
             push_literal(out, last);
         }
@@ -317,6 +347,20 @@ mod tests {
             };
             assert_eq!(found, expected, "{pattern}");
         }
+    }
+
+    #[test]
+    fn an_expression_that_is_slow_to_compile_is_refused() {
+        for pattern in [r"(?i)[ -\x{10ffff}]", r"(?i:[\W])", r"(?i)\p{Any}", r"(?i)[[:^alpha:]]"] {
+            assert!(compile_whole(pattern).is_ok(), "{pattern}");
+            assert_eq!(compile_whole(&pattern.repeat(3)).unwrap_err(), TOO_LARGE, "{pattern}");
+        }
+        for pattern in [r"\pN".repeat(33), r"\pL{1000}".to_owned()] {
+            assert_eq!(compile_whole(&pattern).unwrap_err(), TOO_LARGE);
+        }
+        let names = Vec::from_iter((0..1_000).map(|index| format!(r"team-{index}\.orders\.v[0-9]+")));
+        assert!(compile_whole(&names.join("|")).unwrap().is_match("team-7.orders.v2"));
+        assert!(compile_whole(r"(?i)[^_].{1,249}\W[a-z]+").is_ok());
     }
 
     proptest! {

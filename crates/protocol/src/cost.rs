@@ -42,7 +42,7 @@ pub fn request_cost(
             }
         };
     }
-    crate::for_each_api!(read);
+    messages::for_each_api!(read);
     Ok(estimator.cost_bytes)
 }
 
@@ -223,6 +223,6 @@ mod tests {
                 $(check::<messages::$module::$request>();)*
             };
         }
-        crate::for_each_api!(check_all);
+        messages::for_each_api!(check_all);
     }
 }

@@ -46,6 +46,13 @@ impl Bucket {
         (next(before) - empty_at).min(DEBT_MS_MAX) as u32
     }
 
+    /// Whether `amount` can be spent now and put back later. Debts are capped, and what the cap has forgiven must not be
+    /// refunded on top, so this leaves half of the cap free.
+    #[must_use]
+    pub fn is_refundable(&self, amount: f64, now: MonoMs) -> bool {
+        self.missing_ms(now) + amount / self.rate_per_ms - self.burst_ms <= self.debt_ms_max / 2.0
+    }
+
     /// What is in it at `at`; below 0 while something is owed.
     #[must_use]
     pub fn credit(&self, at: MonoMs) -> f64 {

@@ -167,32 +167,40 @@ fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static s
     }
 }
 
-/// A key that asks for protection and would have no effect, because its name is slightly wrong.
+/// A key that asks for an authorizer or for client certificates, and would have no effect because its name is wrong.
 fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<String> {
+    const AUTHORIZER: &str = "authorizer.class.name";
     const CLIENT_AUTH: &str = "ssl.client.auth";
-    if value.trim().is_empty() || value.trim().eq_ignore_ascii_case("none") {
+    let asks_for_nothing = ["", "none", "false"].iter().any(|it| value.trim().eq_ignore_ascii_case(it));
+    let is_for_others = ["klamm.cluster.", "confluent."].iter().any(|prefix| key.starts_with(prefix));
+    let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
+    let is_in_force = match listener {
+        Some((name, CLIENT_AUTH)) => config.protocols.contains_key(&name.to_uppercase()),
+        Some(_) => false,
+        None => broker_definition(key).is_some(),
+    };
+    if asks_for_nothing || is_for_others || is_in_force {
         return None;
     }
-    let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
-    let has_tls = config.protocols.values().any(|protocol| protocol.has_tls());
-    let base = listener.map_or(key, |(_, base)| base);
-    let missing =
-        [(!config.has_authorizer).then_some("authorizer.class.name"), has_tls.then_some(CLIENT_AUTH)];
-    let missing = || missing.into_iter().flatten();
-    let is_variant = |guard: &&str| base.starts_with(guard) || base.contains('.') && guard.starts_with(base);
-    let meant = missing().find(is_variant).or_else(|| nearest_key(base, missing()));
-    match (listener, meant) {
-        _ if base.starts_with("tls.") && base.ends_with(".client.auth") => has_tls.then(|| {
-            format!("Klamm does not read this setting of Bitnami's image; set listener.name.NAME.{CLIENT_AUTH} instead")
-        }),
-        (_, Some(meant)) if broker_definition(key).is_none() => {
-            Some(format!("is not a known key, and starting without it would leave the broker open; did you mean {meant}?"))
-        }
-        (Some((name, CLIENT_AUTH)), _) if has_tls && !config.protocols.contains_key(&name.to_uppercase()) => {
-            Some(format!("there is no listener {}, so no client would be asked for a certificate", name.to_uppercase()))
-        }
-        _ => None,
-    }
+    let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
+    let resembles = |guard: &str, word: &str| {
+        letters.contains(word)
+            || nearest_key(listener.map_or(key, |(_, base)| base), [guard].into_iter()).is_some()
+    };
+    let with_tls = Vec::from_iter(
+        config.protocols.iter().filter(|(_, it)| it.has_tls()).map(|(name, _)| name.to_lowercase()),
+    );
+    let advice = if !config.has_authorizer && resembles(AUTHORIZER, "authorizer") {
+        format!("did you mean {AUTHORIZER}?")
+    } else if !with_tls.is_empty() && resembles(CLIENT_AUTH, "clientauth") {
+        format!(
+            "write {CLIENT_AUTH}, or listener.name.NAME.{CLIENT_AUTH} for one of: {}. In a variable, write the _ of a name as __",
+            with_tls.join(", ")
+        )
+    } else {
+        return None;
+    };
+    Some(format!("has no effect, and starting without it would leave the broker open; {advice}"))
 }
 
 fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
@@ -359,17 +367,31 @@ mod tests {
 
     #[test]
     fn what_guards_stops_the_start() {
-        let tls = "listeners=SSL://:1\n";
-        for (file, expected) in [
-            ("authorizer.class=x".to_owned(), "did you mean authorizer.class.name?"),
-            (format!("{tls}ssl.client.auht=required"), "did you mean ssl.client.auth?"),
-            (format!("{tls}listener.name.ssl.ssl.clientauth=required"), "did you mean ssl.client.auth?"),
-            (format!("{tls}listener.name.extern.ssl.client.auth=required"), "no listener EXTERN"),
-            (format!("{tls}tls.client.auth=required"), "Bitnami"),
-            ("ssl.key.password=${env:PW}".to_owned(), "config.providers does not name"),
+        for key in [
+            "authorizer",
+            "authorizer.class",
+            "autorizer.class.name",
+            "listener.name.ssl.authorizer.class.name",
         ] {
-            assert!(refusal(&file).contains(expected), "{}", refusal(&file));
+            assert!(refusal(&format!("{key}=x")).contains("did you mean authorizer.class.name?"), "{key}");
         }
+        for key in [
+            "ssl.client.auht",
+            "SSL.CLIENT.AUTH",
+            "ssl.client.authentication",
+            "tls.client.auth",
+            "listener.name.ssl.client.auth",
+            "listener.ssl.ssl.client.auth",
+            "listener.name.absent.ssl.client.auth",
+            "listener.name.with.underscore.ssl.client.auth",
+        ] {
+            assert!(
+                refusal(&format!("listeners=SSL://:1\n{key}=required")).contains("for one of: ssl."),
+                "{key}"
+            );
+        }
+        assert!(warnings("listeners=SSL://:1\nlistener.name.SSL.ssl.client.auth=required").is_empty());
+        assert!(refusal("ssl.key.password=${env:PW}").contains("config.providers does not name"));
         for guard in ["create.topic.policy.class.name=Policy", "alter.config.policy.class.name=Policy"] {
             assert!(refusal(guard).contains("would weaken"), "{guard}");
         }

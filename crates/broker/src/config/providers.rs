@@ -46,7 +46,7 @@ pub(super) fn resolve(given: &mut BTreeMap<String, Given>, sources: &Sources) ->
         names: given.get(PROVIDERS).map(|given| split_list(&given.value)).unwrap_or_default(),
         sources,
     };
-    let mut problems = Vec::new();
+    let mut problems = Vec::from_iter(providers.settings.keys().filter_map(|key| providers.judge(key)));
     for (key, given) in given {
         let is_secret = broker_definition(key).is_some_and(|definition| definition.is_sensitive());
         match providers.replace_in(&given.value, is_secret) {
@@ -64,6 +64,18 @@ struct Providers<'a> {
 }
 
 impl Providers<'_> {
+    /// A misspelt restriction would leave a provider open.
+    fn judge(&self, key: &str) -> Option<(String, String)> {
+        let name_in = |provider: &String| key.strip_prefix(&format!("{PROVIDERS}.{provider}."));
+        let (provider, name) = self.names.iter().find_map(|provider| Some((provider, name_in(provider)?)))?;
+        let restriction = match self.setting(provider, "class")?.strip_prefix(PACKAGE)? {
+            "EnvVarConfigProvider" => "param.allowlist.pattern",
+            _ => "param.allowed.paths",
+        };
+        let problem = format!("is not a setting of this provider, which has only class and {restriction}");
+        (name != "class" && name != restriction).then(|| (key.to_owned(), problem))
+    }
+
     /// What a provider returns is not searched for placeholders again.
     fn replace_in(&self, value: &str, is_secret: bool) -> Result<String, String> {
         let mut replaced = String::new();
@@ -196,6 +208,13 @@ mod tests {
         let value = "<${f:/etc/klamm/a.properties:pw}|${d:/run/secrets:pw}|${e:MY_PW}|${x}|${>";
         assert_eq!(resolved("ssl.key.password", value).unwrap(), "<a:b|of a file |${e:MY_PW}!|${x}|${>");
         assert_eq!(resolved("klamm.cluster.far.sasl.password", "${env:A}").unwrap(), "${env:A}");
+    }
+
+    #[test]
+    fn a_misspelt_restriction_is_an_error() {
+        assert!(
+            resolved("config.providers.d.allowed.paths", "/run").unwrap_err().contains("param.allowed.paths")
+        );
     }
 
     #[test]

@@ -164,8 +164,10 @@ impl Sources {
                 ));
             }
         }
-        // Of two variables for one key the later wins, which is Bitnami's.
-        found.sort_by_key(|(key, given)| (key.clone(), given.origin.to_string().starts_with(BITNAMI_PREFIX)));
+        // Of two variables for one key the later wins, which is Bitnami's unless that is empty.
+        found.sort_by_key(|(key, given)| {
+            (key.clone(), !given.value.is_empty(), given.origin.to_string().starts_with(BITNAMI_PREFIX))
+        });
         found
     }
 

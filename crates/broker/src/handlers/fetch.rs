@@ -34,7 +34,8 @@ use crate::config::FetchCheckCrcs;
 use crate::fetch_sessions::{
     Answer, FetchContext, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX, each_once,
 };
-use crate::request::{Frame, Handled, Meta};
+use crate::limits::FREE_BYTES;
+use crate::request::{CloseReason, Frame, Handled, Meta};
 use crate::{rights, topic_names};
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
@@ -44,6 +45,10 @@ use klamm_storage::read::plan::{
 
 /// Kafka's debugging consumer.
 const DEBUGGING_CONSUMER_ID: i32 = -2;
+/// What a waiting fetch holds for each of its partitions.
+const WAITING_PARTITION_BYTES: usize = 256;
+/// How long a fetch of a large session waits if the budget has no room for it.
+const UNCOUNTED_WAIT_MS_MAX: u64 = 100;
 
 pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let broker = &cx.broker;
@@ -107,8 +112,24 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_enough(&result)) {
         return fetch.answer(&cx, result);
     }
-    let deadline = broker.host.mono().plus_ms(max_wait_ms);
-    Handled::Later(Box::pin(async move { fetch.wait(&cx, result, deadline).await }))
+    // The cost of an incremental request does not include its session's partitions, which it holds while it waits.
+    let session_bytes = (fetch.wanted.len() * WAITING_PARTITION_BYTES).saturating_sub(meta.cost_bytes);
+    let now = broker.host.mono();
+    if session_bytes <= FREE_BYTES {
+        return Handled::Later(Box::pin(
+            async move { fetch.wait(&cx, result, now.plus_ms(max_wait_ms)).await },
+        ));
+    }
+    let mut holding = broker.response_memory.holding(cx.session.owner());
+    let is_granted = holding.try_grow(session_bytes, now, false);
+    let deadline = now.plus_ms(if is_granted { max_wait_ms } else { max_wait_ms.min(UNCOUNTED_WAIT_MS_MAX) });
+    Handled::Later(Box::pin(async move {
+        let eviction = holding.eviction();
+        tokio::select! { biased;
+            handled = fetch.wait(&cx, result, deadline) => handled,
+            () = eviction.happened() => Handled::Close(CloseReason::Evicted),
+        }
+    }))
 }
 
 struct Fetch {

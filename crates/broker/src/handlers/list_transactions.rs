@@ -16,9 +16,10 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::context::Context;
+use super::long_ids::LongIds;
 use crate::broker::Broker;
 use crate::coordinator::Unavailable;
-use klamm_host::Host;
+use klamm_host::{Host, Pool};
 
 pub(super) async fn handle<H: Host>(
     cx: Context<H>,
@@ -28,7 +29,13 @@ pub(super) async fn handle<H: Host>(
     let (known, unknown): (Vec<_>, Vec<_>) =
         request.state_filters.iter().cloned().partition(|name| is_kafkas(name));
     let mut response = ListTransactionsResponse { unknown_state_filters: unknown, ..Default::default() };
-    match filter(&request, known.iter().filter_map(state_of).collect_ordered()) {
+    let states = known.iter().filter_map(state_of).collect_ordered();
+    // Compiling an expression can take milliseconds, and needs no right.
+    let filter = match request.transactional_id_pattern.is_some() {
+        true => cx.account.offload(&cx.broker.host, Pool::Cpu, move || filter(&request, states)).await,
+        false => filter(&request, states),
+    };
+    match filter {
         Ok(filter) => match list(&cx.broker, &filter).await {
             Ok(listed) => response.transaction_states = listed.into_iter().map(described).collect(),
             Err(error) => response.error_code = error.code(),
@@ -63,9 +70,10 @@ async fn list<H: Host>(
     filter: &TransactionFilter,
 ) -> Result<Vec<ListedTransaction>, ErrorCode> {
     let mut all = Vec::new();
+    let mut long_ids = LongIds::within(broker.config.response_bytes_max);
     for shard in broker.coordinators.transactions.all() {
         match shard.answer(questions::list(filter.clone())).await {
-            Ok(listed) => all.extend(listed),
+            Ok(listed) => all.extend(listed.into_iter().filter(|it| long_ids.admit(&it.transactional_id))),
             Err(Unavailable::Lost | Unavailable::TooLarge) => {}
             Err(loading) => return Err(loading.error_code()),
         }

@@ -55,6 +55,7 @@ mod list_offsets;
 mod list_transactions;
 mod listener_changes;
 mod logger_changes;
+mod long_ids;
 mod metadata;
 mod offset_commit;
 mod offset_delete;
@@ -123,7 +124,7 @@ fn is_between_nodes(frame: &Frame) -> bool {
 
 /// Each API with its handler: what is listed here is advertised and dispatched.
 macro_rules! serve {
-    ($($api:ident => $handler:path $(, $own_form:ident)?;)*) => {
+    ($($api:ident => $handler:path $(, $form:ident)?;)*) => {
         /// Every API that this node answers itself, if it is a controller, too.
         pub(crate) const SERVED: &[ApiKey] = &[ApiKey::Produce, $(ApiKey::$api),*];
 
@@ -136,7 +137,7 @@ macro_rules! serve {
                 return forwarding::forward(cx, controller, frame);
             }
             match frame.api {
-                $(ApiKey::$api => serve!(@start cx, frame, $handler $(, $own_form)?),)*
+                $(ApiKey::$api => serve!(@start cx, frame, $handler $(, $form)?),)*
                 other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
             }
         }
@@ -144,6 +145,14 @@ macro_rules! serve {
     (@start $cx:ident, $frame:ident, $handler:path) => {{
         let access = $cx.access.clone();
         answer($cx, access, $frame, $handler)
+    }};
+    // Its response is built from state, across waits: see `limits::turns`.
+    (@start $cx:ident, $frame:ident, $handler:path, in_turn) => {{
+        let access = $cx.access.clone();
+        answer($cx, access, $frame, |cx: Context<H>, request| async move {
+            let _turn = cx.broker.turns.take(cx.session.owner()).await;
+            $handler(cx, request).await
+        })
     }};
     (@start $cx:ident, $frame:ident, $handler:path, own_form) => { $handler($cx, $frame) };
 }
@@ -159,8 +168,8 @@ serve! {
     Heartbeat => heartbeat::handle;
     LeaveGroup => leave_group::handle;
     SyncGroup => sync_group::handle;
-    DescribeGroups => describe_groups::handle;
-    ListGroups => list_groups::handle;
+    DescribeGroups => describe_groups::handle, in_turn;
+    ListGroups => list_groups::handle, in_turn;
     SaslHandshake => sasl::handshake::<Context<H>>;
     ApiVersions => api_versions::handle, own_form;
     CreateTopics => create_topics::handle;
@@ -199,18 +208,18 @@ serve! {
     DescribeQuorum => describe_quorum::handle;
     UpdateFeatures => update_features::alone;
     DescribeCluster => describe_cluster::handle;
-    DescribeProducers => describe_producers::handle;
+    DescribeProducers => describe_producers::handle, in_turn;
     UnregisterBroker => unregister_broker::handle;
-    DescribeTransactions => describe_transactions::handle;
-    ListTransactions => list_transactions::handle;
+    DescribeTransactions => describe_transactions::handle, in_turn;
+    ListTransactions => list_transactions::handle, in_turn;
     ConsumerGroupHeartbeat => consumer_group_heartbeat::handle;
-    ConsumerGroupDescribe => consumer_group_describe::handle;
+    ConsumerGroupDescribe => consumer_group_describe::handle, in_turn;
     GetTelemetrySubscriptions => telemetry::subscriptions;
     PushTelemetry => telemetry::push;
     ListConfigResources => list_config_resources::handle;
     DescribeTopicPartitions => describe_topic_partitions::handle;
     ShareGroupHeartbeat => share_groups::heartbeat;
-    ShareGroupDescribe => share_groups::describe;
+    ShareGroupDescribe => share_groups::describe, in_turn;
     ShareFetch => share_fetch::handle, own_form;
     ShareAcknowledge => share_acknowledge::handle;
     InitializeShareGroupState => share_group_state::initialize;
@@ -222,7 +231,7 @@ serve! {
     AlterShareGroupOffsets => share_groups::alter_offsets;
     DeleteShareGroupOffsets => share_groups::delete_offsets;
     StreamsGroupHeartbeat => streams_group_heartbeat::handle;
-    StreamsGroupDescribe => streams_group_describe::handle;
+    StreamsGroupDescribe => streams_group_describe::handle, in_turn;
 }
 
 /// What a controller decides for clients, and answers to whom brokers forward it.

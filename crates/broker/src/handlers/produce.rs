@@ -20,9 +20,10 @@
 //! | what the transaction coordinator says | see `transactional` |
 //! | what the checks of record batches say | see `klamm_protocol::records` |
 //! | OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH | idempotence (KIP-98) |
-//! | REQUEST_TIMED_OUT | recompression has grown the batches before it by more than `klamm.response.max.bytes` |
+//! | REQUEST_TIMED_OUT | there is no memory for a batch that grows by recompression; see `growth` |
 //! | KAFKA_STORAGE_ERROR | the log directory failed |
 
+mod growth;
 mod transactional;
 
 use std::sync::Arc;
@@ -56,6 +57,7 @@ use klamm_storage::partition::registry::{Missing, Topic};
 use klamm_storage::partition::waker::{Completion, ProduceWaker};
 use klamm_storage::partition::{Append, AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
 
+use growth::{out_of_memory, reserve_growth};
 pub(crate) use transactional::UnverifiedProduce;
 use transactional::may_begin;
 
@@ -156,6 +158,7 @@ fn collect_within<H: Host>(
     let mut has_failed = false;
     let mut record_errors_left = RECORD_ERRORS_MAX;
     let is_aside = bytes_max == usize::MAX;
+    let mut is_out_of_memory = false;
     let mut transaction = Transaction::default();
     let mut responses = Vec::with_capacity(request.topic_data.len());
     for (topic_place, data) in request.topic_data.into_iter().enumerate() {
@@ -179,12 +182,7 @@ fn collect_within<H: Host>(
             let mut response = failed(partition_data.index, ErrorCode::None);
             match topic {
                 Err(error) => response.error_code = error.code(),
-                Ok(_) if is_aside && group.growth_bytes > meta.response_bytes_max => {
-                    // Producers retry this, and the batches before it are out of the way by then.
-                    response.error_code = ErrorCode::RequestTimedOut.code();
-                    response.error_message =
-                        Some("Recompressing this request exceeds klamm.response.max.bytes.".into());
-                }
+                Ok(_) if is_out_of_memory => out_of_memory(&mut response),
                 Ok(_) if !is_aside && group.growth_bytes > HERE_GROWTH_BYTES_MAX => {
                     group.entries.truncate(first_entry);
                     return Ok(None);
@@ -203,8 +201,16 @@ fn collect_within<H: Host>(
                             group.entries.truncate(first_entry);
                             return Ok(None);
                         }
-                        Ok(Some((partition, batch))) => {
-                            group.growth_bytes += batch.bytes.len().saturating_sub(sent_bytes);
+                        Ok(Some((partition, mut batch))) => {
+                            let growth_bytes = batch.bytes.len().saturating_sub(sent_bytes);
+                            group.growth_bytes += growth_bytes;
+                            if is_aside && growth_bytes > 0 && !reserve_growth(cx, &mut batch, growth_bytes) {
+                                is_out_of_memory = true;
+                                has_failed = true;
+                                out_of_memory(&mut response);
+                                partition_responses.push(response);
+                                continue;
+                            }
                             response.log_start_offset = partition.view.limits().log_start.0;
                             let place = (topic_place as u32, partition_place as u32);
                             let waits_for_commit = request.acks == -1;

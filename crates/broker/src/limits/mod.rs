@@ -4,6 +4,7 @@ pub(crate) mod connections;
 pub(crate) mod fair;
 pub(crate) mod ip_overrides;
 pub(crate) mod memory;
+pub(crate) mod turns;
 pub(crate) mod unfinished;
 
 /// A request or response up to this size is not counted in the memory for responses, so ordinary traffic takes no lock.

@@ -49,6 +49,8 @@ use klamm_storage::partition::waker::ProduceWaker;
 
 /// Frames handled before the connection sends and lets others run.
 const TURN_FRAMES_MAX: usize = 64;
+/// The same in time, for requests that are expensive to answer.
+const TURN_US_MAX: u64 = 2_000;
 /// Bytes read before the connection lets others run.
 const TURN_READ_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes sent before it does: a tenth of a millisecond. Less makes large fetches dearer.
@@ -157,6 +159,7 @@ fn connection<H: Host>(
         last_activity: now,
         lease,
         turn_us: 0,
+        answered_us: 0,
         throttled_until: None,
         starved_since: None,
         unfinished: None,
@@ -200,6 +203,8 @@ struct Connection<H: Host> {
     lease: Option<Box<Lease>>,
     /// When this turn began: one look at the clock serves all that is read, handled and sent in it.
     turn_us: u64,
+    /// When the last response was ready.
+    answered_us: u64,
     throttled_until: Option<MonoMs>,
     rare_events: RareEvents<Notice>,
     /// Since when the memory budget has had no room.
@@ -415,7 +420,9 @@ impl<H: Host> Connection<H> {
             self.dispatch(held)?;
         }
         while !self.is_blocked() && self.ending.is_none() {
-            if handled_count == TURN_FRAMES_MAX {
+            if handled_count == TURN_FRAMES_MAX
+                || handled_count > 0 && self.answered_us > self.turn_us + TURN_US_MAX
+            {
                 break;
             }
             let Some(frame) = self.next_frame()? else { break };
@@ -572,6 +579,7 @@ impl<H: Host> Connection<H> {
 
     fn send(&mut self, Response { parts, meta, outcome }: Response, now_us: u64) {
         self.context.account.counts.note_answer(meta.api, now_us - meta.begun_us, outcome.error_code);
+        self.answered_us = now_us;
         self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
         if outcome.throttle_time_ms > meta.throttle_ms.cast_signed() {
             self.throttle(MonoMs(now_us / 1_000), outcome.throttle_time_ms.cast_unsigned());

@@ -69,13 +69,9 @@ impl Guarded for join_group::JoinGroupRequest {
 }
 
 impl Guarded for list_groups::ListGroupsRequest {
-    fn guard(&mut self, access: Access) -> Verdict<Self> {
-        if access.allows_on_cluster(Describe) {
-            return Ok(None);
-        }
-        amend(move |response: &mut Self::Response| {
-            response.groups.retain(|group| access.allows(Describe, ResourceType::Group, &group.group_id))
-        })
+    /// Its handler leaves out what is hidden, shard by shard.
+    fn guard(&mut self, _: Access) -> Verdict<Self> {
+        Ok(None)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The rights of one request: who asks, under the ACLs of one image.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use klamm_cluster::acl::{CLUSTER_NAME, Operation, ResourceType};
@@ -17,6 +17,9 @@ use crate::request::Frame;
 
 /// A denial is logged with this much of the name, which a client may make 32 KiB long.
 const LOGGED_NAME_BYTES_MAX: usize = 500;
+
+/// Of one request, which may name hundreds of thousands of resources.
+const LOGGED_DENIALS_MAX: u32 = 50;
 
 /// The authorizer that `config` asks for, without ACLs.
 pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
@@ -57,7 +60,14 @@ impl Authorizing {
             });
             self.0.store(in_force.clone());
         }
-        Access { in_force, asker, image, api: frame.api, version: frame.header.api_version }
+        Access {
+            in_force,
+            asker,
+            image,
+            api: frame.api,
+            version: frame.header.api_version,
+            denials: Denials::default(),
+        }
     }
 }
 
@@ -70,6 +80,17 @@ pub(crate) struct Access {
     api: ApiKey,
     /// Of the request.
     pub(crate) version: i16,
+    denials: Denials,
+}
+
+/// How many there have been. A clone counts on by itself, which spares each request an allocation.
+#[derive(Default)]
+struct Denials(AtomicU32);
+
+impl Clone for Denials {
+    fn clone(&self) -> Self {
+        Self(self.0.load(Ordering::Relaxed).into())
+    }
 }
 
 impl Access {
@@ -106,7 +127,15 @@ impl Access {
             self.in_force.denial_count.fetch_add(1, Ordering::Relaxed);
             let (principal, host, api) = (&self.asker.principal, self.asker.host(), self.api.name());
             let name = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES_MAX)];
-            tracing::info!(target: "klamm::audit", principal, host, ?operation, resource = ?kind, name, api, ?rule, "denied");
+            match self.denials.0.fetch_add(1, Ordering::Relaxed) {
+                ..LOGGED_DENIALS_MAX => {
+                    tracing::info!(target: "klamm::audit", principal, host, ?operation, resource = ?kind, name, api, ?rule, "denied");
+                }
+                LOGGED_DENIALS_MAX => {
+                    tracing::info!(target: "klamm::audit", principal, host, api, "further denials of this request are not logged");
+                }
+                _ => {}
+            }
             match kind {
                 ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,
                 ResourceType::Group => ErrorCode::GroupAuthorizationFailed,

@@ -165,9 +165,38 @@ fn recompression_grows_a_request_by_no_more_than_the_budget() {
                 response.responses[0].partition_responses.iter().map(|it| ErrorCode::of(it.error_code));
             assert_eq!(
                 Vec::from_iter(errors),
-                [&[ErrorCode::None; 6][..], &[ErrorCode::RequestTimedOut; 14]].concat()
+                [&[ErrorCode::None; 10][..], &[ErrorCode::RequestTimedOut; 10]].concat()
             );
         }
+    });
+}
+
+#[test]
+fn incremental_fetches_that_wait_count_with_their_sessions() {
+    with_small_budget(async |broker, connect| {
+        connect().create_topic("wide", 1_500).await;
+        let mut full = FetchRequest { session_epoch: 0, ..fetch_request("wide", 0, 0, 0) };
+        let first = full.topics[0].partitions[0].clone();
+        full.topics[0]
+            .partitions
+            .extend((1..1_500).map(|partition| FetchPartition { partition, ..first.clone() }));
+        let session_id = connect().call(&full, 11).await.session_id;
+        let mut waiting = Vec::new();
+        for session_epoch in 1..=6 {
+            let empty = FetchRequest {
+                session_id,
+                session_epoch,
+                topics: Vec::new(),
+                max_wait_ms: i32::MAX,
+                ..full.clone()
+            };
+            let mut client = connect();
+            client.send(&empty, 11).await;
+            broker.host.sleep_until(broker.host.mono().plus_ms(50)).await;
+            waiting.push(client);
+        }
+        assert_eq!(broker.response_memory.used(), 5 * 1_500 * 256);
+        assert!(waiting[5].receive().await.is_some());
     });
 }
 

@@ -137,6 +137,21 @@ fn reconnecting_does_not_escape_a_fetch_quota() {
 }
 
 #[test]
+fn refunds_do_not_cancel_an_earlier_debt() {
+    under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
+        connect().call(&records(200_000), 9).await;
+        let fetch = fetch_request("t", 0, 0, 0);
+        let mut clients = Vec::from_iter((0..40).map(|_| connect()));
+        for client in &mut clients {
+            client.call(&fetch, 11).await;
+        }
+        drop(clients);
+        host.sleep_until(host.mono().plus_ms(2_000)).await;
+        assert!(connect().call(&fetch, 11).await.responses.is_empty());
+    });
+}
+
+#[test]
 fn a_connection_that_gives_up_its_turn_leaves_no_debt() {
     under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
         connect().call(&records(20_000), 9).await;

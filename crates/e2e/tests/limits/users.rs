@@ -50,6 +50,17 @@ fn the_registry_logs_changes_and_denials() {
 }
 
 #[test]
+fn one_request_writes_a_bounded_number_of_denials() {
+    let folder = broker::folder();
+    let broker = start(folder.path());
+    let request =
+        describe_groups::DescribeGroupsRequest { groups: vec!["g".into(); 1_000], ..Default::default() };
+    ask(&mut raw::log_in(broker.address(), "bob", "pw").expect("a user"), &request, 5).expect("answered");
+    broker.line_with(&["further denials", "User:bob"]);
+    assert_eq!(broker.output().matches(" denied ").count(), 50);
+}
+
+#[test]
 fn unfinished_bodies_of_one_user_leave_slots_for_another() {
     let folder = broker::folder();
     let broker = start(folder.path());

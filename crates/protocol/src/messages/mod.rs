@@ -201,6 +201,7 @@ macro_rules! for_each_api {
         }
     };
 }
+pub(crate) use for_each_api;
 
 /// Calls `$with!` with `(module, Message)` for every record.
 #[macro_export]

@@ -41,7 +41,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
 /// An id keeps its schema, so this is only how long it outlives a permanent deletion at another registry.
 const ID_AGE_MS_MAX: u64 = 1_000;
 /// For schemas that callers bring, and as many for all else: one kind never waits for the other.
-const THREADS_MAX: usize = 2;
+const THREADS_MAX: usize = 3;
+const THREADS_PER_CALLER_MAX: usize = 2;
 
 pub struct Server {
     pub reader: Reader,
@@ -80,7 +81,7 @@ impl Server {
             parsed: Arc::default(),
             for_bodies: Aside::threads(THREADS_MAX),
             for_others: Aside::threads(THREADS_MAX),
-            turns: [(); 2].map(|()| Slots::new(THREADS_MAX, THREADS_MAX)),
+            turns: [(); 2].map(|()| Slots::new(THREADS_MAX, THREADS_PER_CALLER_MAX)),
             large_bodies: Slots::new(LARGE_BODIES_MAX, LARGE_BODIES_PER_CALLER_MAX),
             cluster_id: OnceCell::new(),
         }
@@ -254,10 +255,16 @@ impl Server {
         if is_by_id(call) && call.text("format").is_none() {
             return work(call, &|| false);
         }
-        let _turn = self.turns[usize::from(!call.has_body())].take(&caller.name).await;
+        let turn = self.turns[usize::from(!call.has_body())].take(&caller.name).await;
         let aside = if call.has_body() { &self.for_bodies } else { &self.for_others };
         let call = call.clone();
-        aside.run(move |is_abandoned| work(&call, is_abandoned)).await
+        aside
+            .run(move |is_abandoned| {
+                // The work goes on for a while after its caller has hung up.
+                let _turn = turn;
+                work(&call, is_abandoned)
+            })
+            .await
     }
 
     async fn cluster_id(&self) -> Result<Value> {

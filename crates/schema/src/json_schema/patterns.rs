@@ -65,9 +65,10 @@ impl Programs {
 
     fn compile(&mut self, source: &str) -> Option<(Arc<Regex>, usize)> {
         let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
+        let parsing_bytes = parsing_bytes(&translated);
         for size_bytes in PROGRAM_SIZES_BYTES {
-            self.spent_bytes =
-                Some(self.spent_bytes + size_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
+            self.spent_bytes = Some(self.spent_bytes + parsing_bytes + size_bytes)
+                .filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
             // The compiler recurses, and may be called from deep in a walk.
             match RegexBuilder::new(&translated)
                 .nest_limit(40)
@@ -81,6 +82,23 @@ impl Programs {
         }
         None
     }
+}
+
+/// The work of reading a pattern, as the size of a program that takes as long to build. No size limit bounds this work.
+fn parsing_bytes(pattern: &str) -> usize {
+    const PROPERTY_BYTES: usize = 16 << 10;
+    /// Ignoring case visits every character of a class, which takes ten milliseconds for all of Unicode.
+    const WIDE_FOLD_BYTES: usize = 1 << 20;
+    let is_flag = |c: char| c.is_ascii_alphabetic() || c == '-';
+    let ignores_case =
+        pattern.split("(?").skip(1).any(|rest| rest.chars().take_while(|c| is_flag(*c)).any(|c| c == 'i'));
+    let count = |parts: &[&str]| parts.iter().map(|part| pattern.matches(part).count()).sum::<usize>();
+    let property_count = count(&[r"\p", r"\P"]);
+    // Whatever may be a wide class: a negation, an escaped code point, or a character beyond ASCII beside a hyphen.
+    let wide_ends =
+        pattern.split('-').skip(1).filter(|rest| rest.trim_start().starts_with(|c: char| !c.is_ascii()));
+    let wide_count = property_count + count(&["[^", "[:^", r"\x", r"\u{", r"\U"]) + wide_ends.count();
+    property_count * PROPERTY_BYTES + if ignores_case { wide_count * WIDE_FOLD_BYTES } else { 0 }
 }
 
 /// From the syntax of ECMAScript, where digits and words are ASCII and fewer characters are special.
@@ -120,5 +138,19 @@ fn translate_escape(rest: &mut std::str::Chars<'_>, is_in_class: bool) -> String
         Some(plain @ ('<' | '>')) => plain.to_string(),
         Some(letter @ ('p' | 'P' | 'u')) => ['\\', letter].into_iter().chain(rest.next()).collect(),
         other => ['\\'].into_iter().chain(other).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_that_is_slow_to_read_is_not_compiled() {
+        let matches = |source: &str| Patterns::default().matches(source, "É", |_| Ok::<(), ()>(())).unwrap();
+        assert_eq!(matches("(?i)^[é-ü]$"), Some(true));
+        for class in ["[ -\u{10ffff}]?", r"[\W]?", r"\p{Any}?", r"[ -\u{10ffff}]?"] {
+            assert_eq!(matches(&format!("(?i){}", class.repeat(100))), None, "{class}");
+        }
     }
 }

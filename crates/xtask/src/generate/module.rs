@@ -144,7 +144,7 @@ pub fn index(apis: &[&Api], records: &[(String, Vec<Message>, String)]) -> Strin
         text.push_str(&format!("            ({name}, {module}, {name}Request, {name}Response)\n"));
     }
     text.push_str(
-        "        }\n    };\n}\n\n/// Calls `$with!` with `(module, Message)` for every record.\n\
+        "        }\n    };\n}\npub(crate) use for_each_api;\n\n/// Calls `$with!` with `(module, Message)` for every record.\n\
          #[macro_export]\nmacro_rules! for_each_data {\n    ($with:ident) => {\n        $with! {\n",
     );
     for (module, messages, _) in records {

@@ -1,0 +1,48 @@
+//! Limits how many responses one owner can have built from the broker's state at a time.
+//!
+//! Such a response may be large although its request is tiny, and nothing counts it until it is encoded. While its handler
+//! waits for a coordinator, a thousand other connections could build the same.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// More than one, so that a request that waits for a stalled coordinator does not hold up all others of its owner.
+const PER_OWNER_MAX: usize = 2;
+
+/// The queues of all owners.
+#[derive(Debug, Default)]
+pub(crate) struct Turns(Mutex<BTreeMap<Arc<str>, Weak<Semaphore>>>);
+
+impl Turns {
+    /// Waits behind the earlier requests of `owner`. The turn lasts until it is dropped.
+    pub(crate) async fn take(&self, owner: Arc<str>) -> OwnedSemaphorePermit {
+        self.queue_of(owner).acquire_owned().await.expect("it is never closed")
+    }
+
+    fn queue_of(&self, owner: Arc<str>) -> Arc<Semaphore> {
+        let mut queues = self.0.lock().expect("nothing panics in here");
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = queues
+            .get(&owner)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Semaphore::new(PER_OWNER_MAX).into());
+        queues.insert(owner, Arc::downgrade(&queue));
+        queue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn an_owner_waits_only_for_its_own_turns() {
+        let turns = Turns::default();
+        let taken = ["bob", "bob", "bob", "ann"].map(|owner| turns.take(owner.into()).now_or_never());
+        assert_eq!(taken.each_ref().map(Option::is_some), [true, true, false, true]);
+    }
+}
