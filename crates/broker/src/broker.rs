@@ -87,6 +87,8 @@ pub struct Broker<H: Host> {
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
     /// Of topics that clients ask for and that cannot be created.
     pub(crate) creation_complaints: Complaints,
+    /// Of lists from which long ids are left out.
+    pub(crate) list_complaints: Complaints,
     pub(crate) is_stopping: AtomicBool,
 }
 

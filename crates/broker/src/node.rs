@@ -135,6 +135,7 @@ impl<H: Host> Broker<H> {
             isr_changes: IsrChanges::default(),
             coordinators,
             creation_complaints: Complaints::default(),
+            list_complaints: Complaints::default(),
             is_stopping: AtomicBool::new(false),
             config,
             host,

@@ -10,11 +10,13 @@ use klamm_cluster::controller::questions::Question;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::wire::WireStr;
 use klamm_security::acl::Asker;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::account::Account;
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::in_flight::SessionOwner;
+use crate::limits::{PATIENCE_MS, RETRY_MS};
 use crate::metadata::client::ControllerClient;
 use crate::request::{CloseReason, Frame};
 use crate::security::{Access, Security, Session};
@@ -86,6 +88,19 @@ impl<H: Host> Context<H> {
             .as_ref()
             .map(|it| it.access(session.asker.clone(), broker.image.load_full(), frame));
         Self { connection: connection.clone(), access, version: frame.header.api_version }
+    }
+
+    /// Waits until a response may be built from the broker's state: behind the owner's other such requests, and while its
+    /// unread responses overdraw the budget.
+    pub(super) async fn take_turn(&self) -> OwnedSemaphorePermit {
+        let host = &self.broker.host;
+        let turn = self.broker.turns.take(self.session.owner()).await;
+        let since = host.mono();
+        let mut holding = self.broker.response_memory.holding(self.session.owner());
+        while !holding.try_grow(0, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
+            host.sleep_until(host.mono().plus_ms(RETRY_MS)).await;
+        }
+        turn
     }
 }
 

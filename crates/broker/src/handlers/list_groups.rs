@@ -43,6 +43,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListGroupsRequest) 
             }
         }
     }
+    long_ids.finish(&cx.broker);
     ListGroupsResponse { groups, ..Default::default() }
 }
 

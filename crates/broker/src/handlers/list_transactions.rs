@@ -78,6 +78,7 @@ async fn list<H: Host>(
             Err(loading) => return Err(loading.error_code()),
         }
     }
+    long_ids.finish(broker);
     Ok(all)
 }
 

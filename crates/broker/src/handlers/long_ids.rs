@@ -1,18 +1,23 @@
 //! Keeps one user's very long ids from making a list too large for everybody. The list APIs have no paging.
 
+use klamm_host::Host;
+
+use crate::broker::Broker;
+
 /// An id up to this length is always listed.
 const ORDINARY_BYTES_MAX: usize = 1_024;
 
 /// Decides for each id of one response whether it is listed.
 pub(super) struct LongIds {
     left_bytes: usize,
-    has_warned: bool,
+    /// The beginning of the first id that was left out.
+    example: Option<String>,
 }
 
 impl LongIds {
     /// Long ids get a quarter of a response.
     pub(super) fn within(response_bytes_max: usize) -> Self {
-        Self { left_bytes: response_bytes_max / 4, has_warned: false }
+        Self { left_bytes: response_bytes_max / 4, example: None }
     }
 
     pub(super) fn admit(&mut self, id: &str) -> bool {
@@ -23,14 +28,21 @@ impl LongIds {
             self.left_bytes = left_bytes;
             return true;
         }
-        if !std::mem::replace(&mut self.has_warned, true) {
+        self.example.get_or_insert_with(|| format!("{id:.100}"));
+        false
+    }
+
+    /// Tells the operator if any id was left out.
+    pub(super) fn finish<H: Host>(self, broker: &Broker<H>) {
+        if let Some(example) = self.example
+            && broker.list_complaints.refused(broker.host.mono())
+        {
             tracing::warn!(
-                example = format!("{id:.100}"),
+                example,
                 "some ids of more than {ORDINARY_BYTES_MAX} bytes are left out of a list, to stay within \
                  klamm.response.max.bytes; delete those that are listed to see the rest"
             );
         }
-        false
     }
 }
 

@@ -150,7 +150,7 @@ macro_rules! serve {
     (@start $cx:ident, $frame:ident, $handler:path, in_turn) => {{
         let access = $cx.access.clone();
         answer($cx, access, $frame, |cx: Context<H>, request| async move {
-            let _turn = cx.broker.turns.take(cx.session.owner()).await;
+            let _turn = cx.take_turn().await;
             $handler(cx, request).await
         })
     }};

@@ -41,7 +41,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest)
         GROUPS_VERSION_MIN.. => request.groups.iter().any(|group| group.topics.is_none()),
         _ => request.topics.is_none(),
     };
-    let _turn = if wants_all { Some(cx.broker.turns.take(cx.session.owner()).await) } else { None };
+    let _turn = if wants_all { Some(cx.take_turn().await) } else { None };
     let stable_since = request.require_stable.then(|| cx.broker.host.mono());
     if version >= GROUPS_VERSION_MIN {
         let mut groups = Vec::with_capacity(request.groups.len());
