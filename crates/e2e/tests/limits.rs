@@ -17,6 +17,7 @@ use klamm_e2e::raw::{self, Answer, ask};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::{self, *};
+use klamm_protocol::records::{BatchBuilder, Codec};
 use klamm_protocol::wire::{Request, encode_request};
 use rdkafka::producer::{BaseRecord, Producer};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -198,6 +199,24 @@ fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
             assert!(answered_count * 10 > answered.len() * 9);
         });
     }
+}
+
+#[test]
+fn a_compressed_batch_leaves_no_buffers_with_its_connection() {
+    let capped = Capped::start();
+    let mut builder = BatchBuilder::new().codec(Codec::Gzip);
+    builder.push(0, None, Some(&vec![0; 500_000]), &[]);
+    let request = request! { produce::ProduceRequest {
+        acks = 1, topic_data [name = "ordinary".into(), partition_data [records = Some(builder.build().into())]]
+    }};
+    let mut streams = Vec::from_iter((0..150).map(|_| capped.connect("ann")));
+    for stream in &mut streams {
+        assert_eq!(
+            ask(stream, &request, 9).expect("answered").responses[0].partition_responses[0].error_code,
+            0
+        );
+    }
+    assert!(capped.peak_budgets() < 3.0, "{} budgets", capped.peak_budgets());
 }
 
 /// Each response has about a megabyte, and the sockets take a few of them.

@@ -26,6 +26,7 @@
 mod growth;
 mod transactional;
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use klamm_cluster::acl::Operation;
@@ -73,6 +74,11 @@ const RECORD_ERRORS_MAX: usize = ProduceReject::RECORD_ERRORS_MAX;
 /// The slot of a batch that nobody waits for (acks=0).
 const NO_SLOT: u64 = u64::MAX;
 
+thread_local! {
+    /// Codecs keep megabytes between batches, which is too much for every connection.
+    static SCRATCH: RefCell<Scratch> = RefCell::default();
+}
+
 /// A produce request that waits for its batches.
 #[derive(Debug)]
 pub(crate) struct ParkedProduce {
@@ -86,7 +92,6 @@ pub(crate) struct ParkedProduce {
 pub(crate) struct ProduceGroup {
     entries: Vec<Entry>,
     slots: Vec<u64>,
-    scratch: Scratch,
     /// How much larger the batches are than they were sent.
     growth_bytes: usize,
     /// A request with acks=0 was refused in part; the connection closes once the rest is in the log.
@@ -120,7 +125,7 @@ pub(crate) fn collect<H: Host>(
     collect_within(HERE_BYTES_MAX, cx, group, frame, slot)
 }
 
-/// Does what [`collect`] left, where it disturbs no connection. `group` is empty but for its memory.
+/// Does what [`collect`] left, where it disturbs no connection. `group` is empty.
 pub(crate) async fn collect_aside<H: Host>(
     cx: Context<H>,
     mut group: ProduceGroup,
@@ -190,7 +195,7 @@ fn collect_within<H: Host>(
                 Ok(topic) => {
                     let sent_bytes = partition_data.records.as_ref().map_or(0, Records::len_bytes);
                     let sent = Sent { acks: request.acks, version: meta.version };
-                    match accept(broker, bytes_max, &mut group.scratch, topic, partition_data, sent) {
+                    match accept(broker, bytes_max, topic, partition_data, sent) {
                         Err(mut refused) => {
                             refused.record_errors.truncate(record_errors_left);
                             refused.record_errors.shrink_to_fit();
@@ -353,7 +358,6 @@ fn deadline<H: Host>(broker: &Broker<H>, timeout_ms: i32) -> MonoMs {
 fn accept<H: Host>(
     broker: &Broker<H>,
     bytes_max: usize,
-    scratch: &mut Scratch,
     topic: &Topic,
     data: PartitionProduceData,
     Sent { acks, version }: Sent,
@@ -372,7 +376,7 @@ fn accept<H: Host>(
     }
     let is_limited = bytes_max < rules.decompressed_bytes_max;
     rules.decompressed_bytes_max = rules.decompressed_bytes_max.min(bytes_max);
-    match validate_produce(&records, &rules, scratch) {
+    match SCRATCH.with_borrow_mut(|scratch| validate_produce(&records, &rules, scratch)) {
         Ok(batch) => Ok(Some((partition, batch))),
         Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => Ok(None),
         Err(reject) => {
