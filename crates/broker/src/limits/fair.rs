@@ -103,11 +103,15 @@ impl Holding {
         self.eviction.clone()
     }
 
+    pub(crate) fn is_budget_overdrawn(&self) -> bool {
+        self.budget.is_overdrawn.load(Ordering::Relaxed)
+    }
+
     /// Grows by `more`, or returns false if the owner has to wait. Growing by 0 takes no lock unless the budget is overdrawn.
     /// A caller that `has_waited` may evict stale holdings.
     pub(crate) fn try_grow(&mut self, more: usize, now: MonoMs, has_waited: bool) -> bool {
         let budget = &*self.budget;
-        if more == 0 && !budget.is_overdrawn.load(Ordering::Relaxed) {
+        if more == 0 && !self.is_budget_overdrawn() {
             return true;
         }
         let mut ledger = budget.lock();

@@ -18,26 +18,31 @@ pub(super) struct Deferred {
 
 impl<H: Host> Connection<H> {
     /// The next request that may be handled now, with its cost reserved.
+    #[inline]
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, CloseReason> {
-        let now = self.now();
-        let (frame, since) = match self.deferred.take() {
-            Some(deferred) => (deferred.frame, deferred.since),
-            None => {
-                let Some(bytes) = self.input.cut()? else { return Ok(None) };
-                self.unfinished = None;
-                let Some(frame) = self.admit(bytes)? else { return Ok(None) };
-                (frame, now)
-            }
-        };
-        if frame.cost_bytes > 0 {
-            self.update_holding();
+        if let Some(deferred) = self.deferred.take() {
+            return Ok(self.reserve_or_defer(deferred.frame, deferred.since));
         }
+        let Some(bytes) = self.input.cut()? else { return Ok(None) };
+        self.unfinished = None;
+        match self.admit(bytes) {
+            Ok(Some(frame)) if frame.cost_bytes > 0 || self.holding.is_budget_overdrawn() => {
+                Ok(self.reserve_or_defer(frame, self.now()))
+            }
+            ordinary => ordinary,
+        }
+    }
+
+    #[cold]
+    fn reserve_or_defer(&mut self, frame: Frame, since: MonoMs) -> Option<Frame> {
+        let now = self.now();
+        self.update_holding();
         if !self.holding.try_grow(frame.cost_bytes, now, now.since_ms(since) >= PATIENCE_MS) {
             self.deferred = Some(Box::new(Deferred { frame, since }));
-            return Ok(None);
+            return None;
         }
         self.reserved_bytes += frame.cost_bytes;
-        Ok(Some(frame))
+        Some(frame)
     }
 
     /// Gives back what answered requests had reserved, and records the responses that wait in memory.
