@@ -1,8 +1,9 @@
 //! Fuzzes the request decoders. Decoding must not panic or exceed its memory budget, and a decoded request must
-//! survive a round trip through the encoder.
+//! have a cost estimate and survive a round trip through the encoder.
 
 use bytes::Bytes;
 use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::cost::request_cost;
 use klamm_protocol::messages::*;
 use klamm_protocol::wire::arbitrary::arbitrary;
 use klamm_protocol::wire::{Decoder, Request, RequestHeader, decode_request_body, encode_request};
@@ -11,7 +12,9 @@ const BUDGET_BYTES: usize = 1 << 20;
 
 fn check<R: Request>(header: &RequestHeader, mut d: Decoder) {
     let version = header.api_version;
+    let cost = request_cost(R::API_KEY, version, &d, usize::MAX);
     let Ok(request) = decode_request_body::<R>(&mut d, version) else { return };
+    cost.expect("what the decoder accepts has an estimate");
     let client_id = header.client_id.as_deref();
     let frame = encode_request(&request, version, header.correlation_id, client_id)
         .expect("what was read can be written");

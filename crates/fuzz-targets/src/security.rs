@@ -16,7 +16,7 @@ pub fn run(data: &[u8]) {
     match parser % 8 {
         0 => drop(Store::read(data, None, Some("secret"))),
         1 => drop(Certificate::parse(data)),
-        2 => drop((jaas::parse(&text), jaas::parse_file(&text))),
+        2 => drop((jaas::parse(&text), jaas::parse_file(&text), jaas::expand(&text, &Default::default()))),
         3 => drop(MappingRules::parse(&text).map(|rules| rules.name_of("CN=ä,O=b"))),
         4 => drop(scram::parse_user(&text, 1)),
         5 => {

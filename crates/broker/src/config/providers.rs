@@ -210,6 +210,13 @@ mod tests {
         assert_eq!(resolved("klamm.cluster.far.sasl.password", "${env:A}").unwrap(), "${env:A}");
     }
 
+    proptest::proptest! {
+        #[test]
+        fn any_value_is_resolved_or_refused(value in r"(\$\{|[}:$é]|e:|f:|MY_PW){0,12}") {
+            let _ = resolved("ssl.key.password", &value);
+        }
+    }
+
     #[test]
     fn a_misspelt_restriction_is_an_error() {
         assert!(

@@ -86,7 +86,7 @@ fn errors_of_records_and_long_messages() {
     clients::create_topic(&broker.bootstrap(), "t", 1, &[("cleanup.policy", "compact")]);
     let mut stream = raw::connect(broker.address());
     let mut without_keys = BatchBuilder::new();
-    (0..300).for_each(|_| _ = without_keys.push(0, None, None, &[]));
+    (0..300).for_each(|_| without_keys.push(0, None, None, &[]));
     let refused = produce(&mut stream, vec![without_keys.build(); 3]);
     assert_eq!(Vec::from_iter(refused.iter().map(|it| it.record_errors.len())), [300, 200, 0]);
     assert!(refused.iter().all(|it| it.error_code == ErrorCode::InvalidRecord.code()));
