@@ -172,7 +172,7 @@ impl Frame {
     }
 }
 
-fn too_large(api: ApiKey, response_bytes_max: usize) -> CloseReason {
+pub(crate) fn too_large(api: ApiKey, response_bytes_max: usize) -> CloseReason {
     CloseReason::Refused(format!(
         "the response to its {} request would take more than {response_bytes_max} bytes; the client must ask for less at \
          once, or raise klamm.response.max.bytes",

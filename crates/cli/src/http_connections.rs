@@ -1,7 +1,8 @@
 //! The connections of one HTTP port, and which of them is closed when the port runs out of slots or memory.
 //!
 //! A new connection is always accepted, so that probes get through. The one that makes way belongs to the address that holds
-//! the most, and has been inactive the longest among that address's connections.
+//! the most. Among that address's connections the newest go last, since they have had no time to send a request; before them
+//! those with a request under way; and otherwise the one that has been inactive the longest.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -29,17 +30,22 @@ pub struct Connection {
 
 #[derive(Default)]
 struct Table {
-    /// Counts events; it gives ids and orders activity.
+    /// Counts events, to order activity.
     clock: u64,
+    last_id: u64,
     entries: BTreeMap<u64, Entry>,
 }
 
 struct Entry {
     address: IpAddr,
     active_at: u64,
+    is_busy: bool,
     unsent_bytes: usize,
     eviction: Arc<Notify>,
 }
+
+/// A request under way, until this is dropped.
+pub struct Busy(Arc<Connection>);
 
 /// Part of a response, which counts until it has been sent.
 struct Unsent {
@@ -55,11 +61,14 @@ impl Connections {
     /// Adds a connection, and evicts another if there are too many.
     pub fn add(self: &Arc<Self>, address: IpAddr) -> Arc<Connection> {
         let mut table = self.lock();
-        let id = table.tick();
+        table.last_id += 1;
+        let id = table.last_id;
+        let active_at = table.tick();
         let eviction = Arc::<Notify>::default();
-        table
-            .entries
-            .insert(id, Entry { address, active_at: id, unsent_bytes: 0, eviction: eviction.clone() });
+        table.entries.insert(
+            id,
+            Entry { address, active_at, is_busy: false, unsent_bytes: 0, eviction: eviction.clone() },
+        );
         if table.entries.len() > self.count_max {
             table.evict_down_to(self.count_max, id, |_| 1);
         }
@@ -77,18 +86,36 @@ impl Connection {
         self.eviction.notified().await;
     }
 
-    pub fn note_activity(&self) {
-        let mut table = self.connections.lock();
-        let now = table.tick();
-        table.entries.entry(self.id).and_modify(|entry| entry.active_at = now);
+    pub fn begin_request(self: &Arc<Self>) -> Busy {
+        self.set_busy(true);
+        Busy(self.clone())
     }
 
-    /// The same bytes, counted for as long as they exist.
-    pub fn count_unsent(self: &Arc<Self>, bytes: Bytes) -> Bytes {
+    fn set_busy(&self, is_busy: bool) {
         let mut table = self.connections.lock();
-        table.entries.entry(self.id).and_modify(|entry| entry.unsent_bytes += bytes.len());
-        table.evict_down_to(UNSENT_BYTES_MAX, self.id, |entry| entry.unsent_bytes);
-        Bytes::from_owner(Unsent { bytes, connection: self.clone() })
+        let now = table.tick();
+        if let Some(entry) = table.entries.get_mut(&self.id) {
+            entry.active_at = now;
+            entry.is_busy = is_busy;
+        }
+    }
+}
+
+impl Busy {
+    /// The same bytes of its response, counted for as long as they exist.
+    pub fn count_unsent(&self, bytes: Bytes) -> Bytes {
+        let connection = self.0.clone();
+        let mut table = connection.connections.lock();
+        table.entries.entry(connection.id).and_modify(|entry| entry.unsent_bytes += bytes.len());
+        table.evict_down_to(UNSENT_BYTES_MAX, connection.id, |entry| entry.unsent_bytes);
+        drop(table);
+        Bytes::from_owner(Unsent { bytes, connection })
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.set_busy(false);
     }
 }
 
@@ -125,8 +152,12 @@ impl Table {
                 *by_address.entry(entry.address).or_default() += weight(entry);
             }
             let candidates = self.entries.iter().filter(|(id, entry)| **id != spared && weight(entry) > 0);
-            let victim =
-                candidates.max_by_key(|(_, entry)| (by_address[&entry.address], Reverse(entry.active_at)));
+            let newest_count = self.entries.len() as u64 / 4;
+            let victim = candidates.max_by_key(|(id, entry)| {
+                let is_old = **id + newest_count <= self.last_id;
+                let is_idle = !entry.is_busy && entry.unsent_bytes == 0;
+                (by_address[&entry.address], is_old, is_idle, Reverse(entry.active_at))
+            });
             let Some((&id, entry)) = victim else { return };
             entry.eviction.notify_one();
             self.entries.remove(&id);
@@ -150,10 +181,20 @@ mod tests {
     fn the_longest_idle_connection_of_the_largest_address_makes_way() {
         let connections = Connections::new(4);
         let open = [1, 2, 2, 2].map(|host| add(&connections, host));
-        open[1].note_activity();
+        drop(open[1].begin_request());
         let probe = add(&connections, 2);
         assert_eq!(open.each_ref().map(is_open), [true, true, false, true]);
         assert!(is_open(&probe));
+    }
+
+    #[test]
+    fn idle_connections_go_before_busy_ones_and_a_new_one_gets_time_to_speak() {
+        let connections = Connections::new(8);
+        let open = [1; 8].map(|host| add(&connections, host));
+        let _busy = [0, 1, 2, 4, 5, 6, 7].map(|index| open[index].begin_request());
+        let newcomers = [1; 2].map(|host| add(&connections, host));
+        assert_eq!(open.each_ref().map(is_open), [false, true, true, false, true, true, true, true]);
+        assert!(newcomers.iter().all(is_open));
     }
 
     #[test]
@@ -161,8 +202,8 @@ mod tests {
         let connections = Connections::new(10);
         let third = Bytes::from(vec![0; UNSENT_BYTES_MAX / 3]);
         let open = [1, 2, 2, 2, 2, 3].map(|host| add(&connections, host));
-        drop(open[1].count_unsent(third.clone()));
-        let _unread = [0, 2, 3, 5].map(|index| open[index].count_unsent(third.clone()));
+        drop(open[1].begin_request().count_unsent(third.clone()));
+        let _unread = [0, 2, 3, 5].map(|index| open[index].begin_request().count_unsent(third.clone()));
         assert_eq!(open.each_ref().map(is_open), [true, true, false, true, true, true]);
     }
 }

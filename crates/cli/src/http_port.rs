@@ -26,10 +26,10 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http_connections::{Connection, Connections};
+use crate::http_connections::{Busy, Connection, Connections};
 
 /// For monitors, probes and a browser or two. A search that goes on has an offset for each partition in its address.
-const LIMITS: Limits = Limits { connections_max: 256, head_bytes_max: 96 << 10 };
+const LIMITS: Limits = Limits { connections_max: 1024, head_bytes_max: 96 << 10 };
 /// A response up to this size is not counted among those that wait for their readers.
 const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
 /// From a connection's beginning, or its last answer, until the next request is there.
@@ -38,7 +38,7 @@ const REQUEST_SECONDS_MAX: u64 = 60;
 const CONNECTION_SECONDS_MAX: u64 = 600;
 const FAREWELL_SECONDS_MAX: u64 = 10;
 const HANDSHAKE: Duration = Duration::from_secs(10);
-const BACKLOG: u32 = 128;
+const BACKLOG: u32 = 1024;
 /// The pause after a failed accept, for want of file descriptors for example: they come back when others end.
 const ACCEPT_RETRY_MS: u64 = 100;
 
@@ -169,24 +169,22 @@ impl Client {
 }
 
 /// Every route's response passes here, so that large ones count until they have been sent.
-fn counted(response: Response, connection: Arc<Connection>) -> Response {
-    connection.note_activity();
-    if response.body().size_hint().lower() <= SMALL_RESPONSE_BYTES {
+fn counted(response: Response, request: Busy) -> Response {
+    if response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES) {
         return response;
     }
     response.map(|body| {
-        Body::new(body.map_frame(move |frame| frame.map_data(|bytes| connection.count_unsent(bytes))))
+        Body::new(body.map_frame(move |frame| frame.map_data(|bytes| request.count_unsent(bytes))))
     })
 }
 
 async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
     let routes = TowerToHyperService::new(client.router);
     let service = service_fn(|mut request| {
-        let connection = client.connection.clone();
-        connection.note_activity();
+        let busy = client.connection.begin_request();
         request.extensions_mut().insert(client.peer);
         let response = routes.call(request);
-        async move { response.await.map(|response| counted(response, connection)) }
+        async move { response.await.map(|response| counted(response, busy)) }
     });
     let mut http = http1::Builder::new();
     // Without `writev`, hyper would copy a response into a buffer that is not counted.

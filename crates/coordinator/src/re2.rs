@@ -11,12 +11,12 @@ use regex::{Regex, RegexBuilder};
 /// RE2/J repeats nothing more often.
 const REPEAT_MAX: u32 = 1_000;
 /// Of a compiled program; a list of a thousand topic names fits.
-const PROGRAM_BYTES_MAX: usize = 2 << 20;
+const PROGRAM_BYTES_MAX: usize = 4 << 20;
 /// Each `\p` takes kilobytes before the program's size is checked.
 const PROPERTIES_MAX: usize = 32;
 /// Ignoring case visits every character of a class, which takes ten milliseconds for all of Unicode.
 const ALL_CHARS: usize = char::MAX as usize + 1;
-const FOLDED_CHARS_MAX: usize = 2 * ALL_CHARS;
+const FOLDED_CHARS_MAX: usize = 4 * ALL_CHARS;
 const TOO_LARGE: &str = "expression too large";
 /// How RE2/J names what is wrong where it is found while rewriting.
 const PERL_SYNTAX: &str = "invalid or unsupported Perl syntax";
@@ -353,13 +353,14 @@ mod tests {
     fn an_expression_that_is_slow_to_compile_is_refused() {
         for pattern in [r"(?i)[ -\x{10ffff}]", r"(?i:[\W])", r"(?i)\p{Any}", r"(?i)[[:^alpha:]]"] {
             assert!(compile_whole(pattern).is_ok(), "{pattern}");
-            assert_eq!(compile_whole(&pattern.repeat(3)).unwrap_err(), TOO_LARGE, "{pattern}");
+            assert_eq!(compile_whole(&pattern.repeat(5)).unwrap_err(), TOO_LARGE, "{pattern}");
         }
         for pattern in [r"\pN".repeat(33), r"\pL{1000}".to_owned()] {
             assert_eq!(compile_whole(&pattern).unwrap_err(), TOO_LARGE);
         }
         let names = Vec::from_iter((0..1_000).map(|index| format!(r"team-{index}\.orders\.v[0-9]+")));
         assert!(compile_whole(&names.join("|")).unwrap().is_match("team-7.orders.v2"));
+        assert!(compile_whole(r"\p{L}{1,64}\..*").is_ok());
         assert!(compile_whole(r"(?i)[^_].{1,249}\W[a-z]+").is_ok());
     }
 

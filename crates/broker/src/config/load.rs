@@ -12,6 +12,7 @@ use klamm_cluster::config::{
 
 use super::{
     broker::BrokerConfig,
+    listeners::SecurityProtocol,
     providers,
     secrets::{is_stray, without_embedded},
     sources::{Given, Origin, SourceError, Sources},
@@ -172,7 +173,9 @@ fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<Strin
     const AUTHORIZER: &str = "authorizer.class.name";
     const CLIENT_AUTH: &str = "ssl.client.auth";
     let asks_for_nothing = ["", "none", "false"].iter().any(|it| value.trim().eq_ignore_ascii_case(it));
-    let is_for_others = ["klamm.cluster.", "confluent."].iter().any(|prefix| key.starts_with(prefix));
+    let is_for_others = ["klamm.cluster.", "confluent.", "log4j.", "rest.", "kafka.rest."]
+        .iter()
+        .any(|prefix| key.starts_with(prefix));
     let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
     let is_in_force = match listener {
         Some((name, CLIENT_AUTH)) => config.protocols.contains_key(&name.to_uppercase()),
@@ -183,19 +186,29 @@ fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<Strin
         return None;
     }
     let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
-    let resembles = |guard: &str, word: &str| {
-        letters.contains(word)
-            || nearest_key(listener.map_or(key, |(_, base)| base), [guard].into_iter()).is_some()
+    let is_near =
+        |guard: &str| nearest_key(listener.map_or(key, |(_, base)| base), [guard].into_iter()).is_some();
+    // Kubernetes sets variables for a service named kafka-authorizer; their values are no class.
+    let means_authorizer =
+        is_near(AUTHORIZER) || letters.contains("authorizer") && value.contains("Authorizer");
+    let means_client_auth = is_near(CLIENT_AUTH) || letters.contains("clientauth");
+    let is_required =
+        |key: &str| config.layers.text(key).map(|it| it.trim().eq_ignore_ascii_case("required"));
+    // Beside logins only the listener's own key counts.
+    let demands_certificates = |name: &str, protocol: &SecurityProtocol| {
+        let plain = is_required(CLIENT_AUTH).filter(|_| !protocol.has_sasl());
+        is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(plain) == Some(true)
     };
-    let with_tls = Vec::from_iter(
-        config.protocols.iter().filter(|(_, it)| it.has_tls()).map(|(name, _)| name.to_lowercase()),
-    );
-    let advice = if !config.has_authorizer && resembles(AUTHORIZER, "authorizer") {
+    let with_tls =
+        config.protocols.iter().filter(|(_, it)| it.has_tls()).map(|(name, it)| (name.to_lowercase(), it));
+    let open =
+        Vec::from_iter(with_tls.filter(|(name, it)| !demands_certificates(name, it)).map(|(name, _)| name));
+    let advice = if means_authorizer && !config.has_authorizer {
         format!("did you mean {AUTHORIZER}?")
-    } else if !with_tls.is_empty() && resembles(CLIENT_AUTH, "clientauth") {
+    } else if means_client_auth && !open.is_empty() {
         format!(
             "write {CLIENT_AUTH}, or listener.name.NAME.{CLIENT_AUTH} for one of: {}. In a variable, write the _ of a name as __",
-            with_tls.join(", ")
+            open.join(", ")
         )
     } else {
         return None;
@@ -373,7 +386,10 @@ mod tests {
             "autorizer.class.name",
             "listener.name.ssl.authorizer.class.name",
         ] {
-            assert!(refusal(&format!("{key}=x")).contains("did you mean authorizer.class.name?"), "{key}");
+            assert!(
+                refusal(&format!("{key}=my.Authorizer")).contains("did you mean authorizer.class.name?"),
+                "{key}"
+            );
         }
         for key in [
             "ssl.client.auht",
@@ -389,6 +405,14 @@ mod tests {
                 refusal(&format!("listeners=SSL://:1\n{key}=required")).contains("for one of: ssl."),
                 "{key}"
             );
+        }
+        for harmless in [
+            "authorizer.service.host=10.0.0.1",
+            "log4j.logger.kafka.authorizer.logger=INFO, AuthorizerAppender",
+            "rest.ssl.client.authentication=REQUIRED",
+            "ssl.client.auth=required\ntls.client.auth=required",
+        ] {
+            assert_eq!(warnings(&format!("listeners=SSL://:1\n{harmless}")).len(), 1, "{harmless}");
         }
         assert!(warnings("listeners=SSL://:1\nlistener.name.SSL.ssl.client.auth=required").is_empty());
         assert!(refusal("ssl.key.password=${env:PW}").contains("config.providers does not name"));

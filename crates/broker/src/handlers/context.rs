@@ -16,6 +16,7 @@ use crate::account::Account;
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::in_flight::SessionOwner;
+use crate::limits::fair::Holding;
 use crate::limits::{PATIENCE_MS, RETRY_MS};
 use crate::metadata::client::ControllerClient;
 use crate::request::{CloseReason, Frame};
@@ -93,14 +94,20 @@ impl<H: Host> Context<H> {
     /// Waits until a response may be built from the broker's state: behind the owner's other such requests, and while its
     /// unread responses overdraw the budget.
     pub(super) async fn take_turn(&self) -> OwnedSemaphorePermit {
-        let host = &self.broker.host;
         let turn = self.broker.turns.take(self.session.owner()).await;
+        self.reserve(0).await;
+        turn
+    }
+
+    /// Waits for `bytes` of the memory for responses.
+    pub(super) async fn reserve(&self, bytes: usize) -> Holding {
+        let host = &self.broker.host;
         let since = host.mono();
         let mut holding = self.broker.response_memory.holding(self.session.owner());
-        while !holding.try_grow(0, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
+        while !holding.try_grow(bytes, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
             host.sleep_until(host.mono().plus_ms(RETRY_MS)).await;
         }
-        turn
+        holding
     }
 }
 

@@ -35,7 +35,8 @@ use crate::fetch_sessions::{
     Answer, FetchContext, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX, each_once,
 };
 use crate::limits::FREE_BYTES;
-use crate::request::{CloseReason, Frame, Handled, Meta};
+use crate::limits::fair::Holding;
+use crate::request::{Frame, Handled, Meta};
 use crate::{rights, topic_names};
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
@@ -46,7 +47,7 @@ use klamm_storage::read::plan::{
 /// Kafka's debugging consumer.
 const DEBUGGING_CONSUMER_ID: i32 = -2;
 /// What a waiting fetch holds for each of its partitions.
-const WAITING_PARTITION_BYTES: usize = 256;
+const WAITING_PARTITION_BYTES: usize = 128;
 /// How long a fetch of a large session waits if the budget has no room for it.
 const UNCOUNTED_WAIT_MS_MAX: u64 = 100;
 
@@ -112,24 +113,26 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_enough(&result)) {
         return fetch.answer(&cx, result);
     }
-    // The cost of an incremental request does not include its session's partitions, which it holds while it waits.
-    let session_bytes = (fetch.wanted.len() * WAITING_PARTITION_BYTES).saturating_sub(meta.cost_bytes);
+    // The request's reservation ends here. What the fetch holds while it waits includes its session's partitions.
+    let partition_bytes = |(key, _): &(FetchKey, FetchWanted)| match key.topic.len() {
+        ..=topic_names::LENGTH_MAX => WAITING_PARTITION_BYTES,
+        name_bytes => WAITING_PARTITION_BYTES + name_bytes,
+    };
+    let waiting_bytes: usize = fetch.wanted.iter().map(partition_bytes).sum();
     let now = broker.host.mono();
-    if session_bytes <= FREE_BYTES {
-        return Handled::Later(Box::pin(
-            async move { fetch.wait(&cx, result, now.plus_ms(max_wait_ms)).await },
-        ));
+    let mut holding =
+        (waiting_bytes > FREE_BYTES).then(|| broker.response_memory.holding(cx.session.owner()));
+    let may_wait = holding.as_mut().is_none_or(|holding| holding.try_grow(waiting_bytes, now, false));
+    let deadline = now.plus_ms(if may_wait { max_wait_ms } else { max_wait_ms.min(UNCOUNTED_WAIT_MS_MAX) });
+    Handled::Later(Box::pin(async move { fetch.wait(&cx, result, deadline, holding).await }))
+}
+
+/// Returns when others need the memory, and never without a holding.
+async fn evicted(holding: Option<&Holding>) {
+    match holding {
+        Some(holding) => holding.eviction().happened().await,
+        None => std::future::pending().await,
     }
-    let mut holding = broker.response_memory.holding(cx.session.owner());
-    let is_granted = holding.try_grow(session_bytes, now, false);
-    let deadline = now.plus_ms(if is_granted { max_wait_ms } else { max_wait_ms.min(UNCOUNTED_WAIT_MS_MAX) });
-    Handled::Later(Box::pin(async move {
-        let eviction = holding.eviction();
-        tokio::select! { biased;
-            handled = fetch.wait(&cx, result, deadline) => handled,
-            () = eviction.happened() => Handled::Close(CloseReason::Evicted),
-        }
-    }))
 }
 
 struct Fetch {
@@ -168,7 +171,13 @@ impl Fetch {
         cx.account.offload(&cx.broker.host, Pool::ColdRead, read).await
     }
 
-    async fn wait<H: Host>(self, cx: &Context<H>, result: ReadResult, deadline: MonoMs) -> Handled {
+    async fn wait<H: Host>(
+        self,
+        cx: &Context<H>,
+        result: ReadResult,
+        mut deadline: MonoMs,
+        holding: Option<Holding>,
+    ) -> Handled {
         let broker = &cx.broker;
         let mut result = self.complete(cx, result).await;
         let unknown_count = result.unknown_count;
@@ -204,6 +213,7 @@ impl Fetch {
             tokio::select! { biased;
                 () = wait.enough() => {}
                 () = broker.host.sleep_until(deadline) => {}
+                () = evicted(holding.as_ref()) => deadline = broker.host.mono(),
             }
             result = self.complete(cx, self.read(broker)).await;
         }

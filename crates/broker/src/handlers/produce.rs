@@ -20,7 +20,6 @@
 //! | what the transaction coordinator says | see `transactional` |
 //! | what the checks of record batches say | see `klamm_protocol::records` |
 //! | OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH | idempotence (KIP-98) |
-//! | REQUEST_TIMED_OUT | there is no memory for a batch that grows by recompression; see `growth` |
 //! | KAFKA_STORAGE_ERROR | the log directory failed |
 
 mod growth;
@@ -58,7 +57,7 @@ use klamm_storage::partition::registry::{Missing, Topic};
 use klamm_storage::partition::waker::{Completion, ProduceWaker};
 use klamm_storage::partition::{Append, AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
 
-use growth::{out_of_memory, reserve_growth};
+use growth::{FREE_GROWTH_BYTES, Growth};
 pub(crate) use transactional::UnverifiedProduce;
 use transactional::may_begin;
 
@@ -67,8 +66,6 @@ const ADMIN_CLIENT_ID: &str = "__admin_client";
 /// What a batch may unpack to on its connection's thread: a millisecond at most (gzip), and the hop elsewhere costs
 /// a twentieth of that.
 const HERE_BYTES_MAX: usize = 256 * 1024;
-/// What the batches of one read may grow by on their connection's thread, when a topic stores them in another codec.
-const HERE_GROWTH_BYTES_MAX: usize = 1024 * 1024;
 /// So many records of one request get an error of their own; further batches are refused as a whole.
 const RECORD_ERRORS_MAX: usize = ProduceReject::RECORD_ERRORS_MAX;
 /// The slot of a batch that nobody waits for (acks=0).
@@ -122,7 +119,7 @@ pub(crate) fn collect<H: Host>(
     frame: Frame,
     slot: u64,
 ) -> Result<Option<Collected>, CloseReason> {
-    collect_within(HERE_BYTES_MAX, cx, group, frame, slot)
+    collect_within(None, cx, group, frame, slot)
 }
 
 /// Does what [`collect`] left, where it disturbs no connection. `group` is empty.
@@ -132,18 +129,27 @@ pub(crate) async fn collect_aside<H: Host>(
     frame: Frame,
     slot: u64,
 ) -> (ProduceGroup, Result<Collected, CloseReason>) {
-    let host = cx.broker.host.clone();
-    let work = move || {
-        let collected =
-            cx.account.timed(&cx.broker.host, || collect_within(usize::MAX, &cx, &mut group, frame, slot));
-        (group, collected.map(|collected| collected.expect("nothing is larger than memory")))
-    };
-    host.offload(Pool::Cpu, work).await
+    let cx = Arc::new(cx);
+    let mut growth = Growth::default();
+    loop {
+        let (its_cx, frame) = (cx.clone(), frame.clone());
+        let work = move || {
+            let collected = collect_within(Some(&mut growth), &its_cx, &mut group, frame, slot);
+            (growth, group, collected)
+        };
+        let collected;
+        (growth, group, collected) = cx.account.offload(&cx.broker.host, Pool::Cpu, work).await;
+        match collected.transpose() {
+            Some(collected) => return (group, collected),
+            None => growth.wait(&cx).await,
+        }
+    }
 }
 
-/// `None`, and nothing new in the group, if one of the batches unpacks to more than `bytes_max`.
+/// Work that is done aside has a `growth`. `None`, and nothing new in the group, if the request is too much for the
+/// connection's thread, or if it has to wait for memory aside.
 fn collect_within<H: Host>(
-    bytes_max: usize,
+    mut growth: Option<&mut Growth>,
     cx: &Context<H>,
     group: &mut ProduceGroup,
     mut frame: Frame,
@@ -162,8 +168,8 @@ fn collect_within<H: Host>(
     let first_entry = group.entries.len();
     let mut has_failed = false;
     let mut record_errors_left = RECORD_ERRORS_MAX;
-    let is_aside = bytes_max == usize::MAX;
-    let mut is_out_of_memory = false;
+    let is_aside = growth.is_some();
+    let bytes_max = if is_aside { usize::MAX } else { HERE_BYTES_MAX };
     let mut transaction = Transaction::default();
     let mut responses = Vec::with_capacity(request.topic_data.len());
     for (topic_place, data) in request.topic_data.into_iter().enumerate() {
@@ -187,8 +193,7 @@ fn collect_within<H: Host>(
             let mut response = failed(partition_data.index, ErrorCode::None);
             match topic {
                 Err(error) => response.error_code = error.code(),
-                Ok(_) if is_out_of_memory => out_of_memory(&mut response),
-                Ok(_) if !is_aside && group.growth_bytes > HERE_GROWTH_BYTES_MAX => {
+                Ok(_) if !is_aside && group.growth_bytes > FREE_GROWTH_BYTES => {
                     group.entries.truncate(first_entry);
                     return Ok(None);
                 }
@@ -206,15 +211,13 @@ fn collect_within<H: Host>(
                             group.entries.truncate(first_entry);
                             return Ok(None);
                         }
-                        Ok(Some((partition, mut batch))) => {
+                        Ok(Some((partition, batch))) => {
                             let growth_bytes = batch.bytes.len().saturating_sub(sent_bytes);
                             group.growth_bytes += growth_bytes;
-                            if is_aside && growth_bytes > 0 && !reserve_growth(cx, &mut batch, growth_bytes) {
-                                is_out_of_memory = true;
-                                has_failed = true;
-                                out_of_memory(&mut response);
-                                partition_responses.push(response);
-                                continue;
+                            let has_memory = growth.as_mut().map_or(Ok(true), |it| it.add(cx, growth_bytes));
+                            if has_memory != Ok(true) {
+                                group.entries.truncate(first_entry);
+                                return has_memory.map(|_| None);
                             }
                             response.log_start_offset = partition.view.limits().log_start.0;
                             let place = (topic_place as u32, partition_place as u32);
@@ -237,6 +240,9 @@ fn collect_within<H: Host>(
             partition_responses,
             ..Default::default()
         });
+    }
+    if let Some(growth) = growth {
+        growth.tie_to(group.entries[first_entry..].iter_mut().map(|entry| &mut entry.batch));
     }
     if let Some(error) = transaction.error(request.transactional_id.is_some()) {
         group.entries.truncate(first_entry);

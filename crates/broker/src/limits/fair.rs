@@ -6,7 +6,7 @@
 //! - An owner that stays within its share is granted at once, and connections of owners above their share are evicted.
 //! - Any other owner waits. After a while it may evict stale holdings: its own, or those of owners above their share.
 //!
-//! This module frees nothing itself: an evicted connection closes. Time is an argument.
+//! This module frees nothing itself: an evicted connection closes, and an evicted fetch stops waiting. Time is an argument.
 //!
 //! **Invariants:** an owner within its share is never evicted by another owner; the total is at most twice the budget.
 

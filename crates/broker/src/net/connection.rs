@@ -521,7 +521,12 @@ impl<H: Host> Connection<H> {
         self.is_polling =
             matches!(&barrier, Held::Frame(Frame { api: ApiKey::Fetch | ApiKey::ShareFetch, .. }));
         let handled = match barrier {
-            Held::Frame(frame) => {
+            Held::Frame(mut frame) => {
+                if frame.api == ApiKey::Fetch {
+                    // A fetch that has to wait counts for itself, with less.
+                    self.reserved_bytes =
+                        self.reserved_bytes.saturating_sub(std::mem::take(&mut frame.cost_bytes));
+                }
                 match self.lease.as_mut().filter(|lease| lease.is_renewed_by(&self.broker.host, frame.api)) {
                     Some(lease) => {
                         let answer =

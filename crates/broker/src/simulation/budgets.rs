@@ -5,6 +5,7 @@ use klamm_protocol::messages::describe_log_dirs::{DescribableLogDirTopic, Descri
 use klamm_protocol::records::Codec;
 
 use super::*;
+use crate::limits::fair::Holding;
 
 /// One request may have about 2,000 items, and all connections together twice as many.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -19,6 +20,13 @@ fn with_small_budget(scenario: impl AsyncFnOnce(&Broker<SimHost>, &dyn Fn() -> C
     });
 }
 
+/// As the owner of the tests' clients; it becomes stale after two seconds.
+fn take_all_memory(broker: &Broker<SimHost>) -> Holding {
+    let mut holding = broker.response_memory.holding(broker.host.ip().to_string().into());
+    assert!(holding.try_grow(2 * RESPONSE_BYTES_MAX, broker.host.mono(), false));
+    holding
+}
+
 /// It names one empty partition `count` times.
 fn long_poll(count: usize, max_wait_ms: i32) -> FetchRequest {
     let mut request = fetch_request("t", 0, 0, max_wait_ms);
@@ -29,36 +37,27 @@ fn long_poll(count: usize, max_wait_ms: i32) -> FetchRequest {
 #[test]
 fn a_large_request_waits_for_memory_and_small_ones_do_not() {
     with_small_budget(async |broker, connect| {
+        let all = take_all_memory(broker);
         let began = broker.host.mono();
-        let mut polling = [connect(), connect()];
-        for client in &mut polling {
-            client.send(&long_poll(1_800, 1_000), 11).await;
-        }
-        broker.host.sleep_until(began.plus_ms(100)).await;
         connect().call(&long_poll(100, 0), 11).await;
         assert!(broker.host.mono().since_ms(began) < 500);
-        connect().call(&long_poll(1_800, 0), 11).await;
-        assert!(broker.host.mono().since_ms(began) >= 1_000);
-        for client in &mut polling {
-            assert!(client.receive().await.is_some());
+        let mut client = connect();
+        client.send(&long_poll(1_800, 0), 11).await;
+        tokio::select! {
+            _ = client.receive() => panic!("it was answered without memory"),
+            () = broker.host.sleep_until(began.plus_ms(1_000)) => drop(all),
         }
+        assert!(client.receive().await.is_some());
+        assert!(broker.host.mono().since_ms(began) < 1_500);
         assert_eq!(broker.response_memory.used(), 0);
     });
 }
 
 #[test]
-fn endless_polls_do_not_keep_the_memory_from_others() {
+fn a_fetch_that_waits_gives_back_what_its_request_had_reserved() {
     with_small_budget(async |broker, connect| {
-        let mut polling = [connect(), connect()];
-        for client in &mut polling {
-            client.send(&long_poll(1_800, i32::MAX), 11).await;
-            broker.host.sleep_until(broker.host.mono().plus_ms(100)).await;
-        }
-        let began = broker.host.mono();
-        connect().call(&long_poll(1_800, 0), 11).await;
-        assert!(broker.host.mono().since_ms(began) < 3_000);
-        assert!(polling[0].receive().await.is_none());
-        drop(polling);
+        let mut client = connect();
+        client.send(&long_poll(1_800, i32::MAX), 11).await;
         broker.host.sleep_until(broker.host.mono().plus_ms(100)).await;
         assert_eq!(broker.response_memory.used(), 0);
     });
@@ -145,8 +144,8 @@ fn configurations_beyond_the_budget_are_refused_and_existing_topics_never() {
 }
 
 #[test]
-fn recompression_grows_a_request_by_no_more_than_the_budget() {
-    with_small_budget(async |_, connect| {
+fn recompression_waits_for_memory_and_a_request_grows_by_no_more_than_the_limit() {
+    with_small_budget(async |broker, connect| {
         let configs = vec![AlterableConfig {
             name: "compression.type".into(),
             config_operation: 0,
@@ -155,48 +154,61 @@ fn recompression_grows_a_request_by_no_more_than_the_budget() {
         let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: "t".into(), configs }];
         connect().call(&IncrementalAlterConfigsRequest { resources, validate_only: false }, 1).await;
         let mut builder = BatchBuilder::new().codec(Codec::Zstd);
-        builder.push(sim::WALL_START_MS, None, Some(&vec![b'x'; 200_000]), &[]);
-        let mut request = produce_request("t", 0, builder.build());
-        request.topic_data[0].partition_data = vec![request.topic_data[0].partition_data[0].clone(); 20];
+        builder.push(sim::WALL_START_MS, None, Some(&vec![b'x'; 300_000]), &[]);
+        let batch = produce_request("t", 0, builder.build());
+        let with_batches = |count| {
+            let mut request = batch.clone();
+            request.topic_data[0].partition_data = vec![batch.topic_data[0].partition_data[0].clone(); count];
+            request
+        };
         let mut client = connect();
-        for _ in 0..2 {
-            let response = client.call(&request, 9).await;
-            let errors =
-                response.responses[0].partition_responses.iter().map(|it| ErrorCode::of(it.error_code));
-            assert_eq!(
-                Vec::from_iter(errors),
-                [&[ErrorCode::None; 10][..], &[ErrorCode::RequestTimedOut; 10]].concat()
-            );
-        }
+        client.send(&with_batches(5), 9).await;
+        assert!(client.receive().await.is_none());
+
+        let _all = take_all_memory(broker);
+        let began = broker.host.mono();
+        let response = connect().call(&with_batches(4), 9).await;
+        let offsets = response.responses[0].partition_responses.iter().map(|it| it.base_offset);
+        assert_eq!(Vec::from_iter(offsets), [0, 1, 2, 3]);
+        assert!(broker.host.mono().since_ms(began) >= 2_000);
+        assert_eq!(broker.response_memory.used(), 0);
     });
 }
 
 #[test]
-fn incremental_fetches_that_wait_count_with_their_sessions() {
+fn incremental_fetches_that_wait_count_with_their_sessions_and_make_way_by_answering() {
     with_small_budget(async |broker, connect| {
-        connect().create_topic("wide", 1_500).await;
-        let mut full = FetchRequest { session_epoch: 0, ..fetch_request("wide", 0, 0, 0) };
-        let first = full.topics[0].partitions[0].clone();
-        full.topics[0]
-            .partitions
-            .extend((1..1_500).map(|partition| FetchPartition { partition, ..first.clone() }));
-        let session_id = connect().call(&full, 11).await.session_id;
+        connect().create_topic("wide", 3_000).await;
+        let half = |session_id, session_epoch: i32| {
+            let mut request = FetchRequest { session_id, session_epoch, ..fetch_request("wide", 0, 0, 0) };
+            let first = request.topics[0].partitions[0].clone();
+            let indexes = (0..1_500).map(|index| 1_500 * session_epoch + index);
+            request.topics[0].partitions =
+                indexes.map(|partition| FetchPartition { partition, ..first.clone() }).collect();
+            request
+        };
+        let session_id = connect().call(&half(0, 0), 11).await.session_id;
+        connect().call(&half(session_id, 1), 11).await;
         let mut waiting = Vec::new();
-        for session_epoch in 1..=6 {
-            let empty = FetchRequest {
-                session_id,
-                session_epoch,
-                topics: Vec::new(),
-                max_wait_ms: i32::MAX,
-                ..full.clone()
-            };
+        for session_epoch in 2..8 {
             let mut client = connect();
-            client.send(&empty, 11).await;
+            client
+                .send(
+                    &FetchRequest {
+                        topics: Vec::new(),
+                        max_wait_ms: i32::MAX,
+                        ..half(session_id, session_epoch)
+                    },
+                    11,
+                )
+                .await;
             broker.host.sleep_until(broker.host.mono().plus_ms(50)).await;
             waiting.push(client);
         }
-        assert_eq!(broker.response_memory.used(), 5 * 1_500 * 256);
-        assert!(waiting[5].receive().await.is_some());
+        assert_eq!(broker.response_memory.used(), 5 * 3_000 * 128);
+        assert!(waiting[5].receive().await.is_some(), "it found no room");
+        connect().call(&long_poll(1_800, 0), 11).await;
+        assert!(waiting[0].receive().await.is_some(), "it was evicted");
     });
 }
 

@@ -10,6 +10,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::*;
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::wire::Records;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::rights::request;
 
@@ -136,8 +137,11 @@ fn idle_connections_do_not_silence_the_probes() {
         let _ = stream.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
         stream.read(&mut [0; 1_000]).is_ok_and(|count| count > 0)
     };
+    let hard = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard })
+        .expect("raise the limit of open files");
     let mut idle = Vec::new();
-    for _ in 0..256 {
+    for _ in 0..1_024 {
         let mut stream = raw::connect(address);
         assert!(is_served(&mut stream));
         idle.push(stream);

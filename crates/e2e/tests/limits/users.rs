@@ -73,7 +73,7 @@ fn unfinished_bodies_of_one_user_leave_slots_for_another() {
         raw::write(&mut stream, (head + &" ".repeat(20_000)).as_bytes());
         stream
     };
-    let _stalled: Vec<_> = (0..20).flat_map(|_| [stall(BOB), stall(CY)]).collect();
+    let _stalled: Vec<_> = (0..40).flat_map(|_| [stall(BOB), stall(CY)]).collect();
     let body = r#"{"schema":"\"int\""}"#.to_owned() + &" ".repeat(20_000);
     // The stalled requests would end after 30 seconds, and this waits for half of that.
     for user in [CY, BOB] {

@@ -35,8 +35,8 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const DRAINED_BYTES_MAX: usize = 16 << 20;
 /// Bodies above the first are in memory only so many at a time.
 const SMALL_BODY_BYTES: usize = 16 << 10;
-const LARGE_BODIES_MAX: usize = 16;
-const LARGE_BODIES_PER_CALLER_MAX: usize = 4;
+const LARGE_BODIES_MAX: usize = 32;
+const LARGE_BODIES_PER_CALLER_MAX: usize = 16;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
 /// An id keeps its schema, so this is only how long it outlives a permanent deletion at another registry.
 const ID_AGE_MS_MAX: u64 = 1_000;

@@ -4,7 +4,7 @@
 
 use crate::limits::BYTES_PER_STEP;
 use regex::{Regex, RegexBuilder};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Tried in turn, since the size of a program is not told: most fit the first, `\p{L}{1,100}` needs the last.
@@ -14,29 +14,34 @@ const PROGRAMS_BYTES_MAX: usize = 64 << 20;
 /// Classes are looked up before any size is checked, at kilobytes for each `\pL`.
 const SOURCE_BYTES_MAX: usize = 10_000;
 
+/// Programs that are kept for all schemas of the process, since the versions of a schema mostly have the same patterns.
+const RECENT_BYTES_MAX: usize = 32 << 20;
+
+/// By their source, the latest first. It saves time only: no outcome depends on it.
+static RECENT: Mutex<VecDeque<(String, Program)>> = Mutex::new(VecDeque::new());
+
+/// With the size that it fits.
+type Program = (Arc<Regex>, usize);
+
 #[derive(Default)]
 pub(super) struct Patterns(Mutex<Programs>);
 
 #[derive(Default)]
 struct Programs {
-    /// Each with the size that it fits; `None` if it cannot be compiled.
-    by_source: BTreeMap<String, Option<(Arc<Regex>, usize)>>,
+    /// `None` for a pattern that cannot be compiled.
+    by_source: BTreeMap<String, Option<Program>>,
     spent_bytes: usize,
 }
 
 impl Patterns {
     /// Frees the compiled programs, which can be a hundred thousand times the size of their source.
     pub(super) fn release(&self) {
-        *self.lock() = Programs::default();
+        *lock(&self.0) = Programs::default();
     }
 
     #[cfg(test)]
     pub(super) fn spent_bytes(&self) -> usize {
-        self.lock().spent_bytes
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Programs> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).spent_bytes
     }
 
     /// `None` if it cannot be told. `spend` is asked for the steps beforehand.
@@ -46,7 +51,7 @@ impl Patterns {
         text: &str,
         spend: impl FnOnce(usize) -> Result<(), Spent>,
     ) -> Result<Option<bool>, Spent> {
-        let program = self.lock().get(source);
+        let program = lock(&self.0).get(source);
         let weight = program.as_ref().map_or(0, |(_, size_bytes)| size_bytes / PROGRAM_SIZES_BYTES[0]);
         spend(1 + source.len() / BYTES_PER_STEP + text.len().saturating_mul(weight) / 2)?;
         Ok(program.map(|(regex, _)| regex.is_match(text)))
@@ -54,21 +59,29 @@ impl Patterns {
 }
 
 impl Programs {
-    fn get(&mut self, source: &str) -> Option<(Arc<Regex>, usize)> {
+    fn get(&mut self, source: &str) -> Option<Program> {
         if let Some(program) = self.by_source.get(source) {
             return program.clone();
         }
         let program = self.compile(source);
+        program.iter().for_each(|program| keep_recent(source, program));
         self.by_source.insert(source.to_owned(), program.clone());
         program
     }
 
-    fn compile(&mut self, source: &str) -> Option<(Arc<Regex>, usize)> {
+    fn compile(&mut self, source: &str) -> Option<Program> {
         let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
         let parsing_bytes = parsing_bytes(&translated);
+        let recent =
+            lock(&RECENT).iter().find(|(known, _)| known == source).map(|(_, program)| program.clone());
         for size_bytes in PROGRAM_SIZES_BYTES {
             self.spent_bytes = Some(self.spent_bytes + parsing_bytes + size_bytes)
                 .filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
+            match &recent {
+                Some((_, needed_bytes)) if *needed_bytes > size_bytes => continue,
+                Some(_) => return recent,
+                None => {}
+            }
             // The compiler recurses, and may be called from deep in a walk.
             match RegexBuilder::new(&translated)
                 .nest_limit(40)
@@ -82,6 +95,21 @@ impl Programs {
         }
         None
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn keep_recent(source: &str, program: &Program) {
+    let mut recent = lock(&RECENT);
+    recent.retain(|(known, _)| known != source);
+    recent.push_front((source.to_owned(), program.clone()));
+    let mut total_bytes = 0;
+    recent.retain(|(_, (_, size_bytes))| {
+        total_bytes += size_bytes;
+        total_bytes <= RECENT_BYTES_MAX
+    });
 }
 
 /// The work of reading a pattern, as the size of a program that takes as long to build. No size limit bounds this work.
@@ -144,6 +172,16 @@ fn translate_escape(rest: &mut std::str::Chars<'_>, is_in_class: bool) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_is_compiled_once_for_many_schemas_and_charged_to_each() {
+        let [first, second] = [(); 2].map(|()| {
+            let mut programs = Programs::default();
+            (programs.get(r"^\p{L}{1,3}shared$").unwrap().0, programs.spent_bytes)
+        });
+        assert!(Arc::ptr_eq(&first.0, &second.0));
+        assert_eq!(first.1, second.1);
+    }
 
     #[test]
     fn a_pattern_that_is_slow_to_read_is_not_compiled() {

@@ -1,18 +1,32 @@
 //! Batches that grow because their topic stores them in another codec. A kilobyte can become a megabyte, so the growth counts
-//! in the memory for responses until the batch is written.
+//! in the memory for responses until the batches are written.
+//!
+//! **Invariant:** a request waits for that memory as a whole. Refusing one batch would let later ones overtake it.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_host::Host;
-use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::messages::produce::PartitionProduceResponse;
+use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::records::ValidatedBatch;
 
 use crate::handlers::context::Context;
 use crate::limits::fair::Holding;
+use crate::request::{CloseReason, too_large};
+
+/// Growth up to here is not counted. It is also what the batches of one read may grow by on their connection's thread.
+pub(super) const FREE_GROWTH_BYTES: usize = 1024 * 1024;
+
+/// What the batches of one request have grown by.
+#[derive(Default)]
+pub(super) struct Growth {
+    bytes: usize,
+    holding: Option<Holding>,
+}
 
 struct Reserved {
     bytes: Bytes,
-    _holding: Holding,
+    _holding: Arc<Holding>,
 }
 
 impl AsRef<[u8]> for Reserved {
@@ -21,26 +35,37 @@ impl AsRef<[u8]> for Reserved {
     }
 }
 
-/// Ties a reservation to the batch's bytes; false if the budget has no room.
-pub(super) fn reserve_growth<H: Host>(
-    cx: &Context<H>,
-    batch: &mut ValidatedBatch,
-    growth_bytes: usize,
-) -> bool {
-    let broker = &cx.broker;
-    let mut holding = broker.response_memory.holding(cx.session.owner());
-    // A batch that is larger than the budget must get through at some time.
-    let is_granted =
-        holding.try_grow(growth_bytes.min(broker.config.response_bytes_max), broker.host.mono(), false);
-    if is_granted {
-        batch.bytes =
-            Bytes::from_owner(Reserved { bytes: std::mem::take(&mut batch.bytes), _holding: holding });
+impl Growth {
+    /// Adds a batch's growth. False if the budget has no room now: the request starts again after [`Growth::wait`].
+    pub(super) fn add<H: Host>(&mut self, cx: &Context<H>, more_bytes: usize) -> Result<bool, CloseReason> {
+        let bytes_max = cx.broker.config.response_bytes_max;
+        // One batch may be larger than the limit, since its topic allows that.
+        if self.bytes > bytes_max {
+            return Err(too_large(ApiKey::Produce, bytes_max));
+        }
+        self.bytes += more_bytes;
+        if self.bytes <= FREE_GROWTH_BYTES {
+            return Ok(true);
+        }
+        let holding =
+            self.holding.get_or_insert_with(|| cx.broker.response_memory.holding(cx.session.owner()));
+        let missing_bytes = self.bytes.min(bytes_max).saturating_sub(holding.amount());
+        Ok(missing_bytes == 0 || holding.try_grow(missing_bytes, cx.broker.host.mono(), false))
     }
-    is_granted
-}
 
-/// Producers retry this error, and the batches before it are written by then.
-pub(super) fn out_of_memory(response: &mut PartitionProduceResponse) {
-    response.error_code = ErrorCode::RequestTimedOut.code();
-    response.error_message = Some("The broker has no memory to recompress this batch now.".into());
+    /// Gives everything back, and waits for twice as much as the last attempt had reached.
+    pub(super) async fn wait<H: Host>(&mut self, cx: &Context<H>) {
+        let wanted_bytes = (2 * self.bytes).min(cx.broker.config.response_bytes_max);
+        *self = Self::default();
+        self.holding = Some(cx.reserve(wanted_bytes).await);
+    }
+
+    /// Keeps the reservation for as long as any of the batches exists.
+    pub(super) fn tie_to<'a>(&mut self, batches: impl Iterator<Item = &'a mut ValidatedBatch>) {
+        let Some(holding) = self.holding.take().map(Arc::new) else { return };
+        for batch in batches {
+            let bytes = std::mem::take(&mut batch.bytes);
+            batch.bytes = Bytes::from_owner(Reserved { bytes, _holding: holding.clone() });
+        }
+    }
 }
