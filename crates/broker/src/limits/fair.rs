@@ -8,7 +8,8 @@
 //!
 //! This module frees nothing itself: an evicted connection closes, and an evicted fetch stops waiting. Time is an argument.
 //!
-//! **Invariants:** an owner within its share is never evicted by another owner; the total is at most twice the budget.
+//! **Invariants:** an owner within its share is never evicted by another owner; apart from pinned holdings, the total is at
+//! most twice the budget.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,6 +44,7 @@ pub(crate) struct Holding {
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
     has_happened: AtomicBool,
+    is_ruled_out: AtomicBool,
     notify: Notify,
 }
 
@@ -101,6 +103,11 @@ impl Holding {
 
     pub(crate) fn eviction(&self) -> Arc<Eviction> {
         self.eviction.clone()
+    }
+
+    /// For memory that its holder cannot give up early, and that is freed soon by itself: others wait for it.
+    pub(crate) fn pin(&self) {
+        self.eviction.is_ruled_out.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_budget_overdrawn(&self) -> bool {
@@ -204,7 +211,9 @@ impl Ledger {
     ) -> bool {
         let liable = self.owners.iter().filter(|(name, owner)| is_liable(name, owner.total));
         let candidates = liable.filter_map(|(name, owner)| {
-            let eligible = owner.entries.iter().rev().filter(|(_, entry)| is_eligible(entry));
+            let eligible = owner.entries.iter().rev().filter(|(_, entry)| {
+                !entry.eviction.is_ruled_out.load(Ordering::Relaxed) && is_eligible(entry)
+            });
             let (id, _) = eligible.max_by_key(|(_, entry)| entry.amount)?;
             Some((owner.total, name.clone(), *id))
         });
@@ -253,6 +262,15 @@ mod tests {
         assert!(!new.try_grow(1, MonoMs(STALE_MS - 1), true));
         assert!(new.try_grow(1, MonoMs(STALE_MS), true));
         assert!(is_evicted(&old));
+    }
+
+    #[test]
+    fn a_pinned_holding_is_waited_for() {
+        let budget = FairBudget::new(100);
+        let pinned = granted(&budget, "ann", 100);
+        pinned.pin();
+        assert!(!budget.holding("ann".into()).try_grow(1, MonoMs(STALE_MS), true));
+        assert!(!is_evicted(&pinned));
     }
 
     #[test]

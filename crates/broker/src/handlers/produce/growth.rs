@@ -49,6 +49,7 @@ impl Growth {
         }
         let holding =
             self.holding.get_or_insert_with(|| cx.broker.response_memory.holding(cx.session.owner()));
+        holding.pin();
         let missing_bytes = self.bytes.min(bytes_max).saturating_sub(holding.amount());
         Ok(missing_bytes == 0 || holding.try_grow(missing_bytes, cx.broker.host.mono(), false))
     }
@@ -57,7 +58,7 @@ impl Growth {
     pub(super) async fn wait<H: Host>(&mut self, cx: &Context<H>) {
         let wanted_bytes = (2 * self.bytes).min(cx.broker.config.response_bytes_max);
         *self = Self::default();
-        self.holding = Some(cx.reserve(wanted_bytes).await);
+        self.holding.insert(cx.reserve(wanted_bytes).await).pin();
     }
 
     /// Keeps the reservation for as long as any of the batches exists.
