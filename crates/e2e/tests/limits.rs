@@ -29,9 +29,9 @@ use crate::rights::request;
 
 /// The value of the budgets for requests and for one response.
 const BUDGET_BYTES: usize = 4 << 20;
-/// The broker's peak may exceed its memory at the start by so many budgets. That includes the topics and groups that
-/// the requests create, and what the allocator keeps.
-const PEAK_BUDGETS_MAX: u64 = 10;
+/// The broker's peak may exceed its memory at the start by so many budgets: two for requests, four for responses, three for
+/// the 256 KiB that each of 50 connections holds uncounted, and three for created state and what the allocator keeps.
+const PEAK_BUDGETS_MAX: u64 = 12;
 /// The address space that the broker may still take, as in a container.
 const SPARE_BYTES: u64 = 1 << 30;
 
