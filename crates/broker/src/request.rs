@@ -17,7 +17,7 @@ use klamm_protocol::wire::{
 
 use crate::limits::FREE_BYTES;
 
-/// A body up to this size cannot cost more than [`FREE_BYTES`], so it is not estimated.
+/// A body up to this size holds too few items to cost much more than [`FREE_BYTES`], so it is not estimated.
 const SMALL_BODY_BYTES: usize = 256;
 /// What decoding may allocate beside the frame: arrays of structs are larger in memory than on the
 /// wire, about eightfold for the worst message that is honest.
@@ -75,7 +75,7 @@ impl fmt::Display for CloseReason {
             Self::Idle => f.write_str("idle"),
             Self::Slowest => f.write_str("a request came on too slowly while others needed its memory"),
             Self::Evicted => {
-                f.write_str("it held more than its share of memory or connections while others needed them")
+                f.write_str("its user or address held more than a fair share of memory or connections while others needed them")
             }
             Self::NoController(why) => write!(f, "no answer from a controller: {why}"),
             Self::Stopping => f.write_str("the broker stops"),
@@ -174,8 +174,8 @@ impl Frame {
 
 pub(crate) fn too_large(api: ApiKey, response_bytes_max: usize) -> CloseReason {
     CloseReason::Refused(format!(
-        "the response to its {} request would take more than {response_bytes_max} bytes; the client must ask for less at \
-         once, or raise klamm.response.max.bytes",
+        "the response to its {} request would take more than {response_bytes_max} bytes; split the request, or raise \
+         klamm.response.max.bytes on this node",
         api.name()
     ))
 }

@@ -58,7 +58,7 @@ pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
     Ok(Sources { file, environment, set: set.to_vec(), read_file: Some(read_provided) })
 }
 
-/// A device that is named by mistake must not fill the memory.
+/// Reads to the end, since a pipe has no length. The limit is for a device such as `/dev/zero`.
 fn read_provided(path: &Path) -> std::io::Result<Vec<u8>> {
     const BYTES_MAX: u64 = 8 << 20;
     let mut bytes = Vec::new();

@@ -1,8 +1,8 @@
 //! The connections of one HTTP port, and which of them is closed when the port runs out of slots or memory.
 //!
-//! A new connection is always accepted, so that probes get through. The one that makes way belongs to the address that holds
-//! the most. Among that address's connections the newest go last, since they have had no time to send a request; before them
-//! those with a request under way; and otherwise the one that has been inactive the longest.
+//! A new connection is always accepted, so that probes get through. The one that is closed belongs to the address that holds
+//! the most. Among that address's connections, old ones are closed before recent ones, which have had no time to send a
+//! request; then idle ones before busy ones; and then the one that has been inactive the longest.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@ use crate::session::{Consent, Session};
 pub enum Verb {
     /// The users, with their mechanisms.
     List,
-    /// Make a user, or change a password, which ends no connection. It is asked for, or is the first line of stdin.
+    /// Create a user or change a password; open connections stay. Prompts for the password, or reads it from stdin.
     Set {
         name: String,
         /// SCRAM-SHA-256 or SCRAM-SHA-512 [default: both]

@@ -8,7 +8,8 @@ mod users;
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, Delivery};
@@ -102,7 +103,7 @@ impl Capped {
 
     /// Runs `work` while librdkafka produces as another user, and checks that every record is acknowledged.
     fn beside_an_ordinary_client(&self, work: impl FnOnce()) {
-        let is_done = AtomicBool::new(false);
+        const RECORD_INTERVAL: Duration = Duration::from_millis(50);
         let settings = [
             ("security.protocol", "SASL_PLAINTEXT"),
             ("sasl.mechanism", "PLAIN"),
@@ -111,27 +112,25 @@ impl Capped {
             ("linger.ms", "0"),
         ];
         let producer = clients::producer(&self.broker.bootstrap(), &settings);
-        let outcome = std::thread::scope(|scope| {
-            scope.spawn(|| {
-                for number in 0.. {
-                    let was_done = is_done.load(Ordering::Relaxed);
-                    let record: BaseRecord<'_, [u8], [u8], _> =
-                        BaseRecord::with_opaque_to("ordinary", Box::new(number));
-                    clients::send(&producer, record.payload(b"x"));
-                    clients::flush(&producer);
-                    let deliveries = producer.context().take();
-                    assert!(matches!(deliveries[..], [(_, Delivery::Acknowledged(..))]), "{deliveries:?}");
-                    if was_done {
-                        break;
-                    }
-                    std::thread::sleep(std::time::Duration::from_millis(50));
+        let produce = || {
+            let record: BaseRecord<'_, [u8], [u8], _> = BaseRecord::with_opaque_to("ordinary", Box::new(0));
+            clients::send(&producer, record.payload(b"x"));
+            clients::flush(&producer);
+            let deliveries = producer.context().take();
+            assert!(matches!(deliveries[..], [(_, Delivery::Acknowledged(..))]), "{deliveries:?}");
+        };
+        std::thread::scope(|scope| {
+            // The channel closes when `work` returns or panics.
+            let (_working, done) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                produce();
+                while done.recv_timeout(RECORD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    produce();
                 }
+                produce();
             });
-            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-            is_done.store(true, Ordering::Relaxed);
-            outcome
+            work();
         });
-        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let output = self.broker.output();
         let faults =
             Vec::from_iter(output.lines().filter(|line| line.contains("ERROR") || line.contains("panicked")));

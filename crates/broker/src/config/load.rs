@@ -188,13 +188,13 @@ fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<Strin
     let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
     let is_near =
         |guard: &str| nearest_key(listener.map_or(key, |(_, base)| base), [guard].into_iter()).is_some();
-    // Kubernetes sets variables for a service named kafka-authorizer; their values are no class.
+    // The value must look like a class name, because Kubernetes sets variables for a service named kafka-authorizer.
     let means_authorizer =
         is_near(AUTHORIZER) || letters.contains("authorizer") && value.contains("Authorizer");
     let means_client_auth = is_near(CLIENT_AUTH) || letters.contains("clientauth");
     let is_required =
         |key: &str| config.layers.text(key).map(|it| it.trim().eq_ignore_ascii_case("required"));
-    // Beside logins only the listener's own key counts.
+    // A SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
     let demands_certificates = |name: &str, protocol: &SecurityProtocol| {
         let plain = is_required(CLIENT_AUTH).filter(|_| !protocol.has_sasl());
         is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(plain) == Some(true)

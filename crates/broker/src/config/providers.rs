@@ -122,15 +122,15 @@ impl Providers<'_> {
                 entry.map(|entry| entry.value).ok_or_else(|| format!("{path} has no key {key}"))
             }
             Some("DirectoryConfigProvider") if key.contains('/') => {
-                Err("the key is the name of a file".to_owned())
+                Err("the key must be the name of a file; move its directories into the path".to_owned())
             }
             // Editors and `echo` end a file with a line break, which is not part of a password.
             Some("DirectoryConfigProvider") => {
                 Ok(self.read(provider, &Path::new(path).join(key))?.trim_end_matches(['\r', '\n']).to_owned())
             }
             _ => Err(format!(
-                "set {PROVIDERS}.{provider}.class to FileConfigProvider, DirectoryConfigProvider or EnvVarConfigProvider \
-                 after {PACKAGE} (Klamm loads no other class)"
+                "set {PROVIDERS}.{provider}.class to {PACKAGE}FileConfigProvider, or to DirectoryConfigProvider or \
+                 EnvVarConfigProvider in the same package; Klamm loads no other class"
             )),
         }
     }
@@ -140,7 +140,9 @@ impl Providers<'_> {
             let allowed = Regex::new(&format!("^(?:{pattern})$"))
                 .map_err(|_| "the provider's allowlist.pattern is not a regular expression".to_owned())?;
             if !allowed.is_match(name) {
-                return Err("the provider's allowlist.pattern does not match the variable".to_owned());
+                return Err(format!(
+                    "the variable is not allowed; add it to {PROVIDERS}.{provider}.param.allowlist.pattern"
+                ));
             }
         }
         self.sources.variable(name).map(str::to_owned).ok_or_else(|| "the variable is not set".to_owned())
@@ -152,7 +154,9 @@ impl Providers<'_> {
             .setting(provider, "param.allowed.paths")
             .is_some_and(|all| !split_list(all).iter().any(is_below))
         {
-            return Err("the file is outside the provider's allowed.paths".to_owned());
+            return Err(format!(
+                "the file is not allowed; add its directory to {PROVIDERS}.{provider}.param.allowed.paths"
+            ));
         }
         let read_file = self.sources.read_file.ok_or("files cannot be read here")?;
         let bytes = read_file(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
@@ -212,8 +216,13 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_value_is_resolved_or_refused(value in r"(\$\{|[}:$é]|e:|f:|MY_PW){0,12}") {
-            let _ = resolved("ssl.key.password", &value);
+        fn a_secret_is_refused_unless_all_its_placeholders_resolve(
+            value in r"(\$\{e:MY_PW\}|\$\{|[}:$é]|e:|f:|MY_PW){0,12}",
+        ) {
+            let resolves = |it: Placeholder<'_>| (it.provider, it.path, it.key) == ("e", "", "MY_PW");
+            let expected = value.replace("${e:MY_PW}", "${e:MY_PW}!").replace("${e::MY_PW}", "${e:MY_PW}!");
+            let expected = placeholders(&value).all(resolves).then_some(expected);
+            assert_eq!(resolved("ssl.key.password", &value).ok(), expected);
         }
     }
 

@@ -21,11 +21,9 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListGroupsRequest) 
     let states = Filter::of(&request.states_filter);
     let types = Filter::of(&request.types_filter);
     let mut long_ids = LongIds::within(cx.broker.config.response_bytes_max);
+    let restricted = cx.access.as_ref().filter(|access| !access.allows_on_cluster(Operation::Describe));
     let may_see = |id: &str| {
-        cx.access.as_ref().is_none_or(|access| {
-            access.allows_on_cluster(Operation::Describe)
-                || access.allows(Operation::Describe, ResourceType::Group, id)
-        })
+        restricted.is_none_or(|access| access.allows(Operation::Describe, ResourceType::Group, id))
     };
     let mut groups = Vec::new();
     for shard in cx.broker.coordinators.groups.all() {

@@ -8,8 +8,8 @@
 //!
 //! This module frees nothing itself: an evicted connection closes, and an evicted fetch stops waiting. Time is an argument.
 //!
-//! **Invariants:** an owner within its share is never evicted by another owner; apart from pinned holdings, the total is at
-//! most twice the budget.
+//! **Invariants:** an owner within its share is never evicted by another owner; the holdings that are not pinned add
+//! up to at most twice the budget.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -44,7 +44,7 @@ pub(crate) struct Holding {
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
     has_happened: AtomicBool,
-    is_ruled_out: AtomicBool,
+    is_pinned: AtomicBool,
     notify: Notify,
 }
 
@@ -107,7 +107,7 @@ impl Holding {
 
     /// For memory that its holder cannot give up early, and that is freed soon by itself: others wait for it.
     pub(crate) fn pin(&self) {
-        self.eviction.is_ruled_out.store(true, Ordering::Relaxed);
+        self.eviction.is_pinned.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_budget_overdrawn(&self) -> bool {
@@ -211,9 +211,10 @@ impl Ledger {
     ) -> bool {
         let liable = self.owners.iter().filter(|(name, owner)| is_liable(name, owner.total));
         let candidates = liable.filter_map(|(name, owner)| {
-            let eligible = owner.entries.iter().rev().filter(|(_, entry)| {
-                !entry.eviction.is_ruled_out.load(Ordering::Relaxed) && is_eligible(entry)
-            });
+            let eligible =
+                owner.entries.iter().rev().filter(|(_, entry)| {
+                    !entry.eviction.is_pinned.load(Ordering::Relaxed) && is_eligible(entry)
+                });
             let (id, _) = eligible.max_by_key(|(_, entry)| entry.amount)?;
             Some((owner.total, name.clone(), *id))
         });

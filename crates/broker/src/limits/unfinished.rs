@@ -118,8 +118,8 @@ impl UnfinishedRequests {
         UnfinishedRequest { requests: self.clone(), id, dismissal }
     }
 
-    /// Somebody needs memory: of the owner that holds the most, the request that came on most slowly goes. If none of that
-    /// owner's can be read at all, the newest does.
+    /// Frees memory by dismissing the slowest request of the owner that holds the most. If all of that owner's requests are
+    /// stuck waiting for memory, the newest is dismissed.
     pub(crate) fn dismiss_one(&self, now: MonoMs) {
         let mut all = self.all.lock().expect("nothing panics in here");
         let Some((largest, _)) = all.by_owner.iter().max_by_key(|(_, owner)| owner.held_bytes) else {
@@ -140,7 +140,7 @@ impl UnfinishedRequests {
 }
 
 impl UnfinishedRequest {
-    /// So much of it is there, so much of the budget it holds, and whether there is memory for more.
+    /// Records how many bytes have arrived, how much of the budget the request holds, and whether it is waiting for memory.
     pub(crate) fn note(&self, now: MonoMs, bytes: usize, held_bytes: usize, is_starved: bool) {
         let all = &mut *self.requests.all.lock().expect("nothing panics in here");
         let Some(progress) = all.by_id.get_mut(&self.id) else { return };

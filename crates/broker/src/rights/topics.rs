@@ -126,7 +126,7 @@ impl Guarded for create_partitions::CreatePartitionsRequest {
 impl Guarded for delete_topics::DeleteTopicsRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
         let may_delete_all = access.allows_on_cluster(Delete);
-        // By name Kafka also demands Describe, which a DENY can take from a user who has Delete.
+        // To delete a topic by name, Kafka requires Describe as well. Delete implies it unless an ACL denies it.
         let check_name = |name: &str| {
             if may_delete_all {
                 return Ok(());

@@ -83,7 +83,7 @@ pub(crate) struct Access {
     denials: Denials,
 }
 
-/// How many there have been. A clone counts on by itself, which spares each request an allocation.
+/// The number of denials in one request. A clone counts separately, because sharing would cost each request an allocation.
 #[derive(Default)]
 struct Denials(AtomicU32);
 

@@ -72,7 +72,7 @@ pub(crate) struct ListenerSecurity {
     /// What a server would keep of that, for SCRAM.
     pub(super) own_credential: Option<ScramCredential>,
     pub(super) frame_bytes_max: usize,
-    /// For the start.
+    /// Logged when the node starts.
     pub(super) warning: Option<String>,
 }
 
@@ -136,7 +136,7 @@ impl ListenerSecurity {
         };
         let unusable = |error| keys.error(TRUST_STORE, error);
         let checks_name = keys.get("ssl.endpoint.identification.algorithm").is_some();
-        // Beside logins only the listener's own key counts, as in Kafka.
+        // As in Kafka, a SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
         let wish = if uses.protocol.has_sasl() { keys.own(CLIENT_AUTH) } else { keys.get(CLIENT_AUTH) };
         let wish = wish.filter(|wish| !wish.eq_ignore_ascii_case("none"));
         if uses.opens.is_some() {
@@ -306,7 +306,8 @@ pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<Stri
             return Err(jaas_error(
                 keys,
                 mechanism,
-                "has a placeholder; providers are read at the start only",
+                "has a placeholder, and placeholders are resolved only at startup; give the value itself, or set it in \
+                 server.properties and restart the node",
             ));
         }
         (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(keys, mechanism, error))?,

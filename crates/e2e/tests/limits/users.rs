@@ -75,10 +75,11 @@ fn unfinished_bodies_of_one_user_leave_slots_for_another() {
     };
     let _stalled: Vec<_> = (0..40).flat_map(|_| [stall(BOB), stall(CY)]).collect();
     let body = r#"{"schema":"\"int\""}"#.to_owned() + &" ".repeat(20_000);
-    // The stalled requests would end after 30 seconds, and this waits for half of that.
+    // These round trips let the server reach the stalled requests first.
     for user in [CY, BOB] {
         http(registry, &format!("GET /subjects HTTP/1.1\r\n{user}"), "");
     }
+    // A read times out after 15 seconds, so this cannot pass by outwaiting the 30 seconds that a stalled body gets.
     assert_eq!(
         status(&http(registry, &format!("POST /subjects/s/versions HTTP/1.1\r\n{ANN}"), &body)),
         "200"
