@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use crate::config::{Properties, Role, Values};
 use crate::driver::cluster::Cluster;
-use crate::driver::oauth::TokenSource;
 use crate::driver::provide;
-use crate::driver::runtime::{BoxFuture, Runtime, Tokio};
+use crate::driver::runtime::{BoxFuture, Runtime, TokenSource, Tokio};
 use crate::error::Error;
 
 /// Where a cluster is and how to log in. Every `connect` and `builder` takes what turns into one:
@@ -95,6 +94,15 @@ impl Bootstrap {
             let (runtime, tokens) = self.into_world();
             Cluster::connect(values, runtime, tokens).await
         })
+    }
+}
+
+impl std::fmt::Debug for Bootstrap {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Bootstrap")
+            .field("servers", &self.properties.get("bootstrap.servers"))
+            .field("properties", &self.properties)
+            .finish_non_exhaustive()
     }
 }
 

@@ -20,11 +20,12 @@ pub enum Class {
 }
 
 /// Why a call failed; [`Error::class`] says what to do.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+///
+/// The message is complete by itself. An error that wraps another includes its text, and also returns it as its `source`.
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
     /// A broker said no.
-    #[error("{about}: {code}{}", after(": ", message))]
     Refused {
         /// Kafka's code.
         code: ErrorCode,
@@ -34,7 +35,6 @@ pub enum Error {
         message: Option<String>,
     },
     /// No connection could be made, or it ended.
-    #[error("{address}: {reason}")]
     Network {
         /// `host:port`.
         address: String,
@@ -42,7 +42,6 @@ pub enum Error {
         reason: String,
     },
     /// The port speaks another protocol, its certificate is not accepted, or the login is not.
-    #[error("{address}: {reason}")]
     NotLetIn {
         /// `host:port`.
         address: String,
@@ -50,7 +49,6 @@ pub enum Error {
         reason: String,
     },
     /// An answer that no broker gives; its connection was closed.
-    #[error("{address} sent a malformed answer: {reason}")]
     Malformed {
         /// `host:port`.
         address: String,
@@ -58,7 +56,6 @@ pub enum Error {
         reason: String,
     },
     /// The broker is too old for this.
-    #[error("the broker does not serve {api}{reason}")]
     Unsupported {
         /// Kafka's name of the request.
         api: &'static str,
@@ -66,7 +63,6 @@ pub enum Error {
         reason: String,
     },
     /// A time limit has passed.
-    #[error("gave up after {after_ms} ms ({property}){}", after(": ", last))]
     TimedOut {
         /// What sets the limit.
         property: &'static str,
@@ -76,10 +72,8 @@ pub enum Error {
         last: Option<Box<Error>>,
     },
     /// `buffer.memory` is taken by records that are not yet acknowledged.
-    #[error("buffer.memory is full")]
     BufferFull,
     /// One record is larger than a request or the buffer may be.
-    #[error("the record takes {size_bytes} bytes, {property} allows {limit_bytes}")]
     RecordTooLarge {
         /// With key, headers and the head of a batch.
         size_bytes: usize,
@@ -89,7 +83,6 @@ pub enum Error {
         limit_bytes: usize,
     },
     /// A property is unknown, or its value impossible.
-    #[error("{}{key}: {problem}", origin.as_ref().map_or(String::new(), |origin| format!("{origin}: ")))]
     Config {
         /// `file:line`, if it came from a file.
         origin: Option<String>,
@@ -99,10 +92,8 @@ pub enum Error {
         problem: String,
     },
     /// A call that makes no sense as it is, or a key or value that cannot be encoded.
-    #[error("{0}")]
     Invalid(String),
     /// One record could not be decoded or handled; its neighbours are not affected.
-    #[error("{partition}, offset {offset}: {reason}")]
     Record {
         /// Where it is.
         partition: TopicPartition,
@@ -112,7 +103,6 @@ pub enum Error {
         reason: String,
     },
     /// A batch cannot be read. Its partition stands still until `seek`; the others go on.
-    #[error("{partition}, offset {offset}: {reason}; reading can go on at offset {next_offset}")]
     Corrupt {
         /// Where it is.
         partition: TopicPartition,
@@ -124,7 +114,6 @@ pub enum Error {
         reason: String,
     },
     /// Records that were read are gone (KIP-320), and `auto.offset.reset` is `none`. The partition waits for `seek`.
-    #[error("{partition} was cut: from offset {offset} on it holds other records than were read")]
     Truncated {
         /// Which one.
         partition: TopicPartition,
@@ -132,20 +121,67 @@ pub enum Error {
         offset: i64,
     },
     /// Nothing is committed, and `auto.offset.reset` is `none`. The partition waits for `seek`.
-    #[error("{0} has no committed offset, and auto.offset.reset is none")]
     NoOffset(TopicPartition),
     /// The group has gone on without this consumer, or has given the partition or the record to another. Poll again.
-    #[error("{0}; poll again")]
     NotAssigned(String),
     /// The transaction cannot be committed any more.
-    #[error("the transaction is lost: {0}")]
     TransactionLost(Box<Error>),
     /// The client has met an error that it cannot go on from.
-    #[error("{0}")]
     Failed(Box<Error>),
     /// The client was closed.
-    #[error("the client is closed")]
     Closed,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Refused { code, about, message } => write!(f, "{about}: {code}{}", after(": ", message)),
+            Self::Network { address, reason } | Self::NotLetIn { address, reason } => {
+                write!(f, "{address}: {reason}")
+            }
+            Self::Malformed { address, reason } => write!(f, "{address} sent a malformed answer: {reason}"),
+            Self::Unsupported { api, reason } => write!(f, "the broker does not serve {api}{reason}"),
+            Self::TimedOut { property, after_ms, last } => {
+                write!(f, "gave up after {after_ms} ms ({property}){}", after(": ", last))
+            }
+            Self::BufferFull => f.write_str("buffer.memory is full"),
+            Self::RecordTooLarge { size_bytes, property, limit_bytes } => {
+                write!(f, "the record takes {size_bytes} bytes, {property} allows {limit_bytes}")
+            }
+            Self::Config { origin: Some(origin), key, problem } => write!(f, "{origin}: {key}: {problem}"),
+            Self::Config { origin: None, key, problem } => write!(f, "{key}: {problem}"),
+            Self::Invalid(message) => f.write_str(message),
+            Self::Record { partition, offset, reason } => write!(f, "{partition}, offset {offset}: {reason}"),
+            Self::Corrupt { partition, offset, next_offset, reason } => {
+                write!(f, "{partition}, offset {offset}: {reason}; reading can go on at offset {next_offset}")
+            }
+            Self::Truncated { partition, offset } => {
+                write!(
+                    f,
+                    "{partition} was cut: from offset {offset} on it holds other records than were read"
+                )
+            }
+            Self::NoOffset(partition) => {
+                write!(f, "{partition} has no committed offset, and auto.offset.reset is none")
+            }
+            Self::NotAssigned(message) => write!(f, "{message}; poll again"),
+            Self::TransactionLost(cause) => write!(f, "the transaction is lost: {cause}"),
+            Self::Failed(cause) => write!(f, "{cause}"),
+            Self::Closed => f.write_str("the client is closed"),
+        }
+    }
+}
+
+/// Written by hand because a derived `source` would return the `Box`, which does not downcast to `Error`.
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Self::TimedOut { last: Some(cause), .. } | Self::TransactionLost(cause) | Self::Failed(cause) => {
+                Some(&**cause)
+            }
+            _ => None,
+        }
+    }
 }
 
 fn after(separator: &str, text: &Option<impl fmt::Display>) -> String {
@@ -208,6 +244,16 @@ impl Error {
     /// For what was asked about and is missing in the answer.
     pub(crate) fn left_out(about: impl fmt::Display) -> Self {
         Self::refused(Code::NetworkException, about, Some("the answer leaves it out"))
+    }
+
+    /// `advice` is added if the peer simply closed the connection.
+    pub(crate) fn connection_ended(address: &str, error: &std::io::Error, advice: &str) -> Self {
+        use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        let reason = match error.kind() {
+            UnexpectedEof | ConnectionReset | BrokenPipe => format!("closed the connection{advice}"),
+            _ => error.to_string(),
+        };
+        Self::Network { address: address.to_owned(), reason }
     }
 
     pub(crate) fn timed_out(property: &'static str, after_ms: u64, last: Option<Self>) -> Self {
@@ -332,6 +378,7 @@ impl fmt::Debug for ErrorCode {
 #[non_exhaustive]
 pub struct DeliveryError {
     /// Why not.
+    #[source]
     pub cause: Error,
     /// False only if it was never sent, or refused each time: then sending it again makes no duplicate.
     pub may_be_written: bool,
@@ -353,5 +400,6 @@ pub struct FlushError {
     /// Where the first of them was to go.
     pub partition: TopicPartition,
     /// Why it did not.
+    #[source]
     pub cause: Error,
 }

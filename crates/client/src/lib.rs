@@ -1,7 +1,7 @@
 //! A client for Apache Kafka, from 2.1 on, and for Klamm.
 //!
 #![doc = include_str!("../README.md")]
-#![deny(missing_docs)]
+#![deny(missing_docs, missing_debug_implementations)]
 
 pub mod admin;
 #[cfg(feature = "blocking")]
@@ -29,7 +29,7 @@ pub mod properties {}
 pub use crate::admin::{Admin, NewTopic};
 pub use crate::bootstrap::Bootstrap;
 pub use crate::config::Properties;
-pub use crate::consumer::{Commit, Consumer, ConsumerBuilder, ConsumerHandle};
+pub use crate::consumer::{Commit, Consumer, ConsumerBuilder, ConsumerHandle, StreamRecord};
 pub use crate::core::consumer::state::Event;
 pub use crate::core::producer::receipt::{BatchReport, Delivery};
 pub use crate::core::share::acknowledgements::Acknowledge;
@@ -37,7 +37,7 @@ pub use crate::encoding::{Decode, Encode, EncodingError, Json};
 pub use crate::error::{Class, DeliveryError, Error, ErrorCode, FlushError};
 pub use crate::parallel::{BatchFailure, Failure, Order, Parallel, Retry};
 pub use crate::partition::{CommittedOffset, Offsets, Partitions, Position, TopicPartition};
-pub use crate::producer::{Producer, ProducerBuilder};
+pub use crate::producer::{Producer, ProducerBuilder, ProducerSink};
 pub use crate::record::{EncodedRecord, Header, Record, RecordMetadata};
 pub use crate::records::{ConsumedRecord, Iter, OwnedRecord, Records};
 pub use crate::share::{ShareConsumer, ShareConsumerBuilder, ShareHandle};

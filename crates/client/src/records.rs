@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** every run was parsed once before it was handed out, so iterating cannot fail.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
 use bytes::Bytes;
 use klamm_protocol::records::{self, BatchHeader, RecordIter, TimestampType};
 
@@ -15,7 +18,18 @@ const SLICE_BYTES_MIN: usize = 4 << 10;
 
 /// What one poll gives: never empty, in order within each partition. `for record in &records` allocates nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Records {
+pub struct Records(Arc<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    list: RunList,
+    /// The most records that any iterator has moved past.
+    handled_count: AtomicUsize,
+}
+
+/// The runs of a poll, while they are collected.
+#[derive(Debug, Default)]
+pub(crate) struct RunList {
     runs: Vec<Run>,
     count: usize,
 }
@@ -39,23 +53,49 @@ impl Records {
     /// How many there are, at most `max.poll.records`; in a share group see `share.acquire.mode`.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.count
+        self.0.list.count
     }
 
     /// Never true for what a poll gave.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        self.len() == 0
     }
 
     /// Each of them.
     #[must_use]
     pub fn iter(&self) -> Iter<'_> {
-        Iter { runs: self.runs.iter(), current: None }
+        Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
+    }
+
+    /// Whether an iterator has reached the end.
+    pub(crate) fn is_handled(&self) -> bool {
+        self.0.handled_count.load(Relaxed) == self.len()
+    }
+
+    /// The records that no iterator has moved past.
+    pub(crate) fn unhandled(&self) -> impl Iterator<Item = ConsumedRecord<'_>> {
+        let runs = if self.is_handled() { &[][..] } else { &self.0.list.runs };
+        Iter::over(runs).skip(self.0.handled_count.load(Relaxed))
+    }
+
+    /// Whether another clone exists.
+    pub(crate) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
+
+impl RunList {
+    pub(crate) fn len(&self) -> usize {
+        self.count
     }
 
     pub(crate) fn runs(&self) -> &[Run] {
         &self.runs
+    }
+
+    pub(crate) fn into_runs(self) -> Vec<Run> {
+        self.runs
     }
 
     /// Takes back the runs behind the first `count` records.
@@ -68,6 +108,11 @@ impl Records {
     pub(crate) fn push(&mut self, run: Run) {
         self.count += run.header.record_count as usize;
         self.runs.push(run);
+    }
+
+    /// `None` if it has no records.
+    pub(crate) fn finish(self) -> Option<Records> {
+        (self.count > 0).then(|| Records(Arc::new(Inner { list: self, handled_count: AtomicUsize::new(0) })))
     }
 }
 
@@ -85,6 +130,15 @@ impl<'a> IntoIterator for &'a Records {
 pub struct Iter<'a> {
     runs: std::slice::Iter<'a, Run>,
     current: Option<(&'a Run, RecordIter<'a>)>,
+    yielded_count: usize,
+    handled_count: Option<&'a AtomicUsize>,
+}
+
+impl<'a> Iter<'a> {
+    /// An iterator that leaves no mark.
+    fn over(runs: &'a [Run]) -> Self {
+        Self { runs: runs.iter(), current: None, yielded_count: 0, handled_count: None }
+    }
 }
 
 impl<'a> Iterator for Iter<'a> {
@@ -92,10 +146,17 @@ impl<'a> Iterator for Iter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
+        // A load and a store cost less than `fetch_max`. A race between two iterators can only count too few.
+        if let Some(handled_count) = self.handled_count
+            && handled_count.load(Relaxed) < self.yielded_count
+        {
+            handled_count.store(self.yielded_count, Relaxed);
+        }
         loop {
             if let Some((run, records)) = &mut self.current {
                 let start = RecordIter::position(records);
                 if let Some(Ok(record)) = records.next() {
+                    self.yielded_count += 1;
                     return Some(ConsumedRecord {
                         run,
                         record,
@@ -239,9 +300,7 @@ impl OwnedRecord {
     /// Its topic, offset, key, headers and all the rest.
     #[must_use]
     pub fn get(&self) -> ConsumedRecord<'_> {
-        Iter { runs: std::slice::from_ref(&self.0).iter(), current: None }
-            .next()
-            .expect("it was parsed before")
+        Iter::over(std::slice::from_ref(&self.0)).next().expect("it was parsed before")
     }
 
     /// Its value as `T`.

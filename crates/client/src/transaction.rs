@@ -8,6 +8,7 @@ use crate::core::producer::transaction::{Transactions, Verdict};
 use crate::driver::runtime::BoxFuture;
 use crate::encoding::Encode;
 use crate::error::{Class, Error};
+use crate::partition::Offsets;
 use crate::producer::{Producer, ProducerBuilder};
 use crate::record::Record;
 
@@ -18,6 +19,7 @@ use crate::record::Record;
 /// let (first, second) = (producer.begin().await, producer.begin().await);
 /// # }
 /// ```
+#[derive(Debug)]
 pub struct TransactionalProducer(Producer);
 
 impl ProducerBuilder {
@@ -46,11 +48,12 @@ impl TransactionalProducer {
     /// # Errors
     /// Retriable after `max.block.ms`; fatal when the producer is fenced.
     pub async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
-        Transaction { producer: self, consumer: None, stage: Stage::Over }.open().await
+        Transaction { producer: self, consumer: None, offsets: None, stage: Stage::Over }.open().await
     }
 
     /// Begins one that also holds how far `consumer` has read: a commit commits the offsets of all records that it has
-    /// handed out, and after any other end it gives them again. So each record takes effect exactly once.
+    /// handed out, and after any other end it gives them again. So each record takes effect exactly once. To commit only part of a
+    /// poll, name the offsets with [`Transaction::send_offsets`].
     ///
     /// The consumer may be polled for more while the transaction is open; while it is being committed it hands out nothing. It
     /// outlasts the producer: after a fatal error it asks its group where to go on. Give it `isolation.level=read_committed`,
@@ -66,7 +69,9 @@ impl TransactionalProducer {
         let consumer = consumer.handle();
         async move {
             consumer.change(|core, _| core.check_transactional())?;
-            Transaction { producer: self, consumer: Some(consumer), stage: Stage::Over }.open().await
+            Transaction { producer: self, consumer: Some(consumer), offsets: None, stage: Stage::Over }
+                .open()
+                .await
         }
     }
 
@@ -114,12 +119,16 @@ impl From<&TransactionalProducer> for Bootstrap {
 /// # }
 /// ```
 #[must_use = "a transaction that is dropped is aborted"]
+#[derive(Debug)]
 pub struct Transaction<'p> {
     producer: &'p TransactionalProducer,
     consumer: Option<ConsumerHandle>,
+    /// The offsets from [`Transaction::send_offsets`].
+    offsets: Option<Offsets>,
     stage: Stage,
 }
 
+#[derive(Debug)]
 enum Stage {
     Open,
     Committing(Verdict),
@@ -141,6 +150,43 @@ impl<'p> Transaction<'p> {
         })
     }
 
+    /// Makes the transaction commit exactly these offsets for `consumer`'s group, instead of the offsets of everything that the
+    /// consumer has handed out. Each offset is that of the next record to read. Later calls add to earlier ones.
+    ///
+    /// The offsets are sent with [`commit`](Self::commit). If the transaction is aborted, the consumer goes back to the first
+    /// record that no transaction has committed: drop the rest of its last poll, and poll again.
+    ///
+    /// ```no_run
+    /// # use klamm_client::*;
+    /// # async fn f(mut consumer: Consumer, mut producer: TransactionalProducer) -> Result<(), Error> {
+    /// while let Some(records) = consumer.poll().await? {
+    ///     for record in &records {
+    ///         let mut transaction = producer.begin_with(&consumer).await?;
+    ///         transaction.enqueue(Record::to("copies").value(record.value())).await?;
+    ///         let next = (record.topic_partition().clone(), (record.offset() + 1).into());
+    ///         transaction.send_offsets(&consumer, [next].into())?;
+    ///         transaction.commit().await?;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The consumer has no `group.id` or commits automatically, the transaction belongs to another consumer, or an offset is
+    /// negative. If a partition is not assigned to the consumer, `commit` fails and the transaction is aborted.
+    pub fn send_offsets(&mut self, consumer: &ConsumerHandle, offsets: Offsets) -> Result<(), Error> {
+        consumer.change(|core, _| core.check_transactional())?;
+        if let Some((at, it)) = offsets.iter().find(|(_, it)| it.offset < 0) {
+            return Err(Error::Invalid(format!("{at}: the offset {} is negative", it.offset)));
+        }
+        let own = self.consumer.get_or_insert_with(|| consumer.clone());
+        if !std::sync::Arc::ptr_eq(&own.0, &consumer.0) {
+            return Err(Error::Invalid("a transaction commits the offsets of only one consumer".to_owned()));
+        }
+        self.offsets.get_or_insert_default().extend(offsets);
+        Ok(())
+    }
+
     /// Sends what is left, and commits. To cancel this is to drop an [`Undecided`].
     ///
     /// # Errors
@@ -149,7 +195,7 @@ impl<'p> Transaction<'p> {
         let offsets = self
             .consumer
             .as_ref()
-            .map(|consumer| consumer.change(|core, _| core.transaction_offsets()))
+            .map(|consumer| consumer.change(|core, _| core.transaction_offsets(self.offsets.as_ref())))
             .transpose();
         self.stage = Stage::Committing(self.producer.change(|transactions| {
             let offsets = offsets.unwrap_or_else(|error| {
@@ -219,7 +265,7 @@ impl Drop for Transaction<'_> {
         self.give_up();
         let has_failed = self.producer.0.change(|sender| sender.transactions.failed.is_some());
         let ending = match self.stage {
-            Stage::Committed => Ending::Committed,
+            Stage::Committed => Ending::Committed(self.offsets.as_ref()),
             _ if has_failed => Ending::Unknown,
             _ => Ending::Aborted,
         };
@@ -230,17 +276,33 @@ impl Drop for Transaction<'_> {
 }
 
 /// A commit that did not succeed, or not yet. It borrows the producer; as an [`Error`] it does not.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug)]
 pub enum CommitError<'p> {
     /// It was aborted instead; begin the next. The class of its [`root`](Error::root) says whether the same records can succeed.
-    #[error("{0}")]
     Aborted(Error),
     /// `max.block.ms` has passed, which decides nothing.
-    #[error("the commit is undecided: {}", .0.cause)]
     Undecided(Undecided<'p>),
     /// Make a new producer. If an answer was lost before, the transaction may be committed.
-    #[error("{0}")]
     Fatal(Error),
+}
+
+impl std::fmt::Display for CommitError<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Aborted(error) | Self::Fatal(error) => error.fmt(f),
+            Self::Undecided(undecided) => write!(f, "the commit is undecided: {}", undecided.cause),
+        }
+    }
+}
+
+impl std::error::Error for CommitError<'_> {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Self::Aborted(cause) | Self::Fatal(cause) | Self::Undecided(Undecided { cause, .. }) => {
+                Some(cause)
+            }
+        }
+    }
 }
 
 impl From<CommitError<'_>> for Error {
@@ -270,6 +332,6 @@ impl<'p> Undecided<'p> {
 
 impl std::fmt::Debug for Undecided<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.cause.fmt(f)
+        std::fmt::Debug::fmt(&self.cause, f)
     }
 }

@@ -7,7 +7,7 @@ pub use crate::core::parallel::progress::decode as parallel_progress;
 pub use crate::driver::connection::Connection;
 use crate::driver::dialer::Dialer;
 pub use crate::driver::http::Http;
-pub use crate::driver::runtime::{BoxFuture, Runtime, SocketBuffers, Stream, Tokio};
+pub use crate::driver::runtime::{BoxFuture, LastWork, Runtime, SocketBuffers, Stream, Tokio};
 use crate::error::Error;
 
 impl Connection {

@@ -184,3 +184,37 @@ fn lag_in_time_is_of_the_first_unread_record_and_markers_are_none() {
         assert_eq!(Vec::from_iter(times.into_values()), [Some(2), None, Some(5)]);
     });
 }
+
+#[test]
+fn a_topic_that_is_created_again_is_read_from_its_beginning() {
+    for properties in ["", "group.id=g", "group.id=g group.protocol=consumer"] {
+        simulate(2, async |cluster| {
+            let to =
+                with(with(&cluster, "allow.auto.create.topics=false metadata.max.age.ms=1000"), properties);
+            let mut consumer = Consumer::builder(to).subscribe(["t"]).connect().await.unwrap();
+            numbers(&mut consumer).await;
+            cluster.admin().delete_topics(["t"]).await.unwrap().all().unwrap();
+            let _ = timeout(ms(8_000), async { while consumer.poll().await.is_err() {} }).await;
+            cluster.admin().create_topics([NewTopic::new("t").partitions(3)]).await.unwrap().all().unwrap();
+            fill(&cluster, 0..6).await;
+            let mut read = BTreeSet::new();
+            for _ in 0..6 {
+                read.extend(numbers(&mut consumer).await);
+            }
+            assert_eq!(read, BTreeSet::from_iter(0..6), "{properties}");
+        });
+    }
+}
+
+#[test]
+fn closing_does_not_wait_for_the_commit_of_a_deleted_topic() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..3).await;
+        let mut consumer =
+            member(with(&cluster, "allow.auto.create.topics=false"), "range").connect().await.unwrap();
+        assert_eq!(numbers(&mut consumer).await, [0, 1, 2]);
+        cluster.admin().delete_topics(["t"]).await.unwrap().all().unwrap();
+        let closed = timeout(ms(1_000), consumer.close()).await.unwrap();
+        assert_eq!(closed.unwrap_err().code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+    });
+}

@@ -1,6 +1,7 @@
 //! The whole client with the real broker, mostly in virtual time. `KLAMM_CLIENT_SEEDS=0..2000` makes the long run of the
 //! seeded tests, and tries every error code.
 
+mod cancellation;
 mod consumer;
 mod groups;
 mod histories;

@@ -88,6 +88,7 @@ fn a_record_that_fails_gets_its_attempts_its_retry_topics_and_its_dead_letter_an
         let told: Vec<_> = letter
             .get()
             .headers()
+            .filter(|(name, _)| name.starts_with(b"__dlq.errors."))
             .map(|(name, value)| format!("{}={}", name[13..].escape_ascii(), value.unwrap().escape_ascii()))
             .collect();
         assert_eq!(told.join(" "), "topic=t partition=0 offset=3 group=g delivery.count=9 message=no stock");
@@ -217,5 +218,45 @@ fn a_panic_in_a_batch_costs_only_the_record_that_causes_it() {
             .await
             .unwrap();
         assert_eq!(numbers_in(&cluster, "out").await, [4]);
+    });
+}
+
+#[test]
+fn retries_and_dead_letters_carry_the_time_of_writing_and_keep_the_original_in_a_header() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(&cluster).await.unwrap();
+        let began_ms = cluster.runtime().wall().0;
+        producer.send(Record::to("t").value(0_i64).timestamp(began_ms - 1_000_000)).await.unwrap();
+        let parallel = stopped_after(&cluster, 30_000).await.retry_topics(&producer, [ms(1_000)]);
+        parallel.dead_letter(&producer, "out").run(Calls::default().handler(|_| true)).await.unwrap();
+        let original = (began_ms - 1_000_000).to_string();
+        for topic in ["t-retry-0", "out"] {
+            let [letter] = &contents(&cluster, topic).await[..] else { panic!("not one in {topic}") };
+            assert!(letter.get().timestamp() >= began_ms);
+            assert_eq!(letter.get().header("__klamm.original.timestamp"), Some(original.as_bytes()));
+        }
+    });
+}
+
+#[test]
+fn cancelling_a_run_cancels_its_handlers_and_commits_what_is_done() {
+    simulate(1, async |cluster| {
+        fill(&cluster, 0..9).await;
+        let handled = Arc::new(Mutex::new(Vec::new()));
+        let own = handled.clone();
+        let consumer =
+            member(with(&cluster, "auto.commit.interval.ms=999999"), "range").connect().await.unwrap();
+        let running = Parallel::new(consumer).order(Order::Partition).run(move |record| {
+            let own = own.clone();
+            async move {
+                sleep(ms(if record.get().offset() == 4 { 60_000 } else { 1 })).await;
+                own.lock().unwrap().push(record.get().offset());
+                Ok(())
+            }
+        });
+        timeout(ms(30_000), running).await.unwrap_err();
+        sleep(ms(60_000)).await;
+        assert_eq!(*handled.lock().unwrap(), [0, 1, 2, 3]);
+        assert_eq!(committed(&cluster).await, [4]);
     });
 }

@@ -205,3 +205,79 @@ fn batch_size_comes_to_mean_compressed_bytes_and_a_throttle_is_kept() {
         );
     });
 }
+
+#[test]
+fn concurrent_sends_keep_their_order_while_they_wait_for_metadata_or_memory() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(with(&cluster, "buffer.memory=4096 batch.size=512")).await.unwrap();
+        let sends = (0..2_000_i64).map(|number| producer.send(Record::to("t").key("k").value(number)));
+        let written = futures_util::future::join_all(sends).await;
+        assert!(written.into_iter().map(|it| it.unwrap().offset).eq(0..2_000));
+    });
+}
+
+#[test]
+fn a_waiting_record_holds_up_only_its_own_topic_and_need_not_be_polled() {
+    use futures_util::FutureExt;
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(with(&cluster, "allow.auto.create.topics=false")).await.unwrap();
+        let mut missing = Box::pin(producer.send(Record::to("missing")));
+        let mut first = Box::pin(producer.send(Record::to("t").value(0_i64)));
+        assert!((&mut missing).now_or_never().is_none() && (&mut first).now_or_never().is_none());
+        assert!(
+            producer.send(Record::to("t").value(-1_i64)).now_or_never().is_none(),
+            "this one is withdrawn"
+        );
+        assert_eq!(producer.try_enqueue(Record::to("t")).unwrap_err().class(), Class::Retriable);
+        timeout(ms(1_000), producer.send(Record::to("t").value(1_i64))).await.unwrap().unwrap();
+        assert_eq!(numbers_in(&cluster, "t").await, [0, 1]);
+        assert_eq!(missing.await.unwrap_err().cause.code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+    });
+}
+
+#[test]
+fn a_sink_keeps_the_order_and_reports_a_failure_when_it_is_flushed() {
+    use futures_util::{SinkExt, StreamExt, stream};
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(with(&cluster, "buffer.memory=4096 batch.size=512")).await.unwrap();
+        let records = stream::iter(0..2_000_i64).map(|number| Ok(Record::to("t").value(number)));
+        records.forward(producer.sink()).await.unwrap();
+        assert_eq!(numbers_in(&cluster, "t").await, Vec::from_iter(0..2_000));
+
+        let compacted = NewTopic::new("c").config("cleanup.policy", "compact");
+        cluster.admin().create_topics([compacted]).await.unwrap().all().unwrap();
+        let mut sink = producer.sink();
+        sink.feed(Record::to("c").value("no key")).await.unwrap();
+        assert_eq!(sink.flush().await.unwrap_err().code(), Some(ErrorCode::INVALID_RECORD));
+        assert_eq!(sink.close().await, Ok(()));
+    });
+}
+
+#[test]
+fn connecting_waits_for_a_starting_broker_only_if_asked_to() {
+    simulate(1, async |cluster| {
+        cluster.kill(1);
+        assert_eq!(Producer::connect(&cluster).await.unwrap_err().class(), Class::Retriable);
+        let start = async {
+            sleep(ms(3_000)).await;
+            cluster.restart(1).await;
+        };
+        tokio::join!(Producer::connect(with(&cluster, "klamm.connect.wait.ms=30000")), start).0.unwrap();
+    });
+}
+
+#[test]
+fn an_error_has_its_cause_as_source_and_debug_output_has_no_password() {
+    use std::error::Error as _;
+    simulate(1, async |cluster| {
+        let builder = Producer::builder(with(&cluster, "sasl.password=hunter2 max.block.ms=100"));
+        let described = format!("{builder:?}");
+        let producer = builder.connect().await.unwrap();
+        let change = admin::ScramChange::Set(admin::ScramMechanism::Sha256, "hunter2".to_owned(), 4_096);
+        assert!(!format!("{described} {producer:?} {change:?}").contains("hunter2"));
+        cluster.kill(1);
+        let error = producer.send(Record::to("t")).await.unwrap_err();
+        let timed_out = error.source().unwrap().downcast_ref::<Error>().unwrap();
+        assert_eq!(timed_out.source().unwrap().downcast_ref(), Some(error.cause.root()));
+    });
+}

@@ -23,6 +23,36 @@ fn what_was_acknowledged_is_there_after_each_fault() {
 }
 
 #[test]
+fn a_consumer_leaves_its_group_when_its_runtime_shuts_down() {
+    let cluster = Cluster::start().wait();
+    fill(&cluster, 0..1).wait();
+    for kind in ["range", "consumer"] {
+        // Nothing runs on this runtime after `block_on` has returned, as after `main`.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let mut consumer = member(cluster.address(), kind).group(kind).connect().await.unwrap();
+            consumer.poll().await.unwrap();
+            drop(consumer.commit());
+        });
+        drop(runtime);
+        assert_eq!(cluster.admin().describe_groups([kind]).wait().unwrap().one().unwrap().members, []);
+        assert_eq!(cluster.admin().group_offsets([kind]).wait().unwrap().one().unwrap()[&at(0)].offset, 1);
+    }
+}
+
+#[test]
+fn a_blocking_consumer_has_left_its_group_when_it_is_dropped() {
+    let cluster = Cluster::start().wait();
+    fill(&cluster, 0..1).wait();
+    let mut consumer = member(cluster.address(), "range").connect().wait().unwrap();
+    consumer.poll().wait().unwrap();
+    let handle = consumer.handle();
+    drop(consumer);
+    assert_eq!(handle.commit().wait(), Err(Error::Closed), "its task has ended");
+    assert_eq!(cluster.admin().describe_groups(["g"]).wait().unwrap().one().unwrap().members, []);
+}
+
+#[test]
 fn a_record_costs_no_allocation_on_its_way_in_or_out() {
     let cluster = Cluster::start().wait();
     let producer = Producer::connect(with(&cluster, "batch.size=1000000 linger.ms=60000")).wait().unwrap();

@@ -289,3 +289,41 @@ fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs
         );
     });
 }
+
+#[test]
+fn records_that_wait_for_the_next_poll_keep_their_locks() {
+    simulate_seed(1, 3, 3, async |cluster| {
+        queue(&cluster, 0).await;
+        let mut consumer = worker(&cluster, "klamm.share.auto.renew=true").await;
+        assert_eq!(taken(&mut consumer).await, []);
+        // Every leader has a waiting fetch. One responds to this poll, and the other two respond after it.
+        let producer = Producer::connect(&cluster).await.unwrap();
+        let send = async |number: i64| {
+            producer.send(Record::to("t").partition(number as i32).value(number)).await.unwrap()
+        };
+        assert_eq!(tokio::join!(taken(&mut consumer), send(0)).0, [(0, 1)]);
+        tokio::join!(send(1), send(2));
+        sleep(ms(100_000)).await;
+        let mut rest = taken(&mut consumer).await;
+        rest.sort_unstable();
+        assert_eq!(rest, [(1, 1), (2, 1)]);
+        consumer.commit().await.unwrap();
+        assert_eq!(lag(&cluster).await, Some(0));
+    });
+}
+
+#[test]
+fn the_parallel_consumer_pauses_longer_before_each_release() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 1).await;
+        let times = Arc::new(Mutex::new(Vec::new()));
+        let own = times.clone();
+        let running = Parallel::shared(worker(&cluster, "").await).run(move |_| {
+            own.lock().unwrap().push(Instant::now());
+            async { Err("the database is down".into()) }
+        });
+        timeout(ms(60_000), running).await.unwrap_err();
+        let times = times.lock().unwrap();
+        assert_eq!(Vec::from_iter(times.windows(2).map(|two| (two[1] - two[0]).as_secs())), [1, 2, 4, 8]);
+    });
+}

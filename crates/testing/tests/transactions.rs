@@ -156,3 +156,35 @@ fn records_come_again_after_a_seek_and_a_cancelled_begin_and_none_come_during_a_
         assert_eq!((numbers(&mut consumer).await, committed(&cluster).await), (vec![3], vec![3]));
     });
 }
+
+#[test]
+fn a_transaction_for_each_record_commits_only_the_offsets_that_it_names() {
+    in_both_versions(async |cluster, peer, _| {
+        fill(&cluster, 0..4).await;
+        let mut producer = TransactionalProducer::connect(&peer, "x").await.unwrap();
+        let mut consumer =
+            member(&cluster, "range").set("enable.auto.commit", false).connect().await.unwrap();
+        assert_eq!(numbers(&mut consumer).await, [0, 1, 2, 3]);
+
+        let mut first = writing(&mut producer, 0).await;
+        let offset = CommittedOffset { metadata: "first".to_owned(), ..1.into() };
+        first.send_offsets(&consumer, [(at(0), offset.clone())].into()).unwrap();
+        first.commit().await.unwrap();
+        assert_eq!(cluster.admin().group_offsets(["g"]).await.unwrap().one().unwrap()[&at(0)], offset);
+
+        producer.begin_with(&consumer).await.unwrap().abort().await.unwrap();
+        let mut stale = writing(&mut producer, 2).await;
+        stale.send_offsets(&consumer, [(at(0), 3.into())].into()).unwrap();
+        assert!(
+            matches!(stale.commit().await, Err(CommitError::Aborted(_))),
+            "it would skip the aborted record"
+        );
+        assert_eq!(numbers(&mut consumer).await, [1, 2, 3]);
+
+        let mut foreign = writing(&mut producer, 1).await;
+        foreign.send_offsets(&consumer, [(at(7), 1.into())].into()).unwrap();
+        assert_says(&foreign.commit().await.unwrap_err(), &["t-7 is not assigned"]);
+        assert_eq!(committed(&cluster).await, [1]);
+        assert_eq!(numbers_in(&cluster, "out").await, [0]);
+    });
+}

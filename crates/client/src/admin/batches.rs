@@ -11,7 +11,7 @@ use crate::core::consumer::Settings;
 use crate::core::consumer::chunk::{Chunk, Mark};
 use crate::error::Error;
 use crate::partition::{TopicPartition, text};
-use crate::records::Records;
+use crate::records::{Records, RunList};
 
 /// A larger batch comes whole all the same.
 const FETCH_BYTES: i32 = 1 << 20;
@@ -55,13 +55,13 @@ impl Admin {
             let mut chunk =
                 Chunk::new(at.clone(), (0, 0), bytes, data.aborted_transactions.unwrap_or_default());
             let (mut next, mut records, mut scratch) =
-                (Mark { offset, epoch: -1 }, Records::default(), Scratch::new());
+                (Mark { offset, epoch: -1 }, RunList::default(), Scratch::new());
             while !chunk.is_done() {
                 if let Some(run) = chunk.read(&mut next, i64::MAX, usize::MAX, &settings, &mut scratch)? {
                     records.push(run);
                 }
             }
-            Ok((records, next.offset))
+            Ok((records.finish().unwrap_or_default(), next.offset))
         })
     }
 

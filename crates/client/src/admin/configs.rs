@@ -108,6 +108,18 @@ pub enum ConfigChange {
     Subtract(String),
 }
 
+/// Leaves out the value, which may be a password.
+impl std::fmt::Debug for ConfigChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Set(_) => "Set(..)",
+            Self::Delete => "Delete",
+            Self::Append(_) => "Append(..)",
+            Self::Subtract(_) => "Subtract(..)",
+        })
+    }
+}
+
 type Changes = BTreeMap<ConfigResource, BTreeMap<String, ConfigChange>>;
 
 impl Admin {

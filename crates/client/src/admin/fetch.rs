@@ -13,7 +13,7 @@ use crate::core::consumer::Settings;
 use crate::core::consumer::chunk::{Chunk, Mark};
 use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic};
-use crate::records::Records;
+use crate::records::{Records, RunList};
 
 /// Of one turn of the iterator.
 const RECORDS_MAX: usize = 500;
@@ -115,6 +115,15 @@ impl Admin {
     }
 }
 
+impl std::fmt::Debug for Fetched {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Fetched")
+            .field("wanted", &self.wanted)
+            .field("next_offset", &self.next.offset)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Fetched {
     /// Behind what was iterated; the end of the range if nothing in it is left to read.
     #[must_use]
@@ -131,8 +140,8 @@ impl Iterator for Fetched {
     type Item = Result<Records, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut records = Records::default();
-        while records.is_empty() {
+        let mut records = RunList::default();
+        while records.runs().is_empty() {
             let chunk =
                 self.chunk.as_mut().filter(|chunk| !chunk.is_done() && self.next.offset < self.wanted.end)?;
             match chunk.read(
@@ -152,6 +161,6 @@ impl Iterator for Fetched {
                 }
             }
         }
-        Some(Ok(records))
+        records.finish().map(Ok)
     }
 }

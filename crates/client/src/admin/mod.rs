@@ -19,6 +19,7 @@ mod scatter;
 mod share_offsets;
 mod topics;
 mod transactions;
+#[cfg(feature = "tls")]
 mod users;
 
 use std::sync::Arc;
@@ -36,6 +37,7 @@ pub use self::replicas::{LogDir, Reassignment, ReplicaSize};
 pub use self::share_offsets::ShareOffset;
 pub use self::topics::{FoundOffset, NewPartitions, NewTopic, PartitionDescription, TopicDescription};
 pub use self::transactions::{HangingTransaction, ProducerState, TransactionDescription, TransactionListing};
+#[cfg(feature = "tls")]
 pub use self::users::{ScramChange, ScramMechanism};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
@@ -50,7 +52,7 @@ type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
 ///
 /// What can pass is tried again within `default.api.timeout.ms`. A call fails as a whole when no broker has answered it,
 /// or none serves its API; what a broker says about single items is in [`Each`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Admin {
     cluster: Arc<Cluster>,
 }
@@ -78,7 +80,7 @@ impl Admin {
 }
 
 /// The calls of [`Admin`] that a broker can check without carrying them out.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct DryRun<'a>(&'a Admin);
 
 impl From<&Admin> for Bootstrap {

@@ -28,6 +28,18 @@ pub enum ScramChange {
     Delete(ScramMechanism),
 }
 
+/// Leaves out the password.
+impl std::fmt::Debug for ScramChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Set(mechanism, _, iterations) => {
+                f.debug_tuple("Set").field(mechanism).field(&"[redacted]").field(iterations).finish()
+            }
+            Self::Delete(mechanism) => f.debug_tuple("Delete").field(mechanism).finish(),
+        }
+    }
+}
+
 impl Admin {
     /// All users, with the iterations of each of their credentials.
     pub async fn list_users(&self) -> Result<BTreeMap<String, BTreeMap<ScramMechanism, i32>>, Error> {

@@ -38,6 +38,7 @@ const COMMON: &[Definition] = &[
     ("client.id", Text, "klamm"),
     ("request.timeout.ms", POSITIVE, "30000"),
     ("default.api.timeout.ms", COUNT, "60000"),
+    ("klamm.connect.wait.ms", LONG, "0"),
     ("retry.backoff.ms", LONG, "100"),
     ("retry.backoff.max.ms", LONG, "1000"),
     ("reconnect.backoff.ms", LONG, "50"),

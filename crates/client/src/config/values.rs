@@ -95,6 +95,13 @@ impl Values {
         }
     }
 
+    /// A copy in which `key` has its default.
+    pub(crate) fn without(&self, key: &str) -> Self {
+        let mut copy = self.clone();
+        copy.given.remove(key);
+        copy
+    }
+
     pub(crate) fn is_given(&self, key: &str) -> bool {
         self.given.contains_key(key)
     }

@@ -9,6 +9,7 @@ use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
 /// Makes a [`Consumer`].
+#[derive(Debug)]
 #[must_use]
 pub struct ConsumerBuilder {
     bootstrap: Bootstrap,

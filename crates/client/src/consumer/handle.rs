@@ -22,6 +22,8 @@ pub struct ConsumerHandle(pub(crate) Arc<Shared>);
 impl ConsumerHandle {
     /// Commits all that was handed out so far. It is under way at once, awaited or not. It fails as retriable when the
     /// group has gone on or no coordinator answers within `default.api.timeout.ms`, and with what a broker refuses.
+    ///
+    /// Under [`into_record_stream`](crate::Consumer::into_record_stream) it commits only acknowledged records.
     pub fn commit(&self) -> Commit {
         Commit::of(self.change(|core, now| {
             core.positions().mark_handled();
@@ -103,6 +105,15 @@ impl ConsumerHandle {
         self.0.cluster.signal.raise();
         self.0.news.raise();
         result
+    }
+}
+
+impl std::fmt::Debug for ConsumerHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ConsumerHandle")
+            .field("group", &self.0.settings.group_id)
+            .field("cluster", &self.0.cluster)
+            .finish_non_exhaustive()
     }
 }
 

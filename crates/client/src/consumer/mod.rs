@@ -2,29 +2,31 @@
 
 mod builder;
 mod handle;
+mod stream;
 mod task;
 
-use futures_util::Stream;
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::Scratch;
 
 pub use self::builder::ConsumerBuilder;
 pub use self::handle::{Commit, ConsumerHandle};
+pub use self::stream::StreamRecord;
 use crate::bootstrap::Bootstrap;
 use crate::core::consumer::member::Subscription;
 use crate::core::consumer::state::Event;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 use crate::partition::{Position, TopicPartition};
-use crate::records::Records;
+use crate::records::{Records, RunList};
 
 /// A poll ends with the batch that takes it beyond this, however few records that are.
 const POLL_BYTES: usize = 4 << 20;
 
 /// Reads records, alone or as a member of a group. It has all methods of [`ConsumerHandle`] too: `commit`, `pause`, `lag`.
 ///
-/// The records of a poll count as handled when the next poll begins, and only then are they committed for you.
-/// [`close`](Self::close) commits and leaves the group; dropping leaves without a commit, since a panic must not commit.
+/// Only handled records are committed automatically. The records of a poll count as handled when the next poll begins.
+/// [`close`](Self::close) also commits the records of the last poll that a loop has moved past, and leaves the group.
+/// Dropping the consumer leaves the group without that commit, because a panic must not commit.
 pub struct Consumer {
     handle: ConsumerHandle,
     scratch: std::sync::Mutex<Box<Scratch>>,
@@ -70,22 +72,15 @@ impl Consumer {
                 return Ok(Some(event));
             }
             match read(shared, scratch.get_mut().expect("never locked")) {
-                Some(records) if records.is_empty() => {}
-                Some(records) => return Ok(Some(Event::Records(records))),
+                Some(runs) => {
+                    if let Some(records) = runs.finish() {
+                        shared.quietly(|core| core.positions().handed_out.push(&records));
+                        return Ok(Some(Event::Records(records)));
+                    }
+                }
                 None => shared.news.raised().await,
             }
         }
-    }
-
-    /// [`poll`](Self::poll) as a stream. When it is stopped, it closes the consumer and ends.
-    pub fn into_stream(self) -> impl Stream<Item = Result<Records, Error>> + Send + Unpin {
-        Box::pin(futures_util::stream::unfold(Some(self), async |this| {
-            let mut this = this?;
-            match this.poll().await.transpose() {
-                Some(polled) => Some((polled, Some(this))),
-                None => Some((Err(this.close().await.err()?), None)),
-            }
-        }))
     }
 
     /// Reads these topics in place of those before: in a group its share of their partitions, without one all of them.
@@ -179,30 +174,39 @@ impl Consumer {
         self.handle.clone()
     }
 
-    /// Commits all that was handed out, if it commits by itself, and leaves the group; within `default.api.timeout.ms`.
+    /// Commits the handled records if `enable.auto.commit` is on, and leaves the group, within `default.api.timeout.ms`.
+    ///
+    /// A record of the last poll counts as handled once its iterator has been asked for the next record. So after a loop
+    /// that was cancelled or left with `break`, the record that it was working on and all later ones are delivered again. To
+    /// commit the whole poll regardless, call [`commit`](ConsumerHandle::commit) first.
     ///
     /// # Errors
     /// That commit failed.
     pub async fn close(self) -> Result<(), Error> {
-        let shared = self.handle.0.clone();
+        self.finish().await
+    }
+
+    /// `close` for a caller that cannot give up ownership.
+    pub(crate) async fn finish(&self) -> Result<(), Error> {
         let committed = Commit::of(self.change(|core, now| {
             core.positions().mark_handled();
+            core.is_closing = true;
             core.check_member()
                 .map(|()| core.commit_handled(now))
                 .or_else(|error| core.auto_commit_ms.map_or(Ok(None), |_| Err(error)))
         }));
-        drop(self);
-        shared.closed.wait().await;
+        self.0.closed.wait().await;
         committed.await
     }
 }
 
 /// `None` if nothing is buffered; no records if it held none.
-fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<Records> {
-    let (settings, mut records, mut size_bytes) = (&shared.settings, Records::default(), 0);
+fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList> {
+    let (settings, mut records, mut size_bytes) = (&shared.settings, RunList::default(), 0);
     let mut next = Some(shared.quietly(|core| core.positions().lend())?);
     while let Some(mut lent) = next {
         let (before, mut failure, mut has_room) = (records.len(), None, true);
+        let first_run = records.runs().len();
         while has_room && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
             match lent.chunk.read(
                 &mut lent.next,
@@ -224,6 +228,7 @@ fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<Records> {
             if !core.positions().give_back(lent, failure) {
                 records.truncate(before);
             }
+            core.positions().await_acknowledgements(&records.runs()[first_run..]);
             core.count("records-consumed-total", records.len() - before);
             core.needs_poll |= core.fetcher.is_held_back && core.positions().is_consumed(source);
             has_room.then(|| core.positions().lend())?
@@ -243,6 +248,13 @@ impl std::ops::Deref for Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         self.change(|core, _| core.is_closing = true);
+        self.0.cluster.runtime.block_if_outside(Box::pin(async { _ = self.0.closed.wait().await }));
+    }
+}
+
+impl std::fmt::Debug for Consumer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Consumer").field(&self.handle).finish()
     }
 }
 

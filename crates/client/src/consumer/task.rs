@@ -37,7 +37,9 @@ impl Shared {
             news: Signal::default(),
             closed: Promise::default(),
         });
-        this.cluster.runtime.spawn(Box::pin(Task { shared: this.clone(), calls: Calls::new() }.run()));
+        this.cluster
+            .runtime
+            .spawn(Box::pin(Task { shared: this.clone(), calls: Calls::new(), has_finished: false }.run()));
         this
     }
 
@@ -65,13 +67,34 @@ impl Drop for Polling<'_> {
 struct Task {
     shared: Arc<Shared>,
     calls: Calls<Core>,
+    has_finished: bool,
 }
 
-/// If the runtime drops it, nobody waits for ever.
+/// The runtime drops an unfinished task when it shuts down, as after `main` has returned. Waiting callers are then woken,
+/// and the group is left over a new connection, so that the next member does not have to wait for the session to time out.
 impl Drop for Task {
     fn drop(&mut self) {
-        lock(&self.shared.core).give_up();
+        let cluster = &self.shared.cluster;
+        let (commit, leave) = lock(&self.shared.core).give_up(cluster.runtime.mono());
         self.shared.news.raise();
+        if !self.has_finished && (commit.is_some() || leave.is_some()) {
+            let group = Target::Coordinator(
+                KeyType::Group,
+                self.shared.settings.group_id.clone().unwrap_or_default(),
+            );
+            cluster.after_shutdown(move |cluster| {
+                Box::pin(async move {
+                    if let Some(request) = commit {
+                        _ = cluster.ask(group.clone(), Lane::Other, request).await;
+                    }
+                    match leave {
+                        Some(Member::Leave(request)) => _ = cluster.ask(group, Lane::Other, request).await,
+                        Some(Member::Consumer(request)) => _ = cluster.ask(group, Lane::Other, request).await,
+                        _ => {}
+                    }
+                })
+            });
+        }
         self.shared.closed.keep(());
     }
 }
@@ -107,6 +130,7 @@ impl Task {
                 shared.news.raise();
             }
         };
+        self.has_finished = true;
         runtime.until(runtime.mono().plus_ms(FAREWELL_MS_MAX), join_all(farewells)).await;
     }
 

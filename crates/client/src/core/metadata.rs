@@ -87,6 +87,17 @@ pub(crate) struct Leader {
 }
 
 impl View {
+    /// Whether a producer should stop waiting for a topic or one of its partitions, after `view_count` fresh views without it.
+    pub(crate) fn is_hopeless(&self, topic: &str, view_count: u64, now: MonoMs) -> bool {
+        /// Partitions that were just added reach every broker within this many views, which take 1.5 s.
+        const VIEWS_FOR_A_PARTITION: u64 = 5;
+        match (&self.failure, self.missing.get(topic)) {
+            (Some(error), _) => view_count > 0 && !error.is_retriable(),
+            (None, Some((_, final_at))) => view_count > 0 && *final_at <= now,
+            (None, None) => view_count >= VIEWS_FOR_A_PARTITION && self.tells_of(topic),
+        }
+    }
+
     pub(crate) fn leader(&self, at: &TopicPartition) -> Option<Leader> {
         let leader = self.topics.get(&at.topic)?.leaders.get(usize::try_from(at.partition).ok()?)?;
         self.brokers.contains_key(&leader.node).then_some(*leader)

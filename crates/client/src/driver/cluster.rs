@@ -10,14 +10,16 @@ use klamm_protocol::wire::WireStr;
 
 use super::calls::Signal;
 use super::dialer::{Dialer, Link};
-use super::oauth::TokenSource;
-use super::runtime::{BoxFuture, Runtime};
+use super::runtime::{BoxFuture, Runtime, TokenSource};
 use crate::config::Values;
 use crate::core::api::Ask;
 use crate::core::metadata::{Address, Hints, Metadata, View};
 use crate::core::promise::lock;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
+
+/// The shortest pause between two rounds over the bootstrap addresses.
+const BOOTSTRAP_RETRY_MS: u64 = 50;
 
 /// A broker answers in order, so what may wait there has a connection of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +71,7 @@ struct Dialing {
 }
 
 impl Cluster {
-    /// Asks each bootstrap address once, until one answers.
+    /// Tries each bootstrap address until one responds, and tries them all again for up to `klamm.connect.wait.ms`.
     pub(crate) async fn connect(
         values: Values,
         runtime: Arc<dyn Runtime>,
@@ -88,21 +90,43 @@ impl Cluster {
             slots: Mutex::default(),
             coordinators: Mutex::default(),
         });
-        for address in bootstrap {
-            lock(&this.metadata).source = address;
+        let deadline = this.runtime.mono().plus_ms(this.values.number("klamm.connect.wait.ms"));
+        for (attempt, address) in bootstrap.iter().cycle().enumerate() {
+            lock(&this.metadata).source = address.clone();
             let request = lock(&this.metadata).request();
             Box::pin(this.refresh(request)).await;
-            if !this.view().failure.as_ref().is_some_and(Error::is_retriable) {
-                break;
+            let Some(error) = this.view().failure.clone() else { break };
+            let now = this.runtime.mono();
+            if !error.is_retriable() || attempt + 1 >= bootstrap.len() && now >= deadline {
+                return Err(error);
+            }
+            if (attempt + 1) % bootstrap.len() == 0 {
+                tracing::debug!(%error, "no bootstrap server has responded; trying again");
+                this.runtime.sleep_until(now.plus_ms(BOOTSTRAP_RETRY_MS)).await;
             }
         }
-        this.view().failure.clone().map_or(Ok(()), Err)?;
         this.runtime.spawn(Box::pin(follow(
             Arc::downgrade(&this),
             this.runtime.clone(),
             this.metadata_signal.clone(),
         )));
         Ok(this)
+    }
+
+    /// Runs `work` with new connections to the same cluster, after this client's runtime has shut down.
+    pub(crate) fn after_shutdown(
+        &self,
+        work: impl FnOnce(Arc<Self>) -> BoxFuture<'static, ()> + Send + 'static,
+    ) {
+        let values = self.values.without("klamm.connect.wait.ms");
+        let tokens = self.tokens.clone();
+        self.runtime.run_after_shutdown(Box::new(move |runtime| {
+            Box::pin(async move {
+                if let Ok(cluster) = Self::connect(values, runtime, tokens).await {
+                    work(cluster).await;
+                }
+            })
+        }));
     }
 
     pub(crate) fn view(&self) -> Arc<View> {
@@ -212,6 +236,7 @@ impl Cluster {
             .ok_or_else(|| Error::left_out(key))?;
         Error::check(found.error_code, key, found.error_message.as_deref())?;
         let address = Address::new(&found.host, found.port);
+        tracing::debug!(%key, %address, "coordinator found");
         lock(&self.coordinators).insert(target.clone(), address.clone());
         Ok(address)
     }
@@ -257,6 +282,7 @@ impl Cluster {
         let now = self.runtime.mono();
         match &mut dialed {
             Ok(link) => {
+                tracing::info!(%address, "connected");
                 slot.reconnect.reset();
                 slot.setup.reset();
                 (slot.link, slot.failure, slot.was_ever_reached) = (Some(link.clone()), None, true);
@@ -275,12 +301,23 @@ impl Cluster {
                 // The first connection's failure is the caller's to tell.
                 if slot.failure.replace((error.clone(), now)).is_none() && !metadata.view.brokers.is_empty() {
                     tracing::warn!("{error}");
+                } else {
+                    tracing::debug!(%error, "cannot connect");
                 }
             }
         }
         // After a success too: a broker that greets and then closes is not dialed in a loop.
         slot.reconnect.fail(now);
         dialed
+    }
+}
+
+impl std::fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Cluster")
+            .field("bootstrap_servers", &self.values.text("bootstrap.servers"))
+            .field("client_id", &self.values.text("client.id"))
+            .finish_non_exhaustive()
     }
 }
 

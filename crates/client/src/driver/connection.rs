@@ -65,6 +65,12 @@ impl Shared {
     }
 }
 
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connection").field("address", &self.shared().address).finish_non_exhaustive()
+    }
+}
+
 impl Connection {
     pub(crate) fn over(
         stream: Box<dyn Stream>,
@@ -97,6 +103,7 @@ impl Connection {
     }
 
     /// Sends at once, behind all that was sent before, whether or not the answer is awaited.
+    #[cfg(any(feature = "tls", feature = "wire"))]
     pub fn call<R: Request>(
         &self,
         request: &R,
@@ -146,7 +153,8 @@ impl Connection {
         has_answer: bool,
         encode_parts: &EncodeParts<'_>,
     ) -> Result<Reply, Error> {
-        let Shared { runtime, settings, .. } = self.shared();
+        let Shared { runtime, settings, address, .. } = self.shared();
+        tracing::debug!(%address, api = %api.name(), version, "sending a request");
         let encode = |correlation_id| {
             let bytes = |part| match part {
                 Part::Bytes(bytes) => Ok(bytes),
@@ -185,6 +193,7 @@ impl Connection {
         self.shared().change(|core| core.handle_throttle(self.shared().runtime.mono(), ms));
     }
 
+    #[cfg(feature = "tls")]
     pub(crate) fn not_let_in(&self, reason: String) -> Error {
         Error::NotLetIn { address: self.shared().address.clone(), reason }
     }
@@ -205,6 +214,7 @@ impl Task {
             let Shared { core, address, settings, .. } = &*self.shared.0;
             let mut core = lock(core);
             let advice = settings.advice.get(core.answer_count() as usize).copied().unwrap_or_default();
+            tracing::info!(address, %error, "connection lost");
             core.end(tls::explain(address, &error, advice));
         }
         Poll::Ready(())

@@ -1,6 +1,7 @@
 //! From an address to a connection that takes requests: socket, TLS, versions, login.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode as Code;
@@ -8,17 +9,24 @@ use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::time::MonoMs;
 
 use super::connection::{Connection, Settings};
+#[cfg(feature = "tls")]
 use super::login::Login;
-use super::oauth::TokenSource;
-use super::runtime::{BoxFuture, Runtime, SocketBuffers};
+use super::runtime::{BoxFuture, Runtime, SocketBuffers, TokenSource};
+#[cfg(not(feature = "tls"))]
+use super::tls::Login;
 use super::tls::Tls;
 use crate::config::Values;
 use crate::core::api::{Ask, Served, greeting};
 use crate::core::connection::Limits;
 use crate::core::metadata::Address;
+use crate::core::promise::lock;
 use crate::core::timing::NEVER;
 use crate::error::Error;
 use crate::partition::text;
+
+/// How long a broker that has refused a password is left alone. Quick retries can lock a user out, but the refusal may also
+/// pass, as when the user is created again.
+const REFUSAL_PAUSE_MS: u64 = 30_000;
 
 pub(crate) struct Dialer {
     runtime: Arc<dyn Runtime>,
@@ -26,8 +34,8 @@ pub(crate) struct Dialer {
     buffers: SocketBuffers,
     tls: Option<Tls>,
     login: Option<Login>,
-    /// A refused password is not tried again: that locks users out.
-    refused: OnceLock<Error>,
+    /// The brokers that have refused the password, each with its error and the time of the next attempt.
+    refusals: Mutex<BTreeMap<Address, (Error, MonoMs)>>,
 }
 
 /// A connection whose versions are known and whose login is done.
@@ -81,7 +89,7 @@ impl Dialer {
             buffers: SocketBuffers { send_bytes, receive_bytes },
             tls,
             login,
-            refused: OnceLock::new(),
+            refusals: Mutex::default(),
         })
     }
 
@@ -92,7 +100,11 @@ impl Dialer {
         old: Option<Link>,
     ) -> BoxFuture<'a, Result<Link, Error>> {
         Box::pin(async move {
-            self.refused.get().cloned().map_or(Ok(()), Err)?;
+            if let Some((error, until)) = lock(&self.refusals).get(address)
+                && self.runtime.mono() < *until
+            {
+                return Err(error.clone());
+            }
             let mut link = match old.filter(|old| old.connection.is_open()) {
                 Some(old) => old,
                 None => self.open(address).await?,
@@ -101,8 +113,9 @@ impl Dialer {
                 let began = self.runtime.mono();
                 let lifetime_ms =
                     login.run(&link.connection, &link.served, &*self.runtime).await.inspect_err(|error| {
-                        if !error.is_retriable() && matches!(login, Login::Password(_)) {
-                            self.refused.get_or_init(|| error.clone());
+                        if !error.is_retriable() && login.uses_password() {
+                            let until = self.runtime.mono().plus_ms(REFUSAL_PAUSE_MS);
+                            lock(&self.refusals).insert(address.clone(), (error.clone(), until));
                         }
                     })?;
                 // Kafka closes a connection that logs in again within a second.

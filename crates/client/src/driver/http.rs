@@ -21,6 +21,12 @@ pub struct Http {
     tls: Option<Tls>,
 }
 
+impl std::fmt::Debug for Http {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Http").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
 impl Http {
     /// `ssl` has the `ssl.*` properties for `https:`; without any, the system's authorities are trusted.
     ///

@@ -6,8 +6,8 @@ use klamm_security::jaas;
 use klamm_security::sasl::{self, Mechanism};
 
 use super::connection::Connection;
-use super::oauth::{TokenSource, Tokens};
-use super::runtime::Runtime;
+use super::oauth::Tokens;
+use super::runtime::{Runtime, TokenSource};
 use crate::config::Values;
 use crate::core::api::Served;
 use crate::error::Error;
@@ -51,6 +51,10 @@ impl Login {
             })
         };
         Ok(Self::Password(sasl::Login { mechanism, user: field("username")?, password: field("password")? }))
+    }
+
+    pub(super) fn uses_password(&self) -> bool {
+        matches!(self, Self::Password(_))
     }
 
     /// Logs in, or in again (KIP-368); gives the session's lifetime in milliseconds, if it ends.

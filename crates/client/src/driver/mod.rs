@@ -5,10 +5,14 @@ pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod dialer;
 mod files;
+#[cfg(feature = "http")]
 pub(crate) mod http;
+#[cfg(feature = "tls")]
 mod login;
-pub(crate) mod oauth;
+#[cfg(feature = "tls")]
+mod oauth;
 pub(crate) mod runtime;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
 
 pub(crate) use self::files::provide;

@@ -1,23 +1,15 @@
 //! Tokens for OAUTHBEARER: from the user's code, an endpoint (KIP-768), a file, or unsigned as for Kafka's own tests.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
-use std::sync::Arc;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::MonoMs;
 
 use super::files;
 use super::http::{Http, basic};
-use super::runtime::Runtime;
+use super::runtime::{Runtime, TokenSource};
 use crate::config::{Properties, Values};
 use crate::error::Error;
-
-type AnyError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Gives a valid token; called for each login.
-pub(crate) type TokenSource =
-    Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<String, AnyError>> + Send>> + Send + Sync>;
 
 const URL: &str = "sasl.oauthbearer.token.endpoint.url";
 const ANSWER_BYTES_MAX: usize = 1 << 20;

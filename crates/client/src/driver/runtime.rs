@@ -3,13 +3,26 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant, SystemTime};
 
 pub use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
+
+/// Returns a valid OAUTHBEARER token. It is called for each login.
+pub(crate) type TokenSource = Arc<
+    dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + Sync,
+>;
+
+/// Work for [`Runtime::run_after_shutdown`]. It receives the runtime that it runs on.
+pub type LastWork = Box<dyn FnOnce(Arc<dyn Runtime>) -> BoxFuture<'static, ()> + Send>;
+
+/// How long dropping a client, or shutting down its runtime, may block a thread.
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Bytes in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -43,6 +56,11 @@ pub trait Runtime: Send + Sync + 'static {
         port: u16,
         buffers: SocketBuffers,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
+    /// Runs `work` on another runtime, because this one is shutting down, and waits briefly for it. The default drops it.
+    fn run_after_shutdown(&self, _work: LastWork) {}
+    /// Waits briefly for `done` if the calling thread is outside the runtime, and may be about to end the process. The default
+    /// returns at once.
+    fn block_if_outside(&self, _done: BoxFuture<'_, ()>) {}
 }
 
 impl dyn Runtime {
@@ -146,6 +164,53 @@ impl Runtime for Tokio {
                 }
             }
         })
+    }
+
+    fn run_after_shutdown(&self, work: LastWork) {
+        // A custom connector leads to something in this process, which is shutting down too.
+        if self.connector.is_some() {
+            return;
+        }
+        let run = move || {
+            let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+                return;
+            };
+            _ = runtime.block_on(async {
+                tokio::time::timeout(BLOCK_TIME_MAX, work(Arc::new(Self::current()))).await
+            });
+            // A name lookup that is still running must not be waited for.
+            runtime.shutdown_background();
+        };
+        if let Ok(thread) = std::thread::Builder::new().name("klamm-client-exit".to_owned()).spawn(run) {
+            _ = thread.join();
+        }
+    }
+
+    fn block_if_outside(&self, mut done: BoxFuture<'_, ()>) {
+        let has_own_threads = self.handle.runtime_flavor() == tokio::runtime::RuntimeFlavor::MultiThread;
+        if !has_own_threads || tokio::runtime::Handle::try_current().is_ok() {
+            return;
+        }
+        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let began = Instant::now();
+        while done.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+            let Some(left) = BLOCK_TIME_MAX.checked_sub(began.elapsed()) else { return };
+            std::thread::park_timeout(left);
+        }
+    }
+}
+
+impl std::fmt::Debug for Tokio {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tokio").finish_non_exhaustive()
+    }
+}
+
+struct Unpark(std::thread::Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
     }
 }
 

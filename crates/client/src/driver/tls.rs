@@ -139,14 +139,7 @@ pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
             "the port speaks no TLS, but HTTP or other plaintext: see bootstrap.servers and security.protocol"
                 .to_owned()
         }
-        _ if matches!(
-            error.kind(),
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
-        ) =>
-        {
-            return Error::Network { address, reason: format!("closed the connection{advice}") };
-        }
-        _ => return Error::Network { address, reason: error.to_string() },
+        _ => return Error::connection_ended(&address, error, advice),
     };
     Error::NotLetIn { address, reason }
 }

@@ -8,6 +8,8 @@ use crate::records::{ConsumedRecord, OwnedRecord};
 const PREFIX: &str = "__dlq.errors.";
 /// In milliseconds since 1970.
 const DUE: &str = "__klamm.retry.due";
+/// The timestamp of the record in the topic where it first failed.
+const ORIGINAL_TIMESTAMP: &str = "__klamm.original.timestamp";
 /// A message may quote the whole record, and the letter must still fit.
 const MESSAGE_CHARS_MAX: usize = 1_000;
 
@@ -49,21 +51,24 @@ impl Letter {
             ("delivery.count", count.to_string()),
             ("message", self.message.chars().take(MESSAGE_CHARS_MAX).collect()),
         ];
+        let original_timestamp = match record.header(ORIGINAL_TIMESTAMP).filter(|_| self.is_retry) {
+            Some(text) => String::from_utf8_lossy(text).into_owned(),
+            None => record.timestamp().to_string(),
+        };
         let own: Vec<_> = own
             .into_iter()
             .map(|(name, value)| (format!("{PREFIX}{name}"), value))
+            .chain([(ORIGINAL_TIMESTAMP.to_owned(), original_timestamp)])
             .chain(self.due_ms.map(|ms| (DUE.to_owned(), ms.to_string())))
             .collect();
         let mut headers: Vec<_> = record
             .headers()
-            .filter(|(name, _)| !name.starts_with(PREFIX.as_bytes()) && *name != DUE.as_bytes())
+            .filter(|(name, _)| !name.starts_with(PREFIX.as_bytes()))
+            .filter(|(name, _)| ![DUE.as_bytes(), ORIGINAL_TIMESTAMP.as_bytes()].contains(name))
             .collect();
         headers.extend(own.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))));
-        let letter = Record::to(&topic)
-            .key(record.key())
-            .value(record.value())
-            .timestamp(Some(record.timestamp()).filter(|ms| *ms >= 0))
-            .headers(&headers);
+        // It gets the time of writing. With an old record's own timestamp, retention could delete it before anybody reads it.
+        let letter = Record::to(&topic).key(record.key()).value(record.value()).headers(&headers);
         producer.send(letter).await.map(drop).map_err(|error| {
             record.error(format!("{}; and it could not be written to {topic}: {error}", self.message))
         })

@@ -59,6 +59,15 @@ enum LastResort {
     DeadLetter(Producer, String),
 }
 
+impl std::fmt::Debug for Parallel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parallel")
+            .field("order", &self.plan.order)
+            .field("concurrency", &self.plan.concurrency)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Parallel {
     /// In order by key, 16 at a time; the first record that fails stops it. Keep a [`Consumer::handle`] to stop it by.
     pub fn new(consumer: Consumer) -> Self {
@@ -67,7 +76,8 @@ impl Parallel {
 
     /// The same in a share group, which remembers each record by itself; in no order, since the group keeps none. A record
     /// that is done is accepted. Without [`dead_letter`](Self::dead_letter) or [`skip`](Self::skip) one that fails is
-    /// released, and one that is [rejected](Failure::reject) goes to the group's dead letters; neither stops it.
+    /// released, and one that is [rejected](Failure::reject) goes to the group's dead letters; neither stops it. The pause
+    /// before a release doubles with each delivery, from 1 to 30 seconds, so that a short outage does not use up the attempts.
     ///
     /// It acquires twice as many records as its handlers take at once, or [`buffer_records`](Self::buffer_records) if that is
     /// less, and renews their locks for up to `max.poll.interval.ms`.
@@ -120,6 +130,9 @@ impl Parallel {
 
     /// What has failed for good is written to `topic` as it is, with the headers `__dlq.errors.topic`, `partition`,
     /// `offset`, `group`, `delivery.count` and `message` (KIP-1191), and is done when that is acknowledged.
+    ///
+    /// Dead letters and the records of retry topics carry the time at which they were written. The header
+    /// `__klamm.original.timestamp` has the original time, in milliseconds since 1970.
     pub fn dead_letter(self, producer: &Producer, topic: &str) -> Self {
         Self {
             plan: Plan {
@@ -137,6 +150,8 @@ impl Parallel {
 
     /// Runs `handler`, each call as a task, until the consumer is stopped; then waits for those that run (30 s, at most half
     /// of `max.poll.interval.ms`), commits, and closes the consumer.
+    ///
+    /// Dropping the future cancels the handlers that are running, commits what is done, and leaves the group.
     ///
     /// # Errors
     /// A record has failed for good and has nowhere to go; one of the consumer's that is not retriable. What is done is

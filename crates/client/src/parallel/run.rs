@@ -84,9 +84,10 @@ impl Run {
                     () = self.work.runtime.sleep_until(timer.next) => {}
                 }
             }
+            self.consumer.stop();
             let committed = self.drain(&self.owned.clone()).await;
-            let closed = self.consumer.close().await;
-            self.work.failure.map_or(committed.and(closed), Err)
+            let closed = self.consumer.finish().await;
+            self.work.failure.take().map_or(committed.and(closed), Err)
         })
     }
 
@@ -203,5 +204,14 @@ impl Run {
             offsets
         });
         self.consumer.commit_offsets(offsets)
+    }
+}
+
+/// A run that is cancelled still commits what is done. The consumer sends that commit before it leaves its group.
+impl Drop for Run {
+    fn drop(&mut self) {
+        if !self.owned.is_empty() {
+            drop(self.commit());
+        }
     }
 }

@@ -59,6 +59,7 @@ pub(super) fn run(
                 () = work.runtime.sleep_until(timer.next) => {}
             }
         }
+        handle.stop();
         work.drain(|_| true, shared.settings.consumer.poll_interval_ms_max).await;
         let closed = consumer.close().await;
         work.failure.map_or(closed, Err)

@@ -19,6 +19,9 @@ use crate::records::{ConsumedRecord, OwnedRecord};
 use crate::share::ShareHandle;
 
 const DRAIN_MS_MAX: u64 = 30_000;
+/// In a share group, the pause before a record's first release. It doubles with each delivery.
+const RELEASE_PAUSE_MS: u64 = 1_000;
+const RELEASE_PAUSE_MS_MAX: u64 = 30_000;
 
 pub(super) type Handler =
     Arc<dyn Fn(Vec<OwnedRecord>) -> BoxFuture<'static, Result<(), BatchFailure>> + Send + Sync>;
@@ -27,6 +30,8 @@ pub(super) enum Finished {
     /// Without a result it has panicked.
     Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
     Letter(Box<Item<OwnedRecord>>, Result<(), Error>),
+    /// The pause before a failed record of a share group is released.
+    ReleasePause(Box<Item<OwnedRecord>>),
 }
 
 pub(super) struct Work {
@@ -87,12 +92,18 @@ impl Work {
             if items.is_empty() {
                 return;
             }
-            let (handler, records, (tell, told)) = (
-                self.handler.clone(),
-                items.iter().map(|item| item.record.clone()).collect(),
-                tokio::sync::oneshot::channel(),
-            );
-            self.runtime.spawn(Box::pin(async move { drop(tell.send(handler(records).await)) }));
+            let handler = self.handler.clone();
+            let records = items.iter().map(|item| item.record.clone()).collect();
+            let (mut tell, told) = tokio::sync::oneshot::channel();
+            self.runtime.spawn(Box::pin(async move {
+                // The receiver goes away with the parallel consumer, and that cancels the handler.
+                let result = tokio::select! {
+                    biased;
+                    () = tell.closed() => return,
+                    result = handler(records) => result,
+                };
+                drop(tell.send(result));
+            }));
             self.under_way.push(Box::pin(async { Finished::Handler(items, told.await.ok()) }));
             (self.running, self.singly) = (self.running + 1, self.singly.saturating_sub(1));
         }
@@ -134,6 +145,7 @@ impl Work {
                 }
                 items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
             }
+            Finished::ReleasePause(item) => self.finish(*item, Acknowledge::Release),
             Finished::Letter(item, Ok(())) => self.finish(*item, Acknowledge::Accept),
             Finished::Letter(item, Err(error)) => {
                 self.scheduler.give_back(*item, false);
@@ -169,14 +181,13 @@ impl Work {
                 tracing::warn!("skipped {}", record.error(message));
                 return self.finish(item, Acknowledge::Accept);
             }
+            (None, LastResort::Stop) if self.share.is_some() && is_final => {
+                tracing::warn!("rejected {}", record.error(message));
+                return self.finish(item, Acknowledge::Reject);
+            }
             (None, LastResort::Stop) if self.share.is_some() => {
-                let kind = if is_final { Acknowledge::Reject } else { Acknowledge::Release };
-                tracing::warn!(
-                    "{} {}",
-                    if is_final { "rejected" } else { "released" },
-                    record.error(message)
-                );
-                return self.finish(item, kind);
+                tracing::warn!("releasing {}", record.error(message));
+                return self.release_after_pause(item);
             }
             (None, LastResort::Stop) => {
                 self.failure.get_or_insert(record.error(message));
@@ -193,6 +204,19 @@ impl Work {
         };
         let sending = letter.send(producer.clone(), topic);
         self.under_way.push(Box::pin(async { Finished::Letter(Box::new(item), sending.await) }));
+    }
+
+    /// A consumer that is stopped releases the record at once.
+    fn release_after_pause(&mut self, item: Item<OwnedRecord>) {
+        let earlier_deliveries = item.record.get().delivery_count().unwrap_or(1).saturating_sub(1);
+        let pause_ms = (RELEASE_PAUSE_MS << earlier_deliveries.min(16)).min(RELEASE_PAUSE_MS_MAX);
+        let share = self.share.clone().expect("only a share group releases records");
+        let runtime = self.runtime.clone();
+        let until = runtime.mono().plus_ms(pause_ms);
+        self.under_way.push(Box::pin(async move {
+            runtime.until(until, share.stopped()).await;
+            Finished::ReleasePause(Box::new(item))
+        }));
     }
 
     fn finish(&mut self, item: Item<OwnedRecord>, kind: Acknowledge) {

@@ -21,6 +21,12 @@ pub struct ProducerBuilder {
     hooks: Hooks,
 }
 
+impl std::fmt::Debug for ProducerBuilder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ProducerBuilder").field("bootstrap", &self.bootstrap).finish_non_exhaustive()
+    }
+}
+
 impl ProducerBuilder {
     pub(super) fn new(bootstrap: Bootstrap) -> Self {
         Self { bootstrap, partitioner: None, hooks: Hooks::default() }

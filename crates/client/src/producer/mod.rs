@@ -1,6 +1,8 @@
 //! The producer: records are encoded and batched on the caller's task; a task of its own sends them.
 
 mod builder;
+mod pending;
+mod sink;
 pub(crate) mod task;
 
 use std::cell::Cell;
@@ -10,6 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 pub use self::builder::ProducerBuilder;
+use self::pending::PendingRecord;
+pub use self::sink::ProducerSink;
 use self::task::Shared;
 use crate::bootstrap::Bootstrap;
 use crate::core::producer::receipt::{Delivery, Outcome};
@@ -22,6 +26,9 @@ use crate::record::{EncodedRecord, Record, RecordMetadata};
 
 /// Writes records: idempotent, acknowledged by all replicas in sync, in order by partition. Clones share everything, and
 /// one producer for a process is the fastest.
+///
+/// The records of a partition are written in the order in which their `send` or `enqueue` futures were first polled, even
+/// if some of them have to wait for metadata or memory.
 ///
 /// What is still in a batch when the process ends is lost: end with [`flush`](Self::flush) or [`close`](Self::close), or
 /// await each record.
@@ -79,28 +86,30 @@ impl Producer {
     /// # Errors
     /// The record is too large or cannot be encoded; its topic or partition does not exist; the wait is over.
     pub async fn enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
-        let mut scratch = Scratch::take();
-        let (record, more) = self.encode(&record, &mut scratch)?;
-        let (delivery, has_woken) = match self.append(&record, &more) {
-            (Ok(delivery), has_woken) => (delivery, has_woken),
-            (Err(_), _) => (self.append_when_ready(&record, &more).await?, false),
-        };
-        drop(scratch);
-        // On a runtime of one thread nothing would leave before the buffer is full.
-        if has_woken {
-            tokio::task::yield_now().await;
+        match self.accept(&record)? {
+            Accepted::Batched { delivery, has_woken_task } => {
+                // On a runtime of one thread nothing would leave before the buffer is full.
+                if has_woken_task {
+                    tokio::task::yield_now().await;
+                }
+                Ok(delivery)
+            }
+            Accepted::Waiting(pending) => pending.await,
         }
-        Ok(delivery)
     }
 
     /// As [`enqueue`](Self::enqueue), but never waits. [`partition_count`](Self::partition_count) makes a topic known.
     ///
     /// # Errors
-    /// [`Error::BufferFull`]; a retriable one while the topic's metadata is on its way.
+    /// [`Error::BufferFull`]; a retriable one while the topic's metadata is on its way. The same errors are returned while
+    /// earlier records of the topic are waiting.
     pub fn try_enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         let mut scratch = Scratch::take();
         let (record, more) = self.encode(&record, &mut scratch)?;
-        self.append(&record, &more).0.map_err(|refusal| self.explain(refusal))
+        match self.append(&record, &more, false)? {
+            Accepted::Batched { delivery, .. } => Ok(delivery),
+            Accepted::Waiting(_) => unreachable!("it was not allowed to wait"),
+        }
     }
 
     /// How many partitions a topic has.
@@ -113,10 +122,26 @@ impl Producer {
 
     fn partition_count_boxed<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<i32, Error>> {
         Box::pin(async move {
-            self.wait_for(|| {
-                self.change(|sender| sender.partition_count(topic, self.shared().cluster.runtime.mono()))
-            })
-            .await
+            let Shared { cluster, new_view, block_ms_max, .. } = self.shared();
+            let runtime = &cluster.runtime;
+            let deadline = runtime.mono().plus_ms(*block_ms_max);
+            let mut view_count = 0;
+            loop {
+                let new_view = new_view.notified();
+                let at = match self.change(|sender| sender.partition_count(topic, runtime.mono())) {
+                    Ok(count) => return Ok(count),
+                    Err(Refusal::NoMetadata(at)) => at,
+                    Err(refusal) => return Err(self.change(|sender| sender.explain(refusal))),
+                };
+                if cluster.view().is_hopeless(topic, view_count, runtime.mono()) {
+                    return Err(cluster.view().obstacle(&at));
+                }
+                if runtime.until(deadline, new_view).await.is_none() {
+                    let last = cluster.view().obstacle(&at);
+                    return Err(Error::timed_out("max.block.ms", *block_ms_max, Some(last)));
+                }
+                view_count += 1;
+            }
         })
     }
 
@@ -191,91 +216,50 @@ impl Producer {
         Ok((record, more))
     }
 
-    /// With whether the task was woken.
+    /// Puts a record into its batch, or into its topic's wait queue.
+    #[inline]
+    fn accept<K: Encode, V: Encode>(&self, record: &Record<'_, K, V>) -> Result<Accepted, Error> {
+        let mut scratch = Scratch::take();
+        let (record, more) = self.encode(record, &mut scratch)?;
+        self.append(&record, &more, true)
+    }
+
     fn append(
         &self,
         record: &EncodedRecord<'_>,
         more: &[(String, Vec<u8>)],
-    ) -> (Result<Delivery, Refusal>, bool) {
+        may_wait: bool,
+    ) -> Result<Accepted, Error> {
         if !more.is_empty() {
             let more = more.iter().map(|(name, value)| (name.as_bytes(), Some(&value[..])));
-            return self.append(
-                &EncodedRecord {
-                    headers: &record.headers.iter().copied().chain(more).collect::<Vec<_>>(),
-                    ..*record
-                },
-                &[],
-            );
+            let headers: Vec<_> = record.headers.iter().copied().chain(more).collect();
+            return self.append(&EncodedRecord { headers: &headers, ..*record }, &[], may_wait);
         }
-        self.shared().change(|sender| sender.append(record, || self.shared().cluster.runtime.mono()))
-    }
-
-    /// The slow path of `enqueue`. It is boxed so that it is not compiled again for every type of key and value.
-    fn append_when_ready<'a>(
-        &'a self,
-        record: &'a EncodedRecord<'_>,
-        more: &'a [(String, Vec<u8>)],
-    ) -> BoxFuture<'a, Result<Delivery, Error>> {
-        Box::pin(self.wait_for(|| self.append(record, more).0))
-    }
-
-    async fn wait_for<T>(&self, attempt: impl Fn() -> Result<T, Refusal>) -> Result<T, Error> {
-        let Shared { cluster, new_view, memory_queue, on_free, block_ms_max, .. } = self.shared();
-        let (runtime, began) = (&cluster.runtime, cluster.runtime.mono());
-        let (mut turn, mut view_count) = (None, 0);
-        loop {
-            let new_view = new_view.notified();
-            let refusal = match attempt() {
-                Ok(done) => return Ok(done),
-                Err(refusal) => refusal,
-            };
-            let can_wait = async {
-                match &refusal {
-                    // First come, first served: a large record is not starved by small ones.
-                    Refusal::NoMemory if turn.is_none() => turn = Some(memory_queue.lock().await),
-                    Refusal::NoMemory => on_free.raised().await,
-                    Refusal::NoMetadata(at)
-                        if !is_hopeless(&cluster.view(), &at.topic, view_count, runtime.mono()) =>
-                    {
-                        (turn, view_count) = (None, view_count + 1);
-                        new_view.await;
-                    }
-                    _ => return false,
-                }
-                true
-            };
-            match runtime.until(began.plus_ms(*block_ms_max), can_wait).await {
-                Some(true) => {}
-                Some(false) => return Err(self.explain(refusal)),
-                None => {
-                    return Err(Error::timed_out("max.block.ms", *block_ms_max, Some(self.explain(refusal))));
-                }
+        let now = || self.shared().cluster.runtime.mono();
+        let (mut accepted, has_woken) = self.shared().change(|sender| match sender.append(record, now) {
+            Ok(delivery) => Ok(Accepted::Batched { delivery, has_woken_task: false }),
+            Err(refusal @ (Refusal::NoMetadata(_) | Refusal::NoMemory)) if may_wait => {
+                let (id, admission) = sender.wait(record, refusal, now());
+                Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id, admission }))
             }
+            Err(refusal) => Err(sender.explain(refusal)),
+        });
+        if let Ok(Accepted::Batched { has_woken_task, .. }) = &mut accepted {
+            *has_woken_task = has_woken;
         }
-    }
-
-    fn explain(&self, refusal: Refusal) -> Error {
-        match refusal {
-            Refusal::NoMetadata(at) => self.shared().cluster.view().obstacle(&at),
-            Refusal::NoMemory => Error::BufferFull,
-            Refusal::Final(error) => error,
-        }
+        accepted
     }
 }
 
-/// Whether to stop waiting for a topic or one of its partitions, after `view_count` fresh views without it.
-fn is_hopeless(
-    view: &crate::core::metadata::View,
-    topic: &str,
-    view_count: u32,
-    now: klamm_protocol::time::MonoMs,
-) -> bool {
-    /// Partitions that were just added reach every broker within these, which take 1.5 s.
-    const VIEWS_FOR_A_PARTITION: u32 = 5;
-    match (&view.failure, view.missing.get(topic)) {
-        (Some(error), _) => view_count > 0 && !error.is_retriable(),
-        (None, Some((_, final_at))) => view_count > 0 && *final_at <= now,
-        (None, None) => view_count >= VIEWS_FOR_A_PARTITION && view.tells_of(topic),
+/// Where a record is after the producer has taken it.
+enum Accepted {
+    Batched { delivery: Delivery, has_woken_task: bool },
+    Waiting(PendingRecord),
+}
+
+impl std::fmt::Debug for Producer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Producer").field("cluster", &self.shared().cluster).finish_non_exhaustive()
     }
 }
 

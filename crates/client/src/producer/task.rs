@@ -14,7 +14,7 @@ use crate::core::producer::sender::{Action, Sender};
 use crate::core::producer::transaction::Request;
 use crate::core::promise::lock;
 use crate::core::timing::{NEVER, Timer};
-use crate::driver::calls::{Calls, Signal};
+use crate::driver::calls::Calls;
 use crate::driver::cluster::{Cluster, KeyType, Lane, Target};
 use crate::driver::dialer::Link;
 use crate::record::EncodedRecord;
@@ -33,9 +33,6 @@ pub(crate) struct Shared {
     pub(super) state: Mutex<State>,
     pub(super) hooks: Hooks,
     pub(super) new_view: Notify,
-    /// Who has this waits for `on_free`.
-    pub(super) memory_queue: tokio::sync::Mutex<()>,
-    pub(super) on_free: Arc<Signal>,
     pub(crate) block_ms_max: u64,
     reporting: Mutex<()>,
 }
@@ -53,22 +50,15 @@ thread_local! {
 
 impl Shared {
     pub(super) fn start(cluster: Arc<Cluster>, settings: Settings, hooks: Hooks) -> Arc<Self> {
-        let (on_free, seed) = (Arc::<Signal>::default(), cluster.runtime.random() as u64);
-        let sender = Sender::new(
-            settings,
-            cluster.backoff("retry.backoff"),
-            seed,
-            cluster.signal.clone().into(),
-            on_free.clone().into(),
-        );
+        let seed = cluster.runtime.random() as u64;
+        let sender =
+            Sender::new(settings, cluster.backoff("retry.backoff"), seed, cluster.signal.clone().into());
         let this = Arc::new(Self {
             state: Mutex::new(State { sender, links: BTreeMap::new(), is_abandoned: false }),
             block_ms_max: cluster.values.number("max.block.ms"),
             cluster,
             hooks,
-            on_free,
             new_view: Notify::new(),
-            memory_queue: tokio::sync::Mutex::new(()),
             reporting: Mutex::new(()),
         });
         this.cluster.runtime.spawn(Box::pin(Task(this.clone()).run()));

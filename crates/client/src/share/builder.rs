@@ -9,6 +9,7 @@ use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
 /// Makes a [`ShareConsumer`].
+#[derive(Debug)]
 #[must_use]
 pub struct ShareConsumerBuilder {
     bootstrap: Bootstrap,

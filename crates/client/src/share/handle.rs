@@ -63,3 +63,12 @@ impl ShareHandle {
         Admin::over(self.0.cluster.clone())
     }
 }
+
+impl std::fmt::Debug for ShareHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ShareHandle")
+            .field("group", &self.0.settings.group_id)
+            .field("cluster", &self.0.cluster)
+            .finish_non_exhaustive()
+    }
+}

@@ -42,17 +42,19 @@ impl ShareConsumer {
         let Self { handle: ShareHandle(shared), scratch } = self;
         let _polling = task::Polling::begin(shared);
         loop {
-            let Some(delivery) =
-                shared.change(|core, now| (!core.is_stopped).then(|| core.next_delivery(now)))
+            let Some(deliveries) =
+                shared.change(|core, now| (!core.is_stopped).then(|| core.take_deliveries(now)))
             else {
                 return Ok(None);
             };
-            let Some(delivery) = delivery? else {
+            let deliveries = deliveries?;
+            if deliveries.is_empty() {
                 shared.news.raised().await;
                 continue;
-            };
+            }
+            let scratch = scratch.get_mut().expect("never locked");
             let unpacked =
-                delivery.unpack(&shared.settings.consumer, scratch.get_mut().expect("never locked"));
+                deliveries.into_iter().map(|it| it.unpack(&shared.settings.consumer, scratch)).collect();
             if let Some(records) = shared.change(|core, now| core.hand_out(now, unpacked)) {
                 return Ok(Some(records));
             }
@@ -102,6 +104,13 @@ impl std::ops::Deref for ShareConsumer {
 impl Drop for ShareConsumer {
     fn drop(&mut self) {
         self.0.change(|core, _| (core.is_closing, core.needs_poll) = (true, true));
+        self.0.cluster.runtime.block_if_outside(Box::pin(async { _ = self.0.closed.wait().await }));
+    }
+}
+
+impl std::fmt::Debug for ShareConsumer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("ShareConsumer").field(&self.handle).finish()
     }
 }
 

@@ -40,7 +40,9 @@ impl Shared {
             stopped: Promise::default(),
             closed: Promise::default(),
         });
-        this.cluster.runtime.spawn(Box::pin(Task { shared: this.clone(), calls: Calls::new() }.run()));
+        this.cluster
+            .runtime
+            .spawn(Box::pin(Task { shared: this.clone(), calls: Calls::new(), has_finished: false }.run()));
         this
     }
 
@@ -75,13 +77,22 @@ impl Drop for Polling<'_> {
 struct Task {
     shared: Arc<Shared>,
     calls: Calls<Core>,
+    has_finished: bool,
 }
 
-/// If the runtime drops it, nobody waits for ever.
+/// The runtime drops an unfinished task when it shuts down. Waiting callers are then woken, and the group is left over a new
+/// connection. The leaders release the member's records when its old connections close.
 impl Drop for Task {
     fn drop(&mut self) {
-        lock(&self.shared.core).give_up();
+        let cluster = &self.shared.cluster;
+        let leave = lock(&self.shared.core).give_up(cluster.runtime.mono());
         self.shared.news.raise();
+        if let Some(request) = leave.filter(|_| !self.has_finished) {
+            let group = Target::Coordinator(KeyType::Group, self.shared.settings.group_id.clone());
+            cluster.after_shutdown(|cluster| {
+                Box::pin(async move { _ = cluster.ask(group, Lane::Other, request).await })
+            });
+        }
         self.shared.closed.keep(());
     }
 }
@@ -105,6 +116,7 @@ impl Task {
                 gives_up_at = gives_up_at.min(timer.now.plus_ms(shared.settings.consumer.api_timeout_ms));
             }
             if core.is_closed() || timer.is_due(gives_up_at) {
+                self.has_finished = true;
                 return;
             }
             wake_at = timer.next;

@@ -271,7 +271,9 @@ fn check_records(
 fn codec_reject(error: CodecError, index: i32) -> ProduceReject {
     let kind = match error {
         CodecError::TooLarge { .. } => Kind::DecompressedTooLarge,
-        CodecError::Truncated(_) | CodecError::Corrupt(..) => Kind::InvalidRecord,
+        CodecError::Truncated(_) | CodecError::Corrupt(..) | CodecError::Unavailable(_) => {
+            Kind::InvalidRecord
+        }
     };
     reject(kind, format!("the records cannot be decompressed at record {index}: {error}"))
 }

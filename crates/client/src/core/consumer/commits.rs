@@ -74,6 +74,13 @@ impl Commits {
         self.waiting.iter().chain(&self.in_flight).flat_map(|merged| merged.offsets.keys())
     }
 
+    /// The offsets of all unfinished commits.
+    pub(crate) fn merged(&self) -> Offsets {
+        let mut all = Offsets::new();
+        self.in_flight.iter().chain(&self.waiting).for_each(|merged| all.extend(merged.offsets.clone()));
+        all
+    }
+
     pub(crate) fn poll(&mut self, timer: &mut Timer, may_send: bool) -> Option<&Offsets> {
         for slot in [&mut self.in_flight, &mut self.waiting] {
             if let Some(late) = slot.take_if(|merged| timer.is_due(merged.since.plus_ms(self.timeout_ms))) {
@@ -97,6 +104,7 @@ impl Commits {
     }
 
     pub(crate) fn retry(&mut self, now: MonoMs, error: Error) {
+        tracing::debug!(%error, "retrying a commit");
         (self.is_busy, self.last_error) = (false, Some(error));
         self.backoff.fail(now);
         let Some(mut older) = self.in_flight.take() else { return };

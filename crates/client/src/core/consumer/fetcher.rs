@@ -44,6 +44,11 @@ pub(crate) struct Fetcher {
     pub(crate) view: Arc<View>,
     pub(crate) hints: Hints,
     sessions: BTreeMap<i32, Session>,
+    /// The id of each topic that has been assigned, as it was last seen. It outlasts the assignment, because a group takes a
+    /// deleted topic away before it assigns the new one.
+    topic_ids: BTreeMap<Arc<str>, Uuid>,
+    /// Topics that were deleted and created again, each with the partitions that have been given a start position since.
+    recreated: BTreeMap<Arc<str>, BTreeSet<i32>>,
     /// The bytes that each broker's fetch may bring.
     in_flight: BTreeMap<i32, usize>,
     /// A fetch waits until more is consumed.
@@ -66,6 +71,8 @@ impl Fetcher {
             view: Arc::default(),
             hints: Hints::default(),
             sessions: BTreeMap::new(),
+            topic_ids: BTreeMap::new(),
+            recreated: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             is_held_back: false,
             fetch_count: 0,
@@ -82,8 +89,18 @@ impl Fetcher {
                 (cursor.asked, cursor.replica) = (None, None);
                 cursor.backoff.reset();
             }
-            if id != Uuid::ZERO && ![id, Uuid::ZERO].contains(&std::mem::replace(&mut cursor.topic_id, id)) {
-                (cursor.dirty_from, cursor.committed) = (None, None);
+            if id == Uuid::ZERO {
+                continue;
+            }
+            if self.topic_ids.insert(at.topic.clone(), id).is_some_and(|before| before != id) {
+                tracing::warn!("topic {} was deleted and created again; its old offsets are void", at.topic);
+                self.recreated.insert(at.topic.clone(), BTreeSet::new());
+            }
+            if ![id, Uuid::ZERO].contains(&std::mem::replace(&mut cursor.topic_id, id)) {
+                cursor.dirty_from = None;
+                cursor.committed = None;
+                cursor.unacknowledged.clear();
+                cursor.was_repositioned = true;
                 replaced.push(at.clone());
             }
         }
@@ -140,7 +157,11 @@ impl Fetcher {
         for (at, cursor) in
             self.positions.cursors.iter_mut().filter(|(_, cursor)| cursor.stage == Stage::Reset)
         {
-            let time = if cursor.resets_to_beginning { Some(EARLIEST) } else { time };
+            // Every record of a recreated topic was written after the consumer started, so none may be skipped.
+            let is_recreated =
+                self.recreated.get_mut(&at.topic).is_some_and(|seen| seen.insert(at.partition));
+            let from_beginning = cursor.resets_to_beginning || is_recreated && time.is_some();
+            let time = if from_beginning { Some(EARLIEST) } else { time };
             cursor.stage = time.map_or(Stage::Stopped, Stage::Time);
             self.positions.errors.extend(time.is_none().then(|| Error::NoOffset(at.clone())));
         }
@@ -291,6 +312,7 @@ impl Fetcher {
                 }
                 // Its epoch is that of the record at the offset, not of the one before.
                 Some(it) if it.offset >= 0 => {
+                    tracing::debug!(partition = %at, offset = it.offset, "position found");
                     self.positions.start(&at, Mark { offset: it.offset, epoch: -1 })
                 }
                 Some(_) if self.positions.cursors[&at].stage != Stage::Time(LATEST) => {

@@ -127,9 +127,20 @@ impl Member {
             let is_silent =
                 self.member_id.is_empty() || self.settings.is_classic && self.settings.instance_id.is_some();
             self.is_leaving = self.settings.group_id.is_some() && !is_silent;
+            if self.is_leaving {
+                tracing::info!(group = %self.group_id(), "leaving the group");
+            }
             self.backoff.reset();
             self.lose();
         }
+    }
+
+    /// The request that leaves the group, regardless of backoff and of requests in flight. `None` if there is nothing to leave.
+    pub(crate) fn leave_request(&mut self, now: MonoMs, view: &View) -> Option<Request> {
+        self.leave();
+        self.asked = None;
+        self.backoff.reset();
+        self.poll(&mut Timer::at(now), view).map(|(_, request)| request)
     }
 
     pub(crate) fn lose(&mut self) {
@@ -249,6 +260,7 @@ impl Member {
             self.seen_at = self.seen_at.max(sent_at);
             return self.backoff.reset();
         };
+        tracing::info!(group = %self.group_id(), %error, "a membership request failed and will be retried");
         self.backoff.fail(now);
         self.consumer.sent = None;
         if !self.handle_refusal(&error) && !error.is_retriable() {

@@ -8,6 +8,7 @@ pub(crate) mod contact;
 pub(crate) mod embedded;
 mod fetch_session;
 pub(crate) mod fetcher;
+pub(crate) mod handled;
 pub(crate) mod member;
 mod positions;
 mod settings;

@@ -4,7 +4,7 @@
 //!
 //! **Invariant:** the chunks of a partition hold what lies between its second position and its first, in order.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use klamm_protocol::ids::Uuid;
@@ -12,11 +12,13 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::chunk::{Chunk, Mark};
+use super::handled::{HandedOut, Tracking};
 use super::settings::Settings;
 use crate::core::metadata::Leader;
 use crate::core::timing::Backoff;
 use crate::error::Error;
 use crate::partition::{CommittedOffset, Offsets, Position, TopicPartition};
+use crate::records::Run;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -39,6 +41,10 @@ pub(crate) struct Cursor {
     pub(crate) fetch: Mark,
     pub(crate) next: Option<Mark>,
     pub(crate) handled: Option<Mark>,
+    /// With [`Tracking::Records`], the offsets that were handed out and are not acknowledged.
+    pub(crate) unacknowledged: BTreeSet<i64>,
+    /// The position was replaced after the last records were handed out, so those records do not hold back a commit.
+    pub(crate) was_repositioned: bool,
     /// What the group is known to have.
     pub(crate) committed: Option<CommittedOffset>,
     /// What the group has committed counts only from here on: where a transaction began whose end is unknown.
@@ -72,6 +78,7 @@ pub(crate) struct Positions {
     lent: Option<TopicPartition>,
     /// Partitions whose `next` has moved since they were last called handled.
     moved: Vec<TopicPartition>,
+    pub(crate) handed_out: HandedOut,
     pub(crate) ended: VecDeque<TopicPartition>,
     pub(crate) errors: VecDeque<Error>,
     backoff: Backoff,
@@ -95,6 +102,7 @@ impl Positions {
             is_held: false,
             lent: None,
             moved: Vec::new(),
+            handed_out: HandedOut::default(),
             ended: VecDeque::new(),
             errors: VecDeque::new(),
             request_count: 0,
@@ -107,6 +115,8 @@ impl Positions {
             fetch: Mark { offset: 0, epoch: -1 },
             next: None,
             handled: None,
+            unacknowledged: BTreeSet::new(),
+            was_repositioned: false,
             committed: None,
             floor: None,
             dirty_from: None,
@@ -145,6 +155,7 @@ impl Positions {
             Position::End => self.restart(at, Stage::Time(LATEST), None),
             Position::Time(ms) => self.restart(at, Stage::Time(ms), None),
         }
+        self.cursor(at)?.was_repositioned = true;
         Ok(())
     }
 
@@ -207,6 +218,42 @@ impl Positions {
         }
     }
 
+    /// With [`Tracking::Records`], holds back commits until these records are acknowledged.
+    pub(crate) fn await_acknowledgements(&mut self, runs: &[Run]) {
+        if self.handed_out.tracking != Tracking::Records {
+            return;
+        }
+        for run in runs {
+            let cursor = self.cursors.get_mut(&run.partition).expect("it was just read");
+            cursor.unacknowledged.extend(run.offsets());
+        }
+        self.mark_handled();
+    }
+
+    pub(crate) fn acknowledge(&mut self, at: &TopicPartition, offset: i64) {
+        if let Some(cursor) = self.cursors.get_mut(at) {
+            cursor.unacknowledged.remove(&offset);
+        }
+    }
+
+    /// The offsets that `pick` chooses, each lowered to the partition's first record that the application has not handled.
+    pub(crate) fn handled_offsets(&self, pick: impl Fn(&TopicPartition, &Cursor) -> Option<Mark>) -> Offsets {
+        let first_unhandled = self.handed_out.first_unhandled();
+        self.offsets(|at, cursor| {
+            let mark = pick(at, cursor)?;
+            let unhandled = first_unhandled.get(at).filter(|_| !cursor.was_repositioned);
+            // The application may have committed the record that it was working on by hand.
+            let committed = cursor.committed.as_ref().map_or(0, |it| it.offset);
+            let unhandled = unhandled.map(|offset| committed.max(*offset));
+            let first_open = unhandled.into_iter().chain(cursor.unacknowledged.first().copied()).min();
+            Some(
+                first_open
+                    .filter(|offset| *offset < mark.offset)
+                    .map_or(mark, |offset| Mark { offset, epoch: -1 }),
+            )
+        })
+    }
+
     pub(crate) fn offsets(&self, pick: impl Fn(&TopicPartition, &Cursor) -> Option<Mark>) -> Offsets {
         let offset = |mark: Mark| CommittedOffset {
             leader_epoch: Some(mark.epoch).filter(|epoch| *epoch >= 0),
@@ -233,9 +280,9 @@ impl Positions {
     /// False if the partition was lost or moved meanwhile: then what was read of it is void.
     pub(crate) fn give_back(&mut self, Lent { chunk, next, end }: Lent, failure: Option<Error>) -> bool {
         let Some(at) = self.lent.take() else { return false };
-        self.cursors
-            .entry(at.clone())
-            .and_modify(|cursor| cursor.dirty_from = cursor.dirty_from.or(cursor.next.replace(next)));
+        let cursor = self.cursors.get_mut(&at).expect("removing a partition voids its chunk");
+        cursor.dirty_from = cursor.dirty_from.or(cursor.next.replace(next));
+        cursor.was_repositioned = false;
         match failure {
             Some(error) => self.stop(&at, error),
             None if next.offset >= end => self.refetch(&at),
@@ -280,6 +327,7 @@ impl Positions {
         let cursor = self.cursors.get_mut(at).expect("its own");
         cursor.backoff.fail(now);
         cursor.replica = None;
+        tracing::debug!(partition = %at, %error, "retrying a request for a partition");
         if !error.is_retriable() {
             self.report(error);
         }

@@ -3,6 +3,8 @@
 //! **Invariants:** records of a partition come between its `Assigned` and its `Revoking` or `Lost`; a partition is given up
 //! only after its commit is finished; what commits by itself was handed out before the last poll began.
 
+mod transactional;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -10,13 +12,11 @@ use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
 use klamm_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
-use klamm_protocol::messages::txn_offset_commit::{
-    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
-};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::WireStr;
 
+pub(crate) use self::transactional::Ending;
 use super::chunk::Mark;
 use super::commits::{self, Commits, Done};
 use super::contact::Contact;
@@ -27,7 +27,7 @@ use super::settings::Settings;
 use crate::core::metadata::{View, check_topic_name};
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
-use crate::partition::{Offsets, Partitions, TopicPartition, by_topic};
+use crate::partition::{Offsets, Partitions, TopicPartition};
 use crate::records::Records;
 
 /// Offsets that have not moved are committed again so often: outside of a group's care they expire.
@@ -55,15 +55,6 @@ pub(crate) enum Action {
     Member(u64, member::Request),
     Commit(OffsetCommitRequest),
     Lookup(u64, OffsetFetchRequest),
-}
-
-/// How a transaction has ended.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Ending {
-    Committed,
-    Aborted,
-    /// Or another producer has taken over, and may have copied anything.
-    Unknown,
 }
 
 pub(crate) struct Core {
@@ -181,6 +172,7 @@ impl Core {
         // After a suspension this may run before the task does.
         self.expire(&mut Timer::at(now));
         (self.polled_at, self.is_rewound) = (None, false);
+        self.positions().handed_out.begin_poll();
         self.positions().mark_handled();
         self.needs_poll |= std::mem::take(&mut self.is_placing);
         if !self.lost.is_empty() {
@@ -211,6 +203,7 @@ impl Core {
         self.needs_poll = true;
         if !going.is_empty() {
             going.iter().for_each(|at| _ = self.set_paused(at, true));
+            tracing::info!(group = self.group_name(), partitions = ?going, "revoking partitions");
             self.revoking = Some((going.clone(), false));
             return Some(Event::Revoking(going));
         }
@@ -219,6 +212,13 @@ impl Core {
         self.member.owned = target.partitions;
         self.add(&new);
         self.count("rebalance-total", 1);
+        tracing::info!(
+            group = self.group_name(),
+            generation = self.member.generation,
+            added = ?new,
+            total = self.member.owned.len(),
+            "partitions assigned"
+        );
         Some(Event::Assigned(new))
     }
 
@@ -245,6 +245,9 @@ impl Core {
         }
         if !self.member.lost.is_empty() {
             let mut lost = std::mem::take(&mut self.member.lost);
+            if !self.is_closing {
+                tracing::info!(group = self.group_name(), partitions = ?lost, "partitions lost");
+            }
             self.remove(&lost);
             self.commits.fail_all(&self.failed.clone().unwrap_or_else(gone_on));
             // The user has let go of these already.
@@ -261,7 +264,8 @@ impl Core {
         self.group_id()?;
         self.check_member()?;
         let offsets = offsets.unwrap_or_else(|| {
-            self.fetcher.positions.offsets(|at, cursor| cursor.next.filter(|_| !self.is_released(at)))
+            self.positions().handed_out.clear();
+            self.fetcher.positions.handled_offsets(|at, cursor| cursor.next.filter(|_| !self.is_released(at)))
         });
         match offsets.keys().find(|at| {
             self.member.subscription.is_some() && !self.member.owned.contains(at) || self.is_released(at)
@@ -294,10 +298,10 @@ impl Core {
         }
         // What the group has is not known while a commit is under way.
         let is_for_all = is_for_all || self.commits.unfinished().next().is_some();
-        let is_new = |mark: &Mark, known: Option<i64>| is_for_all || known != Some(mark.offset);
-        let offsets = self.positions().offsets(|_, cursor| {
-            cursor.handled.filter(|mark| is_new(mark, cursor.committed.as_ref().map(|it| it.offset)))
-        });
+        let positions = &self.fetcher.positions;
+        let mut offsets = positions.handled_offsets(|_, cursor| cursor.handled);
+        let known = |at: &TopicPartition| positions.cursors[at].committed.as_ref().map(|it| it.offset);
+        offsets.retain(|at, it| is_for_all || known(at) != Some(it.offset));
         self.commits.push(now, offsets)
     }
 
@@ -306,6 +310,10 @@ impl Core {
             .group_id
             .clone()
             .ok_or_else(|| Error::Invalid("offsets belong to a group: set group.id".to_owned()))
+    }
+
+    fn group_name(&self) -> Option<&str> {
+        self.settings.group_id.as_deref()
     }
 
     pub(crate) fn handle_view(&mut self, view: Arc<View>) {
@@ -362,9 +370,12 @@ impl Core {
         self.is_closing && !self.member.is_in_group() && self.commits.unfinished().next().is_none()
     }
 
-    pub(crate) fn give_up(&mut self) {
+    /// Ends the consumer at once. Returns the requests that it still owes its coordinator: a last commit, and leaving.
+    pub(crate) fn give_up(&mut self, now: MonoMs) -> (Option<OffsetCommitRequest>, Option<member::Request>) {
+        let commit = self.commit_request(&self.commits.merged()).filter(|it| !it.topics.is_empty());
         self.commits.fail_all(&Error::Closed);
         self.failed = Some(Error::Closed);
+        (commit, self.member.leave_request(now, &self.fetcher.view))
     }
 
     fn poll_commits(&mut self, timer: &mut Timer) -> Option<Action> {
@@ -374,19 +385,16 @@ impl Core {
             self.commit_handled(timer.now);
             timer.wake_at(self.commits_at);
         }
-        let credentials = self.member.credentials();
-        let request = commits::commit_request(
-            self.settings.group_id.clone()?,
-            self.commits.poll(timer, credentials.is_some())?,
-        );
-        let (member_id, generation_id_or_member_epoch) = credentials?;
+        let offsets = self.commits.poll(timer, self.member.credentials().is_some())?.clone();
+        tracing::debug!(group = self.group_name(), offsets = ?Vec::from_iter(offsets.iter().map(|(at, it)| (at, it.offset))), "committing");
+        self.commit_request(&offsets).map(Action::Commit)
+    }
+
+    fn commit_request(&self, offsets: &Offsets) -> Option<OffsetCommitRequest> {
+        let request = commits::commit_request(self.settings.group_id.clone()?, offsets);
+        let (member_id, generation_id_or_member_epoch) = self.member.credentials()?;
         let group_instance_id = self.settings.instance_id.clone().filter(|_| !member_id.is_empty());
-        Some(Action::Commit(OffsetCommitRequest {
-            member_id,
-            generation_id_or_member_epoch,
-            group_instance_id,
-            ..request
-        }))
+        Some(OffsetCommitRequest { member_id, generation_id_or_member_epoch, group_instance_id, ..request })
     }
 
     fn poll_lookup(&mut self, timer: &mut Timer) -> Option<Action> {
@@ -463,15 +471,15 @@ impl Core {
             return self.count("commit-total", 1);
         };
         let is_outdated = self.member.credentials().is_none_or(|current| current.1 != generation);
+        // Retrying the commit of a deleted topic must not hold up a rebalance or a shutdown.
+        let is_deleted = matches!(error.wire_code(), Code::UnknownTopicOrPartition | Code::UnknownTopicId);
+        let is_urgent = self.revoking.is_some() || self.is_stopped || self.is_closing;
         if is_outdated {
             self.commits.retry(now, error);
         } else if generation >= 0 && self.member.handle_refusal(&error) {
             self.follow_member();
             self.commits.finish(Err(error));
-        // A deleted topic must not hold a rebalance up.
-        } else if error.is_retriable()
-            && !(error.wire_code() == Code::UnknownTopicOrPartition && self.revoking.is_some())
-        {
+        } else if error.is_retriable() && !(is_deleted && is_urgent) {
             self.commits.retry(now, error);
         } else {
             self.commits.finish(Err(error));
@@ -507,73 +515,6 @@ impl Core {
                 Err(error) => positions.retry(now, &at, error),
             }
         }
-    }
-
-    pub(crate) fn check_transactional(&self) -> Result<(), Error> {
-        self.group_id()?;
-        self.settings.auto_commit_ms.map_or(Ok(()), |_| {
-            Err(Error::Invalid(
-                "a consumer in a transaction must not commit by itself: set enable.auto.commit=false"
-                    .to_owned(),
-            ))
-        })
-    }
-
-    /// With member id and generation, so that a member that was replaced commits nothing (KIP-447).
-    pub(crate) fn transaction_offsets(&mut self) -> Result<TxnOffsetCommitRequest, Error> {
-        self.positions().is_held = true;
-        if self.is_rewound {
-            return Err(Error::NotAssigned(
-                "the consumer was taken back, and its last records come again".to_owned(),
-            ));
-        }
-        if self.is_tainted {
-            return Err(gone_on());
-        }
-        let offsets = self.fetcher.positions.offsets(|_, cursor| cursor.dirty_from.and(cursor.next));
-        let partitions = offsets.iter().map(|(at, it)| {
-            (
-                at,
-                TxnOffsetCommitRequestPartition {
-                    partition_index: at.partition,
-                    committed_offset: it.offset,
-                    committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
-                    ..Default::default()
-                },
-            )
-        });
-        let (member_id, generation_id) =
-            self.member.credentials().unwrap_or((self.member.member_id.clone(), self.member.generation));
-        Ok(TxnOffsetCommitRequest {
-            group_id: self.group_id()?,
-            group_instance_id: self.settings.instance_id.clone().filter(|_| !member_id.is_empty()),
-            topics: by_topic(partitions, |name, partitions| TxnOffsetCommitRequestTopic {
-                name,
-                partitions,
-                ..Default::default()
-            }),
-            member_id,
-            generation_id,
-            ..Default::default()
-        })
-    }
-
-    /// Unless it is committed, what was handed out comes again; an older lookup that is under way is void.
-    pub(crate) fn handle_transaction_ended(&mut self, ending: Ending) {
-        let positions = self.positions();
-        for at in positions.cursors.keys().cloned().collect::<Vec<_>>() {
-            let cursor = positions.cursors.get_mut(&at).expect("its own");
-            match (ending, cursor.dirty_from.take()) {
-                (Ending::Aborted, Some(began)) => positions.start(&at, began),
-                (Ending::Unknown, began) => {
-                    cursor.floor = began.or(cursor.next).or(cursor.floor);
-                    positions.restart(&at, Stage::Committed, None);
-                }
-                _ => {}
-            }
-        }
-        positions.is_held = false;
-        (self.is_tainted, self.is_rewound) = (false, ending != Ending::Committed);
     }
 }
 

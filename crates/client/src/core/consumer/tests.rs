@@ -10,7 +10,6 @@ use super::chunk::{Chunk, Mark};
 use super::{Settings, embedded};
 use crate::config::Values;
 use crate::partition::{Partitions, TopicPartition, of_topic};
-use crate::records::Records;
 
 fn partitions(text: &str) -> Partitions {
     text.split_terminator(',').map(|it| TopicPartition::new(&it[..1], it[1..].parse().unwrap())).collect()
@@ -130,13 +129,13 @@ proptest! {
             }
         }
         log.extend_from_within(..torn_bytes);
-        let (mut chunk, mut records) = (Chunk::new(TopicPartition::new("t", 0), (1, 1), log.into(), aborted), Records::default());
+        let (mut chunk, mut records) = (Chunk::new(TopicPartition::new("t", 0), (1, 1), log.into(), aborted), crate::records::RunList::default());
         let ([mut fetch, mut mark], settings) = ([Mark { offset: from, epoch: -1 }; 2], Settings::of(&Values::default()).unwrap());
         chunk.skim(&mut fetch);
         while !chunk.is_done() && mark.offset < end {
             chunk.read(&mut mark, end, count_max, &settings, &mut Scratch::new()).unwrap().into_iter().for_each(|run| records.push(run));
         }
         let expected = Vec::from_iter(visible.iter().map(|it| it.0).filter(|offset| (from..end).contains(offset)));
-        prop_assert_eq!((Vec::from_iter(records.iter().map(|it| it.detach().get().offset())), mark.offset, fetch.offset), (expected, next.min(end), next));
+        prop_assert_eq!((Vec::from_iter(records.finish().unwrap_or_default().iter().map(|it| it.detach().get().offset())), mark.offset, fetch.offset), (expected, next.min(end), next));
     }
 }

@@ -12,6 +12,7 @@ use crate::core::promise::lock;
 pub(crate) struct Memory {
     limit_bytes: usize,
     state: Mutex<State>,
+    /// Woken when a buffer is freed after a request for memory has failed.
     on_free: Waker,
 }
 
@@ -19,6 +20,8 @@ pub(crate) struct Memory {
 struct State {
     used_bytes: usize,
     idle_bytes: usize,
+    freed_count: u64,
+    is_awaited: bool,
     /// By capacity. The allocator would give their pages back to the system and fault them in again.
     idle: BTreeMap<usize, Vec<Vec<u8>>>,
 }
@@ -38,12 +41,18 @@ impl Memory {
         lock(&self.state).used_bytes
     }
 
+    /// How many buffers have been freed so far.
+    pub(crate) fn freed_count(&self) -> u64 {
+        lock(&self.state).freed_count
+    }
+
     /// An empty buffer of at least `size_bytes`.
     pub(crate) fn take(self: &Arc<Self>, size_bytes: usize) -> Option<Buffer> {
         let state = &mut *lock(&self.state);
         let left_bytes = self.limit_bytes.saturating_sub(state.used_bytes);
         let capacity = size_bytes.next_power_of_two().min(self.limit_bytes);
         if capacity.max(size_bytes) > left_bytes {
+            state.is_awaited = true;
             return None;
         }
         let reused =
@@ -90,7 +99,11 @@ impl Drop for Buffer {
             state.idle.entry(capacity).or_default().push(std::mem::take(&mut self.bytes));
         }
         state.used_bytes -= capacity;
+        state.freed_count += 1;
+        let is_awaited = std::mem::take(&mut state.is_awaited);
         drop(state);
-        self.memory.on_free.wake_by_ref();
+        if is_awaited {
+            self.memory.on_free.wake_by_ref();
+        }
     }
 }

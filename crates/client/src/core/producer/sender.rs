@@ -4,6 +4,7 @@
 
 mod answers;
 mod requests;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +15,8 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, Codec};
 use klamm_protocol::time::MonoMs;
 
 pub(crate) use self::requests::{Action, Ticket};
+use self::waiting::WaitQueues;
+pub(crate) use self::waiting::{Admission, WaitId};
 use super::batch::{Batch, Packing};
 use super::memory::Memory;
 use super::partitioner::by_weight;
@@ -35,6 +38,7 @@ pub(crate) struct Sender {
     topics: Vec<Topic>,
     /// Queues with batches, by topic and partition.
     active: BTreeSet<Place>,
+    waiting: WaitQueues,
     brokers: BTreeMap<i32, Broker>,
     pub(crate) transactions: Transactions,
     backoff: Backoff,
@@ -89,7 +93,7 @@ struct Counts {
 }
 
 /// Why a record is not in a batch.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Refusal {
     /// Of that partition; it is asked for.
     NoMetadata(TopicPartition),
@@ -98,9 +102,9 @@ pub(crate) enum Refusal {
 }
 
 impl Sender {
-    pub(crate) fn new(settings: Settings, backoff: Backoff, seed: u64, waker: Waker, on_free: Waker) -> Self {
+    pub(crate) fn new(settings: Settings, backoff: Backoff, seed: u64, waker: Waker) -> Self {
         Self {
-            memory: Memory::new(settings.memory_bytes, on_free),
+            memory: Memory::new(settings.memory_bytes, waker.clone()),
             transactions: Transactions::new(&settings, backoff.clone()),
             waker: if settings.can_hurry { waker } else { Waker::noop().clone() },
             settings,
@@ -109,6 +113,7 @@ impl Sender {
             topic_indexes: BTreeMap::new(),
             topics: Vec::new(),
             active: BTreeSet::new(),
+            waiting: WaitQueues::default(),
             brokers: BTreeMap::new(),
             dice: Dice(seed),
             polls_at: NEVER,
@@ -129,7 +134,11 @@ impl Sender {
     ) -> Result<Delivery, Refusal> {
         let size_bytes = record.size_bytes_max();
         self.check(record, BATCH_HEADER_BYTES + size_bytes).map_err(Refusal::Final)?;
-        let index = self.known_topic(record.topic, &now)?;
+        let index = self.topic_index(record.topic)?;
+        if let Some(refusal) = self.waiting.refusal(index) {
+            return Err(refusal.clone());
+        }
+        self.require_metadata(index, &now)?;
         let topic = &mut self.topics[index];
         let partition = match self.settings.partitioner.choose(record, topic.count, &mut topic.turn) {
             Some(partition) if (0..topic.count).contains(&partition) => partition as usize,
@@ -166,15 +175,28 @@ impl Sender {
     }
 
     pub(crate) fn partition_count(&mut self, topic: &str, now: MonoMs) -> Result<i32, Refusal> {
-        self.known_topic(topic, || now).map(|index| self.topics[index].count)
+        let index = self.topic_index(topic)?;
+        self.require_metadata(index, || now)?;
+        Ok(self.topics[index].count)
     }
 
-    fn known_topic(&mut self, name: &str, now: impl Fn() -> MonoMs) -> Result<usize, Refusal> {
-        let index = match self.topic_indexes.get(name) {
-            Some(index) => *index,
-            None => self.add_topic(name).map_err(Refusal::Final)?,
-        };
-        if self.topics[index].count > 0 { Ok(index) } else { Err(self.ask_for(index, 0, now())) }
+    pub(crate) fn explain(&self, refusal: Refusal) -> Error {
+        match refusal {
+            Refusal::NoMetadata(at) => self.view.obstacle(&at),
+            Refusal::NoMemory => Error::BufferFull,
+            Refusal::Final(error) => error,
+        }
+    }
+
+    fn topic_index(&mut self, name: &str) -> Result<usize, Refusal> {
+        match self.topic_indexes.get(name) {
+            Some(index) => Ok(*index),
+            None => self.add_topic(name).map_err(Refusal::Final),
+        }
+    }
+
+    fn require_metadata(&mut self, index: usize, now: impl Fn() -> MonoMs) -> Result<(), Refusal> {
+        if self.topics[index].count > 0 { Ok(()) } else { Err(self.ask_for(index, 0, now())) }
     }
 
     fn add_topic(&mut self, name: &str) -> Result<usize, Error> {
@@ -351,6 +373,7 @@ impl Sender {
             self.want_used_topics();
         }
         self.view = view;
+        self.waiting.view_count += 1;
     }
 
     fn queue(&mut self, (topic, partition): Place) -> &mut Queue {

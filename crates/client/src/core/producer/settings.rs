@@ -27,6 +27,7 @@ pub(crate) struct Settings {
     pub(crate) delivery_timeout_ms: u64,
     pub(crate) topic_idle_ms_max: u64,
     pub(crate) compression: (Codec, i32),
+    pub(crate) block_ms_max: u64,
     pub(crate) partitioner: Partitioner,
     pub(crate) is_adaptive: bool,
     pub(crate) transactional_id: Option<WireStr>,
@@ -79,6 +80,13 @@ impl Settings {
             .into_iter()
             .find(|codec| codec.name() == values.text("compression.type"))
             .unwrap_or_default();
+        if !codec.is_available() {
+            let problem = format!(
+                "{0} needs the `{0}` feature of klamm-client, and this build leaves it out",
+                codec.name()
+            );
+            return Err(values.error("compression.type", problem));
+        }
         let level = match codec {
             Codec::None | Codec::Snappy => 0,
             _ => values.number(&format!("compression.{}.level", codec.name())),
@@ -100,6 +108,7 @@ impl Settings {
             delivery_timeout_ms: if is_given { delivery_ms } else { delivery_ms.max(least_ms) },
             topic_idle_ms_max: values.number("metadata.max.idle.ms"),
             compression: (codec, level),
+            block_ms_max: values.number("max.block.ms"),
             partitioner: Partitioner::named(partitioner),
             is_adaptive: values.flag("partitioner.adaptive.partitioning.enable"),
             transaction_timeout_ms: values.number("transaction.timeout.ms"),

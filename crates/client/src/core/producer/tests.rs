@@ -50,7 +50,6 @@ impl Rig {
             Backoff::of(&values, "retry.backoff", 1),
             1,
             Waker::noop().clone(),
-            Waker::noop().clone(),
         );
         sender.partition_count("t", MonoMs(0)).unwrap_err();
         sender.handle_view(MonoMs(0), View::of(&[("t", 3)], 0));

@@ -322,7 +322,12 @@ impl Transactions {
     /// `None` if the request is to be sent again.
     fn judge<T>(&mut self, now: MonoMs, answer: Result<T, Error>) -> Option<Result<T, Error>> {
         self.is_busy = false;
-        self.last_error = answer.as_ref().err().filter(|error| error.is_retriable()).cloned();
+        // A refused login may succeed later, so it must not end the producer.
+        let may_pass = |error: &&Error| error.is_retriable() || matches!(error, Error::NotLetIn { .. });
+        self.last_error = answer.as_ref().err().filter(may_pass).cloned();
+        if let Some(error) = &self.last_error {
+            tracing::debug!(%error, "retrying a request to the transaction coordinator");
+        }
         match self.last_error.as_ref().map(Error::wire_code) {
             None => {
                 self.backoff.reset();

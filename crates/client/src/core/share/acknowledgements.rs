@@ -49,7 +49,9 @@ impl Said {
 
     /// Of the offsets of one partition.
     pub(super) fn count(&self, at: &TopicPartition) -> u64 {
-        self.batches[at].iter().map(|(first, last, _)| last.abs_diff(*first) + 1).sum()
+        self.batches[at]
+            .iter()
+            .fold(0, |sum, (first, last, _)| sum.saturating_add(last.abs_diff(*first)).saturating_add(1))
     }
 
     /// As a broker wants them: rising, each offset once.

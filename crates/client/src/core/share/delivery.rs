@@ -8,14 +8,13 @@
 use bytes::Bytes;
 use klamm_protocol::messages::share_fetch::AcquiredRecords;
 use klamm_protocol::records::Scratch;
-use klamm_protocol::time::MonoMs;
 
 use super::acknowledgements::{Acknowledge, GAP};
 use crate::core::consumer::Settings;
 use crate::core::consumer::chunk::{Chunk, Mark};
 use crate::error::Error;
 use crate::partition::TopicPartition;
-use crate::records::{Records, Run};
+use crate::records::{Run, RunList};
 
 pub(crate) struct Delivery {
     pub(super) source: Source,
@@ -27,12 +26,11 @@ pub(super) struct Source {
     pub(super) node: i32,
     /// Which of the sessions with it.
     pub(super) session: u64,
-    pub(super) came_at: MonoMs,
 }
 
 pub(crate) struct Unpacked {
     pub(super) source: Source,
-    pub(super) records: Records,
+    pub(super) records: RunList,
     /// First offset, last offset, and what to say of them.
     pub(super) unread: Vec<(TopicPartition, (i64, i64, i8))>,
     pub(super) errors: Vec<Error>,
@@ -42,7 +40,7 @@ impl Delivery {
     pub(crate) fn unpack(self, settings: &Settings, scratch: &mut Scratch) -> Unpacked {
         let mut all = Unpacked {
             source: self.source,
-            records: Records::default(),
+            records: RunList::default(),
             unread: Vec::new(),
             errors: Vec::new(),
         };
@@ -119,11 +117,12 @@ mod tests {
             delivery_count,
         });
         let delivery = Delivery {
-            source: Source { node: 1, session: 0, came_at: MonoMs(0) },
+            source: Source { node: 1, session: 0 },
             parts: vec![(TopicPartition::new("t", 0), bytes.into(), acquired.collect())],
         };
         let settings = Settings::of(&Values::of(Role::Consumer, "").unwrap()).unwrap();
         let Unpacked { records, unread, errors, .. } = delivery.unpack(&settings, &mut Scratch::new());
+        let records = records.finish().unwrap_or_default();
         let records = records.iter().map(|it| format!("{}x{}", it.offset(), it.delivery_count().unwrap()));
         let unread = unread.iter().map(|(_, (first, last, kind))| format!("{first}-{last}:{kind}"));
         records.chain(unread).chain(errors.iter().map(|_| "error".to_owned())).collect::<Vec<_>>().join(" ")

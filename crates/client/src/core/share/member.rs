@@ -74,6 +74,15 @@ impl Member {
         }
     }
 
+    /// The heartbeat that leaves the group, regardless of backoff and of a heartbeat in flight.
+    pub(super) fn leave_request(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
+        self.leave();
+        self.asked = None;
+        self.is_in_step = false;
+        self.backoff.reset();
+        self.poll(&mut Timer::at(now))
+    }
+
     pub(super) fn poll(&mut self, timer: &mut Timer) -> Option<ShareGroupHeartbeatRequest> {
         let member_epoch = self.epoch.filter(|_| self.asked.is_none())?;
         if !timer.is_due(if self.is_in_step { self.beats_at } else { self.backoff.until }) {
@@ -106,6 +115,7 @@ impl Member {
             Err(error)
                 if asked != LEAVING || error.is_retriable() && self.backoff.failures() + 1 < LEAVE_TRIES =>
             {
+                tracing::info!(group = %self.group_id, %error, "a heartbeat failed and will be retried");
                 self.backoff.fail(now);
                 self.is_in_step = false;
                 let gone = [Code::UnknownMemberId, Code::FencedMemberEpoch, Code::GroupIdNotFound];
@@ -119,7 +129,11 @@ impl Member {
                 self.backoff.reset();
                 self.epoch = Some(answer.member_epoch.max(1));
                 self.beats_at = now.plus_ms(answer.heartbeat_interval_ms.max(10) as u64);
-                answer.assignment.into_iter().for_each(|new| self.assignment = new.topic_partitions);
+                if let Some(new) = answer.assignment {
+                    let total: usize = new.topic_partitions.iter().map(|topic| topic.partitions.len()).sum();
+                    tracing::info!(group = %self.group_id, epoch = answer.member_epoch, total, "partitions assigned");
+                    self.assignment = new.topic_partitions;
+                }
             }
             _ => self.epoch = None,
         }

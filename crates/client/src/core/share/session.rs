@@ -37,6 +37,9 @@ pub(super) struct Session {
     partitions: BTreeSet<(Uuid, i32)>,
     ids: BTreeMap<Arc<str>, Uuid>,
     held: BTreeMap<TopicPartition, BTreeMap<i64, Lock>>,
+    /// Records that were acquired and are not handed out yet. They belong to one response, since no fetch is sent while any
+    /// response is buffered.
+    buffered: BTreeMap<TopicPartition, Buffered>,
     /// Records that were held are not any more, and nothing was said of them.
     has_lost: bool,
     /// No lock ends, or is to be renewed, before.
@@ -55,6 +58,12 @@ pub(super) struct Asked {
     sent_at: MonoMs,
 }
 
+struct Buffered {
+    /// The first and last offset of each acquired range.
+    ranges: Vec<(i64, i64)>,
+    lock: Lock,
+}
+
 #[derive(Clone, Copy)]
 struct Lock {
     ends_at: MonoMs,
@@ -71,6 +80,7 @@ impl Session {
             partitions: BTreeSet::new(),
             ids: BTreeMap::new(),
             held: BTreeMap::new(),
+            buffered: BTreeMap::new(),
             has_lost: false,
             looks_at: NEVER,
             lock_ms: 0,
@@ -99,16 +109,38 @@ impl Session {
         asked.chain(&self.settled).chain(&self.renewed).map(|said| *said.commits.start()).min()
     }
 
+    /// Starts the lock of records that have just arrived.
+    pub(super) fn buffer(
+        &mut self,
+        now: MonoMs,
+        at: &TopicPartition,
+        ranges: Vec<(i64, i64)>,
+        renews_until: MonoMs,
+    ) {
+        let lock = Lock { ends_at: now.plus_ms(self.lock_ms), renews_until, is_renewing: false };
+        self.buffered.insert(at.clone(), Buffered { ranges, lock });
+        self.looks_at = MonoMs(0);
+    }
+
+    /// Whether the buffered records of a partition are still locked for this member.
+    pub(super) fn is_buffered(&self, now: MonoMs, at: &TopicPartition) -> bool {
+        self.buffered.get(at).is_some_and(|buffered| now < buffered.lock.ends_at)
+    }
+
+    /// Moves buffered records to those that the application holds. They keep their lock.
     pub(super) fn hold(
         &mut self,
         at: &TopicPartition,
         offsets: impl Iterator<Item = i64>,
-        since: MonoMs,
         renews_until: MonoMs,
     ) {
-        let lock = Lock { ends_at: since.plus_ms(self.lock_ms), renews_until, is_renewing: false };
+        let lock = Lock { renews_until, ..self.buffered[at].lock };
         self.held.entry(at.clone()).or_default().extend(offsets.map(|offset| (offset, lock)));
         self.looks_at = MonoMs(0);
+    }
+
+    pub(super) fn clear_buffered(&mut self) {
+        self.buffered.clear();
     }
 
     /// False if the record is not held here.
@@ -154,11 +186,22 @@ impl Session {
             return 0;
         }
         let (mut next, mut ended_count, mut due) = (Timer::at(timer.now), 0, Vec::new());
+        let half_lock_ms = self.lock_ms / 2;
+        let half_over = |lock: &Lock| MonoMs(lock.ends_at.0.saturating_sub(half_lock_ms));
+        for (at, Buffered { ranges, lock }) in &mut self.buffered {
+            let is_renewable = !lock.is_renewing && timer.now < lock.renews_until.min(lock.ends_at);
+            if is_renewable && next.is_due(half_over(lock)) {
+                lock.is_renewing = true;
+                let said = self.renewed.get_or_insert_with(|| Said::new(timer.now, commit));
+                ranges.iter().for_each(|(first, last)| {
+                    said.push(commit, at, (*first, *last, Acknowledge::Renew as i8))
+                });
+            }
+        }
         for (at, held) in &mut self.held {
             ended_count += held.extract_if(.., |_, lock| next.is_due(lock.ends_at)).count();
             let renewable =
                 held.iter().filter(|(_, lock)| !lock.is_renewing && timer.now < lock.renews_until);
-            let half_over = |lock: &Lock| MonoMs(lock.ends_at.0.saturating_sub(self.lock_ms / 2));
             due.extend(renewable.filter(|(_, it)| next.is_due(half_over(it))).map(|it| (at.clone(), *it.0)));
         }
         due.iter()
@@ -297,9 +340,11 @@ impl Session {
                 continue;
             }
             commits.taken_count += said.count(at);
-            let Some(held) = self.held.get_mut(at) else { continue };
             for (first, last, _) in batches.iter().filter(|batch| batch.2 == Acknowledge::Renew as i8) {
-                for (_, lock) in held.range_mut(first..=last) {
+                let held = self.held.get_mut(at).into_iter().flat_map(|held| held.range_mut(first..=last));
+                let buffered =
+                    self.buffered.get_mut(at).map(|it| &mut it.lock).filter(|lock| lock.is_renewing);
+                for lock in held.map(|(_, lock)| lock).chain(buffered) {
                     (lock.ends_at, lock.is_renewing) = (sent_at.plus_ms(self.lock_ms), false);
                 }
                 self.looks_at = MonoMs(0);

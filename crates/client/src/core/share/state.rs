@@ -1,7 +1,8 @@
 //! One share consumer: when to fetch from whom, and what an answer means.
 //!
 //! **Invariants:** records are acquired only while a poll waits for them, since each delivery is one of a record's attempts
-//! and its lock runs; none is handed out whose lock has ended, or whose session is gone.
+//! and its lock runs; a poll hands out every buffered response; no record is handed out whose lock has ended, or whose
+//! session is gone.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use crate::core::metadata::{Address, Hints, View, check_topic_name};
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
 use crate::partition::{Partitions, TopicPartition, of_topic};
-use crate::records::Records;
+use crate::records::{Records, RunList};
 
 /// What is said waits behind a fetch that waits: so long at most while the member has records of that leader.
 const WAIT_MS_WITH_RECORDS: i32 = 100;
@@ -54,7 +55,7 @@ pub(crate) struct Core {
     sessions: BTreeMap<i32, Session>,
     /// The leader that was asked for records last.
     turn: i32,
-    deliveries: VecDeque<Delivery>,
+    deliveries: Vec<Delivery>,
     commits: Commits,
     errors: VecDeque<Error>,
     told_missing: BTreeSet<Arc<str>>,
@@ -86,7 +87,7 @@ impl Core {
             lacks_metadata: false,
             sessions: BTreeMap::new(),
             turn: -1,
-            deliveries: VecDeque::new(),
+            deliveries: Vec::new(),
             commits: Commits::default(),
             errors: VecDeque::new(),
             told_missing: BTreeSet::new(),
@@ -140,36 +141,57 @@ impl Core {
         self.polled_at = Some(now);
     }
 
-    /// For [`Core::hand_out`], once it is unpacked.
-    pub(crate) fn next_delivery(&mut self, now: MonoMs) -> Result<Option<Delivery>, Error> {
+    /// All buffered responses, to be unpacked and passed to [`Core::hand_out`].
+    pub(crate) fn take_deliveries(&mut self, now: MonoMs) -> Result<Vec<Delivery>, Error> {
         if self.is_gone {
             return Err(Error::Closed);
         }
         self.errors.pop_front().map_or(Ok(()), Err)?;
-        let delivery = self.deliveries.pop_front();
-        // Nothing more is acquired while it is unpacked.
+        let deliveries = std::mem::take(&mut self.deliveries);
+        // Nothing more is acquired while they are unpacked.
         let was_unpacking =
-            std::mem::replace(&mut self.polled_at, delivery.is_some().then_some(now)).is_some();
+            std::mem::replace(&mut self.polled_at, (!deliveries.is_empty()).then_some(now)).is_some();
         self.needs_poll |= was_unpacking;
-        Ok(delivery)
+        Ok(deliveries)
     }
 
-    /// `None` if nothing of it is for the user: then the poll goes on.
-    pub(crate) fn hand_out(&mut self, now: MonoMs, unpacked: Unpacked) -> Option<Records> {
-        let Unpacked { source, records, unread, errors } = unpacked;
-        errors.into_iter().for_each(|error| self.report(error));
+    /// `None` if nothing of them is for the user: then the poll goes on.
+    pub(crate) fn hand_out(&mut self, now: MonoMs, deliveries: Vec<Unpacked>) -> Option<Records> {
         self.needs_poll = true;
-        let session = self.sessions.get_mut(&source.node).filter(|session| {
-            session.number == source.session && now < source.came_at.plus_ms(session.lock_ms)
-        })?;
-        unread.into_iter().for_each(|(at, batch)| session.say(now, self.commits.next, &at, batch));
-        let renews_until = now.plus_ms(u64::from(self.renews) * self.settings.consumer.poll_interval_ms_max);
-        records
-            .runs()
-            .iter()
-            .for_each(|it| session.hold(&it.partition, it.offsets(), source.came_at, renews_until));
-        self.consumed_count += records.len() as u64;
-        Some(records).filter(|records| !records.is_empty())
+        let renews_until = self.renews_until(now);
+        let mut runs = RunList::default();
+        let mut fetched_count = 0;
+        for Unpacked { source, records, unread, errors } in deliveries {
+            errors.into_iter().for_each(|error| self.report(error));
+            fetched_count += records.len();
+            let session = self.sessions.get_mut(&source.node).filter(|it| it.number == source.session);
+            let Some(session) = session else { continue };
+            for (at, batch) in unread {
+                if session.is_buffered(now, &at) {
+                    session.say(now, self.commits.next, &at, batch);
+                }
+            }
+            for run in records.into_runs() {
+                if session.is_buffered(now, &run.partition) {
+                    session.hold(&run.partition, run.offsets(), renews_until);
+                    runs.push(run);
+                }
+            }
+            session.clear_buffered();
+        }
+        if fetched_count > runs.len() {
+            tracing::warn!(
+                "{} fetched records lost their locks before the next poll, which cost each a delivery attempt; poll more often, or set klamm.share.auto.renew",
+                fetched_count - runs.len()
+            );
+        }
+        self.consumed_count += runs.len() as u64;
+        runs.finish()
+    }
+
+    /// Until when a lock that begins now is renewed automatically.
+    fn renews_until(&self, now: MonoMs) -> MonoMs {
+        now.plus_ms(if self.renews { self.settings.consumer.poll_interval_ms_max } else { 0 })
     }
 
     pub(crate) fn acknowledge(
@@ -239,10 +261,12 @@ impl Core {
         self.is_closing && !self.member.is_in_group() && !self.sessions.values().any(Session::is_open)
     }
 
-    pub(crate) fn give_up(&mut self) {
+    /// Ends the consumer at once. Returns the heartbeat that leaves the group, if it is still a member.
+    pub(crate) fn give_up(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
         self.sessions.values_mut().for_each(|session| session.lose(&mut self.commits, &Error::Closed));
         self.finish_commits();
         self.is_gone = true;
+        self.member.leave_request(now)
     }
 
     pub(crate) fn handle_view(&mut self, view: Arc<View>) {
@@ -405,10 +429,11 @@ impl Core {
         self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
         let endpoints = answer.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
         self.hints.brokers.extend(endpoints);
+        let renews_until = self.renews_until(now);
         let session = self.sessions.get_mut(&node).expect("it has asked");
         let (mut parts, mut errors) = (Vec::new(), Vec::new());
         for topic in answer.responses {
-            let Some(name) = session.topic(topic.topic_id) else { continue };
+            let Some(name) = session.topic(topic.topic_id).cloned() else { continue };
             for data in topic.partitions {
                 let at = TopicPartition { topic: name.clone(), partition: data.partition_index };
                 if data.error_code != 0 {
@@ -418,6 +443,13 @@ impl Core {
                 } else if let Some(wire::Records::Inline(bytes)) = data.records
                     && !data.acquired_records.is_empty()
                 {
+                    let ranges = data.acquired_records.iter().map(|it| (it.first_offset, it.last_offset));
+                    session.buffer(
+                        now,
+                        &at,
+                        ranges.filter(|(first, last)| first <= last).collect(),
+                        renews_until,
+                    );
                     parts.push((at, bytes, data.acquired_records));
                 }
             }
@@ -428,10 +460,7 @@ impl Core {
             session.backoff.reset()
         }
         if !parts.is_empty() {
-            self.deliveries.push_back(Delivery {
-                source: Source { node, session: session.number, came_at: now },
-                parts,
-            });
+            self.deliveries.push(Delivery { source: Source { node, session: session.number }, parts });
         }
         errors.into_iter().filter(|error| !error.is_retriable()).for_each(|error| self.report(error));
     }

@@ -6,9 +6,12 @@
 
 mod gzip;
 mod hint;
+#[cfg(feature = "lz4")]
 mod lz4;
 mod snappy;
+#[cfg(feature = "lz4")]
 mod xxh32;
+#[cfg(feature = "zstd")]
 mod zstd;
 
 use bytes::Bytes;
@@ -60,6 +63,12 @@ impl Codec {
         }
     }
 
+    /// Whether this build has the codec. LZ4 and zstd are cargo features.
+    #[must_use]
+    pub fn is_available(self) -> bool {
+        (self != Self::Lz4 || cfg!(feature = "lz4")) && (self != Self::Zstd || cfg!(feature = "zstd"))
+    }
+
     /// The level Kafka uses when none is configured (KIP-390); 0 for codecs without levels.
     #[must_use]
     pub fn level_default(self) -> i32 {
@@ -87,6 +96,9 @@ pub enum CodecError {
     /// The compressed bytes are not what the codec writes.
     #[error("no valid {0} stream: {1}")]
     Corrupt(&'static str, &'static str),
+    /// The build leaves the codec out.
+    #[error("the batch is compressed with {0}, and this build leaves out the `{0}` feature")]
+    Unavailable(&'static str),
 }
 
 /// The uncompressed form of `payload`, the bytes behind a batch's header: a slice where
@@ -124,13 +136,20 @@ pub(super) fn decompress_into_window(
 
 /// Appends the compressed form of `payload` to `out`. `level` is counted as Kafka's
 /// `compression.<codec>.level` and clamped to what the codec has.
+///
+/// # Panics
+/// If the codec is not [available](Codec::is_available).
 pub fn compress(codec: Codec, level: i32, payload: &[u8], out: &mut Vec<u8>, scratch: &mut Scratch) {
     match codec {
         Codec::None => out.extend_from_slice(payload),
         Codec::Gzip => gzip::compress(level, payload, out, &mut scratch.contexts.deflate),
         Codec::Snappy => snappy::compress(payload, out, &mut scratch.contexts.snappy),
+        #[cfg(feature = "lz4")]
         Codec::Lz4 => lz4::compress(level, payload, out),
+        #[cfg(feature = "zstd")]
         Codec::Zstd => zstd::compress(level, payload, out, &mut scratch.contexts.zstd_compress),
+        #[cfg(not(all(feature = "lz4", feature = "zstd")))]
+        absent => panic!("this build has no {} codec", absent.name()),
     }
 }
 
@@ -140,12 +159,15 @@ pub(super) struct Contexts {
     inflate: Option<flate2::Decompress>,
     deflate: Option<gzip::Deflate>,
     snappy: Option<snap::raw::Encoder>,
+    #[cfg(feature = "zstd")]
     zstd_decompress: Option<zstd::DecompressContext>,
+    #[cfg(feature = "zstd")]
     zstd_compress: Option<zstd::CompressContext>,
 }
 
 impl Contexts {
     pub(super) fn trim(&mut self) {
+        #[cfg(feature = "zstd")]
         zstd::trim(&mut self.zstd_decompress, &mut self.zstd_compress);
     }
 }
@@ -160,7 +182,9 @@ pub(super) struct Stream<'a> {
 enum Kind<'a> {
     Gzip(Box<gzip::Reader<'a>>),
     Snappy(snappy::Reader<'a>),
+    #[cfg(feature = "lz4")]
     Lz4(Box<lz4::Reader<'a>>),
+    #[cfg(feature = "zstd")]
     Zstd(zstd::Reader<'a>),
 }
 
@@ -174,9 +198,13 @@ impl<'a> Stream<'a> {
         let kind = match codec {
             Codec::Gzip => Kind::Gzip(Box::new(gzip::Reader::new(payload, &mut contexts.inflate))),
             Codec::Snappy => Kind::Snappy(snappy::Reader::new(payload)?),
+            #[cfg(feature = "lz4")]
             Codec::Lz4 => Kind::Lz4(Box::new(lz4::Reader::new(payload)?)),
+            #[cfg(feature = "zstd")]
             Codec::Zstd => Kind::Zstd(zstd::Reader::new(payload, &mut contexts.zstd_decompress)?),
             Codec::None => unreachable!("callers read uncompressed payloads in place"),
+            #[cfg(not(all(feature = "lz4", feature = "zstd")))]
+            absent => return Err(CodecError::Unavailable(absent.name())),
         };
         Ok(Self { kind, bytes_out: 0, bytes_max })
     }
@@ -190,7 +218,9 @@ impl<'a> Stream<'a> {
                 snappy::Filled::Bytes(filled) => filled,
                 snappy::Filled::NoRoom => return Err(CodecError::TooLarge { bytes_max: self.bytes_max }),
             },
+            #[cfg(feature = "lz4")]
             Kind::Lz4(reader) => reader.fill(window)?,
+            #[cfg(feature = "zstd")]
             Kind::Zstd(reader) => reader.fill(window)?,
         };
         if filled > room {

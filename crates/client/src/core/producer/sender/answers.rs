@@ -156,9 +156,13 @@ impl Sender {
             return self.fail(place, index, error, BTreeMap::new());
         }
         (batch.failures, batch.is_retried) = (batch.failures + 1, true);
+        tracing::debug!(partition = %queue.partition, retry = batch.failures, %error, "retrying a batch");
         self.counts.retries += batch.record_count() as u64;
         // Those behind the first fail because of it.
         if queue.backoff.until <= now || queue.last_error.is_none() {
+            if queue.last_error.is_none() {
+                tracing::info!(partition = %queue.partition, %error, "a produce request failed and will be retried");
+            }
             queue.backoff.fail(now);
             queue.last_error = Some(error);
         }
@@ -179,6 +183,7 @@ impl Sender {
             self.fail(place, 0, Error::Closed, BTreeMap::new());
         }
         self.transactions.fail(Error::Closed);
+        self.fail_all_waiting(&Error::Failed(Box::new(Error::Closed)));
     }
 
     pub(super) fn fail(&mut self, place: Place, index: usize, cause: Error, by_record: BTreeMap<i32, Error>) {

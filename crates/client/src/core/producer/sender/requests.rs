@@ -34,6 +34,7 @@ pub(crate) struct Ticket {
 impl Sender {
     /// The shell polls again after it has compressed what is in `to_pack`.
     pub(crate) fn poll(&mut self, timer: &mut Timer, is_connected: impl Fn(i32) -> bool) -> Vec<Action> {
+        self.admit_waiting(timer);
         let mut by_broker = BTreeMap::<i32, Vec<Place>>::new();
         for place in self.active.iter().copied().collect::<Vec<_>>() {
             if let Some(node) = self.tend(timer, place) {

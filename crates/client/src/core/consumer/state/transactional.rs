@@ -1,0 +1,109 @@
+//! A consumer's part in a transaction: the offsets that the transaction commits, and the rewind after an abort.
+
+use klamm_protocol::messages::txn_offset_commit::{
+    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+
+use super::{Core, gone_on};
+use crate::core::consumer::chunk::Mark;
+use crate::core::consumer::positions::Stage;
+use crate::error::Error;
+use crate::partition::{Offsets, by_topic, text};
+
+/// How a transaction has ended.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Ending<'a> {
+    /// With the offsets that the application named, or else with those of all records that were handed out.
+    Committed(Option<&'a Offsets>),
+    Aborted,
+    /// Or another producer has taken over, and may have copied anything.
+    Unknown,
+}
+
+impl Core {
+    pub(crate) fn check_transactional(&self) -> Result<(), Error> {
+        self.group_id()?;
+        self.settings.auto_commit_ms.map_or(Ok(()), |_| {
+            Err(Error::Invalid(
+                "a consumer in a transaction must not commit by itself: set enable.auto.commit=false"
+                    .to_owned(),
+            ))
+        })
+    }
+
+    /// With member id and generation, so that a member that was replaced commits nothing (KIP-447).
+    pub(crate) fn transaction_offsets(
+        &mut self,
+        named: Option<&Offsets>,
+    ) -> Result<TxnOffsetCommitRequest, Error> {
+        self.positions().is_held = true;
+        if self.is_rewound {
+            return Err(Error::NotAssigned(
+                "the consumer was taken back, and its last records come again".to_owned(),
+            ));
+        }
+        if self.is_tainted {
+            return Err(gone_on());
+        }
+        let offsets = match named {
+            Some(named) => named.clone(),
+            None => self.fetcher.positions.offsets(|_, cursor| cursor.dirty_from.and(cursor.next)),
+        };
+        if let Some(at) = offsets.keys().find(|at| !self.fetcher.positions.cursors.contains_key(at)) {
+            return Err(Error::NotAssigned(format!("{at} is not assigned to this consumer")));
+        }
+        let partitions = offsets.iter().map(|(at, it)| {
+            (
+                at,
+                TxnOffsetCommitRequestPartition {
+                    partition_index: at.partition,
+                    committed_offset: it.offset,
+                    committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
+                    committed_metadata: Some(text(&it.metadata)),
+                    ..Default::default()
+                },
+            )
+        });
+        let (member_id, generation_id) =
+            self.member.credentials().unwrap_or((self.member.member_id.clone(), self.member.generation));
+        Ok(TxnOffsetCommitRequest {
+            group_id: self.group_id()?,
+            group_instance_id: self.settings.instance_id.clone().filter(|_| !member_id.is_empty()),
+            topics: by_topic(partitions, |name, partitions| TxnOffsetCommitRequestTopic {
+                name,
+                partitions,
+                ..Default::default()
+            }),
+            member_id,
+            generation_id,
+            ..Default::default()
+        })
+    }
+
+    /// Unless it is committed, what was handed out comes again; an older lookup that is under way is void.
+    pub(crate) fn handle_transaction_ended(&mut self, ending: Ending<'_>) {
+        let positions = self.positions();
+        for at in positions.cursors.keys().cloned().collect::<Vec<_>>() {
+            let cursor = positions.cursors.get_mut(&at).expect("its own");
+            match (ending, cursor.dirty_from.take()) {
+                // Records from the named offset on were handed out but not committed. A later abort returns to them.
+                (Ending::Committed(Some(named)), began) => {
+                    let committed = named
+                        .get(&at)
+                        .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
+                    let next_offset = cursor.next.map_or(i64::MAX, |next| next.offset);
+                    cursor.dirty_from = committed.or(began).filter(|mark| mark.offset < next_offset);
+                }
+                (Ending::Aborted, Some(began)) => positions.start(&at, began),
+                (Ending::Unknown, began) => {
+                    cursor.floor = began.or(cursor.next).or(cursor.floor);
+                    positions.restart(&at, Stage::Committed, None);
+                }
+                _ => {}
+            }
+        }
+        positions.is_held = false;
+        self.is_tainted = false;
+        self.is_rewound = !matches!(ending, Ending::Committed(_));
+    }
+}

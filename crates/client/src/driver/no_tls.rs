@@ -1,0 +1,51 @@
+//! What stands in for TLS and SASL in a build without the `tls` feature: both are refused when a client is configured.
+
+use std::io;
+
+use klamm_protocol::time::WallMs;
+
+use super::connection::Connection;
+use super::runtime::{Runtime, Stream, TokenSource};
+use crate::config::Values;
+use crate::core::api::Served;
+use crate::core::metadata::Address;
+use crate::error::Error;
+
+const PROBLEM: &str = "TLS and SASL need the `tls` feature of klamm-client, and this build leaves it out";
+
+pub(super) enum Tls {}
+
+pub(super) enum Login {}
+
+impl Tls {
+    pub(super) fn of(values: &Values, _: WallMs) -> Result<Self, Error> {
+        Err(values.error("security.protocol", PROBLEM))
+    }
+
+    pub(super) async fn wrap(&self, _: Box<dyn Stream>, _: &Address) -> Result<Box<dyn Stream>, Error> {
+        match *self {}
+    }
+}
+
+impl Login {
+    pub(super) fn of(values: &Values, _: Option<TokenSource>) -> Result<Self, Error> {
+        Err(values.error("security.protocol", PROBLEM))
+    }
+
+    pub(super) fn uses_password(&self) -> bool {
+        match *self {}
+    }
+
+    pub(super) async fn run(
+        &self,
+        _: &Connection,
+        _: &Served,
+        _: &dyn Runtime,
+    ) -> Result<Option<u64>, Error> {
+        match *self {}
+    }
+}
+
+pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
+    Error::connection_ended(address, error, advice)
+}
