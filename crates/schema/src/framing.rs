@@ -40,10 +40,7 @@ impl fmt::Display for SchemaId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Id(id) => id.fmt(formatter),
-            Self::Guid(guid) => guid.iter().enumerate().try_for_each(|(index, byte)| {
-                let dash = if matches!(index, 4 | 6 | 8 | 10) { "-" } else { "" };
-                write!(formatter, "{dash}{byte:02x}")
-            }),
+            Self::Guid(guid) => formatter.write_str(&crate::logical::print_uuid(*guid)),
         }
     }
 }

@@ -22,6 +22,9 @@ mod framing;
 mod json_schema;
 mod protobuf;
 
+mod logical;
+mod tags;
+
 mod comparison;
 mod json;
 mod wire;
@@ -30,9 +33,12 @@ pub mod limits;
 
 mod error;
 mod source;
+pub mod subject;
 
 pub use comparison::{Incompatibility, Policy};
 pub use error::{DecodeError, EncodeError, InvalidSchema, TooComplex};
 pub use framing::{KEY_SCHEMA_ID_HEADER, SchemaId, VALUE_SCHEMA_ID_HEADER, split_record};
+pub use logical::JsonForm;
 pub use schema::Schema;
 pub use source::{Dependency, SchemaType, UnknownSchemaType, Validation};
+pub use tags::{Entity, EntityKind, TagChange};

@@ -1,13 +1,18 @@
 //! A parsed schema of any of the three languages: all that the crate offers, handed on to the language's module.
 
-use crate::avro::{Avro, Form};
+use crate::avro::{self, Avro, Form};
 use crate::comparison::{Incompatibility, Policy};
 use crate::error::{DecodeError, EncodeError, Fault, InvalidSchema, TooComplex};
-use crate::json;
+use crate::json::{self, Json};
 use crate::json_schema::JsonSchema;
-use crate::limits::TEXT_BYTES_MAX;
+use crate::limits::{RECORD_BYTES_MAX, TEXT_BYTES_MAX, check_record_size};
+use crate::logical::JsonForm;
 use crate::protobuf::Protobuf;
 use crate::source::{Dependency, SchemaType, Validation};
+use crate::tags::{self, Entity, EntityVisitor, TagChange};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::OnceLock;
 
@@ -160,10 +165,30 @@ impl Schema {
     /// If the bytes are no record of this schema, or the text would be beyond the limits. A record of JSON Schema only
     /// has to be JSON: serializers do not validate unless they are told to.
     pub fn decode(&self, payload: &[u8]) -> Result<String, DecodeError> {
+        self.decode_as(payload, JsonForm::Standard)
+    }
+
+    /// Like [`Schema::decode`], in either form of JSON.
+    ///
+    /// # Errors
+    /// As for [`Schema::decode`].
+    pub fn decode_as(&self, payload: &[u8], form: JsonForm) -> Result<String, DecodeError> {
         Ok(match &self.language {
-            Language::Avro(avro) => avro.decode(payload),
+            Language::Avro(avro) => avro.decode(payload, form),
             Language::Json(_) => JsonSchema::decode(payload),
-            Language::Protobuf(protobuf) => protobuf.decode(payload),
+            Language::Protobuf(protobuf) => protobuf.decode(payload, form),
+        }?)
+    }
+
+    /// Reads a record into a serde type. Fields are matched by their names in the schema.
+    ///
+    /// # Errors
+    /// If the bytes are not a record of this schema, or do not fit the type.
+    pub fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, DecodeError> {
+        Ok(match &self.language {
+            Language::Avro(avro) => avro.deserialize(payload),
+            Language::Json(_) => serde_json::from_slice(payload).map_err(Fault::new),
+            Language::Protobuf(protobuf) => T::deserialize(&protobuf.decode_for_serde(payload)?),
         }?)
     }
 
@@ -173,11 +198,102 @@ impl Schema {
     /// # Errors
     /// If the text is no JSON, does not fit the schema, or is beyond the limits.
     pub fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, EncodeError> {
-        Ok(match &self.language {
-            Language::Avro(avro) => avro.encode(json),
-            Language::Json(schema) => schema.encode(json),
-            Language::Protobuf(protobuf) => protobuf.encode(json, message),
-        }?)
+        self.encode_as(json, message, JsonForm::Standard)
+    }
+
+    /// Like [`Schema::encode`]. Both forms accept decimals, dates, times and UUIDs as text. They differ in a string that could
+    /// be either the text of a decimal or its bytes.
+    ///
+    /// # Errors
+    /// As for [`Schema::encode`].
+    pub fn encode_as(
+        &self,
+        json: &str,
+        message: Option<&str>,
+        form: JsonForm,
+    ) -> Result<Vec<u8>, EncodeError> {
+        if self.schema_type() == SchemaType::Json {
+            check_record_size(json.len(), RECORD_BYTES_MAX)?;
+        }
+        Ok(self.encode_value(&json::parse(json)?, json.len(), message, form)?)
+    }
+
+    /// The payload of a serde type. `message` is as in [`Schema::encode`].
+    ///
+    /// # Errors
+    /// If the value does not fit the schema, or is beyond the limits.
+    pub fn serialize<T: Serialize + ?Sized>(
+        &self,
+        value: &T,
+        message: Option<&str>,
+    ) -> Result<Vec<u8>, EncodeError> {
+        if self.schema_type() == SchemaType::Json {
+            return self.encode(&serde_json::to_string(value).map_err(Fault::new)?, message);
+        }
+        let value = Json::from_serde(value)?;
+        Ok(self.encode_value(&value, value.size_bytes(), message, JsonForm::Readable)?)
+    }
+
+    fn encode_value(
+        &self,
+        value: &Json,
+        input_bytes: usize,
+        message: Option<&str>,
+        form: JsonForm,
+    ) -> Result<Vec<u8>, Fault> {
+        match &self.language {
+            Language::Avro(avro) => avro.encode(value, input_bytes, form),
+            Language::Json(schema) => schema.encode(value, input_bytes),
+            Language::Protobuf(protobuf) => protobuf.encode(value, input_bytes, message),
+        }
+    }
+
+    /// Whether the two forms of JSON can read the same input differently, which only Avro's decimals allow.
+    pub fn has_ambiguous_input(&self) -> bool {
+        matches!(&self.language, Language::Avro(avro) if avro.has_decimals())
+    }
+
+    /// The name that subject name strategies use: the full name of the Avro type or of the Protobuf `message` (by default the
+    /// first), or the `title` of a JSON Schema.
+    pub fn record_name(&self, message: Option<&str>) -> Option<&str> {
+        match &self.language {
+            Language::Avro(avro) => avro.name(),
+            Language::Json(json) => json.title(),
+            Language::Protobuf(protobuf) => protobuf.message_name(message),
+        }
+    }
+
+    /// The records and fields of its own text that have tags, each with its tags.
+    ///
+    /// # Errors
+    /// If the path of a record or a field is longer than a name may be.
+    pub fn tags(&self) -> Result<Vec<(Entity, Vec<String>)>, InvalidSchema> {
+        let mut found = Vec::new();
+        self.visit_entities(&mut |names, tags| {
+            found.extend((!tags.is_empty()).then(|| (names[0].clone(), tags.clone())));
+        })?;
+        Ok(found)
+    }
+
+    /// Its text with the tags changed.
+    ///
+    /// # Errors
+    /// If the entity of a required change does not exist, or as for [`Schema::tags`].
+    pub fn with_tags(&self, changes: &BTreeMap<Entity, TagChange>) -> Result<String, InvalidSchema> {
+        Ok(tags::apply(changes, |visitor| self.visit_entities(visitor))?)
+    }
+
+    /// Visits a copy of the schema, and returns the copy's text.
+    fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
+        match &self.language {
+            Language::Avro(_) => {
+                let mut document = json::parse(&self.canonical)?;
+                avro::visit_entities(&mut document, "", visitor)?;
+                Ok(document.to_string())
+            }
+            Language::Json(json) => json.visit_entities(visitor),
+            Language::Protobuf(protobuf) => protobuf.visit_entities(visitor),
+        }
     }
 
     fn structure(&self) -> String {

@@ -1,23 +1,25 @@
 //! From JSON to Avro's binary encoding. The defaults of a schema are checked by encoding them.
 
+use super::logical::Logical;
 use super::types::{Avro, Kind, Record, Type, TypeIndex, split_name};
 use crate::error::{Below, Fault, fail};
-use crate::json::{self, Json, Object};
+use crate::json::{Json, Object};
 use crate::limits::{
     BYTES_PER_STEP, Budget, RECORD_BYTES_MAX, WALK_DEPTH_MAX, check_record_size, deeper, record_bytes_max,
 };
+use crate::logical::{self, JsonForm};
 use crate::wire::put_zigzag;
 
 impl Avro {
-    pub(crate) fn encode(&self, text: &str) -> Result<Vec<u8>, Fault> {
-        let value = json::parse(text)?;
-        if let Some(text) = value.as_str().filter(|_| self.is_bare_bytes()) {
-            return bytes(text);
-        }
-        let budget = &mut Budget::for_input(text.len());
+    /// `input_bytes` is the size of the value as text, from which the limits are derived.
+    pub(crate) fn encode(&self, value: &Json, input_bytes: usize, form: JsonForm) -> Result<Vec<u8>, Fault> {
+        let budget = &mut Budget::for_input(input_bytes);
         let mut encoder =
-            Encoder { avro: self, out: Vec::new(), bytes_max: record_bytes_max(text.len()), budget };
-        encoder.value(self.root, &value, Origin::Record, 0)?;
+            Encoder { avro: self, form, out: Vec::new(), bytes_max: record_bytes_max(input_bytes), budget };
+        if self.is_bare_bytes() {
+            return encoder.bytes(&self.types[self.root], value, Origin::Record);
+        }
+        encoder.value(self.root, value, Origin::Record, 0)?;
         Ok(encoder.out)
     }
 
@@ -27,7 +29,13 @@ impl Avro {
         default: &Json,
         budget: &mut Budget,
     ) -> Result<(), Fault> {
-        let mut encoder = Encoder { avro: self, out: Vec::new(), bytes_max: RECORD_BYTES_MAX, budget };
+        let mut encoder = Encoder {
+            avro: self,
+            form: JsonForm::Standard,
+            out: Vec::new(),
+            bytes_max: RECORD_BYTES_MAX,
+            budget,
+        };
         encoder.value(index, default, Origin::DefaultToCheck, 0)
     }
 }
@@ -43,6 +51,7 @@ enum Origin {
 
 struct Encoder<'a> {
     avro: &'a Avro,
+    form: JsonForm,
     out: Vec<u8>,
     bytes_max: usize,
     budget: &'a mut Budget,
@@ -63,23 +72,29 @@ impl Encoder<'_> {
             {
                 Ok(())
             }
-            _ => self.scalar(expected, value),
+            _ => self.scalar(expected, value, origin),
         }?;
         check_record_size(self.out.len(), self.bytes_max)
     }
 
-    fn scalar(&mut self, expected: &Type, value: &Json) -> Result<(), Fault> {
-        let misfit = || Fault::new(format_args!("expected {}, found {}", expected.label(), value.in_short()));
+    fn scalar(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<(), Fault> {
+        let misfit = || misfit(expected, value);
         match (&expected.kind, value) {
             (Kind::Null, Json::Null) => {}
             (Kind::Boolean, Json::Bool(value)) => self.out.push(u8::from(*value)),
+            (Kind::Int | Kind::Long, Json::String(text)) if origin == Origin::Record => {
+                put_zigzag(&mut self.out, expected.logical().ok_or_else(misfit)?.parse_number(text)?);
+            }
             (Kind::Int, _) => put_zigzag(&mut self.out, value.as_number::<i32>().ok_or_else(misfit)?.into()),
             (Kind::Long, _) => put_zigzag(&mut self.out, value.as_number().ok_or_else(misfit)?),
-            (Kind::Float, _) => self.out.extend(float::<f32>(value).ok_or_else(misfit)?.to_le_bytes()),
-            (Kind::Double, _) => self.out.extend(float::<f64>(value).ok_or_else(misfit)?.to_le_bytes()),
+            (Kind::Float, _) => self.out.extend(float::<f32>(expected, value, origin)?.to_le_bytes()),
+            (Kind::Double, _) => self.out.extend(float::<f64>(expected, value, origin)?.to_le_bytes()),
             (Kind::String, Json::String(text)) => self.with_length(text.as_bytes()),
-            (Kind::Bytes, Json::String(text)) => self.with_length(&bytes(text)?),
-            (Kind::Fixed(size), Json::String(text)) => match bytes(text)? {
+            (Kind::Bytes, _) => {
+                let bytes = self.bytes(expected, value, origin)?;
+                self.with_length(&bytes);
+            }
+            (Kind::Fixed(size), _) => match self.bytes(expected, value, origin)? {
                 bytes if bytes.len() == *size as usize => self.out.extend(bytes),
                 bytes => return fail!("expected {size} bytes, found {}", bytes.len()),
             },
@@ -90,6 +105,43 @@ impl Encoder<'_> {
             _ => return Err(misfit()),
         }
         Ok(())
+    }
+
+    /// The content of a value of type `bytes` or `fixed`.
+    fn bytes(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<Vec<u8>, Fault> {
+        let is_readable = self.form == JsonForm::Readable;
+        match (expected.logical().filter(|_| origin == Origin::Record), value) {
+            (Some(Logical::Decimal { precision, scale }), Json::Number(text)) => {
+                self.decimal(expected, text, precision, scale)
+            }
+            (Some(Logical::Decimal { precision, scale }), Json::String(text))
+                if is_readable || is_meant_as_decimal(expected, text, precision)? =>
+            {
+                self.decimal(expected, text, precision, scale)
+            }
+            (Some(Logical::Uuid), Json::String(text)) if is_readable || text.chars().count() != 16 => {
+                logical::parse_uuid(text)
+                    .map(Vec::from)
+                    .map_or_else(|| fail!("{} is not a UUID", value.in_short()), Ok)
+            }
+            (_, Json::String(text)) => latin1(text),
+            (_, Json::Array(items)) if is_readable && origin == Origin::Record => {
+                self.budget.spend(items.len() / 8)?;
+                value.as_bytes().ok_or_else(|| misfit(expected, value))
+            }
+            _ => Err(misfit(expected, value)),
+        }
+    }
+
+    fn decimal(&mut self, expected: &Type, text: &str, precision: u32, scale: u32) -> Result<Vec<u8>, Fault> {
+        let mut bytes = logical::parse_decimal(text, precision, scale.into()).map_err(Fault::new)?;
+        self.budget.spend(bytes.len() * bytes.len() / BYTES_PER_STEP)?;
+        if let Kind::Fixed(size) = expected.kind {
+            check_record_size(size as usize, self.bytes_max)?;
+            let sign = if bytes[0] >= 0x80 { 0xff } else { 0 };
+            bytes.splice(..0, std::iter::repeat_n(sign, (size as usize).saturating_sub(bytes.len())));
+        }
+        Ok(bytes)
     }
 
     fn record(
@@ -147,9 +199,12 @@ impl Encoder<'_> {
         self.budget.spend(branches.len() / 8)?;
         let start = self.out.len();
         let named = if origin == Origin::Record { self.named_branch(branches, value) } else { None };
+        // In the readable form an optional value has no wrapper, so an object with one member is first taken as the value.
+        let is_bare = self.form == JsonForm::Readable && self.avro.optional_branch(branches).is_some();
+        let bare = (0..branches.len()).map(|position| (position, value));
         let mut nearest: Option<Fault> = None;
         for (position, value) in
-            named.into_iter().chain((0..branches.len()).map(|position| (position, value)))
+            named.filter(|_| !is_bare).into_iter().chain(bare).chain(named.filter(|_| is_bare))
         {
             self.count(position);
             match self.value(branches[position], value, origin, depth) {
@@ -165,6 +220,12 @@ impl Encoder<'_> {
             }
             self.out.truncate(start);
         }
+        // Only one branch of an optional logical type can have been meant, and its message shows the right spelling.
+        if let Some(position) = self.avro.optional_branch(branches).filter(|_| named.is_none())
+            && self.avro.types[branches[position]].logical().is_some()
+        {
+            return self.value(branches[position], value, origin, depth);
+        }
         Err(nearest.filter(|fault| named.is_some() || fault.depth() > 0).unwrap_or_else(|| {
             let labels: Vec<&str> = branches.iter().map(|branch| self.avro.types[*branch].label()).collect();
             Fault::new(format_args!("{} fits no branch of {labels:?}", value.in_short()))
@@ -176,7 +237,12 @@ impl Encoder<'_> {
         let (name, inner) = value.as_object().filter(|object| object.len() == 1)?.iter().next()?;
         let labels = || branches.iter().map(|branch| self.avro.types[*branch].label());
         let in_full = labels().position(|label| label == name);
-        Some((in_full.or_else(|| labels().position(|label| split_name(label).1 == name))?, inner))
+        let in_short = || labels().position(|label| split_name(label).1 == name);
+        // The variants of a Rust enum begin with a capital, and Avro's primitive types do not.
+        let is_readable = self.form == JsonForm::Readable;
+        let in_any_case =
+            || labels().position(|label| is_readable && split_name(label).1.eq_ignore_ascii_case(name));
+        Some((in_full.or_else(in_short).or_else(in_any_case)?, inner))
     }
 
     fn count(&mut self, count: usize) {
@@ -196,14 +262,52 @@ impl Encoder<'_> {
     }
 }
 
-fn float<Float: std::str::FromStr>(value: &Json) -> Option<Float> {
-    match value.as_str() {
+fn misfit(expected: &Type, value: &Json) -> Fault {
+    Fault::new(format_args!("expected {}, found {}", expected.label(), value.in_short()))
+}
+
+/// In a record, a number that is too large is a mistake and not infinity.
+fn float<Float: std::str::FromStr + Copy + Into<f64>>(
+    expected: &Type,
+    value: &Json,
+    origin: Origin,
+) -> Result<Float, Fault> {
+    let number = match value.as_str() {
         Some(special @ ("NaN" | "Infinity" | "-Infinity")) => special.parse().ok(),
-        _ => value.as_number(),
+        _ => match value.as_number::<Float>() {
+            Some(number) if origin == Origin::Record && !number.into().is_finite() => {
+                return fail!("{} is too large for a {}", value.in_short(), expected.label());
+            }
+            number => number,
+        },
+    };
+    number.ok_or_else(|| misfit(expected, value))
+}
+
+/// In the standard form a decimal is a string of bytes, but people type `"19.99"`. Such a string is taken as a number if
+/// its bytes cannot be a value of the type. If they can, a string with a decimal point is refused as ambiguous, and one of
+/// digits alone stays bytes, because ordinary values such as 0.49 are printed that way.
+fn is_meant_as_decimal(expected: &Type, text: &str, precision: u32) -> Result<bool, Fault> {
+    let magnitude = text.strip_prefix('-').unwrap_or(text);
+    if !magnitude
+        .splitn(2, '.')
+        .all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
+    {
+        return Ok(false);
+    }
+    let has_size = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
+    let fits =
+        logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize);
+    match (has_size && fits, text.contains('.')) {
+        (false, _) => Ok(true),
+        (true, false) => Ok(false),
+        (true, true) => Err(Fault::giving_up(format_args!(
+            "\"{text:.60}\" could be a number or the bytes of a decimal; for the number, leave out the quotes"
+        ))),
     }
 }
 
-fn bytes(text: &str) -> Result<Vec<u8>, Fault> {
+fn latin1(text: &str) -> Result<Vec<u8>, Fault> {
     let bytes: Result<_, _> = text.chars().map(u8::try_from).collect();
     bytes.map_err(|_| Fault::new("bytes are written as the characters U+0000 to U+00FF"))
 }

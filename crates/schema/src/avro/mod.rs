@@ -2,10 +2,15 @@
 
 mod compatibility;
 mod decode;
+mod deserialize;
 mod encode;
+mod input;
+mod logical;
 mod parse;
 mod print;
+mod tags;
 mod types;
 
 pub(crate) use print::Form;
+pub(crate) use tags::visit_entities;
 pub(crate) use types::Avro;

@@ -79,6 +79,22 @@ impl Avro {
         }
     }
 
+    /// The full name of the outermost type, if it has one.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.types[self.root].naming.as_ref().map(|naming| &*naming.full_name)
+    }
+
+    pub(crate) fn has_decimals(&self) -> bool {
+        self.types.iter().any(|it| it.attributes.iter().any(|(_, value)| value.as_str() == Some("decimal")))
+    }
+
+    /// The position of a union's only branch that is not null.
+    pub(super) fn optional_branch(&self, branches: &[TypeIndex]) -> Option<usize> {
+        let mut others = (0..branches.len())
+            .filter(|position| !matches!(self.types[branches[*position]].kind, Kind::Null));
+        others.next().filter(|_| others.next().is_none())
+    }
+
     /// Serializers write a record of the schema `"bytes"` as it is, without a length.
     pub(super) fn is_bare_bytes(&self) -> bool {
         matches!(self.types[self.root].kind, Kind::Bytes)

@@ -33,6 +33,11 @@ impl Decimal {
         Self { sign: 1, digits: "1".to_owned(), exponent: 0 }
     }
 
+    /// Whether it is negative, its significant digits, and the power of ten of the last digit.
+    pub(crate) fn parts(&self) -> (bool, &str, i64) {
+        (self.sign < 0, &self.digits, self.exponent)
+    }
+
     pub(crate) fn is_integer(&self) -> bool {
         self.exponent >= 0
     }

@@ -3,7 +3,9 @@
 //! serde_json does so only by features that would change it for every crate of the workspace.
 
 mod decimal;
+mod deserialize;
 mod read;
+mod serialize;
 mod value;
 mod write;
 

@@ -41,6 +41,20 @@ impl Json {
         if let Self::Number(text) = self { text.parse().ok() } else { None }
     }
 
+    /// An array of numbers from 0 to 255, which is how serde writes bytes.
+    pub(crate) fn as_bytes(&self) -> Option<Vec<u8>> {
+        self.as_array()?.iter().map(Self::as_number).collect()
+    }
+
+    /// About as many bytes as it takes as text.
+    pub(crate) fn size_bytes(&self) -> usize {
+        2 + match self {
+            Self::Array(items) => items.iter().map(Self::size_bytes).sum(),
+            Self::Object(object) => object.iter().map(|(name, value)| name.len() + value.size_bytes()).sum(),
+            _ => self.text_bytes(),
+        }
+    }
+
     /// The length of a string or a number; of others none.
     pub(crate) fn text_bytes(&self) -> usize {
         if let Self::Number(text) | Self::String(text) = self { text.len() } else { 0 }
@@ -121,6 +135,24 @@ impl Object {
     pub(crate) fn get(&self, name: &str) -> Option<&Json> {
         let found = self.indexes_by_name.binary_search_by(|index| self.members[*index].0.as_str().cmp(name));
         Some(&self.members[self.indexes_by_name[found.ok()?]].1)
+    }
+
+    pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Json> {
+        self.iter_mut().find(|member| member.0 == name).map(|member| member.1)
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&str, &mut Json)> {
+        self.members.iter_mut().map(|(name, value)| (name.as_str(), value))
+    }
+
+    /// Replaces a member in place, adds it at the end, or with `None` removes it.
+    pub(crate) fn set(&mut self, name: &str, value: Option<Json>) {
+        let mut members = std::mem::take(self).members.into_vec();
+        match value {
+            Some(value) => members.push((name.to_owned(), value)),
+            None => members.retain(|member| member.0 != name),
+        }
+        *self = members.into_iter().collect();
     }
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {

@@ -6,6 +6,10 @@ use crate::comparison::{Comparison, Policy, Walked};
 use crate::error::TooComplex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// Whether one branch of the reader takes all of the writer's is not asked beyond this many pairs of branches. That search
+/// would use up the budget, and hide which branch is missing.
+const DIRECT_PAIRS_MAX: usize = 10_000;
+
 /// A place where the writer may meet a demand.
 #[derive(Clone, Copy)]
 enum Way {
@@ -15,6 +19,9 @@ enum Way {
     Part(NodeIndex),
 }
 
+/// Names of properties, each with its constant value if it has one.
+type Signature<'a> = Vec<(&'a str, Option<&'a String>)>;
+
 impl<'a> Comparison<'a, Graph> {
     pub(super) fn meet_in_combination(
         &mut self,
@@ -23,7 +30,16 @@ impl<'a> Comparison<'a, Graph> {
         written: Written,
         trail: &mut Vec<NodeIndex>,
     ) -> Walked {
-        let ways = self.ways(demand, &self.writer.nodes[written.index])?;
+        let writer = &self.writer.nodes[written.index];
+        let mut ways = self.ways(demand, writer)?;
+        let pair_count = match demand {
+            Demand::AnyOf => reader.any_of.len(),
+            Demand::OneOf => reader.one_of.len(),
+            _ => 0,
+        } * (writer.any_of.len() + writer.one_of.len());
+        if pair_count > DIRECT_PAIRS_MAX {
+            ways.retain(|way| !matches!(way, Way::Directly));
+        }
         let is_for_branches =
             self.policy == Policy::Lenient && matches!(demand, Demand::AnyOf | Demand::OneOf);
         // Leniently a part fits any branch that it is silent about: so only the likeliest way is tried leniently.
@@ -146,12 +162,19 @@ impl<'a> Comparison<'a, Graph> {
     ) -> Result<Vec<NodeIndex>, TooComplex> {
         self.spend(read.len())?;
         let mut matching = Matching { partners: vec![None; read.len()], next: 0 };
+        let mut positions: BTreeMap<Signature<'a>, VecDeque<usize>> = BTreeMap::new();
+        for (position, branch) in read.iter().enumerate() {
+            positions.entry(self.signature(self.reader, *branch)?).or_default().push_back(position);
+        }
         let mut left = Vec::new();
         for (position, branch) in branches.iter().enumerate() {
             if !written.types.meets(self.writer.nodes[*branch].types) {
                 self.spend(1)?;
                 continue;
             }
+            let signature = self.signature(self.writer, *branch)?;
+            matching.next =
+                positions.get_mut(&signature).and_then(VecDeque::pop_front).unwrap_or(matching.next);
             match matching.add(*branch, |reader, writer| self.is_covered(read[reader], written.at(writer)))? {
                 Outcome::Unread => left.push(*branch),
                 Outcome::AllTaken if !may_share => {
@@ -166,6 +189,24 @@ impl<'a> Comparison<'a, Graph> {
             }
         }
         Ok(left)
+    }
+
+    /// What probably tells a branch from its neighbours: its constant properties, or else the names of its properties.
+    fn signature(&mut self, graph: &'a Graph, branch: NodeIndex) -> Result<Signature<'a>, TooComplex> {
+        let constant = |node: &'a Node| node.values.as_ref().filter(|values| values.len() == 1)?.first();
+        let node = &graph.nodes[self.behind_aliases(graph, branch)?];
+        let parts = node.all_of.iter().map(|part| &graph.nodes[*part]).chain([node]);
+        let mut signature = vec![("", constant(node))];
+        for part in parts {
+            self.spend(1 + part.properties.len() / 8)?;
+            signature.extend(
+                part.properties.iter().map(|(name, it)| (name.as_str(), constant(&graph.nodes[*it]))),
+            );
+        }
+        if signature.iter().any(|(_, value)| value.is_some()) {
+            signature.retain(|(_, value)| value.is_some());
+        }
+        Ok(signature)
     }
 
     fn may_overlap(&mut self, branches: &[NodeIndex]) -> Result<bool, TooComplex> {
@@ -244,8 +285,8 @@ impl<'a> Comparison<'a, Graph> {
     }
 }
 
-/// Asks about a pair only when it has to, and first about the branch after the last one paired: lists that kept their
-/// order take linear time.
+/// Asks about a pair only when it has to, and first about the branch at `next`. That is one with the same signature, or
+/// else the one after the last pair, so lists that were only reordered or extended take linear time.
 struct Matching {
     /// For each position among the reader's branches the writer's.
     partners: Vec<Option<NodeIndex>>,

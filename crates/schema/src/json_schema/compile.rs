@@ -5,11 +5,11 @@
 use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, Types};
 use super::keywords::{Draft, Keywords};
 use super::uri::resolve;
-use crate::error::{Fault, fail};
+use crate::error::Fault;
 use crate::json::{Json, Object};
 use crate::limits::check_name_size;
 use crate::source::Validation;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 impl Graph {
     pub(super) fn compile(
@@ -32,6 +32,7 @@ impl Graph {
                 .map_err(|fault| compiler.placed(fault.below(keyword), index))?;
             compiler.read_all()?;
         }
+        compiler.check_used_nodes()?;
         let mut graph = compiler.graph;
         for node in graph.nodes.iter_mut().filter(|node| node.applied().next().is_none()) {
             node.additional_properties = node.additional_properties.or(node.unevaluated_properties.take());
@@ -56,6 +57,8 @@ struct Compiler<'a> {
     unread: VecDeque<(NodeIndex, &'a Json, &'a Object)>,
     /// Each with its keyword and target.
     unresolved: VecDeque<(NodeIndex, &'static str, &'a str)>,
+    /// The first mistake of each node. It counts only if the schema uses the node.
+    mistakes: BTreeMap<NodeIndex, Fault>,
 }
 
 struct Resource<'a> {
@@ -124,7 +127,7 @@ impl<'a> Compiler<'a> {
         let mut keywords = Keywords { object, draft, subschema, mistake: None };
         let node = Node { resource, ..keywords.node() };
         if let Some(mistake) = keywords.mistake.filter(|_| is_strict) {
-            return Err(mistake);
+            self.mistakes.insert(index, mistake);
         }
         self.graph.nodes[index] = node;
         for keyword in
@@ -182,9 +185,10 @@ impl<'a> Compiler<'a> {
         let Some(found) = found else {
             // A meta-schema is known to all and registered by none; nothing is checked by it here.
             if self.resources[from].is_strict && Draft::named(uri).is_none() {
-                return fail!(
+                let reason = format_args!(
                     "`{target:.300}` is neither in this schema nor a reference, and nothing is fetched"
                 );
+                self.mistakes.entry(index).or_insert_with(|| Fault::new(reason).below(keyword));
             }
             return Ok(());
         };
@@ -222,6 +226,21 @@ impl<'a> Compiler<'a> {
             }
         }
         self.node(value, resource, Some((referrer, "$ref".to_owned())))
+    }
+
+    /// Fails with the first mistake that the root leads to. Other registries accept a broken definition that nothing uses.
+    fn check_used_nodes(&mut self) -> Result<(), Fault> {
+        let mut pending = VecDeque::from([self.graph.root]);
+        let mut seen = BTreeSet::new();
+        while !self.mistakes.is_empty()
+            && let Some(index) = pending.pop_front()
+        {
+            if let Some(mistake) = self.mistakes.remove(&index) {
+                return Err(self.placed(mistake, index));
+            }
+            pending.extend(self.graph.nodes[index].children().filter(|child| seen.insert(*child)));
+        }
+        Ok(())
     }
 
     fn placed(&self, fault: Fault, index: NodeIndex) -> Fault {

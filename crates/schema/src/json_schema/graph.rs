@@ -103,6 +103,22 @@ impl Node {
         combined.chain(self.condition.iter().flatten()).chain(self.dependent_schemas.values()).copied()
     }
 
+    /// All subschemas that take part in validating a value or its content.
+    pub(super) fn children(&self) -> impl Iterator<Item = NodeIndex> {
+        let single = [
+            self.further_items,
+            self.unevaluated_items,
+            self.contains.map(|contains| contains.0),
+            self.additional_properties,
+            self.unevaluated_properties,
+            self.property_names,
+            self.not,
+        ];
+        let inner =
+            self.first_items.iter().chain(self.properties.values()).chain(self.pattern_properties.values());
+        self.applied().chain(inner.copied()).chain(single.into_iter().flatten())
+    }
+
     pub(super) fn item(&self, position: usize) -> Option<NodeIndex> {
         self.first_items.get(position).copied().or(self.further_items)
     }

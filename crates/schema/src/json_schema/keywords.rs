@@ -3,6 +3,7 @@
 //! A keyword with a value of the wrong kind is noted and left out; the caller decides whether that is the end.
 
 use super::graph::{ANYTHING, Bound, Counts, Node, NodeIndex, Types, value_key};
+use super::patterns::syntax_error;
 use crate::error::Fault;
 use crate::json::{Decimal, Json, Object};
 use std::cmp::Ordering;
@@ -70,8 +71,19 @@ impl<'a> Keywords<'a, '_> {
             self.arrays(&mut node);
             self.objects(&mut node);
             self.combinations(&mut node);
+            self.check_patterns(&node);
         }
         node
+    }
+
+    fn check_patterns(&mut self, node: &Node) {
+        let of_names = node.pattern_properties.keys().map(|pattern| ("patternProperties", pattern));
+        for (keyword, pattern) in node.pattern.iter().map(|pattern| ("pattern", pattern)).chain(of_names) {
+            if let Some(problem) = syntax_error(pattern) {
+                let reason = format_args!("`{pattern:.200}` is not a regular expression: {problem}");
+                self.mistake.get_or_insert_with(|| Fault::new(reason).below(keyword));
+            }
+        }
     }
 
     fn types_and_values(&mut self, node: &mut Node) {

@@ -33,7 +33,11 @@ impl<'a> Comparison<'a, Graph> {
             }
             (Demand::OtherProperties(NOTHING), Policy::Lenient) => Ok(true),
             (Demand::OtherProperties(_), Policy::Lenient) => {
-                Ok(self.in_place(self.writer, writer)?.iter().all(|node| others(node) == ANYTHING))
+                let nodes = self.in_place(self.writer, writer)?;
+                self.spend(nodes.iter().map(|node| node.properties.len() / 8).sum())?;
+                let is_kept =
+                    |node: &Node| node.properties.keys().all(|name| reader.properties.contains_key(name));
+                Ok(nodes.iter().all(|node| others(node) == ANYTHING && is_kept(node)))
             }
             _ => Ok(false),
         }
@@ -104,11 +108,10 @@ impl<'a> Comparison<'a, Graph> {
             return Ok(());
         }
         for (position, node) in self.content(self.writer, writer)?.into_iter().enumerate() {
-            if self.policy == Policy::Strict {
-                self.removed_properties(schema, &content, node)?;
-            }
+            self.removed_properties(schema, &content, node)?;
             match (schema, others(node)) {
                 _ if position > 0 && !evaluates_all(&[node]) => {}
+                (_, ANYTHING) if self.policy == Policy::Lenient => {}
                 (NOTHING, written) | (_, written @ ANYTHING) if !self.accepts(schema, written)? => {
                     self.report(
                         "ADDITIONAL_PROPERTIES_NARROWED",

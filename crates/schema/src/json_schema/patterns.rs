@@ -1,8 +1,10 @@
 //! The regular expressions of one schema, compiled when they are first needed and matched in linear time.
 //!
-//! One that looks around or refers back cannot be matched so. It is still a part of a valid schema, and equal to itself.
+//! One that looks around or refers back needs backtracking. That is used only to validate a record, and within limits. In a
+//! comparison of schemas such a pattern is only known to equal itself.
 
-use crate::limits::BYTES_PER_STEP;
+use crate::error::Fault;
+use crate::limits::{BYTES_PER_STEP, Budget};
 use regex::{Regex, RegexBuilder};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,8 +16,14 @@ const PROGRAMS_BYTES_MAX: usize = 64 << 20;
 /// Classes are looked up before any size is checked, at kilobytes for each `\pL`.
 const SOURCE_BYTES_MAX: usize = 10_000;
 
+/// The limits of a backtracking match. Each backtrack may scan the rest of the text.
+const BACKTRACKS_MAX: usize = 100_000;
+const BACKTRACKED_TEXT_BYTES_MAX: usize = 10_000;
+
 /// Programs that are kept for all schemas of the process, since the versions of a schema mostly have the same patterns.
 const RECENT_BYTES_MAX: usize = 32 << 20;
+
+const ASCII_WORD_BOUNDARY: &str = r"(?-u:\b)";
 
 /// By their source, the latest first. It saves time only: no outcome depends on it.
 static RECENT: Mutex<VecDeque<(String, Program)>> = Mutex::new(VecDeque::new());
@@ -30,6 +38,7 @@ pub(super) struct Patterns(Mutex<Programs>);
 struct Programs {
     /// `None` for a pattern that cannot be compiled.
     by_source: BTreeMap<String, Option<Program>>,
+    backtracking: BTreeMap<String, Option<Arc<fancy_regex::Regex>>>,
     spent_bytes: usize,
 }
 
@@ -56,9 +65,51 @@ impl Patterns {
         spend(1 + source.len() / BYTES_PER_STEP + text.len().saturating_mul(weight) / 2)?;
         Ok(program.map(|(regex, _)| regex.is_match(text)))
     }
+
+    /// For a pattern that [`Patterns::matches`] cannot decide. `None` if the pattern or the text is beyond the limits.
+    pub(super) fn matches_by_backtracking(
+        &self,
+        source: &str,
+        text: &str,
+        budget: &mut Budget,
+    ) -> Result<Option<bool>, Fault> {
+        let program =
+            lock(&self.0).get_backtracking(source).filter(|_| text.len() <= BACKTRACKED_TEXT_BYTES_MAX);
+        let Some(program) = program else { return Ok(None) };
+        budget.spend(100 + text.len() * text.len() / 128)?;
+        Ok(program.is_match(text).ok())
+    }
 }
 
 impl Programs {
+    fn get_backtracking(&mut self, source: &str) -> Option<Arc<fancy_regex::Regex>> {
+        if !self.backtracking.contains_key(source) {
+            let program = self.compile_backtracking(source);
+            self.backtracking.insert(source.to_owned(), program.map(Arc::new));
+        }
+        self.backtracking[source].clone()
+    }
+
+    fn compile_backtracking(&mut self, source: &str) -> Option<fancy_regex::Regex> {
+        let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
+        // Each part between two groups or alternatives may become a linear-time program of its own.
+        let part_count = 1 + 2 * translated.matches(['(', '|']).count() + translated.matches('\\').count();
+        let is_backtracking = ["(?=", "(?!", "(?<=", "(?<!", r"\k<"].iter().any(|it| source.contains(it))
+            || source.split('\\').skip(1).any(|rest| rest.starts_with(|it: char| matches!(it, '1'..='9')));
+        PROGRAM_SIZES_BYTES.into_iter().take_while(|_| is_backtracking).find_map(|size_bytes| {
+            let cost_bytes = parsing_bytes(&translated) + part_count * size_bytes;
+            self.spent_bytes =
+                Some(self.spent_bytes + cost_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
+            // The backtracking engine has no word boundary for ASCII alone.
+            let mut builder = fancy_regex::RegexBuilder::new(&translated.replace(ASCII_WORD_BOUNDARY, r"\b"));
+            builder
+                .backtrack_limit(BACKTRACKS_MAX)
+                .delegate_size_limit(size_bytes)
+                .delegate_dfa_size_limit(size_bytes);
+            builder.build().ok()
+        })
+    }
+
     fn get(&mut self, source: &str) -> Option<Program> {
         if let Some(program) = self.by_source.get(source) {
             return program.clone();
@@ -94,6 +145,33 @@ impl Programs {
             }
         }
         None
+    }
+}
+
+/// Finds the mistakes that every dialect of regular expressions refuses. Anything else may be valid for some client.
+pub(super) fn syntax_error(source: &str) -> Option<&'static str> {
+    // Java's quoted text may contain anything.
+    if source.contains(r"\Q") {
+        return None;
+    }
+    let mut open_count = 0_usize;
+    let mut is_in_class = false;
+    let mut rest = source.chars();
+    while let Some(character) = rest.next() {
+        match character {
+            '\\' if rest.next().is_none() => return Some("it ends with a backslash"),
+            '[' | ']' => is_in_class = character == '[',
+            '(' if !is_in_class => open_count += 1,
+            ')' if !is_in_class && open_count == 0 => return Some("a `)` has no `(`"),
+            ')' if !is_in_class => open_count -= 1,
+            _ => {}
+        }
+    }
+    match (is_in_class, open_count) {
+        _ if source.starts_with(['*', '+', '?']) => Some("it begins with a quantifier"),
+        (true, _) => Some("a `[` is not closed"),
+        (false, 1..) => Some("a `(` is not closed"),
+        (false, 0) => None,
     }
 }
 
@@ -160,7 +238,7 @@ fn translate_escape(rest: &mut std::str::Chars<'_>, is_in_class: bool) -> String
         Some('W') => "[^0-9A-Za-z_]".to_owned(),
         Some('s') => r"[\s\uFEFF]".to_owned(),
         Some('S') => r"[^\s\uFEFF]".to_owned(),
-        Some('b') => if is_in_class { r"\x08" } else { r"(?-u:\b)" }.to_owned(),
+        Some('b') => if is_in_class { r"\x08" } else { ASCII_WORD_BOUNDARY }.to_owned(),
         Some('0') => r"\x00".to_owned(),
         Some('c') => format!(r"\x{:02x}", rest.next().map_or(0, u32::from) % 32),
         Some(plain @ ('<' | '>')) => plain.to_string(),

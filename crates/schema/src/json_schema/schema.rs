@@ -6,6 +6,7 @@ use crate::error::{Fault, TooComplex, fail};
 use crate::json::{self, Json, Quoted, push};
 use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size};
 use crate::source::{Dependency, Validation};
+use crate::tags::EntityVisitor;
 use std::collections::BTreeMap;
 
 pub(crate) struct JsonSchema {
@@ -70,11 +71,19 @@ impl JsonSchema {
         Ok(json::parse(str::from_utf8(payload).map_err(Fault::new)?)?.to_string())
     }
 
-    pub(crate) fn encode(&self, text: &str) -> Result<Vec<u8>, Fault> {
-        check_record_size(text.len(), RECORD_BYTES_MAX)?;
-        let value = json::parse(text)?;
-        self.graph.validate(&value, Budget::for_input(text.len()))?;
+    pub(crate) fn encode(&self, value: &Json, input_bytes: usize) -> Result<Vec<u8>, Fault> {
+        self.graph.validate(value, Budget::for_input(input_bytes))?;
         Ok(value.to_string().into_bytes())
+    }
+
+    pub(crate) fn title(&self) -> Option<&str> {
+        self.document.as_object()?.text("title")
+    }
+
+    pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
+        let mut document = self.document.clone();
+        super::tags::visit_entities(&mut document, "", false, visitor)?;
+        Ok(document.to_string())
     }
 }
 
@@ -96,7 +105,10 @@ mod tests {
             r#"{"properties":{"aa":{"type":"null"}}}"#,
         ]
         .map(|text| JsonSchema::parse(text, &[], Validation::Lenient).unwrap());
-        assert!(reader.encode(r#"{"aa":1}"#).is_err() && reader.graph.patterns.spent_bytes() > 0);
+        assert!(
+            reader.encode(&json::parse(r#"{"aa":1}"#).unwrap(), 0).is_err()
+                && reader.graph.patterns.spent_bytes() > 0
+        );
         assert!(!reader.reads(&writer, Policy::Strict).unwrap().is_empty());
         assert_eq!(reader.graph.patterns.spent_bytes(), 0);
     }

@@ -235,10 +235,13 @@ impl Validator<'_> {
     }
 
     fn matches(&mut self, pattern: &str, text: &str) -> Result<bool, Fault> {
-        self.graph.patterns.matches(pattern, text, |step_count| self.budget.spend(step_count))?.ok_or_else(|| {
-            Fault::giving_up(format_args!(
-                "the pattern `{pattern:.200}` cannot be checked: it looks around, refers back, is too large or is invalid"
-            ))
+        let patterns = &self.graph.patterns;
+        let verdict = match patterns.matches(pattern, text, |step_count| self.budget.spend(step_count))? {
+            None => patterns.matches_by_backtracking(pattern, text, &mut self.budget)?,
+            verdict => verdict,
+        };
+        verdict.ok_or_else(|| {
+            Fault::giving_up(format_args!("the pattern `{pattern:.200}` cannot be checked: it is invalid, or too expensive for this text"))
         })
     }
 

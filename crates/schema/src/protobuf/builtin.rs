@@ -19,7 +19,7 @@ const BUNDLES: &[&str] = &[
 pub(super) static STANDARD_OPTIONS: LazyLock<Pool> = LazyLock::new(|| {
     let mut pool = Pool::new();
     let file = builtin("google/protobuf/descriptor.proto").expect("descriptor.proto is built in");
-    pool.add(&file, Origin::Builtin, Validation::Strict).expect("built-in files are valid");
+    pool.add(&file, Origin::Builtin, Validation::Strict, None).expect("built-in files are valid");
     pool
 });
 

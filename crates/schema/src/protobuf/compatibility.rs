@@ -147,11 +147,8 @@ impl<'a> Comparison<'a, Pool> {
         match (reader.kind, writer.kind) {
             _ if read_shape != written_shape => self.differ("FIELD_KIND_CHANGED", read_shape, written_shape),
             (Kind::Message(read), Kind::Message(written)) => {
-                let are_own = self.reader.messages[read].origin == Origin::Own
-                    && self.writer.messages[written].origin == Origin::Own;
-                if read_name == written_name
-                    || (are_own && self.reader.local_name(read) == self.writer.local_name(written))
-                {
+                // A message may move to another package or parent, as from `v1.Money` to `v2.Money`. Its fields then decide.
+                if read_name.rsplit('.').next() == written_name.rsplit('.').next() {
                     pending.push_back((read, written));
                 } else {
                     self.differ("FIELD_NAMED_TYPE_CHANGED", read_name, written_name);
@@ -160,7 +157,10 @@ impl<'a> Comparison<'a, Pool> {
             (read, written) if family(read) != family(written) => {
                 self.differ("FIELD_SCALAR_KIND_CHANGED", read_name, written_name)
             }
-            (read, _) if read.is_number() && reader.label != writer.label => {
+            // A repeated field reads a single number, but a single field cannot read packed ones.
+            (read, _)
+                if read.is_number() && reader.label != writer.label && reader.label != Label::Repeated =>
+            {
                 self.differ("FIELD_NUMERIC_LABEL_CHANGED", reader.label.keyword(), writer.label.keyword());
             }
             _ => {}

@@ -1,8 +1,9 @@
 //! From a Protobuf record to the text of its JSON form: fields by number, also those that are absent for being zero or
 //! empty. Unknown fields are left out.
 
-use super::fields::{Fields, Raw};
-use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageType, Pool, WellKnown};
+use super::fields::{Fields, Raw, WITH_LENGTH};
+use super::logical::Logical;
+use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageIndex, MessageType, Pool, WellKnown};
 use super::scalar::{Scalar, Value};
 use super::syntax::{Label, camel_case};
 use super::time::{print_duration, print_timestamp};
@@ -13,37 +14,96 @@ use crate::wire::Reader;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 
+/// How the JSON is spelled.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Style {
+    Standard,
+    /// Decimals, dates and times of day are text.
+    Readable,
+    /// Like `Readable`, with the field names of the schema and with 64-bit integers as numbers.
+    Serde,
+}
+
 impl Pool {
-    pub(super) fn decode(&self, payload: &[u8]) -> Result<String, Fault> {
+    pub(super) fn decode(&self, payload: &[u8], style: Style) -> Result<String, Fault> {
         let mut input = Reader(payload);
-        let message = self.message_at_path(&mut input)?;
+        let candidates = self.messages_at_path(&mut input)?;
+        let fields = Fields::read([input.0])?;
+        let message = self.choose_message(&candidates, &fields)?;
         let mut decoder =
-            Decoder { pool: self, out: String::new(), bytes_max: record_bytes_max(payload.len()) };
-        decoder.message(message, &Fields::read([input.0])?, 0)?;
+            Decoder { pool: self, style, out: String::new(), bytes_max: record_bytes_max(payload.len()) };
+        decoder.message(message, &fields, 0)?;
         check_record_size(decoder.out.len(), decoder.bytes_max)?;
         Ok(decoder.out)
     }
 
-    /// A count and as many positions; a count of zero stands for the first message.
-    fn message_at_path(&self, input: &mut Reader<'_>) -> Result<&MessageType, Fault> {
-        let at = |choices: &[usize], position: i64| match usize::try_from(position)
-            .ok()
-            .and_then(|position| choices.get(position))
-        {
-            Some(index) => Ok(&self.messages[*index]),
-            None => fail!("the record names message {position}, and the schema has {} there", choices.len()),
-        };
+    /// Reads the path, which is a count and as many positions. A count of zero stands for the first message.
+    ///
+    /// The first result is the message at that position in the schema's text. Python's serializer also counts the entry type of
+    /// each map that is declared before a nested message, and the stored text does not show that order. So the other results
+    /// are the messages that it can have meant.
+    fn messages_at_path(&self, input: &mut Reader<'_>) -> Result<Vec<MessageIndex>, Fault> {
         let count = input.zigzag()?;
         if count < 0 {
             return fail!("the path to the message has a negative length");
         }
-        let outermost = at(&self.outermost, if count == 0 { 0 } else { input.zigzag()? })?;
-        (1..count).try_fold(outermost, |message, _| at(&message.inner, input.zigzag()?))
+        let mut levels: Vec<&[MessageIndex]> = vec![&self.outermost];
+        let mut found = Vec::new();
+        for _ in 0..count.max(1) {
+            let position = if count == 0 { 0 } else { input.zigzag()? };
+            found.clear();
+            for choices in &levels {
+                let entry_count =
+                    choices.iter().rev().take_while(|index| self.messages[**index].is_map_entry).count();
+                let Some(last) = usize::try_from(position).ok().filter(|last| *last < choices.len()) else {
+                    continue;
+                };
+                found.extend(choices[last.saturating_sub(entry_count)..=last].iter().rev());
+            }
+            if found.is_empty() {
+                return fail!(
+                    "the record names message {position}, and the schema has {} there",
+                    levels[0].len()
+                );
+            }
+            levels = found.iter().map(|index: &MessageIndex| &self.messages[*index].inner[..]).collect();
+        }
+        Ok(found)
+    }
+
+    /// The message at the position in the text, unless it is a map's entry or the record's fields fit only another.
+    fn choose_message(
+        &self,
+        candidates: &[MessageIndex],
+        fields: &Fields<'_>,
+    ) -> Result<&MessageType, Fault> {
+        let first = &self.messages[candidates[0]];
+        let fits = |message: &&MessageType| {
+            fields.by_number().all(|occurrences| {
+                message.fields.get(&occurrences[0].number).is_some_and(|field| {
+                    let wire_type = occurrences[0].wire_type;
+                    wire_type == field.wire_type()
+                        || field.label == Label::Repeated && wire_type == WITH_LENGTH
+                })
+            })
+        };
+        if !first.is_map_entry && (candidates.len() == 1 || fits(&first)) {
+            return Ok(first);
+        }
+        let others = candidates[1..].iter().map(|index| &self.messages[*index]).filter(|it| !it.is_map_entry);
+        match others.filter(fits).take(2).collect::<Vec<_>>()[..] {
+            [only] => Ok(only),
+            [] if !first.is_map_entry => Ok(first),
+            _ => fail!(
+                "the record's path counts the entries of maps, and does not identify one message of the schema"
+            ),
+        }
     }
 }
 
 struct Decoder<'a> {
     pool: &'a Pool,
+    style: Style,
     out: String,
     bytes_max: usize,
 }
@@ -51,6 +111,12 @@ struct Decoder<'a> {
 impl Decoder<'_> {
     fn message(&mut self, message: &MessageType, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
         let depth = deeper(depth, MESSAGE_DEPTH_MAX)?;
+        if self.style != Style::Standard
+            && let Some(text) = Logical::of(message).and_then(|logical| logical.print(fields))
+        {
+            push(&mut self.out, Quoted(&text));
+            return Ok(());
+        }
         match message.well_known() {
             None => self.within(['{', '}'], |this| this.members(message, fields, depth)),
             Some(WellKnown::Any) => self.within(['{', '}'], |this| this.any(fields, depth)),
@@ -79,7 +145,7 @@ impl Decoder<'_> {
             if occurrences.is_empty() && field.label == Label::Required {
                 return fail!("the required field is missing").below(&field.name);
             }
-            self.name(&field.json_name)?;
+            self.name(if self.style == Style::Serde { &field.name } else { &field.json_name })?;
             self.field(field, occurrences, depth).below(&field.name)?;
         }
         Ok(())
@@ -153,7 +219,7 @@ impl Decoder<'_> {
                 Some(name) => push(out, Quoted(name)),
                 None => push(out, number),
             },
-            (_, Value::Integer(number)) if kind.on_wire().is_wide_integer() => {
+            (_, Value::Integer(number)) if kind.on_wire().is_wide_integer() && self.style != Style::Serde => {
                 push(out, format_args!("\"{number}\""))
             }
             (_, Value::Integer(number)) => push(out, number),

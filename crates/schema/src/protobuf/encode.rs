@@ -1,21 +1,31 @@
 //! From the JSON form of a Protobuf message to a record: the path to the message, then its fields by number.
 
 use super::fields::Writer;
+use super::logical::Logical;
 use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageIndex, MessageType, Pool, WellKnown};
 use super::scalar::Scalar;
 use super::syntax::Label;
 use super::time::{parse_duration, parse_timestamp};
 use crate::error::{Below, Fault, fail};
-use crate::json::{self, Decimal, Json, Object};
+use crate::json::{Decimal, Json, Object};
 use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size, deeper};
 use crate::wire::put_zigzag;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use std::collections::BTreeMap;
 
 impl Pool {
-    pub(super) fn encode(&self, text: &str, message_name: Option<&str>) -> Result<Vec<u8>, Fault> {
-        let index =
-            message_name.map_or(self.outermost.first().copied(), |name| self.message(self.package, name));
+    /// The message of that name, or by default the first.
+    pub(super) fn written_message(&self, name: Option<&str>) -> Option<MessageIndex> {
+        name.map_or(self.outermost.first().copied(), |name| self.message(self.package, name))
+    }
+
+    pub(super) fn encode(
+        &self,
+        value: &Json,
+        input_bytes: usize,
+        message_name: Option<&str>,
+    ) -> Result<Vec<u8>, Fault> {
+        let index = self.written_message(message_name);
         let Some((index, path)) =
             index.and_then(|index| Some((index, self.path_to(index, &self.outermost)?)))
         else {
@@ -27,8 +37,8 @@ impl Pool {
         let path = if path == [0] { &[] } else { &path[..] };
         let mut out = Vec::new();
         [path.len()].iter().chain(path).for_each(|number| put_zigzag(&mut out, *number as i64));
-        let mut encoder = Encoder { pool: self, budget: Budget::for_input(text.len()) };
-        out.extend(encoder.message(&self.messages[index], &json::parse(text)?, 0)?);
+        let mut encoder = Encoder { pool: self, budget: Budget::for_input(input_bytes) };
+        out.extend(encoder.message(&self.messages[index], value, 0)?);
         check_record_size(out.len(), RECORD_BYTES_MAX)?;
         Ok(out)
     }
@@ -57,6 +67,9 @@ impl Encoder<'_> {
         let mut out = Writer::default();
         match (message.well_known(), value) {
             (None, Json::Object(object)) => return self.members(message, object, None, depth),
+            (None, Json::String(text) | Json::Number(text)) => {
+                return Logical::of(message).and_then(|logical| logical.parse(text)).ok_or_else(misfit);
+            }
             (Some(WellKnown::Any), Json::Object(object)) => self.any(&mut out, object, depth)?,
             (Some(WellKnown::Wrapper), _) => self.field(&mut out, &message.fields[&1], value, depth)?,
             (Some(WellKnown::Value), _) => {
@@ -220,6 +233,7 @@ fn scalar(scalar: Scalar, value: &Json) -> Option<Vec<u8>> {
         (Scalar::Bytes, Json::String(text)) => {
             BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=').replace('-', "+").replace('_', "/")).ok()
         }
+        (Scalar::Bytes, Json::Array(_)) => value.as_bytes(),
         (Scalar::Float, Json::Number(text) | Json::String(text)) => {
             Some(float::<f32>(text)?.to_le_bytes().into())
         }

@@ -18,8 +18,14 @@ impl Pool {
         Self { scopes: vec![Scope::default()], ..Self::default() }
     }
 
-    /// The file that was added last is the one that `package` and `outermost` tell of.
-    pub(super) fn add(&mut self, file: &File, origin: Origin, validation: Validation) -> Result<(), Fault> {
+    /// The file that was added last is the one that `package` and `outermost` tell of. `missing_import` is for error messages.
+    pub(super) fn add(
+        &mut self,
+        file: &File,
+        origin: Origin,
+        validation: Validation,
+        missing_import: Option<&str>,
+    ) -> Result<(), Fault> {
         let is_strict = validation == Validation::Strict;
         let mut body = file.body.clone();
         maps::write_out(&mut body, file.syntax);
@@ -27,7 +33,7 @@ impl Pool {
             check(&body, file.syntax)?;
         }
         let features = Features::of(file.syntax).with(&file.body.options);
-        let mut linker = Linker { pool: self, origin, is_strict, features };
+        let mut linker = Linker { pool: self, origin, is_strict, features, missing_import };
         let mut package = OUTERMOST_SCOPE;
         for (depth, part) in file.package.split_terminator('.').enumerate() {
             deeper(depth, SYNTAX_DEPTH_MAX)?;
@@ -53,6 +59,7 @@ struct Linker<'a> {
     origin: Origin,
     is_strict: bool,
     features: Features<'a>,
+    missing_import: Option<&'a str>,
 }
 
 /// Those features of editions that show in records.
@@ -223,9 +230,12 @@ impl Linker<'_> {
     fn kind(&mut self, scope: ScopeIndex, type_name: &str) -> Result<Kind, Fault> {
         match self.pool.kind(scope, type_name) {
             Some(kind) => Ok(kind),
-            None if self.is_strict => {
-                fail!("the type `{type_name}` is defined neither here nor in an import")
-            }
+            None if self.is_strict => match self.missing_import {
+                Some(path) => fail!(
+                    "the type `{type_name}` is not defined, and the import `{path}` is neither a reference nor built in"
+                ),
+                None => fail!("the type `{type_name}` is defined neither here nor in an import"),
+            },
             None => {
                 let full_name = type_name.trim_start_matches('.').to_owned();
                 self.pool.messages.push(MessageType { full_name, ..MessageType::default() });

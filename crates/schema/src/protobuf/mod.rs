@@ -10,8 +10,10 @@ mod decode;
 mod encode;
 mod from_descriptor;
 mod normalize;
+mod tags;
 mod to_descriptor;
 
+mod logical;
 mod options;
 
 mod builtin;

@@ -2,6 +2,7 @@
 //! and the built-in ones.
 
 use super::builtin::{STANDARD_OPTIONS, builtin, is_builtin, is_well_known};
+use super::decode::Style;
 use super::from_descriptor::from_descriptor;
 use super::normalize::{Order, normalize};
 use super::parse::parse;
@@ -11,9 +12,11 @@ use super::syntax::{File, Import};
 use super::to_descriptor::to_descriptor;
 use crate::comparison::Incompatibility;
 use crate::error::{Fault, TooComplex, fail};
-use crate::json::{Quoted, push};
+use crate::json::{self, Json, Quoted, push};
 use crate::limits::{NESTING_MAX, deeper};
+use crate::logical::JsonForm;
 use crate::source::{Dependency, Validation};
+use crate::tags::EntityVisitor;
 use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
 use std::collections::BTreeMap;
 
@@ -49,7 +52,14 @@ impl Protobuf {
     }
 
     pub(crate) fn serialized(&self) -> String {
-        BASE64_STANDARD.encode(to_descriptor(&self.file, &self.pool))
+        // A client cannot load a descriptor with an import that it has no file for.
+        let mut file = self.file.clone();
+        file.imports.retain(|(kind, path)| {
+            matches!(kind, Import::Weak | Import::ForOptions)
+                || is_builtin(path)
+                || self.references.contains_key(path)
+        });
+        BASE64_STANDARD.encode(to_descriptor(&file, &self.pool))
     }
 
     pub(crate) fn structure(&self) -> String {
@@ -77,12 +87,31 @@ impl Protobuf {
         self.pool.reads(&writer.pool)
     }
 
-    pub(crate) fn decode(&self, payload: &[u8]) -> Result<String, Fault> {
-        self.pool.decode(payload)
+    pub(crate) fn decode(&self, payload: &[u8], form: JsonForm) -> Result<String, Fault> {
+        self.pool.decode(payload, if form == JsonForm::Readable { Style::Readable } else { Style::Standard })
     }
 
-    pub(crate) fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Fault> {
-        self.pool.encode(json, message)
+    pub(crate) fn decode_for_serde(&self, payload: &[u8]) -> Result<Json, Fault> {
+        json::parse(&self.pool.decode(payload, Style::Serde)?)
+    }
+
+    pub(crate) fn encode(
+        &self,
+        value: &Json,
+        input_bytes: usize,
+        message: Option<&str>,
+    ) -> Result<Vec<u8>, Fault> {
+        self.pool.encode(value, input_bytes, message)
+    }
+
+    pub(crate) fn message_name(&self, message: Option<&str>) -> Option<&str> {
+        Some(&self.pool.messages[self.pool.written_message(message)?].full_name)
+    }
+
+    pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
+        let mut file = self.file.clone();
+        super::tags::visit_entities(&mut file.body, "", visitor)?;
+        Ok(print(&file))
     }
 
     fn link(file: File, dependencies: &[Dependency], validation: Validation) -> Result<Self, Fault> {
@@ -128,19 +157,19 @@ impl Loader<'_> {
         depth: usize,
     ) -> Result<(), Fault> {
         let depth = deeper(depth, NESTING_MAX)?;
-        for (kind, path) in &file.imports {
+        let mut missing = None;
+        for (_, path) in &file.imports {
             match self.is_finished.get(path) {
                 Some(true) => {}
                 Some(false) => return fail!("`{path}` imports itself"),
                 None if self.texts.contains_key(path.as_str()) || is_builtin(path) => {
                     self.import(path, depth).map_err(|fault| fault.in_reference(path))?;
                 }
-                None if validation == Validation::Lenient
-                    || matches!(kind, Import::Weak | Import::ForOptions) => {}
-                None => return fail!("the import `{path}` is neither a reference nor built in"),
+                // An import that is there only for options need not be registered. A type from it is reported below.
+                None => missing = missing.or(Some(path)),
             }
         }
-        self.pool.add(file, origin, validation)
+        self.pool.add(file, origin, validation, missing.map(String::as_str))
     }
 
     fn import(&mut self, path: &str, depth: usize) -> Result<(), Fault> {

@@ -131,8 +131,9 @@ impl Place<'_> {
         if let Some(index) = oneof {
             out.integer(9, index as i64);
         }
-        // As compilers give it to plugins, so that no client has to derive it.
-        out.bytes(10, field.json_name());
+        if option(&field.options, "json_name").is_some() {
+            out.bytes(10, field.json_name());
+        }
         if self.is_proto3_optional(field) {
             out.integer(17, true);
         }

@@ -159,7 +159,9 @@ fn a_record_is_validated() {
         {'pattern':'^\\d{2}[[]{x$'} | '12[{x' | '١٢[{x' | does not match
         {'pattern':'^\\p{L}{1,100}$'} | 'ä' | '1' | does not match
         {'pattern':'^[\\w-.]+$'} | 'a-b.c' | ',' | does not match
-        {'pattern':'(?=a)'} | 1 | 'a' | cannot be checked
+        {'pattern':'^(?!tmp)[a-z]+$'} | 'abc' | 'tmpabc' | does not match
+        {'pattern':'^(.)\\1$'} | 'aa' | 'ab' | does not match
+        {'pattern':'^(?=a)(a*)*\\1b'} | 1 | 'aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa' | cannot be checked
         {'uniqueItems':true} | [1,true] | [1,1.0] | at /1
         {'items':[INT],'additionalItems':STR} | [1,'a'] | [1,2] | at /1
         {'contains':INT} | ['a',1] | ['a'] | `contains`
@@ -179,4 +181,36 @@ fn a_record_is_validated() {
         let error = json(schema).encode(&quotes(invalid), None).expect_err(schema).to_string();
         assert!(error.contains(expected), "{schema}: {error}");
     }
+}
+
+#[test]
+fn a_lenient_reader_must_accept_the_properties_that_it_has_dropped() {
+    let writer = parse(Json, "{'properties':{'count':{'type':'number'}},'additionalProperties':false}");
+    let reader = |kind| parse(Json, &format!("{{'additionalProperties':{{'type':'{kind}'}}}}"));
+    assert_ne!(verdict(&reader("string"), &writer, Policy::Lenient), "fine");
+    assert_eq!(verdict(&reader("number"), &writer, Policy::Lenient), "fine");
+}
+
+#[test]
+fn a_broken_definition_matters_only_if_it_is_used_and_a_broken_pattern_is_refused() {
+    let broken = "'definitions':{'broken':{'type':'text'}}";
+    assert!(parse_with(Json, &format!("{{{broken}}}"), &[]).is_ok());
+    assert!(parse_with(Json, &format!("{{{broken},'$ref':'#/definitions/broken'}}"), &[]).is_err());
+    assert!(parse_with(Json, "{'pattern':'(a'}", &[]).is_err());
+}
+
+#[test]
+fn hundreds_of_event_types_are_compared_in_any_order() {
+    let event = |number| {
+        format!(
+            "{{'type':'object','properties':{{'kind':{{'const':'e{number}'}},'id':{{'type':'integer'}}}},'required':['kind']}}"
+        )
+    };
+    let one_of = |events: Vec<String>| parse(Json, &format!("{{'oneOf':[{}]}}", events.join(",")));
+    let writer = one_of((0..300).map(event).collect());
+    assert_eq!(verdict(&one_of((0..301).rev().map(event).collect()), &writer, Policy::Strict), "fine");
+    assert_eq!(
+        verdict(&one_of((1..301).rev().map(event).collect()), &writer, Policy::Strict),
+        "BRANCH_MISSING"
+    );
 }

@@ -6,9 +6,12 @@ mod avro;
 mod bad_input;
 mod generate;
 mod json_schema;
+mod logical;
 mod oracles;
 mod properties;
 mod protobuf;
+mod serde_types;
+mod tags;
 
 use klamm_schema::{Dependency, InvalidSchema, Policy, Schema, SchemaType, Validation};
 

@@ -84,7 +84,7 @@ fn a_mistake_has_its_place() {
         message M { optional bool a = 0; } | a number from 1 | refused
         message M { map<float, M> a = 1; } | as the key | refused
         message M {} message M {} | defined twice | refused
-        import 'a.proto'; | neither a reference nor built in | read
+        import 'a.proto'; message M { optional A a = 1; } | neither a reference nor built in | read
         message M { optional X a = 1; } | at /M/a: the type `X` | read
         message M { bool a = 1; } | a field of proto2 | read
         message M { optional M a = 1; optional M b = 1; } | at /M/b: the number 1 is used twice | read
@@ -129,7 +129,7 @@ fn files_and_fields_change_by_the_rules() {
         map<int32, N> a = 1; | map<int64, N> b = 1; | fine | fine
         map<int32, N> a = 1; | map<string, N> a = 1; | FIELD_SCALAR | FIELD_SCALAR
         map<int32, N> a = 1; | map<int32, M> a = 1; | FIELD_NAMED_TYPE | FIELD_NAMED_TYPE
-        int32 a = 1; | repeated int32 a = 1; | FIELD_NUMERIC_LABEL | FIELD_NUMERIC_LABEL
+        int32 a = 1; | repeated int32 a = 1; | fine | FIELD_NUMERIC_LABEL
         int32 a = 1; string b = 2; | optional int32 a = 1; repeated string b = 2; | fine | fine
         oneof o { N a = 1; } | oneof o { N a = 1; N b = 2; } | fine | ONEOF_FIELD_REMOVED
         N a = 1; | oneof o { N a = 1; N b = 2; } | fine | fine
@@ -198,4 +198,45 @@ fn a_wrong_record_is_refused_with_its_place() {
     for bytes in ["", "01", "0204", "00 0801", "00 1200", "00 0a05", "00 00", "00 0b", "00 220100"] {
         assert!(schema.decode(&from_hex(bytes)).is_err(), "{bytes}");
     }
+}
+
+#[test]
+fn a_path_that_counts_the_entries_of_maps_finds_the_nested_message() {
+    let outer = "message Outer { map<string, string> labels = 1; message Note { string text = 1; } }";
+    assert_eq!(proto3(outer).decode(&from_hex("04 00 02 0a 02 6869")), Ok(quotes("{'text':'hi'}")));
+    // With two nested messages, the position fits both ways of counting, so the record's fields decide.
+    let two = proto3(&outer.replace("} }", "} message Count { int32 n = 1; } }"));
+    assert_eq!(two.decode(&from_hex("04 00 02 0a 02 6869")), Ok(quotes("{'text':'hi'}")));
+    assert_eq!(two.decode(&from_hex("04 00 02 08 07")), Ok(quotes("{'n':7}")));
+}
+
+#[test]
+fn an_import_for_options_alone_needs_no_reference() {
+    let schema = proto3(
+        "import 'validate/validate.proto'; message M { string a = 1 [(validate.rules).string.min_len = 1]; }",
+    );
+    assert_eq!(schema.encode(&quotes("{'a':'x'}"), None), Ok(from_hex("00 0a 01 78")));
+}
+
+#[test]
+fn a_message_may_move_to_another_package_if_its_fields_fit() {
+    let user = |package: &str, field: &str| {
+        let money = format!("syntax = 'proto3'; package {package}; message Money {{ {field} units = 1; }}");
+        let text = format!("syntax = 'proto3'; import 'money.proto'; message M {{ {package}.Money a = 1; }}");
+        parse_with(Protobuf, &text, &[("money.proto", &money)]).unwrap()
+    };
+    assert_eq!(verdict(&user("v2", "int64"), &user("v1", "int64"), Policy::Strict), "fine");
+    assert_eq!(
+        verdict(&user("v2", "string"), &user("v1", "int64"), Policy::Strict),
+        "FIELD_SCALAR_KIND_CHANGED"
+    );
+}
+
+#[test]
+fn a_descriptor_has_a_json_name_only_where_the_text_gives_one() {
+    let descriptor = proto3("message M { int32 first_name = 1; int32 b = 2 [json_name = 'givenName']; }")
+        .formatted("serialized");
+    let bytes = base64::Engine::decode(&base64::prelude::BASE64_STANDARD, descriptor.unwrap()).unwrap();
+    let text = String::from_utf8_lossy(&bytes);
+    assert!(text.contains("givenName") && !text.contains("firstName"), "{text}");
 }

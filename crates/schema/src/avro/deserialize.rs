@@ -1,0 +1,297 @@
+//! From Avro's binary encoding straight to a serde type, guided by the writer's schema.
+//!
+//! A logical type is offered as text, unless the target asks for a number or for bytes.
+
+use super::logical::Logical;
+use super::types::{Avro, Field, Kind, Type, TypeIndex, split_name};
+use crate::error::{Below, Fault, fail};
+use crate::limits::{Budget, NESTING_MAX, deeper};
+use crate::wire::Reader;
+use serde::de::value::SeqDeserializer;
+use serde::de::{
+    self, DeserializeOwned, DeserializeSeed, Deserializer, IgnoredAny, IntoDeserializer, Visitor,
+};
+
+impl Avro {
+    pub(crate) fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, Fault> {
+        let mut source =
+            Source { avro: self, input: Reader(payload), budget: Budget::for_input(payload.len()) };
+        let value = T::deserialize(source.value(self.root, 0)?)?;
+        source.input.expect_end()?;
+        Ok(value)
+    }
+}
+
+struct Source<'a> {
+    avro: &'a Avro,
+    input: Reader<'a>,
+    /// Bounds the work on values that take no bytes.
+    budget: Budget,
+}
+
+/// One value. Of a union it is the branch that was written.
+struct Value<'a, 's> {
+    source: &'s mut Source<'a>,
+    of: &'a Type,
+    depth: usize,
+}
+
+impl<'a> Source<'a> {
+    fn value<'s>(&'s mut self, mut index: TypeIndex, depth: usize) -> Result<Value<'a, 's>, Fault> {
+        self.budget.spend(1)?;
+        if let Kind::Union(branches) = &self.avro.types[index].kind {
+            index = *self.input.choice("branch", branches)?;
+        }
+        // The frames of a derived `Deserialize` are large, so this allows half the usual depth.
+        Ok(Value { of: &self.avro.types[index], source: self, depth: deeper(depth, NESTING_MAX / 2)? })
+    }
+}
+
+impl<'a> Value<'a, '_> {
+    fn content(&mut self) -> Result<&'a [u8], Fault> {
+        if self.depth == 1 && self.source.avro.is_bare_bytes() {
+            return Ok(std::mem::take(&mut self.source.input.0));
+        }
+        self.source.input.content(self.of)
+    }
+
+    fn is_binary(&self) -> bool {
+        matches!(self.of.kind, Kind::Bytes | Kind::Fixed(_))
+    }
+
+    fn number<'de, V: Visitor<'de>>(mut self, visitor: V, is_float: bool) -> Result<V::Value, Fault> {
+        match (&self.of.kind, self.of.logical()) {
+            (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.source.input.integer(self.of)?),
+            (_, Some(decimal @ Logical::Decimal { .. })) => {
+                let text = decimal.print_bytes(self.content()?)?;
+                match (text.parse(), text.parse()) {
+                    (Ok(integer), _) if !is_float => visitor.visit_i64(integer),
+                    (_, Ok(float)) if is_float => visitor.visit_f64(float),
+                    _ => fail!("the decimal {text} is not a 64-bit integer"),
+                }
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+}
+
+macro_rules! numbers {
+    ($is_float:literal: $($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+            self.number(visitor, $is_float)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Value<'_, '_> {
+    type Error = Fault;
+
+    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+        let input = &mut self.source.input;
+        match &self.of.kind {
+            Kind::Null => visitor.visit_unit(),
+            Kind::Boolean => visitor.visit_bool(input.boolean()?),
+            Kind::Int | Kind::Long => {
+                let number = input.integer(self.of)?;
+                match self.of.logical().and_then(|logical| logical.print_number(number)) {
+                    Some(text) => visitor.visit_string(text),
+                    None => visitor.visit_i64(number),
+                }
+            }
+            Kind::Float => visitor.visit_f32(f32::from_le_bytes(input.array()?)),
+            Kind::Double => visitor.visit_f64(f64::from_le_bytes(input.array()?)),
+            Kind::String => visitor.visit_str(&String::from_utf8_lossy(input.with_length()?)),
+            Kind::Bytes | Kind::Fixed(_) => match self.of.logical() {
+                Some(logical) => visitor.visit_string(logical.print_bytes(self.content()?)?),
+                // As a sequence, which `serde_json::Value` and `Vec<u8>` accept too.
+                None => self.deserialize_seq(visitor),
+            },
+            Kind::Enum(enumeration) => visitor.visit_str(input.choice("symbol", &enumeration.symbols)?),
+            Kind::Array(inner) | Kind::Map(inner) => {
+                let is_map = matches!(self.of.kind, Kind::Map(_));
+                let mut items =
+                    Items { value: self, inner: *inner, left_count: 0, position: 0, has_ended: false };
+                let result =
+                    if is_map { visitor.visit_map(&mut items) } else { visitor.visit_seq(&mut items) }?;
+                if items.advance()? {
+                    fail!("there are more than {} items", items.position - 1)
+                } else {
+                    Ok(result)
+                }
+            }
+            Kind::Record(record) => {
+                let mut fields = Fields { value: self, rest: &record.fields };
+                let result = visitor.visit_map(&mut fields)?;
+                while de::MapAccess::next_entry::<IgnoredAny, IgnoredAny>(&mut fields)?.is_some() {}
+                Ok(result)
+            }
+            Kind::Union(_) => unreachable!("a union is resolved to its branch, and contains no union"),
+        }
+    }
+
+    numbers!(false: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
+    numbers!(false: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128);
+    numbers!(true: deserialize_f32 deserialize_f64);
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        if matches!(self.of.kind, Kind::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+        if self.is_binary() { visitor.visit_bytes(self.content()?) } else { self.deserialize_any(visitor) }
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        self.deserialize_bytes(visitor)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+        if !self.is_binary() {
+            return self.deserialize_any(visitor);
+        }
+        SeqDeserializer::new(self.content()?.iter().copied()).deserialize_any(visitor)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+        self.deserialize_seq(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Fault> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    /// A variant stands for the branch of a union that has its name, or else for a symbol or a string.
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Fault> {
+        let label = self.of.label();
+        let variant =
+            variants.iter().find(|it| **it == label || it.eq_ignore_ascii_case(split_name(label).1));
+        match (variant, &self.of.kind) {
+            (None, Kind::Enum(_) | Kind::String) => {
+                visitor.visit_enum(<String as de::Deserialize>::deserialize(self)?.into_deserializer())
+            }
+            _ => visitor.visit_enum(Branch { name: variant.copied().unwrap_or(label), value: self }),
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool char str string unit unit_struct tuple_struct map struct identifier ignored_any
+    }
+}
+
+/// The items of an array, or the entries of a map.
+struct Items<'a, 's> {
+    value: Value<'a, 's>,
+    inner: TypeIndex,
+    /// In the current block.
+    left_count: u64,
+    position: usize,
+    has_ended: bool,
+}
+
+impl Items<'_, '_> {
+    /// Moves to the next item, if there is one.
+    fn advance(&mut self) -> Result<bool, Fault> {
+        if self.left_count == 0 && !self.has_ended {
+            self.left_count = self.value.source.input.block()?;
+            self.has_ended = self.left_count == 0;
+        }
+        if !self.has_ended {
+            self.left_count -= 1;
+            self.position += 1;
+        }
+        Ok(!self.has_ended)
+    }
+
+    fn item<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+        let item = self.value.source.value(self.inner, self.value.depth);
+        item.and_then(|item| seed.deserialize(item)).map_err(|fault| fault.below(self.position - 1))
+    }
+}
+
+impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
+    type Error = Fault;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+        self.advance()?.then(|| self.item(seed)).transpose()
+    }
+}
+
+impl<'de> de::MapAccess<'de> for Items<'_, '_> {
+    type Error = Fault;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+        if !self.advance()? {
+            return Ok(None);
+        }
+        let key = String::from_utf8_lossy(self.value.source.input.with_length()?).into_owned();
+        seed.deserialize(&crate::json::Json::String(key)).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+        self.item(seed)
+    }
+}
+
+/// The fields of a record that are still to be read.
+struct Fields<'a, 's> {
+    value: Value<'a, 's>,
+    rest: &'a [Field],
+}
+
+impl<'de> de::MapAccess<'de> for Fields<'_, '_> {
+    type Error = Fault;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+        self.rest.first().map(|field| seed.deserialize(field.name.as_str().into_deserializer())).transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+        let Some(field) = self.rest.split_off_first() else { return fail!("the record has no more fields") };
+        let value = self.value.source.value(field.type_index, self.value.depth);
+        value.and_then(|value| seed.deserialize(value)).below(&field.name)
+    }
+}
+
+/// The branch of a union, as the variant of an enum.
+struct Branch<'a, 's> {
+    name: &'a str,
+    value: Value<'a, 's>,
+}
+
+impl<'de, 'a, 's> de::EnumAccess<'de> for Branch<'a, 's> {
+    type Error = Fault;
+    type Variant = Value<'a, 's>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), Fault> {
+        Ok((seed.deserialize(IntoDeserializer::<Fault>::into_deserializer(self.name))?, self.value))
+    }
+}
+
+impl<'de> de::VariantAccess<'de> for Value<'_, '_> {
+    type Error = Fault;
+
+    fn unit_variant(self) -> Result<(), Fault> {
+        self.deserialize_any(IgnoredAny).map(drop)
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Fault> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+        self.deserialize_seq(visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Fault> {
+        self.deserialize_any(visitor)
+    }
+}

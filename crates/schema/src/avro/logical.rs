@@ -1,0 +1,88 @@
+//! Avro's logical types. One whose attributes are invalid is ignored, as the specification requires.
+
+use super::types::{Kind, Type};
+use crate::error::{Fault, fail};
+use crate::logical::{self, PRECISION_MAX, Unit};
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Logical {
+    Decimal {
+        precision: u32,
+        scale: u32,
+    },
+    /// On a fixed type of 16 bytes. A UUID on a string is text already.
+    Uuid,
+    Date,
+    Time(Unit),
+    Timestamp {
+        unit: Unit,
+        is_local: bool,
+    },
+}
+
+impl Type {
+    pub(super) fn logical(&self) -> Option<Logical> {
+        let attribute =
+            |wanted: &str| self.attributes.iter().find(|(name, _)| name == wanted).map(|it| &it.1);
+        let timestamp = |unit, is_local| Logical::Timestamp { unit, is_local };
+        Some(match (attribute("logicalType")?.as_str()?, &self.kind) {
+            ("decimal", Kind::Bytes | Kind::Fixed(_)) => {
+                let precision =
+                    attribute("precision")?.as_number().filter(|it| (1..=PRECISION_MAX).contains(it))?;
+                let scale =
+                    attribute("scale").map_or(Some(0), |it| it.as_number()).filter(|it| *it <= precision)?;
+                Logical::Decimal { precision, scale }
+            }
+            ("uuid", Kind::Fixed(16)) => Logical::Uuid,
+            ("date", Kind::Int) => Logical::Date,
+            ("time-millis", Kind::Int) => Logical::Time(Unit::Millis),
+            ("time-micros", Kind::Long) => Logical::Time(Unit::Micros),
+            ("timestamp-millis", Kind::Long) => timestamp(Unit::Millis, false),
+            ("timestamp-micros", Kind::Long) => timestamp(Unit::Micros, false),
+            ("timestamp-nanos", Kind::Long) => timestamp(Unit::Nanos, false),
+            ("local-timestamp-millis", Kind::Long) => timestamp(Unit::Millis, true),
+            ("local-timestamp-micros", Kind::Long) => timestamp(Unit::Micros, true),
+            ("local-timestamp-nanos", Kind::Long) => timestamp(Unit::Nanos, true),
+            _ => return None,
+        })
+    }
+}
+
+impl Logical {
+    /// The text of a date or a time, or `None` if it is out of range.
+    pub(super) fn print_number(self, number: i64) -> Option<String> {
+        match self {
+            Self::Date => logical::print_date(number),
+            Self::Time(unit) => logical::print_time(number, unit),
+            Self::Timestamp { unit, is_local } => logical::print_timestamp(number, unit, is_local),
+            Self::Decimal { .. } | Self::Uuid => None,
+        }
+    }
+
+    /// The text of a decimal or a UUID.
+    pub(super) fn print_bytes(self, bytes: &[u8]) -> Result<String, Fault> {
+        let text = match self {
+            Self::Decimal { scale, .. } => logical::print_decimal(bytes, scale.into()),
+            _ => bytes.try_into().ok().map(logical::print_uuid),
+        };
+        text.map_or_else(|| fail!("a decimal of {} bytes is too long", bytes.len()), Ok)
+    }
+
+    /// The stored number of a date or a time.
+    pub(super) fn parse_number(self, text: &str) -> Result<i64, Fault> {
+        let (number, example) = match self {
+            Self::Date => (logical::parse_date(text), "a date such as 2026-01-31"),
+            Self::Time(unit) => (logical::parse_time(text, unit), "a time such as 12:30:00"),
+            Self::Timestamp { unit, is_local: true } => (
+                logical::parse_timestamp(text, unit, true),
+                "a time without a zone, such as 2026-01-31T12:30:00",
+            ),
+            Self::Timestamp { unit, is_local: false } => (
+                logical::parse_timestamp(text, unit, false),
+                "a time with a zone, such as 2026-01-31T12:30:00Z",
+            ),
+            Self::Decimal { .. } | Self::Uuid => unreachable!("these are stored as bytes"),
+        };
+        number.map_or_else(|| fail!("expected {example}, found `{text:.60}`"), Ok)
+    }
+}

@@ -1,0 +1,137 @@
+//! From a JSON tree to a serde type. A string also serves as a number, a boolean or base64 bytes where the target asks for
+//! one, because Protobuf's JSON form writes map keys, NaN, decimals and bytes that way.
+
+use super::value::Json;
+use crate::error::{Below, Fault, fail};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::de::value::{MapAccessDeserializer, SeqDeserializer};
+use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
+
+fn visit_number<'de, V: Visitor<'de>>(text: &str, visitor: V) -> Result<V::Value, Fault> {
+    if let Ok(number) = text.parse() {
+        visitor.visit_u64(number)
+    } else if let Ok(number) = text.parse() {
+        visitor.visit_i64(number)
+    } else if let Ok(number) = text.parse() {
+        visitor.visit_f64(number)
+    } else {
+        visitor.visit_str(text)
+    }
+}
+
+fn base64(text: &str) -> Result<Vec<u8>, Fault> {
+    BASE64_STANDARD
+        .decode(text)
+        .map_or_else(|_| fail!("expected bytes or a list, found the string `{text:.60}`"), Ok)
+}
+
+macro_rules! numbers {
+    ($($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+            match self {
+                Json::String(text) => visit_number(text, visitor),
+                _ => self.deserialize_any(visitor),
+            }
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for &Json {
+    type Error = Fault;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        match self {
+            Json::Null => visitor.visit_unit(),
+            Json::Bool(value) => visitor.visit_bool(*value),
+            Json::Number(text) => visit_number(text, visitor),
+            Json::String(text) => visitor.visit_str(text),
+            Json::Array(items) => SeqDeserializer::new(items.iter()).deserialize_any(visitor),
+            Json::Object(object) => visitor.visit_map(Members { rest: object.iter(), current: None }),
+        }
+    }
+
+    numbers! {
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+        deserialize_f32 deserialize_f64
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        match self.as_str().and_then(|text| text.parse().ok()) {
+            Some(value) => visitor.visit_bool(value),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        if *self == Json::Null { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        match self {
+            Json::String(text) => visitor.visit_byte_buf(base64(text)?),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        self.deserialize_bytes(visitor)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        match self {
+            Json::String(text) => SeqDeserializer::new(base64(text)?.into_iter()).deserialize_any(visitor),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+        self.deserialize_seq(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Fault> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Fault> {
+        match self {
+            // A Protobuf enum value that the schema does not name is a number. It can match a `#[serde(other)]` variant.
+            Json::String(text) | Json::Number(text) => visitor.visit_enum(text.as_str().into_deserializer()),
+            Json::Object(object) if object.len() == 1 => {
+                visitor.visit_enum(MapAccessDeserializer::new(Members { rest: object.iter(), current: None }))
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        char str string unit unit_struct tuple_struct map struct identifier ignored_any
+    }
+}
+
+impl IntoDeserializer<'_, Fault> for &Json {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+struct Members<'a, I> {
+    rest: I,
+    current: Option<(&'a str, &'a Json)>,
+}
+
+impl<'de, 'a, I: Iterator<Item = (&'a str, &'a Json)>> de::MapAccess<'de> for Members<'a, I> {
+    type Error = Fault;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+        self.current = self.rest.next();
+        self.current.map(|(name, _)| seed.deserialize(&Json::String(name.to_owned()))).transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+        let Some((name, value)) = self.current.take() else { return fail!("the object has no more members") };
+        seed.deserialize(value).below(name)
+    }
+}
