@@ -18,6 +18,8 @@ mod partition;
 mod producer;
 mod record;
 mod records;
+#[cfg(feature = "schema-registry")]
+pub mod schema_registry;
 mod share;
 mod transaction;
 #[cfg(feature = "wire")]

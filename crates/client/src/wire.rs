@@ -9,6 +9,10 @@ use crate::driver::dialer::Dialer;
 pub use crate::driver::http::Http;
 pub use crate::driver::runtime::{BoxFuture, LastWork, Runtime, SocketBuffers, Stream, Tokio};
 use crate::error::Error;
+#[cfg(feature = "schema-registry")]
+pub use crate::schema_registry::recent::Recent;
+#[cfg(feature = "schema-registry")]
+pub use crate::schema_registry::transport::{RegistryRequest, RegistryResponse, RegistryTransport};
 
 impl Connection {
     /// Connects to the first address, with TLS and a login if the properties say so.

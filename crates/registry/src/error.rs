@@ -24,9 +24,10 @@ pub enum Code {
     InvalidMode = 42204,
     NotPermitted = 42205,
     Referenced = 42206,
-    IdTaken = 42207,
     InvalidSubject = 42208,
     TooLarge = 42209,
+    InvalidRuleSet = 42210,
+    ContextNotEmpty = 42211,
     StoreFailed = 50001,
     TimedOut = 50002,
 }

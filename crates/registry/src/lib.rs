@@ -1,4 +1,4 @@
-//! A schema registry with Confluent's REST API and its topic `_schemas`, and the client of any such registry.
+//! A schema registry with Confluent's REST API and its topic `_schemas`.
 //!
 //! A [`Registry`] is a client of its cluster, also within a broker. `state` decides and is pure, `store` keeps the topic,
 //! `http` has the routes. Any number of registries serve one topic: there is no election and no forwarding, as the
@@ -13,11 +13,11 @@ mod store;
 
 mod error;
 mod names;
-mod recent;
 
 #[doc(hidden)]
 pub use crate::http::Rehearsal;
 pub use crate::names::topic_of;
 pub use crate::registry::{NotReady, Registry, Settings};
-pub use crate::remote::{Decoded, Remote, RemoteError};
+pub use crate::remote::Remote;
+pub use klamm_client::schema_registry::{Decoded, RegistryError};
 pub use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};

@@ -2,36 +2,16 @@
 //!
 //! `:.sales:orders-value` is `orders-value` in the context `.sales`; without such a prefix the context is `.`.
 
-/// The context of subjects without a prefix.
-pub const DEFAULT_CONTEXT: &str = ".";
+pub use klamm_schema::subject::{DEFAULT_CONTEXT, context_of, qualified, split};
+
+/// A topic's name and a record's full name fit many times.
+pub const SUBJECT_BYTES_MAX: usize = 4096;
 /// Its config and mode lie over all contexts.
 pub const GLOBAL: &str = ":.__GLOBAL:";
 
-/// The context, and the name within it; that is empty for the context itself.
-pub fn split(subject: &str) -> (&str, &str) {
-    match subject.strip_prefix(':').filter(|rest| rest.starts_with('.')) {
-        Some(rest) => rest.split_once(':').unwrap_or((rest, "")),
-        None => (DEFAULT_CONTEXT, subject),
-    }
-}
-
-/// The context of a subject.
-pub fn context_of(subject: &str) -> &str {
-    split(subject).0
-}
-
-/// The one spelling of `subject`, which is in `context` unless it names its own.
-pub fn qualified(context: &str, subject: &str) -> String {
-    match if subject.starts_with(":.") { split(subject) } else { (context, subject) } {
-        (DEFAULT_CONTEXT, name) if !name.starts_with(":.") => name.to_owned(),
-        (context, name) => format!(":{context}:{name}"),
-    }
-}
-
 /// As a UUID is written.
 pub fn guid_text(guid: [u8; 16]) -> String {
-    let hex = format!("{:032x}", u128::from_be_bytes(guid));
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+    klamm_schema::SchemaId::Guid(guid).to_string()
 }
 
 /// The reverse.

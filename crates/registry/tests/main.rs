@@ -2,5 +2,6 @@
 
 mod remote;
 mod routes;
+mod serializers;
 mod served;
 mod takeover;

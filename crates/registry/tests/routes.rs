@@ -14,6 +14,16 @@ pub fn schema(name: &str) -> String {
         "C" => record("R", r#"{"name":"a","type":"int"},{"name":"b","type":"int"}"#),
         "D" => record("R", ""),
         "WRONG_DEFAULT" => record("R", r#"{"name":"a","type":"int","default":null}"#),
+        "WRONG_NAMESPACE" => {
+            r#"{"type":"record","name":"R","namespace":"shop-db.public","fields":[]}"#.to_owned()
+        }
+        "A_TAGGED" | "B_TAGGED" => {
+            schema(&name[..1]).replacen(r#""int""#, r#""int","confluent:tags":["PII"]"#, 1)
+        }
+        "UNSORTED_PROTO" => {
+            "syntax = \"proto3\";\n\nmessage Order {\n  string note = 2;\n  int64 id = 1;\n}\n".to_owned()
+        }
+        "SORTED_PROTO" => "syntax = \"proto3\"; message Order { int64 id = 1; string note = 2; }".to_owned(),
         "USER" => record("U", r#"{"name":"r","type":"R"}"#),
         "RESOLVED" => record("U", &format!(r#"{{"name":"r","type":{}}}"#, schema("A"))),
         "OPEN" => r#"{"type":"object","properties":{"a":{"type":"string"}}}"#.to_owned(),

@@ -48,7 +48,8 @@ fn fixture(first: Release, second: Release) -> Vec<(String, Option<String>)> {
         (key(first, "NOOP", None, None), None),
         other(first, "CONFIG", None, r#"{"compatibilityLevel":"NONE"}"#),
         other(second, "CONFIG", None, r#"{"compatibilityLevel":"FORWARD"}"#),
-        other(first, "CONFIG", Some("a"), r#"{"compatibilityLevel":"NONE","alias":"kept"}"#),
+        other(first, "CONFIG", Some("a"), r#"{"compatibilityLevel":"NONE","aliasForDeks":"kept"}"#),
+        other(first, "CONFIG", Some("old-name"), r#"{"alias":"a"}"#),
         version(first, "a", 1, 21, r#"<A_SORTED>,"guid":"00000000-0000-0000-0000-000000000021""#),
         version(first, "a", 2, 22, r#"<B>,"deleted":false,"novelty":"kept""#),
         version(first, "split-brain", 1, 22, "<C>"),
@@ -98,7 +99,8 @@ const READ_AGAIN: &str = r#"
     GET /schemas/ids/22 => {"schema":<B>}
     GET /schemas/guids/00000000-0000-0000-0000-000000000021 => {"schema":<A_SORTED>}
     GET /config => {"compatibilityLevel":"BACKWARD"}
-    GET /config/a => {"compatibilityLevel":"FULL"}
+    GET /config/a => {"compatibilityLevel":"FULL","aliasForDeks":"kept"}
+    GET /subjects/old-name/versions => [1]
     POST /subjects/f/versions {"schema":"\"float\""} => {"id":42}
     DELETE /subjects/f => [1]
 "#;

@@ -75,7 +75,7 @@ fn kafka_2_1_is_served_and_what_it_lacks_is_named() {
             .await
             .unwrap();
         let mut consumer = member(&peer, "sticky").connect().await.unwrap();
-        consumer.poll().await.unwrap();
+        assert!(consumer.poll().await.unwrap().unwrap().iter().count() > 0);
         consumer.close().await.unwrap();
         let admin = Admin::connect(&peer).await.unwrap();
         assert!(

@@ -281,3 +281,31 @@ fn an_error_has_its_cause_as_source_and_debug_output_has_no_password() {
         assert_eq!(timed_out.source().unwrap().downcast_ref(), Some(error.cause.root()));
     });
 }
+
+#[test]
+fn a_refused_password_is_tried_again_after_a_pause() {
+    let builder = Cluster::builder()
+        .set("listeners", "PLAINTEXT://:9092,SASL_PLAINTEXT://:9094")
+        .set("advertised.listeners", "PLAINTEXT://n1:9092,SASL_PLAINTEXT://n1:9094")
+        .set("sasl.enabled.mechanisms", "SCRAM-SHA-256");
+    builder.simulate(1, async |cluster| {
+        let set_password = async |password: &str| {
+            let change = admin::ScramChange::Set(admin::ScramMechanism::Sha256, password.to_owned(), 4_096);
+            cluster.admin().alter_users([("ann".to_owned(), change)].into()).await.unwrap().one().unwrap();
+            sleep(ms(1_000)).await;
+        };
+        set_password("secret").await;
+        let login = "bootstrap.servers=n1:9094 security.protocol=SASL_PLAINTEXT sasl.mechanism=SCRAM-SHA-256 \
+                     sasl.username=ann sasl.password=secret";
+        let producer = Producer::connect(with(&cluster, login)).await.unwrap();
+        producer.send(Record::to("t")).await.unwrap();
+
+        set_password("another").await;
+        cluster.cut_connections();
+        assert_says(&producer.send(Record::to("t")).await.unwrap_err(), &["password"]);
+        set_password("secret").await;
+        assert!(producer.send(Record::to("t")).await.is_err(), "quick retries would lock the user out");
+        sleep(ms(30_000)).await;
+        producer.send(Record::to("t")).await.unwrap();
+    });
+}

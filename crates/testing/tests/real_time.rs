@@ -35,7 +35,7 @@ fn a_consumer_leaves_its_group_when_its_runtime_shuts_down() {
             drop(consumer.commit());
         });
         drop(runtime);
-        assert_eq!(cluster.admin().describe_groups([kind]).wait().unwrap().one().unwrap().members, []);
+        assert_eq!(cluster.admin().describe_groups([kind]).wait().unwrap().one().unwrap().members.len(), 0);
         assert_eq!(cluster.admin().group_offsets([kind]).wait().unwrap().one().unwrap()[&at(0)].offset, 1);
     }
 }
@@ -49,7 +49,7 @@ fn a_blocking_consumer_has_left_its_group_when_it_is_dropped() {
     let handle = consumer.handle();
     drop(consumer);
     assert_eq!(handle.commit().wait(), Err(Error::Closed), "its task has ended");
-    assert_eq!(cluster.admin().describe_groups(["g"]).wait().unwrap().one().unwrap().members, []);
+    assert_eq!(cluster.admin().describe_groups(["g"]).wait().unwrap().one().unwrap().members.len(), 0);
 }
 
 #[test]

@@ -56,6 +56,7 @@ impl Http {
     ///
     /// # Errors
     /// No answer, or one of more than `answer_bytes_max`.
+    #[cfg(any(feature = "tls", feature = "wire"))]
     pub async fn call(
         &self,
         runtime: &dyn Runtime,
@@ -68,7 +69,7 @@ impl Http {
     }
 
     /// The path of the URL.
-    #[cfg(feature = "wire")]
+    #[cfg(any(feature = "schema-registry", feature = "wire"))]
     #[must_use]
     pub fn path(&self) -> &str {
         self.url.path()
@@ -124,6 +125,6 @@ impl Http {
 }
 
 /// Of `user:password`.
-pub(super) fn basic(login: &str) -> String {
+pub(crate) fn basic(login: impl AsRef<[u8]>) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(login))
 }

@@ -61,7 +61,7 @@ impl Tokens {
             .fold(Properties::new(), |all, (key, value)| all.set(key, value));
         Ok(Self::Endpoint(Box::new(Endpoint {
             http: Http::new(url, &own).map_err(|error| values.error(URL, error))?,
-            authorization: basic(&format!("{id}:{secret}")),
+            authorization: basic(format!("{id}:{secret}")),
             form: format!("grant_type=client_credentials{}", scope.unwrap_or_default()),
             kept: tokio::sync::Mutex::default(),
         })))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use klamm_client::{Admin, Class, Error, ErrorCode};
-use klamm_registry::{Remote, RemoteError};
+use klamm_registry::{RegistryError, Remote};
 
 use crate::page::input::{Input, Mistake};
 use crate::page::link::Link;
@@ -78,8 +78,8 @@ impl From<Error> for Stop {
     }
 }
 
-impl From<RemoteError> for Stop {
-    fn from(error: RemoteError) -> Self {
+impl From<RegistryError> for Stop {
+    fn from(error: RegistryError) -> Self {
         let status = match error.code().map(|code| if code < 1_000 { code } else { code / 100 }) {
             Some(401 | 403) => StatusCode::FORBIDDEN,
             Some(404) => StatusCode::NOT_FOUND,

@@ -2,7 +2,7 @@
 //!
 //! Lists hold what the caller may see, and an id of which they may see no subject is not there.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_client::admin::Operation;
 use klamm_protocol::ordered::{CollectOrdered, singleton};
@@ -14,7 +14,7 @@ use crate::error::{Code, Result, refuse};
 use crate::names::{
     DEFAULT_CONTEXT, context_of, guid_text, has_prefix, is_context, qualified, split, topic_of,
 };
-use crate::state::{Decision, Desk, Shown, State, Submission, Version};
+use crate::state::{Decision, Desk, Record, Shown, State, Submission, Version, rules, tags_to_json};
 
 const SCHEMAS_MAX: usize = 1000;
 /// Of a list of schemas. In a resolved format each may repeat all that it refers to.
@@ -33,6 +33,9 @@ const ASSOCIATION: [&str; 9] = [
     "frozen",
 ];
 
+/// The aliases of each subject that has any.
+type Aliases<'a> = BTreeMap<String, Vec<&'a str>>;
+
 /// One call at one state.
 #[derive(Clone, Copy)]
 pub struct Asked<'a> {
@@ -45,11 +48,13 @@ impl Call {
     /// On the topic of its subject.
     pub fn operation(&self) -> Operation {
         match self.route {
-            Route::Subject(_, Action::Register) => Operation::Write,
+            Route::Subject(_, Action::Register | Action::Tag(_)) => Operation::Write,
             Route::Subject(_, Action::Delete(_)) => Operation::Delete,
             Route::Subject(
                 _,
-                Action::Config(Verb::Put | Verb::Delete) | Action::Mode(Verb::Put | Verb::Delete),
+                Action::Config(Verb::Put | Verb::Delete)
+                | Action::Mode(Verb::Put | Verb::Delete)
+                | Action::DeleteContext,
             ) => Operation::AlterConfigs,
             _ => Operation::Describe,
         }
@@ -60,12 +65,18 @@ impl Call {
         let mut subjects = Vec::new();
         let versions: Vec<_> = match &self.route {
             Route::Constant(_) | Route::ClusterId => Vec::new(),
-            Route::Contexts | Route::Subjects | Route::Schemas => self.listed(state).collect(),
+            Route::Contexts | Route::Subjects | Route::Schemas => {
+                let aliases = self.listed_aliases(state);
+                subjects.extend(aliases.values().flatten().map(|alias| (*alias).to_owned()));
+                self.listed(state, &aliases).collect()
+            }
             Route::Id(id, _) => state.with_id(*id).collect(),
             Route::Guid(guid) | Route::IdsOfGuid(guid) => state.with_guid(*guid).collect(),
             Route::Associations { name, .. } => return singleton(topic_of(name).to_owned()),
             Route::Subject(subject, action) => {
-                subjects.push(subject.clone());
+                let target = action.target(state, subject);
+                subjects.extend([subject.clone(), target.clone()]);
+                let subject = &target;
                 subjects.extend(self.imports(state).then(|| CLUSTER.to_owned()));
                 subjects
                     .extend(Submission::of(&self.body).iter().flat_map(|it| referred(state, subject, it)));
@@ -89,23 +100,46 @@ impl Call {
 
     /// Ids are everybody's: who picks them can use them up, or give that of a deleted schema to another.
     fn imports(&self, state: &State) -> bool {
-        matches!(&self.route, Route::Subject(subject, Action::Register) if state.is_importing(subject))
+        matches!(&self.route, Route::Subject(subject, Action::Register) if state.is_importing(&state.resolve(subject)))
     }
 
     fn is_resolved(&self) -> bool {
-        self.text("format").is_some_and(|format| format.trim().eq_ignore_ascii_case(RESOLVED))
+        self.has_word("format", RESOLVED)
     }
 
-    fn listed<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Version> + use<'a> {
-        let prefix = self.subject_in("subjectPrefix");
-        state.all().filter(move |it| prefix.as_ref().is_none_or(|prefix| has_prefix(&it.subject, prefix)))
+    /// The versions of the subjects with the prefix, and of the targets of `aliases`.
+    fn listed<'a>(&self, state: &'a State, aliases: &Aliases<'_>) -> impl Iterator<Item = &'a Version> {
+        let prefix = self.subject_prefix();
+        state.all().filter(move |it| {
+            prefix.as_ref().is_none_or(|prefix| has_prefix(&it.subject, prefix))
+                || aliases.contains_key(&*it.subject)
+        })
+    }
+
+    /// The aliases with the prefix, if the request asks for them.
+    fn listed_aliases<'a>(&self, state: &'a State) -> Aliases<'a> {
+        let mut all = Aliases::new();
+        if matches!(self.route, Route::Schemas) && self.flag("aliases") {
+            let prefix = self.subject_prefix();
+            for (alias, target) in
+                state.aliases().filter(|it| prefix.as_ref().is_none_or(|prefix| has_prefix(it.0, prefix)))
+            {
+                all.entry(target).or_default().push(alias);
+            }
+        }
+        all
     }
 }
 
 impl<'a> Asked<'a> {
     pub fn decide(self) -> Result<Decision> {
         let (call, state, shown) = (self.call, self.desk.state, self.call.shown());
-        let listed = || call.listed(state).filter(|it| self.rights.sees(&it.subject));
+        let mut aliases = call.listed_aliases(state);
+        aliases.retain(|_, names| {
+            names.retain(|alias| self.rights.sees(alias));
+            !names.is_empty()
+        });
+        let listed = || call.listed(state, &aliases).filter(|it| self.rights.sees(&it.subject));
         Ok(Decision::from(match &call.route {
             Route::Subject(subject, action) => return self.of_subject(subject, *action),
             Route::Constant(answer) => answer.clone(),
@@ -114,8 +148,9 @@ impl<'a> Asked<'a> {
                 let declared = state
                     .contexts()
                     .filter(|it| *it == DEFAULT_CONTEXT || matches!(self.rights, Rights::All));
-                call.page(listed().map(Version::context).chain(declared).collect_ordered::<BTreeSet<_>>())?
-                    .collect()
+                let all: BTreeSet<&str> = listed().map(Version::context).chain(declared).collect_ordered();
+                let prefix = call.text("contextPrefix").unwrap_or_default();
+                call.page(all.into_iter().filter(|context| context.starts_with(prefix)))?.collect()
             }
             Route::Subjects => {
                 let mut all = listed()
@@ -134,7 +169,10 @@ impl<'a> Asked<'a> {
                         .copied()
                         .collect();
                 }
-                self.versions(call.page(all)?.take(SCHEMAS_MAX))?
+                if let Some(wanted) = call.text("ruleType") {
+                    all.retain(|it| rules(&it.content().rule_set).any(|rule| rule["type"] == wanted));
+                }
+                self.versions(call.page(all)?.take(SCHEMAS_MAX), &aliases)?
             }
             Route::Id(id, what) => self.of_id(*id, *what)?,
             Route::Guid(guid) => self.schema(self.with_guid(*guid)?[0])?,
@@ -150,11 +188,13 @@ impl<'a> Asked<'a> {
         }))
     }
 
-    fn of_subject(self, subject: &str, action: Action) -> Result<Decision> {
+    fn of_subject(self, named: &str, action: Action) -> Result<Decision> {
         let Self { call, desk, rights } = self;
         let (state, shown, normalizes) = (desk.state, call.shown(), call.flag("normalize"));
+        let subject = &action.target(state, named);
         // What a context sets is in force for everybody's subjects, so everybody may read it.
         if !(is_context(subject) && matches!(action, Action::Config(Verb::Get) | Action::Mode(Verb::Get))) {
+            rights.check(call.operation(), named)?;
             rights.check(call.operation(), subject)?;
         }
         let submission = || {
@@ -174,20 +214,27 @@ impl<'a> Asked<'a> {
                 if call.imports(state) {
                     rights.check(Operation::AlterConfigs, CLUSTER)?;
                 }
-                let (records, version) =
-                    desk.register(subject, &submission()?, normalizes, call.flag("force"))?;
-                let answer =
-                    if call.takes_all { self.version(&version)? } else { json!({ "id": version.id }) };
-                return Ok(Decision { records, answer });
+                return self.registered(desk.register(
+                    subject,
+                    &submission()?,
+                    normalizes,
+                    call.flag("force"),
+                )?);
             }
-            Action::LookUp => {
-                self.version(desk.look_up(subject, &submission()?.content, normalizes, shown)?)?
+            Action::Tag(wanted) => {
+                let given =
+                    Submission::retagging(state, state.version(subject, wanted, Shown::Live)?, &call.body)?;
+                return self.registered(desk.register(subject, &given, false, false)?);
             }
-            Action::Test(against) => self
-                .verdict(submission().and_then(|it| desk.test(subject, against, &it.content, normalizes)))?,
+            Action::LookUp => self.version(desk.look_up(subject, &submission()?, normalizes, shown)?)?,
+            Action::Test(against) => {
+                self.verdict(submission().and_then(|it| desk.test(subject, against, &it, normalizes)))?
+            }
             Action::Versions => {
                 state.subject(subject, if shown == Shown::Live { shown } else { Shown::All })?;
-                call.page(state.versions(subject, shown))?.map(|it| it.number).collect()
+                let negates = call.flag("deletedAsNegative");
+                let all = call.page(state.versions(subject, if negates { Shown::All } else { shown }))?;
+                all.map(|it| if negates && it.is_deleted { -it.number } else { it.number }).collect()
             }
             Action::Version(wanted) => self.version(state.version(subject, wanted, shown)?)?,
             Action::Text(wanted) => self.schema(state.version(subject, wanted, shown)?)?["schema"].take(),
@@ -212,8 +259,14 @@ impl<'a> Asked<'a> {
             Action::Mode(Verb::Get) if inherits => json!({ "mode": state.mode(subject) }),
             Action::Mode(Verb::Get) => json!({ "mode": state.own_mode(subject)? }),
             Action::Mode(Verb::Put) => return state.set_mode(subject, &call.body, call.flag("force")),
-            Action::Mode(Verb::Delete) => return state.delete_mode(subject),
+            Action::Mode(Verb::Delete) => return state.delete_mode(subject, call.flag("recursive")),
+            Action::DeleteContext => return state.delete_context(context_of(subject)),
         }))
+    }
+
+    fn registered(self, (records, version): (Vec<Record>, Version)) -> Result<Decision> {
+        let answer = if self.call.takes_all { self.version(&version)? } else { json!({ "id": version.id }) };
+        Ok(Decision { records, answer })
     }
 
     fn verdict(self, objections: Result<Vec<String>>) -> Result<Value> {
@@ -236,7 +289,7 @@ impl<'a> Asked<'a> {
 
     fn of_id(self, id: i32, what: OfId) -> Result<Value> {
         let (call, state) = (self.call, self.desk.state);
-        let (subject, mut all) = (call.subject_in("subject"), Vec::from_iter(state.with_id(id)));
+        let (subject, mut all) = (call.subject_parameter(state), Vec::from_iter(state.with_id(id)));
         let (wanted, name) = split(subject.as_deref().unwrap_or_default());
         let has_name = |it: &Version| split(&it.subject).1 == name;
         // The context is chosen whatever the rights are: another's schema of that id would read the record wrongly.
@@ -307,7 +360,19 @@ impl<'a> Asked<'a> {
         {
             all["schema"] = text.into();
         }
+        if self.call.has_word("format", "ignore_extensions") && version.content().schema_type == "PROTOBUF" {
+            refuse!(BadRequest, "format=ignore_extensions is not supported by this registry");
+        }
+        if self.call.has_word("referenceFormat", "qualified") {
+            for (index, reference) in version.content().references.iter().enumerate() {
+                all["references"][index]["subject"] = qualified(version.context(), &reference.subject).into();
+            }
+        }
+        if let found @ [_, ..] = &self.found_tags(version)?[..] {
+            all["schemaTags"] = found.into();
+        }
         if self.call.takes_all {
+            all["deleted"] = version.is_deleted.into();
             (all["subject"], all["version"]) = ((*version.subject).into(), version.number.into());
             all["guid"] = guid_text(version.stored.guid).into();
             if version.time_ms >= 0 {
@@ -317,11 +382,28 @@ impl<'a> Asked<'a> {
         Ok(all)
     }
 
-    fn versions(self, versions: impl Iterator<Item = &'a Version>) -> Result<Value> {
+    /// The entities that have one of the tags in `findTags`. Java's client joins several tags with commas.
+    fn found_tags(self, version: &Version) -> Result<Vec<Value>> {
+        if self.call.text("findTags").is_none() {
+            return Ok(Vec::new());
+        }
+        let wanted: BTreeSet<&str> =
+            self.call.values("findTags").flat_map(|it| it.split(',').chain([it])).collect_ordered();
+        let all = self.desk.schema(version)?.tags().map_err(|why| Code::InvalidSchema.because(why))?;
+        let found = all
+            .iter()
+            .filter(|(_, tags)| wanted.contains("*") || tags.iter().any(|tag| wanted.contains(&**tag)));
+        Ok(found.map(|(entity, tags)| tags_to_json(entity, tags)).collect())
+    }
+
+    fn versions(self, versions: impl Iterator<Item = &'a Version>, aliases: &Aliases<'_>) -> Result<Value> {
         let mut all = Vec::new();
         let mut size_bytes = 0;
         for version in versions {
-            let one = self.version(version)?;
+            let mut one = self.version(version)?;
+            if let Some(names) = aliases.get(&*version.subject) {
+                one["aliases"] = names[..].into();
+            }
             size_bytes += one.to_string().len();
             if size_bytes > SCHEMAS_BYTES_MAX && !all.is_empty() {
                 refuse!(
@@ -339,9 +421,6 @@ impl<'a> Asked<'a> {
         let mut all = self.schema(version)?;
         (all["subject"], all["version"], all["id"]) =
             ((*version.subject).into(), version.number.into(), version.id.into());
-        if version.is_deleted && self.call.takes_all {
-            all["deleted"] = true.into();
-        }
         Ok(all)
     }
 }

@@ -4,11 +4,12 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use crate::error::{Code, Result, refuse};
-use crate::names::{DEFAULT_CONTEXT, guid_of, qualified};
-use crate::state::{Shown, Wanted};
+use crate::names::{DEFAULT_CONTEXT, SUBJECT_BYTES_MAX, guid_of, qualified};
+use crate::state::{Shown, State, Wanted};
 
-/// A topic's name and a record's full name fit many times.
-pub const SUBJECT_BYTES_MAX: usize = 4096;
+/// Python's client spells two parameters in its own way.
+const SYNONYMS: [(&str, &str); 2] =
+    [("deleted_only", "deletedOnly"), ("reference_format", "referenceFormat")];
 const METHODS: [&str; 4] = ["GET", "POST", "PUT", "DELETE"];
 
 pub struct Call {
@@ -51,6 +52,8 @@ pub enum OfId {
 #[derive(Clone, Copy)]
 pub enum Action {
     Register,
+    /// Registers a version again with other tags.
+    Tag(Wanted),
     LookUp,
     Test(Option<Wanted>),
     Versions,
@@ -59,6 +62,7 @@ pub enum Action {
     ReferencedBy(Wanted),
     WithMetadata,
     Delete(Option<Wanted>),
+    DeleteContext,
     Config(Verb),
     Mode(Verb),
 }
@@ -90,15 +94,55 @@ impl Call {
         };
         let text = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
         let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let query = pairs.map(|(name, value)| (text(name), text(value))).collect();
-        Ok(Self { route, context, query, takes_all, body: Value::Null })
+        let name = |given: &str| {
+            SYNONYMS.iter().find(|it| it.0 == given).map_or_else(|| text(given), |it| it.1.to_owned())
+        };
+        let query = pairs.map(|(given, value)| (name(given), text(value))).collect();
+        let call = Self { route, context, query, takes_all, body: Value::Null };
+        call.refuse_unsupported()?;
+        Ok(call)
+    }
+
+    /// The parameters of Confluent's API that would otherwise have no effect.
+    fn refuse_unsupported(&self) -> Result<()> {
+        if self.has_word("format", "logical") {
+            refuse!(BadRequest, "format=logical is not supported by this registry");
+        }
+        let of_associations = ["resourceType", "associationType", "lifecycle"];
+        match of_associations.into_iter().find(|name| self.text(name).is_some()) {
+            Some(name) if matches!(self.route, Route::Schemas) => {
+                refuse!(BadRequest, "{name} is not supported by this registry for a list of schemas")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a parameter has that value, in any case of letters.
+    pub fn has_word(&self, name: &'static str, word: &str) -> bool {
+        self.text(name).is_some_and(|given| given.trim().eq_ignore_ascii_case(word))
+    }
+
+    /// Whether the response needs a stored schema to be parsed.
+    pub fn parses_schemas(&self) -> bool {
+        self.text("format").is_some() || self.text("findTags").is_some()
+    }
+
+    /// The parameter `subject`, after following an alias.
+    pub fn subject_parameter(&self, state: &State) -> Option<String> {
+        self.subject_in("subject").map(|subject| state.resolve(&subject))
+    }
+
+    /// The parameter `subjectPrefix`. If it is absent all contexts are listed, and if it is empty the default one.
+    pub fn subject_prefix(&self) -> Option<String> {
+        self.subject_in("subjectPrefix")
+            .or_else(|| self.values("subjectPrefix").next().map(|_| String::new()))
     }
 
     pub fn has_body(&self) -> bool {
-        use Action::{Config, LookUp, Mode, Register, Test};
+        use Action::{Config, LookUp, Mode, Register, Tag, Test};
         matches!(
             self.route,
-            Route::Subject(_, Register | LookUp | Test(_) | Config(Verb::Put) | Mode(Verb::Put))
+            Route::Subject(_, Register | Tag(_) | LookUp | Test(_) | Config(Verb::Put) | Mode(Verb::Put))
         )
     }
 
@@ -124,7 +168,7 @@ impl Call {
     }
 
     /// A parameter that is a subject or its beginning, within the path's context.
-    pub fn subject_in(&self, name: &'static str) -> Option<String> {
+    fn subject_in(&self, name: &'static str) -> Option<String> {
         match (self.context.as_deref(), self.text(name)) {
             (Some(context), given) => {
                 Some(qualified(context, given.unwrap_or_default().trim_start_matches(":*:")))
@@ -144,6 +188,16 @@ impl Call {
     }
 }
 
+impl Action {
+    /// The subject that it acts on. The config and the mode of an alias are its own; all else is its target's.
+    pub fn target(self, state: &State, subject: &str) -> String {
+        match self {
+            Self::Config(_) | Self::Mode(_) | Self::DeleteContext => subject.to_owned(),
+            _ => state.resolve(subject),
+        }
+    }
+}
+
 fn route(method: &str, context: &str, segments: &[&str]) -> Result<Option<Route>> {
     let id = |text: &str| text.parse().map_err(|_| Code::UnknownSchema.because(format!("'{text}' is no id")));
     let guid =
@@ -155,7 +209,11 @@ fn route(method: &str, context: &str, segments: &[&str]) -> Result<Option<Route>
             Route::Constant(serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "commitId": "klamm" }))
         }
         ("GET", ["v1", "metadata", "id"]) => Route::ClusterId,
+        ("GET", ["v1", "metadata", "deployment"]) => Route::Constant(serde_json::json!({ "attributes": [] })),
         ("GET", ["contexts"]) => Route::Contexts,
+        ("DELETE", ["contexts", name]) => {
+            Route::Subject(qualified(&context_named(name)?, ""), Action::DeleteContext)
+        }
         ("GET", ["subjects"]) => Route::Subjects,
         ("GET", ["schemas"]) => Route::Schemas,
         ("GET", ["schemas", "ids", text]) => Route::Id(id(text)?, OfId::Schema),
@@ -181,6 +239,7 @@ fn action<'a>(method: &str, segments: &[&'a str]) -> Result<Option<(&'a str, Act
     Ok(Some(match (method, segments) {
         ("POST", ["subjects", subject]) => (subject, Action::LookUp),
         ("POST", ["subjects", subject, "versions"]) => (subject, Action::Register),
+        ("POST", ["subjects", subject, "versions", it, "tags"]) => (subject, Action::Tag(wanted(it)?)),
         ("POST", ["compatibility", "subjects", subject, "versions"]) => (subject, Action::Test(None)),
         ("POST", ["compatibility", "subjects", subject, "versions", it]) => {
             (subject, Action::Test(Some(wanted(it)?)))

@@ -10,10 +10,9 @@ use klamm_client::admin::Operation;
 use klamm_gate::Visitor;
 use tokio::time::Instant;
 
-use super::call::SUBJECT_BYTES_MAX;
 use crate::error::{Code, Result, refuse};
-use crate::names::topic_of;
-use crate::recent::Recent;
+use crate::names::{SUBJECT_BYTES_MAX, topic_of};
+use klamm_client::wire::Recent;
 
 /// For so long a right outlives its ACL. Refusals are not remembered.
 const REMEMBERED: Duration = Duration::from_secs(2);

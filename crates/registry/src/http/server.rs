@@ -252,7 +252,7 @@ impl Server {
         work: impl FnOnce(&Call, &dyn Fn() -> bool) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         // The hop to another thread would cost more than the lookup.
-        if is_by_id(call) && call.text("format").is_none() {
+        if is_by_id(call) && !call.parses_schemas() {
             return work(call, &|| false);
         }
         let turn = self.turns[usize::from(!call.has_body())].take(&caller.name).await;
@@ -286,6 +286,7 @@ impl Server {
 
     fn response(&self, outcome: Result<Value>) -> Response {
         let (status, answer) = match outcome {
+            Ok(answer) if answer == "" => (204, answer),
             Ok(answer) => (200, answer),
             Err(Error { code, message }) => {
                 (code.status(), json!({ "error_code": code as u32, "message": message }))
@@ -307,6 +308,7 @@ impl Server {
 
 fn printed(answer: Value) -> String {
     match answer {
+        Value::Null => String::new(),
         Value::String(text) => text,
         other => serde_json::to_string(&other).expect("a value has text for keys"),
     }
@@ -321,7 +323,7 @@ fn is_enough(call: &Call, view: &View) -> bool {
     match call.route {
         // Each context counts from 1, so a second choice may be another schema than the one that was just registered.
         Route::Id(id, _) => {
-            let subject = call.subject_in("subject").unwrap_or_default();
+            let subject = call.subject_parameter(&view.state).unwrap_or_default();
             let (context, name) = split(&subject);
             let is_by_context = name.is_empty() || context != DEFAULT_CONTEXT;
             view.state

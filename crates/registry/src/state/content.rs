@@ -1,35 +1,15 @@
 //! What makes one schema: type, text, references, metadata and rules; and its GUID.
-//!
-//! Metadata and rules are carried out by clients. Here they are checked for their shape and brought into one spelling.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use klamm_protocol::ordered::CollectOrdered;
 use md5::{Digest as _, Md5};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::contract::{self, list, metadata, rule_set};
 use super::record::number;
-use crate::error::{Code, Result, refuse};
+use crate::error::{Result, refuse};
 
 pub const AVRO: &str = "AVRO";
-/// Each in the order in which it goes into the GUID.
-const RULE_LISTS: [&str; 3] = ["migrationRules", "domainRules", "encodingRules"];
-const METADATA: [(&str, Shape); 3] =
-    [("tags", Shape::Map(&Shape::Set)), ("properties", Shape::Map(&Shape::Text)), ("sensitive", Shape::Set)];
-const RULE: [(&str, Shape); 11] = [
-    ("name", Shape::Text),
-    ("doc", Shape::Text),
-    ("kind", Shape::OneOf(&["TRANSFORM", "CONDITION"])),
-    ("mode", Shape::OneOf(&["WRITEREAD", "WRITE", "READ", "UPGRADE", "DOWNGRADE", "UPDOWN"])),
-    ("type", Shape::Text),
-    ("tags", Shape::Set),
-    ("params", Shape::Map(&Shape::Text)),
-    ("expr", Shape::Text),
-    ("onSuccess", Shape::Text),
-    ("onFailure", Shape::Text),
-    ("disabled", Shape::Flag),
-];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Content {
@@ -57,45 +37,6 @@ pub struct Stored {
     pub guid: [u8; 16],
     /// Once somebody has needed it.
     pub structure_hash: OnceLock<u64>,
-}
-
-/// The body of a request with a schema.
-#[derive(Clone, Debug)]
-pub struct Submission {
-    pub content: Content,
-    pub id: Option<i32>,
-    pub version: Option<i32>,
-}
-
-enum Shape {
-    Text,
-    Flag,
-    /// The first is the default.
-    OneOf(&'static [&'static str]),
-    Set,
-    Map(&'static Shape),
-}
-
-impl Submission {
-    pub fn of(body: &Value) -> Result<Self> {
-        // Clients write "none" as 0 or -1.
-        let positive = |name, code: Code| match &body[name] {
-            Value::Null => Ok(None),
-            given => number(given)
-                .map(|number| (number > 0).then_some(number))
-                .ok_or_else(|| code.because(format!("\"{name}\" must be a number below 2^31"))),
-        };
-        let content = Content {
-            metadata: metadata(&body["metadata"])?,
-            rule_set: rule_set(&body["ruleSet"])?,
-            ..Content::of(body)?
-        };
-        Ok(Self {
-            content,
-            id: positive("id", Code::InvalidSchema)?,
-            version: positive("version", Code::InvalidVersion)?,
-        })
-    }
 }
 
 impl Content {
@@ -148,21 +89,22 @@ impl Content {
 
     /// Records carry it, so it is Confluent's to the bit. MD5 can be made to collide: it finds candidates, never decides.
     pub fn guid(&self) -> [u8; 16] {
+        self.digest().chain_update(self.rule_set["enableAt"].as_str().unwrap_or_default()).finalize().into()
+    }
+
+    /// The GUID of a version whose record in the topic names none. It leaves out the rule set's `enableAt`, because
+    /// existing topics hold such records, and keys and values that were written with their GUIDs.
+    pub fn implied_guid(&self) -> [u8; 16] {
+        self.digest().finalize().into()
+    }
+
+    fn digest(&self) -> Md5 {
         let mut digest = Md5::new_with_prefix(self.text.as_bytes());
         for Reference { name, subject, version } in &self.references {
             digest = digest.chain_update(name).chain_update(subject).chain_update(version.to_be_bytes());
         }
-        if !self.metadata.is_null() {
-            digest.update([1]);
-            METADATA.iter().for_each(|(name, _)| feed(&mut digest, &self.metadata[name]));
-        }
-        if !self.rule_set.is_null() {
-            digest.update([1]);
-            for rule in RULE_LISTS.iter().filter_map(|name| self.rule_set[name].as_array()).flatten() {
-                RULE.iter().for_each(|(name, _)| feed(&mut digest, &rule[name]));
-            }
-        }
-        digest.finalize().into()
+        contract::digest(&mut digest, &self.metadata, &self.rule_set);
+        digest
     }
 
     /// But for spaces and the order of properties, in which Karapace's releases have differed under one id.
@@ -170,98 +112,6 @@ impl Content {
         let json = |text| serde_json::from_str::<Value>(text).ok();
         self.text.split_whitespace().eq(other.text.split_whitespace())
             || json(&self.text).is_some_and(|own| Some(own) == json(&other.text))
-    }
-}
-
-fn feed(digest: &mut Md5, value: &Value) {
-    match value {
-        Value::String(text) => digest.update(text),
-        Value::Bool(true) => digest.update([1]),
-        Value::Array(all) => all.iter().for_each(|value| feed(digest, value)),
-        Value::Object(all) => all.iter().for_each(|(name, value)| {
-            digest.update(name);
-            feed(digest, value);
-        }),
-        Value::Null | Value::Bool(false) | Value::Number(_) => {}
-    }
-}
-
-fn list(value: &Value) -> Option<&[Value]> {
-    value.as_array().map(Vec::as_slice).or(value.is_null().then_some(&[]))
-}
-
-fn metadata(given: &Value) -> Result<Value> {
-    if given.is_null() { Ok(Value::Null) } else { shaped("metadata", given, &METADATA) }
-}
-
-fn rule_set(given: &Value) -> Result<Value> {
-    if given.is_null() {
-        return Ok(Value::Null);
-    }
-    let mut all = shaped("ruleSet", given, &[])?;
-    for name in RULE_LISTS {
-        let Some(rules) = list(&given[name]) else { refuse!(InvalidSchema, "ruleSet.{name} must be a list") };
-        let rules = rules.iter().map(|rule| shaped(name, rule, &RULE)).collect::<Result<Vec<_>>>()?;
-        let whole = rules.iter().filter(|rule| rule["type"].is_string());
-        if whole.filter_map(|rule| rule["name"].as_str()).collect_ordered::<BTreeSet<_>>().len() < rules.len()
-        {
-            refuse!(InvalidSchema, "each of ruleSet.{name} needs a type, and a name of its own");
-        }
-        if !rules.is_empty() {
-            all[name] = rules.into();
-        }
-    }
-    Ok(all)
-}
-
-/// Other properties stay, for clients that are newer than this; empty ones go.
-fn shaped(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> {
-    let Some(mut all) = given.as_object().cloned() else {
-        refuse!(InvalidSchema, "{what}: an object is expected")
-    };
-    for (name, shape) in shapes {
-        let Some(value) = shape.fit(&given[name]) else {
-            refuse!(InvalidSchema, "{what}.{name} must be {shape}")
-        };
-        all.insert((*name).to_owned(), value);
-    }
-    all.retain(|_, value| {
-        !list(value).is_some_and(<[_]>::is_empty) && !value.as_object().is_some_and(Map::is_empty)
-    });
-    Ok(all.into())
-}
-
-impl Shape {
-    fn fit(&self, value: &Value) -> Option<Value> {
-        match (self, value) {
-            (Self::OneOf(all), Value::Null) => Some(all[0].into()),
-            (Self::Flag, Value::Null) => Some(false.into()),
-            (_, Value::Null) | (Self::Text, Value::String(_)) | (Self::Flag, Value::Bool(_)) => {
-                Some(value.clone())
-            }
-            (Self::Text, Value::Number(_) | Value::Bool(_)) => Some(value.to_string().into()),
-            (Self::OneOf(all), Value::String(text)) => all.contains(&text.as_str()).then(|| value.clone()),
-            (Self::Set, Value::Array(all)) => {
-                all.iter().map(Value::as_str).collect::<Option<BTreeSet<_>>>().map(Value::from_iter)
-            }
-            (Self::Map(inner), Value::Object(all)) => {
-                let given = all.iter().filter(|(_, value)| !value.is_null());
-                given.map(|(name, value)| Some((name, inner.fit(value)?))).collect()
-            }
-            _ => None,
-        }
-    }
-}
-
-impl std::fmt::Display for Shape {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Text => f.write_str("a string"),
-            Self::Flag => f.write_str("true or false"),
-            Self::OneOf(all) => write!(f, "one of {}", all.join(", ")),
-            Self::Set => f.write_str("a list of strings"),
-            Self::Map(inner) => write!(f, "an object, each of whose values is {inner}"),
-        }
     }
 }
 
@@ -278,6 +128,10 @@ mod tests {
             "ruleSet": { "domainRules": [{ "type": "CEL", "expr": "e", "name": "r", "disabled": true }] },
         });
         let expected = Md5::digest(b"Sns\0\0\x01\x02\x01fxya1b2z\x01rTRANSFORMWRITEREADCELe\x01");
-        assert_eq!(Content::of(&body).unwrap().guid(), expected[..]);
+        let mut content = Content::of(&body).unwrap();
+        assert_eq!(content.guid(), expected[..]);
+        content.rule_set["enableAt"] = "CLIENT".into();
+        assert_eq!(content.implied_guid(), expected[..]);
+        assert_ne!(content.guid(), expected[..]);
     }
 }

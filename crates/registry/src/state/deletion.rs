@@ -6,6 +6,7 @@ use super::desk::Decision;
 use super::record::{Key, Record};
 use super::subjects::{Shown, State, Version, Wanted};
 use crate::error::{Result, refuse};
+use crate::names::DEFAULT_CONTEXT;
 
 impl State {
     pub fn delete_subject(&self, subject: &str, is_permanent: bool) -> Result<Decision> {
@@ -58,6 +59,20 @@ impl State {
         Ok(Decision { records, answer: version.number.into() })
     }
 
+    /// Removes a context from the list of contexts. Its config and mode stay, as in Confluent's registry.
+    pub fn delete_context(&self, context: &str) -> Result<Decision> {
+        if context == DEFAULT_CONTEXT {
+            refuse!(NotPermitted, "the default context cannot be deleted");
+        }
+        if self.all().any(|version| version.context() == context) {
+            refuse!(
+                ContextNotEmpty,
+                "the context '{context}' has subjects; delete them with permanent=true first"
+            );
+        }
+        Ok(Decision { records: self.tombstones(&Key::Context(context.to_owned())), answer: Value::Null })
+    }
+
     /// A void schema is void by the order of records. Where those of these versions are replaced, compaction would
     /// bring it to life: so it goes first.
     pub(super) fn sweep(&self, versions: &[&Version]) -> Vec<Record> {
@@ -101,7 +116,7 @@ impl State {
             .collect()
     }
 
-    fn highest_ids_record(&self) -> Record {
+    pub(super) fn highest_ids_record(&self) -> Record {
         let all = Value::from_iter(self.highest_ids.iter().map(|(context, id)| (context, *id)));
         self.put(&Key::HighestIds, &json!({ "highestIds": all }))
     }

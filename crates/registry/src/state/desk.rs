@@ -11,7 +11,7 @@ use super::record::Record;
 use super::subjects::{Shown, State, Version, Wanted};
 use crate::error::{Code, Result, refuse};
 use crate::names::qualified;
-use crate::recent::Recent;
+use klamm_client::wire::Recent;
 
 /// Of one schema's references: in a row, in all, and their texts.
 const REFERENCE_DEPTH_MAX: usize = 100;
@@ -25,7 +25,7 @@ const PARSED_BYTES_MIN: usize = 4 << 10;
 #[derive(Debug)]
 pub struct Decision {
     pub records: Vec<Record>,
-    /// A string is sent as it is, without quotes.
+    /// A string is sent as it is, without quotes. Null is sent as the status 204, without a body.
     pub answer: Value,
 }
 

@@ -5,41 +5,42 @@
 
 use std::sync::Arc;
 
-use klamm_protocol::ordered::CollectOrdered;
-use klamm_schema::{Schema, SchemaType, Validation};
-use serde_json::{Value, json};
+use klamm_schema::{SchemaType, Validation};
+use serde_json::json;
 
-use super::content::{AVRO, Content, Reference, Stored, Submission};
+use super::candidate::Candidate;
+use super::content::{Content, Stored};
+use super::contract::{self, VERSION_PROPERTY};
 use super::desk::Desk;
 use super::record::{Key, Record};
 use super::settings::check_name;
 use super::subjects::{Shown, Version, Wanted};
+use super::submission::{NewVersion, Submission};
 use crate::error::{Code, Result, refuse};
-use crate::names::{DEFAULT_CONTEXT, context_of, is_context, qualified};
-
-/// A property that Confluent's registry may have added to the metadata, and that no producer sends.
-const VERSION_PROPERTY: &str = "confluent:version";
-
-/// With its canonical or normal text, and references by number.
-struct Candidate {
-    content: Content,
-    schema: Arc<Schema>,
-    structure_hash: u64,
-}
+use crate::names::{DEFAULT_CONTEXT, context_of, is_context};
 
 impl<'a> Desk<'a> {
-    /// The newest version that equals it, or its normal form.
+    /// The newest version that equals it: as it was given, with the metadata and rules that a registration would add, or in
+    /// its normal form.
     pub fn look_up(
         self,
         subject: &str,
-        given: &Content,
+        given: &Submission,
         normalizes: bool,
         shown: Shown,
     ) -> Result<&'a Version> {
         let all = self.state.subject(subject, shown)?;
-        for normalizes in [normalizes, true] {
-            let candidate = self.candidate(subject, given, normalizes)?;
-            if let Some(found) = self.find(&candidate, &all) {
+        let latest = self.state.versions(subject, Shown::Live).next_back();
+        let content = self.tagged(subject, given, latest)?;
+        let normalizes = self.normalizes(subject, normalizes);
+        for is_normal in [false, true].into_iter().skip(normalizes.into()) {
+            let as_given = self.candidate(subject, &content, is_normal)?;
+            let completed = self.completed(subject, as_given.clone(), latest);
+            let find = |candidate: &Candidate| {
+                let by_normal_form = || self.find_by_normal_form(candidate, &all);
+                self.find(candidate, &all).or_else(|| (is_normal && normalizes).then(by_normal_form)?)
+            };
+            if let Some(found) = find(&as_given).or_else(|| find(&completed)) {
                 return Ok(found);
             }
         }
@@ -51,7 +52,7 @@ impl<'a> Desk<'a> {
         self,
         subject: &str,
         against: Option<Wanted>,
-        given: &Content,
+        given: &Submission,
         normalizes: bool,
     ) -> Result<Vec<String>> {
         let live = Vec::from_iter(self.state.versions(subject, Shown::Live));
@@ -66,9 +67,12 @@ impl<'a> Desk<'a> {
                 ]
             }
         };
-        self.parse(context_of(subject), given, Validation::Strict)?;
-        let mut candidate = self.candidate(subject, given, normalizes)?;
-        inherit(&mut candidate.content, earlier.last().copied());
+        let content = self.tagged(subject, given, earlier.last().copied())?;
+        if self.validates(subject) {
+            self.parse(context_of(subject), &content, Validation::Strict)?;
+        }
+        let candidate = self.candidate(subject, &content, self.normalizes(subject, normalizes))?;
+        let candidate = self.completed(subject, candidate, earlier.last().copied());
         self.objections(subject, &candidate.content, &candidate.schema, earlier)
     }
 
@@ -84,54 +88,76 @@ impl<'a> Desk<'a> {
         if is_context(subject) {
             refuse!(InvalidSubject, "'{subject}' is a context, not a subject");
         }
-        let (live, imports) =
-            (Vec::from_iter(self.state.versions(subject, Shown::Live)), self.state.is_importing(subject));
-        let mut content = given.content.clone();
-        let is_amendment = content.text.trim().is_empty();
-        if let Some(latest) = live.last().filter(|_| is_amendment) {
-            content = Content {
-                metadata: content.metadata,
-                rule_set: content.rule_set,
-                ..latest.content().clone()
-            };
-            inherit(&mut content, Some(latest));
+        let live = Vec::from_iter(self.state.versions(subject, Shown::Live));
+        let imports = self.state.is_importing(subject);
+        let mut given = given.clone();
+        // Without a text, the latest version's is registered with new metadata, rules or tags.
+        let amended = live.last().filter(|_| given.content.text.trim().is_empty());
+        if let Some(latest) = amended {
+            let Content { metadata, rule_set, .. } = given.content;
+            given.content = Content { metadata, rule_set, ..latest.content().clone() };
         }
-        let mut candidate = self.candidate(subject, &content, normalizes)?;
+        let latest = live.last().copied().filter(|_| !imports || amended.is_some());
+        let content = self.tagged(subject, &given, latest)?;
+        let as_given = self.candidate(subject, &content, !imports && self.normalizes(subject, normalizes))?;
+        let mut candidate = match imports && amended.is_none() {
+            true => as_given.clone(),
+            false => self.completed(subject, as_given.clone(), latest),
+        };
+
         let mut fitting = live.clone();
         fitting.retain(|it| {
-            given.id.is_none_or(|id| id == it.id) && given.version.is_none_or(|number| number == it.number)
+            let has_number = match given.version {
+                NewVersion::Number(number) => it.number == number,
+                NewVersion::Latest if !imports => live.last().is_some_and(|last| last.number == it.number),
+                NewVersion::Latest | NewVersion::Any => true,
+            };
+            has_number && given.id.is_none_or(|id| id == it.id)
         });
-        let mut as_given = self.find(&candidate, &fitting);
+        // A version without the config's defaults and overrides is not what the producer should write with.
+        let needs_completion = amended.is_some()
+            || !imports
+                && self.state.has_contract_config(subject)
+                && self.state.check_writable(subject).is_ok();
+        let mut found = self.find(&as_given, &fitting).filter(|_| !needs_completion);
         // Karapace has stored what this producer sent it with the keys sorted.
-        if as_given.is_none() && candidate.schema.schema_type() == SchemaType::Json {
-            as_given = self.find(&self.candidate(subject, &content, true)?, &fitting);
+        if found.is_none() && !needs_completion && as_given.schema.schema_type() == SchemaType::Json {
+            found = self.find(&self.candidate(subject, &content, true)?, &fitting);
         }
-        inherit(&mut candidate.content, live.last().copied().filter(|_| !imports));
-        if let Some(found) = as_given.or_else(|| self.find(&candidate, &fitting)) {
+        if let Some(found) = found.or_else(|| self.find(&candidate, &fitting)) {
             return Ok((Vec::new(), found.clone()));
         }
+
         self.state.check_writable(subject)?;
-        let (id, stored) = match (imports, given.id) {
+        contract::check_rule_set(&content.rule_set)?;
+        let (id, number, stored) = match (imports, given.id) {
             (true, Some(id)) => {
-                // Its GUID comes along only if its text does.
-                let text = if normalizes { candidate.content.text.clone() } else { content.text };
-                (id, self.imported(subject, id, candidate, text)?)
+                let stored = self.imported(subject, id, candidate, content.text)?;
+                (id, self.imported_number(subject, id, given.version)?, stored)
             }
             (true, None) => {
                 refuse!(NotPermitted, "'{subject}' is in the mode IMPORT, where a schema brings its id")
             }
             (false, Some(_)) => refuse!(NotPermitted, "a schema brings its id only in the mode IMPORT"),
             (false, None) => {
-                if !is_amendment {
+                let is_known_text = live.iter().any(|it| {
+                    it.content().text == given.content.text && it.content().references == content.references
+                });
+                if self.validates(subject) && !is_known_text {
                     self.check_new(subject, &content)?;
                 }
                 if !is_forced {
                     self.check_compatible(subject, &candidate, live)?;
                 }
-                self.identified(context_of(subject), candidate)?
+                let number = self.next_number(subject, given.version)?;
+                if given.version != NewVersion::Any || candidate.content.property(VERSION_PROPERTY).is_some()
+                {
+                    candidate.content.metadata = contract::with_version(&candidate.content.metadata, number);
+                }
+                let (id, stored) = self.identified(context_of(subject), candidate)?;
+                (id, number, stored)
             }
         };
-        let number = self.number(subject, id, given.version, imports)?;
         let version = Version {
             subject: subject.into(),
             number,
@@ -144,57 +170,8 @@ impl<'a> Desk<'a> {
         Ok((self.records_of(&version), version))
     }
 
-    fn candidate(self, subject: &str, given: &Content, normalizes: bool) -> Result<Candidate> {
-        if given.text.trim().is_empty() {
-            refuse!(InvalidSchema, "\"schema\" is missing or empty");
-        }
-        let (context, mut content) = (context_of(subject), given.clone());
-        let mut schema = self.parse(context, given, Validation::Lenient)?;
-        content.schema_type = schema.schema_type().name().to_owned();
-        for reference in content.references.iter_mut().filter(|it| it.version == -1) {
-            reference.version = self
-                .state
-                .version(&qualified(context, &reference.subject), Wanted::Latest, Shown::Live)?
-                .number;
-        }
-        if normalizes || self.state.config(subject)["normalize"] == true {
-            content.text = schema.normalized().into();
-            content
-                .references
-                .sort_by(|a, b| (&a.subject, a.version, &a.name).cmp(&(&b.subject, b.version, &b.name)));
-            content.references.dedup();
-            schema = self.parse(context, &content, Validation::Lenient)?;
-        } else {
-            content.text = schema.canonical().into();
-        }
-        Ok(Candidate { content, structure_hash: schema.structure_hash(), schema })
-    }
-
-    /// By its text, else by its structure: other registries and other releases print differently.
-    fn find(self, candidate: &Candidate, among: &[&'a Version]) -> Option<&'a Version> {
-        let newest_first = || among.iter().rev().copied();
-        newest_first()
-            .find(|it| *it.content() == candidate.content)
-            .or_else(|| newest_first().find(|it| self.is_equal(candidate, it)))
-    }
-
-    fn is_equal(self, candidate: &Candidate, version: &Version) -> bool {
-        let (new, old) = (&candidate.content, version.content());
-        let places = |content: &Content| {
-            let place =
-                |it: &Reference| (it.name.clone(), qualified(version.context(), &it.subject), it.version);
-            content.references.iter().map(place).collect_ordered::<std::collections::BTreeSet<_>>()
-        };
-        version.stored.structure_hash.get().is_none_or(|hash| *hash == candidate.structure_hash)
-            && new.schema_type == old.schema_type
-            && new.rule_set == old.rule_set
-            && (new.metadata == old.metadata || new.metadata == without_version(&old.metadata))
-            // Java's generated classes have their references written out.
-            && (new.references.is_empty() || places(new) == places(old))
-            && self.schema(version).is_ok_and(|schema| {
-                version.stored.structure_hash.get_or_init(|| schema.structure_hash());
-                schema.is_same_as(&candidate.schema)
-            })
+    fn validates(self, subject: &str) -> bool {
+        self.state.setting(subject, "validateNewSchemas") != false
     }
 
     fn check_new(self, subject: &str, content: &Content) -> Result<()> {
@@ -223,15 +200,7 @@ impl<'a> Desk<'a> {
 
     /// The id of an equal schema in the context, else a new one.
     fn identified(self, context: &str, candidate: Candidate) -> Result<(i32, Arc<Stored>)> {
-        let content = &candidate.content;
-        let by_text = self.state.with_guid(content.guid()).filter(|it| it.content() == content);
-        // Avro alone is cheap enough to parse a whole registry once.
-        let by_structure = self.state.all().take_while(|_| content.schema_type == AVRO).filter(|it| {
-            it.content().references == content.references
-                && it.content().metadata == content.metadata
-                && self.is_equal(&candidate, it)
-        });
-        if let Some(equal) = by_text.chain(by_structure).find(|it| it.context() == context) {
+        if let Some(equal) = self.find_in_context(context, &candidate) {
             return Ok((equal.id, equal.stored.clone()));
         }
         match self.state.highest_id(context).checked_add(1) {
@@ -241,35 +210,35 @@ impl<'a> Desk<'a> {
     }
 
     fn imported(self, subject: &str, id: i32, candidate: Candidate, text: Arc<str>) -> Result<Arc<Stored>> {
-        // A descriptor in base64 is not what readers of the topic expect.
+        // The text stays as it was given, because its GUID depends on it. A descriptor in base64 is not what readers of the topic expect.
         let is_text = text.contains(['"', '{', ';']);
         match self.state.with_id(id).find(|it| it.context() == context_of(subject)) {
             Some(owner) if self.is_equal(&candidate, owner) => Ok(owner.stored.clone()),
-            Some(_) => refuse!(IdTaken, "the id {id} belongs to another schema"),
+            Some(_) => refuse!(NotPermitted, "the id {id} belongs to another schema"),
             None if is_text => Ok(stored(Content { text, ..candidate.content })),
             None => Ok(stored(candidate.content)),
         }
     }
 
-    fn number(self, subject: &str, id: i32, given: Option<i32>, imports: bool) -> Result<i32> {
-        let next = self
-            .state
-            .versions(subject, Shown::All)
-            .next_back()
-            .map_or(Some(1), |it| it.number.checked_add(1));
-        let is_taken = |number| {
-            self.state.version(subject, Wanted::Number(number), Shown::All).is_ok_and(|it| it.id != id)
-        };
-        match (given, next) {
-            (Some(number), _) if imports && is_taken(number) => {
-                refuse!(NotPermitted, "version {number} of '{subject}' is another schema")
-            }
-            (Some(number), _) if imports => Ok(number),
-            (Some(number), Some(next)) if number != next => {
+    fn next_number(self, subject: &str, wanted: NewVersion) -> Result<i32> {
+        let last = self.state.versions(subject, Shown::All).next_back().map_or(0, |it| it.number);
+        match (last.checked_add(1), wanted) {
+            (None, _) => refuse!(NotPermitted, "'{subject}' has no versions left"),
+            (Some(next), NewVersion::Number(number)) if number != next => {
                 refuse!(InvalidSchema, "the next version of '{subject}' is {next}, not {number}")
             }
-            (_, Some(next)) => Ok(next),
-            (_, None) => refuse!(NotPermitted, "'{subject}' has no versions left"),
+            (Some(next), _) => Ok(next),
+        }
+    }
+
+    /// An import may replace a softly deleted version that nothing refers to.
+    fn imported_number(self, subject: &str, id: i32, wanted: NewVersion) -> Result<i32> {
+        let NewVersion::Number(number) = wanted else { return self.next_number(subject, wanted) };
+        match self.state.version(subject, Wanted::Number(number), Shown::All) {
+            Ok(old) if old.id != id && (!old.is_deleted || self.state.referrers(old).next().is_some()) => {
+                refuse!(NotPermitted, "version {number} of '{subject}' is another schema")
+            }
+            _ => Ok(number),
         }
     }
 
@@ -283,7 +252,7 @@ impl<'a> Desk<'a> {
         value["subject"] = (*version.subject).into();
         (value["version"], value["id"], value["deleted"]) =
             (version.number.into(), version.id.into(), false.into());
-        if version.stored.guid != version.content().guid() {
+        if version.stored.guid != version.content().implied_guid() {
             value["guid"] = crate::names::guid_text(version.stored.guid).into();
         }
         let mut replaced = Vec::from_iter(state.versions(&version.subject, Shown::Deleted));
@@ -291,6 +260,12 @@ impl<'a> Desk<'a> {
             old.id == version.id && old.number < version.number && state.referrers(old).next().is_none()
         });
         records.extend(state.sweep(&replaced));
+        let overwritten = state.version(&version.subject, Wanted::Number(version.number), Shown::All);
+        if let Some(old) = overwritten.ok().filter(|old| old.id != version.id) {
+            records.extend(state.sweep(&[old]));
+            // Compaction leaves no other trace of the old id, which must not be given again.
+            records.push(state.highest_ids_record());
+        }
         records.push(state.put(&version.key(), &value));
         records.extend(replaced.iter().flat_map(|old| state.tombstones(&old.key())));
         records
@@ -299,26 +274,4 @@ impl<'a> Desk<'a> {
 
 fn stored(content: Content) -> Arc<Stored> {
     Arc::new(Stored { guid: content.guid(), content, structure_hash: Default::default() })
-}
-
-/// A producer that registers a new version knows nothing of the subject's rules, and must not end its encryption.
-fn inherit(content: &mut Content, latest: Option<&Version>) {
-    let Some(latest) = latest.map(Version::content) else { return };
-    if content.metadata.is_null() {
-        content.metadata = without_version(&latest.metadata);
-    }
-    if content.rule_set.is_null() {
-        content.rule_set = latest.rule_set.clone();
-    }
-}
-
-fn without_version(metadata: &Value) -> Value {
-    let Some(mut all) = metadata.as_object().cloned() else { return metadata.clone() };
-    if let Some(Value::Object(properties)) = all.get_mut("properties")
-        && properties.remove(VERSION_PROPERTY).is_some()
-        && properties.is_empty()
-    {
-        all.remove("properties");
-    }
-    if all.is_empty() { Value::Null } else { all.into() }
 }

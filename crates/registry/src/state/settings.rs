@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use klamm_protocol::ordered::CollectOrdered;
 use serde_json::{Map, Value, json};
 
+use super::contract;
 use super::desk::Decision;
 use super::record::{Key, Record};
 use super::subjects::State;
+use super::submission::refuse_unknown_fields;
 use crate::error::{Code, Result, refuse};
-use crate::names::{GLOBAL, context_of, is_within, qualified, split};
+use crate::names::{GLOBAL, SUBJECT_BYTES_MAX, context_of, is_context, is_within, qualified, split};
 
 pub const LEVEL: &str = "compatibilityLevel";
 const IMPORT: &str = "IMPORT";
@@ -19,22 +21,72 @@ const OVERRIDE: &str = "READONLY_OVERRIDE";
 const MODES: [&str; 4] = [READWRITE, "READONLY", OVERRIDE, IMPORT];
 pub const LEVELS: [&str; 7] =
     ["BACKWARD", "BACKWARD_TRANSITIVE", "FORWARD", "FORWARD_TRANSITIVE", "FULL", "FULL_TRANSITIVE", "NONE"];
-const HONOURED: [&str; 5] =
-    [LEVEL, "normalize", "compatibilityPolicy", "compatibilityGroup", "validateFields"];
-const NOT_HONOURED: [&str; 5] =
-    ["alias", "defaultMetadata", "overrideMetadata", "defaultRuleSet", "overrideRuleSet"];
+const ALIAS: &str = "alias";
+const FLAGS: [&str; 4] = ["normalize", "validateFields", "validateNewSchemas", "validateRules"];
+const CONTRACT: [&str; 4] = ["defaultMetadata", "overrideMetadata", "defaultRuleSet", "overrideRuleSet"];
+/// Every field of a config. In a request the level is also called `compatibility`.
+const FIELDS: [&str; 13] = [
+    LEVEL,
+    "compatibilityPolicy",
+    "compatibilityGroup",
+    FLAGS[0],
+    FLAGS[1],
+    FLAGS[2],
+    FLAGS[3],
+    ALIAS,
+    CONTRACT[0],
+    CONTRACT[1],
+    CONTRACT[2],
+    CONTRACT[3],
+    "aliasForDeks",
+];
+/// These cannot be switched on here, but a topic that was taken over may have them.
+const UNSUPPORTED: [&str; 2] = ["validateRules", "aliasForDeks"];
 
 impl State {
     /// What is in force for a scope, field by field.
     pub fn config(&self, scope: &str) -> Value {
-        let own = layers(scope).into_iter().rev().filter_map(|layer| self.values.get(&Key::Config(layer)));
         let mut all = json!({ LEVEL: LEVELS[0] });
-        for layer in own {
-            for name in HONOURED.into_iter().filter(|name| !layer[name].is_null()) {
-                all[name] = layer[name].clone();
+        for name in FIELDS {
+            let value = self.setting(scope, name);
+            if !value.is_null() {
+                all[name] = value.clone();
             }
         }
         all
+    }
+
+    /// One field of the config that is in force, or null. An alias is never inherited.
+    pub fn setting(&self, scope: &str, name: &str) -> &Value {
+        let layer_count = if name.starts_with(ALIAS) { 1 } else { usize::MAX };
+        let configs =
+            layers(scope).into_iter().take(layer_count).filter_map(|it| self.values.get(&Key::Config(it)));
+        configs.map(|config| &config[name]).find(|value| !value.is_null()).unwrap_or(&Value::Null)
+    }
+
+    /// Whether default or override metadata or rules are in force for a subject.
+    pub(super) fn has_contract_config(&self, subject: &str) -> bool {
+        CONTRACT.iter().any(|name| !self.setting(subject, name).is_null())
+    }
+
+    /// The subject that `subject` is an alias of, or else itself. An alias of an alias is not followed.
+    pub fn resolve(&self, subject: &str) -> String {
+        match self.setting(subject, ALIAS).as_str() {
+            Some(target) if !target.is_empty() && !is_context(subject) => {
+                qualified(context_of(subject), target)
+            }
+            _ => subject.to_owned(),
+        }
+    }
+
+    /// Each alias with its target.
+    pub fn aliases(&self) -> impl Iterator<Item = (&str, String)> {
+        self.values.iter().filter_map(|(key, value)| match key {
+            Key::Config(subject) if value[ALIAS].is_string() => {
+                Some((subject.as_str(), self.resolve(subject))).filter(|(alias, target)| alias != target)
+            }
+            _ => None,
+        })
     }
 
     /// The same, of a scope that must have a config of its own.
@@ -45,26 +97,16 @@ impl State {
         Ok(self.config(scope))
     }
 
-    /// Sets what `body` names, and leaves the rest.
+    /// Sets the fields that `body` names, clears those that it sets to null, and leaves the rest.
     pub fn set_config(&self, scope: &str, body: &Value) -> Result<Decision> {
         check_name(scope)?;
-        if let Some(name) = NOT_HONOURED.iter().find(|name| !body[name].is_null()) {
-            refuse!(NotPermitted, "\"{name}\" is not supported by this registry");
-        }
+        refuse_unknown_fields(body, &[&["compatibility"][..], &FIELDS].concat(), Code::InvalidLevel)?;
         let mut changes = Map::new();
-        for name in HONOURED {
-            let given = Some(&body["compatibility"]).filter(|it| name == LEVEL && !it.is_null());
-            let value = match (name, given.unwrap_or(&body[name])) {
-                (_, Value::Null) => continue,
-                (LEVEL, given) => one_of("compatibility", given, &LEVELS, Code::InvalidLevel)?,
-                ("compatibilityPolicy", given) => {
-                    one_of(name, given, &["STRICT", "LENIENT"], Code::InvalidLevel)?
-                }
-                ("compatibilityGroup", given @ Value::String(_)) => given.clone(),
-                ("compatibilityGroup", _) => refuse!(InvalidLevel, "\"{name}\" must be a string"),
-                (_, given) => (one_of(name, given, &["true", "false"], Code::InvalidLevel)? == "true").into(),
-            };
-            changes.insert(name.to_owned(), value);
+        for name in FIELDS {
+            let spellings = [body.get("compatibility").filter(|_| name == LEVEL), body.get(name)];
+            if let Some(given) = spellings.into_iter().flatten().min_by_key(|it| it.is_null()) {
+                changes.insert(name.to_owned(), config_value(scope, name, given)?);
+            }
         }
         if changes.is_empty() {
             refuse!(InvalidLevel, "nothing is set; \"compatibility\" is one of {}", LEVELS.join(", "));
@@ -74,6 +116,7 @@ impl State {
         if let Some(level) = changes.remove(LEVEL) {
             changes.insert("compatibility".to_owned(), level);
         }
+        changes.retain(|_, value| !value.is_null());
         Ok(Decision { records, answer: changes.into() })
     }
 
@@ -85,9 +128,10 @@ impl State {
 
     /// Settings in the topic that change nothing here.
     pub fn not_honoured(&self) -> BTreeSet<&'static str> {
-        NOT_HONOURED
+        let is_on = |value: &Value| !value.is_null() && *value != false;
+        UNSUPPORTED
             .into_iter()
-            .filter(|name| self.values.values().any(|it| !it[name].is_null()))
+            .filter(|name| self.values.values().any(|it| is_on(&it[name])))
             .collect_ordered()
     }
 
@@ -111,6 +155,13 @@ impl State {
 
     pub fn set_mode(&self, scope: &str, body: &Value, is_forced: bool) -> Result<Decision> {
         check_name(scope)?;
+        refuse_unknown_fields(body, &["mode"], Code::InvalidMode)?;
+        if body.get("mode") == Some(&Value::Null) {
+            return Ok(Decision {
+                records: self.tombstones(&Key::Mode(scope.to_owned())),
+                answer: json!({}),
+            });
+        }
         let mode = one_of("mode", &body["mode"], &MODES, Code::InvalidMode)?;
         let has_schemas = || self.all().any(|it| !it.is_deleted && is_within(&it.subject, scope));
         if mode == IMPORT && self.mode(scope) != IMPORT && !is_forced && has_schemas() {
@@ -128,12 +179,18 @@ impl State {
         self.mode(scope) == IMPORT
     }
 
-    pub fn delete_mode(&self, scope: &str) -> Result<Decision> {
-        let mode = self.own_mode(scope).map_err(|why| Code::UnknownSubject.because(why))?;
-        Ok(Decision {
-            records: self.tombstones(&Key::Mode(scope.to_owned())),
-            answer: json!({ "mode": mode }),
-        })
+    /// With `is_recursive`, the modes of a context's subjects are deleted with its own.
+    pub fn delete_mode(&self, scope: &str, is_recursive: bool) -> Result<Decision> {
+        let answer = match self.own_mode(scope) {
+            Ok(mode) => json!({ "mode": mode }),
+            Err(_) if is_recursive => json!({}),
+            Err(why) => return Err(Code::UnknownSubject.because(why)),
+        };
+        let is_deleted = |subject: &str| {
+            subject == scope || is_recursive && is_context(scope) && context_of(subject) == context_of(scope)
+        };
+        let keys = self.values.keys().filter(|key| matches!(key, Key::Mode(subject) if is_deleted(subject)));
+        Ok(Decision { records: keys.flat_map(|key| self.tombstones(key)).collect(), answer })
     }
 
     /// A mode that is not known here allows nothing.
@@ -147,6 +204,7 @@ impl State {
     fn changed(&self, key: Key, scope: &str, changes: Map<String, Value>) -> Record {
         let mut all = self.values.get(&key).and_then(Value::as_object).cloned().unwrap_or_default();
         all.extend(changes);
+        all.retain(|_, value| !value.is_null());
         if !scope.is_empty() {
             all.insert("subject".to_owned(), scope.into());
         }
@@ -165,6 +223,40 @@ pub fn check_name(subject: &str) -> Result<()> {
     Ok(())
 }
 
+/// A field of a config as it is stored. Null clears the field.
+fn config_value(scope: &str, name: &str, given: &Value) -> Result<Value> {
+    let value = match (name, given) {
+        (_, Value::Null) => Value::Null,
+        (LEVEL, _) => one_of("compatibility", given, &LEVELS, Code::InvalidLevel)?,
+        ("compatibilityPolicy", _) => one_of(name, given, &["STRICT", "LENIENT"], Code::InvalidLevel)?,
+        _ if FLAGS.contains(&name) => {
+            (one_of(name, given, &["true", "false"], Code::InvalidLevel)? == "true").into()
+        }
+        ("defaultMetadata" | "overrideMetadata", _) => contract::metadata(given)?,
+        ("defaultRuleSet" | "overrideRuleSet", _) => {
+            contract::rule_set(given).and_then(|it| contract::check_rule_set(&it).map(|()| it))?
+        }
+        (_, Value::String(text)) if text.is_empty() => Value::Null,
+        (ALIAS, Value::String(target)) => {
+            let target = qualified(context_of(scope), target);
+            check_name(&target)?;
+            if is_context(scope) || is_context(&target) || target.len() > SUBJECT_BYTES_MAX {
+                refuse!(
+                    InvalidSubject,
+                    "an alias and its target must both be subjects, of up to {SUBJECT_BYTES_MAX} bytes"
+                );
+            }
+            given.clone()
+        }
+        (_, Value::String(_)) => given.clone(),
+        _ => refuse!(InvalidLevel, "\"{name}\" must be a string"),
+    };
+    if UNSUPPORTED.contains(&name) && !value.is_null() && value != false {
+        refuse!(NotPermitted, "\"{name}\" is not supported by this registry");
+    }
+    Ok(value)
+}
+
 /// The strongest first.
 fn layers(scope: &str) -> [String; 3] {
     [scope.to_owned(), qualified(context_of(scope), ""), GLOBAL.to_owned()]
@@ -179,5 +271,5 @@ fn one_of(name: &str, given: &Value, all: &[&str], code: Code) -> Result<Value> 
     let found = all.iter().find(|it| it.eq_ignore_ascii_case(&text));
     found
         .map(|it| (*it).into())
-        .ok_or_else(|| code.because(format!("\"{name}\" must be one of {}", all.join(", "))))
+        .ok_or_else(|| code.because(format!("\"{name}\" must be one of {}, not {text:.100}", all.join(", "))))
 }

@@ -243,7 +243,7 @@ impl State {
                 return Err("a schema with the id of another");
             }
             _ => {
-                let guid = value["guid"].as_str().and_then(guid_of).unwrap_or_else(|| content.guid());
+                let guid = value["guid"].as_str().and_then(guid_of).unwrap_or_else(|| content.implied_guid());
                 Arc::new(Stored { content, guid, structure_hash: Default::default() })
             }
         };

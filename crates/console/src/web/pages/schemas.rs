@@ -53,7 +53,7 @@ impl<'a> Subject<'a> {
         let name = Some(name)
             .filter(|it| !["", ".", ".."].contains(it))
             .ok_or_else(|| Mistake("subject", "this is no name".to_owned()))?;
-        Ok(Self { registry, escaped: Remote::escaped(name) })
+        Ok(Self { registry, escaped: klamm_client::schema_registry::escape(name) })
     }
 
     /// `*` in the path is the subject.

@@ -2,25 +2,29 @@
 //!
 //! **Invariant:** data cannot make it ask much. Any record may begin with a zero byte, so failures are remembered: each
 //! id's, a subject's once it has had many, and the registry's as a whole.
-
-mod way;
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a registry is reached over real HTTP, and is not part of the simulation"
+)]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::http::Extensions;
-use klamm_client::Properties;
-use klamm_client::wire::BoxFuture;
-use klamm_schema::{Dependency, Schema, SchemaId, SchemaType, Validation};
+use klamm_schema::subject::{context_of, qualified};
+use klamm_schema::{
+    Dependency, KEY_SCHEMA_ID_HEADER, Schema, SchemaId, SchemaType, VALUE_SCHEMA_ID_HEADER, Validation,
+};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::{DeserializeOwned, IntoDeserializer};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use self::way::{Caller, Way};
-use crate::names::{context_of, guid_text, qualified};
-use crate::recent::Recent;
+use super::recent::Recent;
+use super::transport::Servers;
+use crate::config::Properties;
+use crate::driver::runtime::BoxFuture;
+use crate::records::ConsumedRecord;
 
 /// Of the texts of parsed schemas, each counted as `SCHEMA_BYTES_MIN` or more.
 const CACHE_BYTES_MAX: usize = 8 << 20;
@@ -33,13 +37,12 @@ const MISSES_MAX: u32 = 32;
 const REFERENCES_MAX: usize = 1000;
 const REFERENCES_BYTES_MAX: usize = 32 << 20;
 
-/// A registry. Clones share what they have learned.
+/// A client of a schema registry. It caches the schemas that it has fetched, and its clones share that cache.
 #[derive(Clone)]
-pub struct Remote(Arc<Shared>);
+pub struct SchemaRegistry(Arc<Shared>);
 
 struct Shared {
-    way: Arc<Way>,
-    caller: Option<Caller>,
+    servers: Servers,
     /// By subject and the bytes of the id: each context counts its own ids.
     schemas: Recent<(String, Vec<u8>), Arc<Schema>>,
     failures: Recent<Failed, Failure>,
@@ -54,37 +57,44 @@ enum Failed {
 
 #[derive(Clone)]
 struct Failure {
-    error: RemoteError,
+    error: RegistryError,
     since: Instant,
     count: u32,
 }
 
-/// Why a registry has not given what was asked for.
+/// Why a call to a registry, a serialization or a deserialization failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RemoteError {
-    /// It has said no.
+#[non_exhaustive]
+pub enum RegistryError {
+    /// The registry refused the request.
     #[error("{message} ({code})")]
     Refused {
         /// The API's `error_code`, or without one the HTTP status.
         code: u32,
-        /// In its words.
+        /// The registry's message.
         message: String,
     },
-    /// None of its URLs has answered.
+    /// None of the registry's URLs responded. The same call may succeed later.
     #[error("the schema registry cannot be reached: {0}")]
     Unreachable(String),
-    /// Its answer, or the schema in it, cannot be read.
+    /// The registry's response, or the schema in it, cannot be used.
     #[error("{0}")]
     Unusable(String),
+    /// A URL, a property or an option of a serializer is invalid.
+    #[error("{0}")]
+    Config(String),
+    /// One value does not fit its schema or its Rust type. Other records are not affected.
+    #[error("{0}")]
+    Data(String),
 }
 
-impl RemoteError {
+impl RegistryError {
     /// The API's `error_code`, such as 40401; its first three digits are the HTTP status.
     #[must_use]
     pub fn code(&self) -> Option<u32> {
         match self {
             Self::Refused { code, .. } => Some(*code),
-            Self::Unreachable(_) | Self::Unusable(_) => None,
+            _ => None,
         }
     }
 }
@@ -100,33 +110,89 @@ pub struct Decoded {
     pub json: String,
 }
 
-impl Remote {
-    /// At one URL or several with commas, each perhaps with `user:password@`. Of `properties` it takes
-    /// `basic.auth.user.info`, `bearer.auth.token` and `ssl.*`; those with `schema.registry.` in front come first.
+/// Percent-encodes a subject for a path or a query.
+#[must_use]
+pub fn escape(subject: &str) -> String {
+    utf8_percent_encode(subject, NON_ALPHANUMERIC).to_string()
+}
+
+impl SchemaRegistry {
+    /// `url` is one URL, or several separated by commas. Each may contain `user:password@`. Nothing is sent until the first call.
     ///
     /// # Errors
-    /// It is no URL; a store cannot be read.
-    pub fn at(url: &str, properties: &Properties) -> Result<Self, String> {
-        Ok(Self::by(Arc::new(Way::at(url, properties)?), None))
+    /// The URL is invalid.
+    pub fn new(url: &str) -> Result<Self, RegistryError> {
+        Self::with_properties(url, &Properties::new())
     }
 
-    /// In this process.
-    #[must_use]
-    pub fn within(router: Router) -> Self {
-        Self::by(Arc::new(Way::Within(router)), None)
+    /// Like [`new`](Self::new), with `basic.auth.user.info`, `bearer.auth.token` and the `ssl.*` properties. Each of these may
+    /// have the prefix `schema.registry.`, which takes precedence.
+    ///
+    /// # Errors
+    /// The URL is invalid, or a key store cannot be read.
+    pub fn with_properties(url: &str, properties: &Properties) -> Result<Self, RegistryError> {
+        Servers::at(url, properties).map(Self::of).map_err(RegistryError::Config)
     }
 
-    /// The same registry for somebody else, who learns nothing from this one's cache. Each call has that `Authorization`
-    /// or none, never the configured one, and within the process those extensions.
+    /// A client that sends its requests through `transport`. Outside semver.
+    #[cfg(feature = "wire")]
     #[must_use]
-    pub fn as_caller(&self, authorization: Option<String>, extensions: Extensions) -> Self {
-        Self::by(self.0.way.clone(), Some(Caller { authorization, extensions }))
+    pub fn over(transport: Arc<dyn super::transport::RegistryTransport>) -> Self {
+        Self::of(Servers::over(transport))
     }
 
-    /// A subject as it stands in a path or a query.
+    /// The same registry with this `Authorization` header or none, and with an empty cache. Outside semver.
+    #[cfg(feature = "wire")]
     #[must_use]
-    pub fn escaped(subject: &str) -> String {
-        utf8_percent_encode(subject, NON_ALPHANUMERIC).to_string()
+    pub fn as_caller(&self, authorization: Option<String>) -> Self {
+        Self::of(self.0.servers.with_authorization(authorization))
+    }
+
+    /// Reads a record's value with the schema that it names. A null value is `None` for an `Option`, and otherwise an error.
+    ///
+    /// # Errors
+    /// [`RegistryError::Data`] if the value names no schema or does not fit `T`; any other if its schema cannot be fetched.
+    pub async fn deserialize_value<T: DeserializeOwned>(
+        &self,
+        record: &ConsumedRecord<'_>,
+    ) -> Result<T, RegistryError> {
+        self.deserialize(record, "value", record.header(VALUE_SCHEMA_ID_HEADER), record.value()).await
+    }
+
+    /// Reads a record's key in the same way.
+    ///
+    /// # Errors
+    /// As [`deserialize_value`](Self::deserialize_value).
+    pub async fn deserialize_key<T: DeserializeOwned>(
+        &self,
+        record: &ConsumedRecord<'_>,
+    ) -> Result<T, RegistryError> {
+        self.deserialize(record, "key", record.header(KEY_SCHEMA_ID_HEADER), record.key()).await
+    }
+
+    async fn deserialize<T: DeserializeOwned>(
+        &self,
+        record: &ConsumedRecord<'_>,
+        part: &str,
+        header: Option<&[u8]>,
+        data: Option<&[u8]>,
+    ) -> Result<T, RegistryError> {
+        let misfit = |why: &dyn std::fmt::Display| {
+            RegistryError::Data(format!(
+                "{}, offset {}: the {part} {why}",
+                record.topic_partition(),
+                record.offset()
+            ))
+        };
+        let Some(data) = data else {
+            let null = IntoDeserializer::<serde::de::value::Error>::into_deserializer(());
+            return T::deserialize(null).map_err(|_| misfit(&"is null; read it as an Option"));
+        };
+        let Some((id, payload)) = klamm_schema::split_record(header, data) else {
+            return Err(misfit(&"does not begin with a schema id"));
+        };
+        let schema = self.schema_boxed(&format!("{}-{part}", record.topic()), id).await?;
+        schema.deserialize(&payload).map_err(|why| misfit(&format_args!("cannot be read: {why}")))
     }
 
     /// One request, such as `("GET", "/subjects?deleted=true", None)`. An answer that is no JSON comes as a string.
@@ -138,7 +204,7 @@ impl Remote {
         method: &str,
         path_and_query: &str,
         body: Option<Value>,
-    ) -> Result<Value, RemoteError> {
+    ) -> Result<Value, RegistryError> {
         self.call_boxed(method, path_and_query, body).await
     }
 
@@ -147,17 +213,17 @@ impl Remote {
         method: &'a str,
         path_and_query: &'a str,
         body: Option<Value>,
-    ) -> BoxFuture<'a, Result<Value, RemoteError>> {
+    ) -> BoxFuture<'a, Result<Value, RegistryError>> {
         Box::pin(async move {
             let body = body.map(|body| body.to_string());
-            let answer = self.0.way.send(self.0.caller.as_ref(), method, path_and_query, body).await;
-            let (status, bytes) = answer.map_err(RemoteError::Unreachable)?;
+            let answer = self.0.servers.send(method, path_and_query, body.as_deref()).await;
+            let (status, bytes) = answer.map_err(RegistryError::Unreachable)?;
             let answer: Value =
                 serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
             if (200..300).contains(&status) {
                 return Ok(answer);
             }
-            Err(RemoteError::Refused {
+            Err(RegistryError::Refused {
                 code: answer["error_code"]
                     .as_u64()
                     .and_then(|it| it.try_into().ok())
@@ -187,17 +253,17 @@ impl Remote {
     /// The newest version of a subject, asked for each time.
     ///
     /// # Errors
-    /// 40401 for an unknown subject; those of [`Remote::call`]; the schema does not parse.
-    pub async fn latest(&self, subject: &str) -> Result<(SchemaId, Arc<Schema>), RemoteError> {
+    /// 40401 for an unknown subject; those of [`call`](Self::call); the schema does not parse.
+    pub async fn latest(&self, subject: &str) -> Result<(SchemaId, Arc<Schema>), RegistryError> {
         self.latest_boxed(subject).await
     }
 
     fn latest_boxed<'a>(
         &'a self,
         subject: &'a str,
-    ) -> BoxFuture<'a, Result<(SchemaId, Arc<Schema>), RemoteError>> {
+    ) -> BoxFuture<'a, Result<(SchemaId, Arc<Schema>), RegistryError>> {
         Box::pin(async move {
-            let target = format!("/subjects/{}/versions/latest", Self::escaped(subject));
+            let target = format!("/subjects/{}/versions/latest", escape(subject));
             let answer = self.call("GET", &target, None).await?;
             let id = answer["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| lacks("id"))?;
             Ok((SchemaId::Id(id), self.parsed(subject, &answer).await?.0))
@@ -207,8 +273,8 @@ impl Remote {
     /// The schema of an id, with all that it refers to; `subject` tells the context.
     ///
     /// # Errors
-    /// 40403 for an unknown id; those of [`Remote::call`]; the schema does not parse. They stand for 10 s.
-    pub async fn schema(&self, subject: &str, id: SchemaId) -> Result<Arc<Schema>, RemoteError> {
+    /// 40403 for an unknown id; those of [`call`](Self::call); the schema does not parse. They stand for 10 s.
+    pub async fn schema(&self, subject: &str, id: SchemaId) -> Result<Arc<Schema>, RegistryError> {
         self.schema_boxed(subject, id).await
     }
 
@@ -216,7 +282,7 @@ impl Remote {
         &'a self,
         subject: &'a str,
         id: SchemaId,
-    ) -> BoxFuture<'a, Result<Arc<Schema>, RemoteError>> {
+    ) -> BoxFuture<'a, Result<Arc<Schema>, RegistryError>> {
         Box::pin(async move {
             let key = (subject.to_owned(), id.prefix());
             if let Some(schema) = self.0.schemas.get(&key) {
@@ -230,16 +296,16 @@ impl Remote {
                 let why = format!(
                     "the schema was not asked for: {MISSES_MAX} other ids of {subject} have just failed"
                 );
-                return Err(RemoteError::Unusable(why));
+                return Err(RegistryError::Unusable(why));
             }
             let target = match id {
-                SchemaId::Id(id) => format!("/schemas/ids/{id}?subject={}", Self::escaped(subject)),
-                SchemaId::Guid(guid) => format!("/schemas/guids/{}", guid_text(guid)),
+                SchemaId::Id(id) => format!("/schemas/ids/{id}?subject={}", escape(subject)),
+                SchemaId::Guid(_) => format!("/schemas/guids/{id}"),
             };
             let fetching = async { self.parsed(subject, &self.call("GET", &target, None).await?).await };
             let (schema, size_bytes) = Box::pin(fetching).await.inspect_err(|error| match error {
-                RemoteError::Unreachable(_)
-                | RemoteError::Refused { code: 401 | 429 | 500..600 | 40100..40200 | 42900.., .. } => {
+                RegistryError::Unreachable(_)
+                | RegistryError::Refused { code: 401 | 429 | 500..600 | 40100..40200 | 42900.., .. } => {
                     self.remember(Failed::Registry, error);
                 }
                 _ => [of_id, of_subject].into_iter().for_each(|what| self.remember(what, error)),
@@ -249,24 +315,28 @@ impl Remote {
         })
     }
 
-    fn by(way: Arc<Way>, caller: Option<Caller>) -> Self {
+    fn of(servers: Servers) -> Self {
         let (schemas, failures) = (Recent::new(CACHE_BYTES_MAX), Recent::new(FAILURES_MAX));
-        Self(Arc::new(Shared { way, caller, schemas, failures }))
+        Self(Arc::new(Shared { servers, schemas, failures }))
     }
 
     fn failure(&self, what: &Failed) -> Option<Failure> {
         self.0.failures.get(what).filter(|failure| failure.since.elapsed() < FAILURE_TIME)
     }
 
-    fn remember(&self, what: Failed, error: &RemoteError) {
+    fn remember(&self, what: Failed, error: &RegistryError) {
         let (since, count) = self.failure(&what).map_or((Instant::now(), 1), |it| (it.since, it.count + 1));
         self.0.failures.insert(what, Failure { error: error.clone(), since, count }, 1);
     }
 
     /// With the bytes of all its texts.
-    async fn parsed(&self, subject: &str, answer: &Value) -> Result<(Arc<Schema>, usize), RemoteError> {
+    pub(super) async fn parsed(
+        &self,
+        subject: &str,
+        answer: &Value,
+    ) -> Result<(Arc<Schema>, usize), RegistryError> {
         let name = answer["schemaType"].as_str().unwrap_or("AVRO");
-        let unknown = |_| RemoteError::Unusable(format!("schemas of the type {name} cannot be read"));
+        let unknown = |_| RegistryError::Unusable(format!("schemas of the type {name} cannot be read"));
         let (schema_type, text) = (name.parse::<SchemaType>().map_err(unknown)?, text_of(answer)?);
         let dependencies = self.dependencies(answer["subject"].as_str().unwrap_or(subject), answer).await?;
         let size_bytes = text.len() + dependencies.iter().map(|it| it.text.len()).sum::<usize>();
@@ -276,12 +346,12 @@ impl Remote {
         };
         match tokio::task::spawn_blocking(parse).await.unwrap_or_else(|why| Err(why.to_string())) {
             Ok(schema) => Ok((Arc::new(schema), size_bytes)),
-            Err(why) => Err(RemoteError::Unusable(format!("the registry's schema does not parse: {why}"))),
+            Err(why) => Err(RegistryError::Unusable(format!("the registry's schema does not parse: {why}"))),
         }
     }
 
     /// Each name once, behind those that it needs.
-    async fn dependencies(&self, subject: &str, answer: &Value) -> Result<Vec<Dependency>, RemoteError> {
+    async fn dependencies(&self, subject: &str, answer: &Value) -> Result<Vec<Dependency>, RegistryError> {
         let (mut steps, mut seen, mut all, mut size_bytes) =
             (references_of(subject, answer)?, BTreeSet::new(), Vec::new(), 0);
         while let Some(step) = steps.pop() {
@@ -289,14 +359,13 @@ impl Remote {
                 Step::Keep(dependency) => all.push(dependency),
                 Step::Fetch { name, .. } if seen.contains(&name) => {}
                 Step::Fetch { name, subject, version } => {
-                    let target =
-                        format!("/subjects/{}/versions/{version}?deleted=true", Self::escaped(&subject));
+                    let target = format!("/subjects/{}/versions/{version}?deleted=true", escape(&subject));
                     let answer = self.call("GET", &target, None).await?;
                     let text = text_of(&answer)?;
                     size_bytes += text.len();
                     seen.insert(name.clone());
                     if seen.len() > REFERENCES_MAX || size_bytes > REFERENCES_BYTES_MAX {
-                        return Err(RemoteError::Unusable("the schema refers to too much".to_owned()));
+                        return Err(RegistryError::Unusable("the schema refers to too much".to_owned()));
                     }
                     steps.push(Step::Keep(Dependency { name, text }));
                     steps.extend(references_of(&subject, &answer)?);
@@ -307,13 +376,19 @@ impl Remote {
     }
 }
 
+impl std::fmt::Debug for SchemaRegistry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SchemaRegistry").finish_non_exhaustive()
+    }
+}
+
 enum Step {
     Fetch { name: String, subject: String, version: i64 },
     Keep(Dependency),
 }
 
 /// The last first.
-fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RemoteError> {
+fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RegistryError> {
     let step = |reference: &Value| {
         Some(Step::Fetch {
             name: reference["name"].as_str()?.to_owned(),
@@ -325,10 +400,10 @@ fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RemoteError>
     all.rev().map(step).collect::<Option<_>>().ok_or_else(|| lacks("name, subject or version of a reference"))
 }
 
-fn text_of(answer: &Value) -> Result<Arc<str>, RemoteError> {
+fn text_of(answer: &Value) -> Result<Arc<str>, RegistryError> {
     answer["schema"].as_str().map(Arc::from).ok_or_else(|| lacks("schema"))
 }
 
-fn lacks(what: &str) -> RemoteError {
-    RemoteError::Unusable(format!("the schema registry's answer has no {what}"))
+pub(super) fn lacks(what: &str) -> RegistryError {
+    RegistryError::Unusable(format!("the schema registry's answer has no {what}"))
 }

@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Shared between threads; values are cloned out.
+#[derive(Debug)]
 pub struct Recent<K, V> {
     weight_max: usize,
     generations: Mutex<Generations<K, V>>,
 }
 
+#[derive(Debug)]
 struct Generations<K, V> {
     young: BTreeMap<K, (V, usize)>,
     old: BTreeMap<K, (V, usize)>,

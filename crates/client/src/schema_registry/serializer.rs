@@ -1,0 +1,238 @@
+//! Writes serde types with one schema. The schema's id is found once, when the serializer is built.
+
+use std::sync::Arc;
+
+use klamm_schema::{Schema, SchemaId, SchemaType};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::client::{RegistryError, SchemaRegistry, escape, lacks};
+use crate::driver::runtime::BoxFuture;
+
+/// How the subject of a topic's keys or values is named.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SubjectNameStrategy {
+    /// `{topic}-key` or `{topic}-value`.
+    #[default]
+    Topic,
+    /// The full name of the Avro record or of the Protobuf message, or the `title` of the JSON Schema.
+    Record,
+    /// `{topic}-{record name}`.
+    TopicRecord,
+    /// This subject.
+    Fixed(String),
+}
+
+/// Builds a [`Serializer`]. Without a schema or an id, it uses the subject's latest version.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct SerializerBuilder {
+    registry: SchemaRegistry,
+    source: Source,
+    references: Vec<Value>,
+    message: Option<String>,
+    strategy: SubjectNameStrategy,
+    registers: bool,
+    normalizes: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Source {
+    Latest,
+    Id(i32),
+    Text(SchemaType, String),
+}
+
+/// Turns values into keys or values of one schema, without any further request. It is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Serializer {
+    id: i32,
+    schema: Arc<Schema>,
+    message: Option<Arc<str>>,
+}
+
+impl SchemaRegistry {
+    /// Starts building a [`Serializer`].
+    pub fn serializer(&self) -> SerializerBuilder {
+        SerializerBuilder {
+            registry: self.clone(),
+            source: Source::Latest,
+            references: Vec::new(),
+            message: None,
+            strategy: SubjectNameStrategy::default(),
+            registers: true,
+            normalizes: false,
+        }
+    }
+}
+
+impl SerializerBuilder {
+    /// Writes with this Avro schema.
+    pub fn avro(self, schema: impl Into<String>) -> Self {
+        Self { source: Source::Text(SchemaType::Avro, schema.into()), ..self }
+    }
+
+    /// Writes with this JSON Schema. Every value is validated against it.
+    pub fn json_schema(self, schema: impl Into<String>) -> Self {
+        Self { source: Source::Text(SchemaType::Json, schema.into()), ..self }
+    }
+
+    /// Writes with this `.proto` text. The well-known types, `google/type/*` and `confluent/*` need no reference.
+    pub fn protobuf(self, schema: impl Into<String>) -> Self {
+        Self { source: Source::Text(SchemaType::Protobuf, schema.into()), ..self }
+    }
+
+    /// Writes with the registered schema that has this id, like Java's `use.schema.id`.
+    pub fn schema_id(self, id: i32) -> Self {
+        Self { source: Source::Id(id), ..self }
+    }
+
+    /// Adds a reference to the given schema. `name` is an Avro type, the target of a `$ref`, or the path of an import.
+    pub fn reference(mut self, name: &str, subject: &str, version: i32) -> Self {
+        self.references.push(json!({ "name": name, "subject": subject, "version": version }));
+        self
+    }
+
+    /// Chooses the Protobuf message, with or without its package. The default is the file's first.
+    pub fn message(self, name: impl Into<String>) -> Self {
+        Self { message: Some(name.into()), ..self }
+    }
+
+    /// Chooses how the subject is named. The two strategies that use the record's name need a schema or an id.
+    pub fn subject_name_strategy(self, strategy: SubjectNameStrategy) -> Self {
+        Self { strategy, ..self }
+    }
+
+    /// With `false` the given schema must be registered already, like Java's `auto.register.schemas`. The default is `true`.
+    pub fn auto_register(self, registers: bool) -> Self {
+        Self { registers, ..self }
+    }
+
+    /// With `true` the registry normalizes the given schema, like Java's `normalize.schemas`. The default is `false`.
+    pub fn normalize(self, normalizes: bool) -> Self {
+        Self { normalizes, ..self }
+    }
+
+    /// Registers or looks up the schema for the values of `topic`.
+    ///
+    /// # Errors
+    /// The registry cannot be reached or refuses the schema, the options do not fit the schema, or the schema has rules for
+    /// writing.
+    pub async fn for_values(self, topic: &str) -> Result<Serializer, RegistryError> {
+        self.build(topic, "value").await
+    }
+
+    /// Does the same for the keys of `topic`.
+    ///
+    /// # Errors
+    /// As [`for_values`](Self::for_values).
+    pub async fn for_keys(self, topic: &str) -> Result<Serializer, RegistryError> {
+        self.build(topic, "key").await
+    }
+
+    fn build<'a>(self, topic: &'a str, part: &'a str) -> BoxFuture<'a, Result<Serializer, RegistryError>> {
+        Box::pin(async move {
+            if !self.references.is_empty() && !matches!(self.source, Source::Text(..)) {
+                return Err(RegistryError::Config(
+                    "references belong to a schema text, and none is given".to_owned(),
+                ));
+            }
+            let subject = match &self.strategy {
+                SubjectNameStrategy::Topic => format!("{topic}-{part}"),
+                SubjectNameStrategy::Record => self.record_name().await?,
+                SubjectNameStrategy::TopicRecord => format!("{topic}-{}", self.record_name().await?),
+                SubjectNameStrategy::Fixed(subject) => subject.clone(),
+            };
+            let id = self.find_id(&subject).await?;
+            // Protobuf records name their message by its position in the registered text, which may differ from the given one.
+            let target = format!("/schemas/ids/{id}?subject={}", escape(&subject));
+            let registered = self.registry.call("GET", &target, None).await?;
+            if let Some(rule) = rule_for_writing(&registered["ruleSet"]) {
+                let why = format!(
+                    "{subject} has the rule {rule} for writing, and this client does not carry out rules"
+                );
+                return Err(RegistryError::Unusable(why));
+            }
+            let (schema, _) = self.registry.parsed(&subject, &registered).await?;
+            self.check_message(&schema)?;
+            Ok(Serializer { id, schema, message: self.message.map(Arc::from) })
+        })
+    }
+
+    async fn find_id(&self, subject: &str) -> Result<i32, RegistryError> {
+        let path = format!("/subjects/{}", escape(subject));
+        let response = match &self.source {
+            Source::Id(id) => return Ok(*id),
+            Source::Latest => self.registry.call("GET", &format!("{path}/versions/latest"), None).await?,
+            Source::Text(schema_type, text) => {
+                let versions = if self.registers { "/versions" } else { "" };
+                let target = format!("{path}{versions}?normalize={}", self.normalizes);
+                self.registry.call("POST", &target, Some(self.body(*schema_type, text))).await?
+            }
+        };
+        response["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| lacks("id"))
+    }
+
+    async fn record_name(&self) -> Result<String, RegistryError> {
+        let schema = match &self.source {
+            Source::Text(schema_type, text) => {
+                self.registry.parsed("", &self.body(*schema_type, text)).await?.0
+            }
+            Source::Id(id) => self.registry.schema("", SchemaId::Id(*id)).await?,
+            Source::Latest => {
+                let why = "a subject that is named after its record needs a schema or an id; or name the subject itself";
+                return Err(RegistryError::Config(why.to_owned()));
+            }
+        };
+        self.check_message(&schema)?;
+        let nameless =
+            || RegistryError::Config("the schema has no name or title to name the subject after".to_owned());
+        schema.record_name(self.message.as_deref()).map(str::to_owned).ok_or_else(nameless)
+    }
+
+    fn check_message(&self, schema: &Schema) -> Result<(), RegistryError> {
+        match &self.message {
+            Some(name)
+                if schema.schema_type() != SchemaType::Protobuf
+                    || schema.record_name(Some(name)).is_none() =>
+            {
+                Err(RegistryError::Config(format!("the schema has no Protobuf message {name}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn body(&self, schema_type: SchemaType, text: &str) -> Value {
+        json!({ "schemaType": schema_type.name(), "schema": text, "references": self.references })
+    }
+}
+
+impl Serializer {
+    /// Returns the schema's id followed by the encoded value. To write a null key or value, leave it out of the record.
+    ///
+    /// # Errors
+    /// [`RegistryError::Data`] if the value does not fit the schema.
+    pub fn serialize<T: Serialize + ?Sized>(&self, value: &T) -> Result<Vec<u8>, RegistryError> {
+        match self.schema.serialize(value, self.message.as_deref()) {
+            Ok(payload) => Ok([SchemaId::Id(self.id).prefix(), payload].concat()),
+            Err(why) => Err(RegistryError::Data(format!("the value does not fit schema {}: {why}", self.id))),
+        }
+    }
+
+    /// The id of its schema in the registry.
+    #[must_use]
+    pub fn schema_id(&self) -> i32 {
+        self.id
+    }
+}
+
+/// The name of the first enabled rule that a client has to carry out when it writes.
+fn rule_for_writing(rule_set: &Value) -> Option<&Value> {
+    if matches!(rule_set["enableAt"].as_str(), Some("GATEWAY" | "SERVER" | "NONE")) {
+        return None;
+    }
+    let mut rules =
+        ["domainRules", "encodingRules"].into_iter().filter_map(|list| rule_set[list].as_array()).flatten();
+    rules.find(|rule| rule["disabled"] != true && rule["mode"] != "READ").map(|rule| &rule["name"])
+}

@@ -1,0 +1,152 @@
+//! One request to a schema registry, sent to the first of its servers that responds.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+
+use crate::config::Properties;
+use crate::driver::http::{Http, basic};
+use crate::driver::runtime::{BoxFuture, Runtime, Tokio};
+
+/// A thousand schemas of the usual size are a tenth of it.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// For each server. A change may wait for a new leader, which the registry gives 30 s.
+const READ_MS_MAX: u64 = 10_000;
+const CHANGE_MS_MAX: u64 = 35_000;
+const PREFIX: &str = "schema.registry.";
+
+/// An HTTP request to a registry. It has no `Debug` output of its headers, which may hold a password.
+#[derive(Clone, Copy)]
+pub struct RegistryRequest<'a> {
+    /// Such as `GET`.
+    pub method: &'a str,
+    /// The path and the query.
+    pub target: &'a str,
+    /// Names and values.
+    pub headers: &'a [(&'a str, &'a str)],
+    /// JSON.
+    pub body: Option<&'a str>,
+    /// A larger response is an error.
+    pub response_bytes_max: usize,
+}
+
+/// The status and the body, or why there are none.
+pub type RegistryResponse = Result<(u16, Bytes), String>;
+
+/// A way to one server of a registry.
+pub trait RegistryTransport: Send + Sync {
+    /// Sends one request. The caller bounds its time.
+    fn send<'a>(&'a self, request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse>;
+}
+
+/// The servers of one registry.
+pub(super) struct Servers {
+    all: Vec<Server>,
+    last_good_index: AtomicUsize,
+}
+
+#[derive(Clone)]
+struct Server {
+    transport: Arc<dyn RegistryTransport>,
+    authorization: Option<String>,
+}
+
+impl Servers {
+    pub(super) fn at(urls: &str, properties: &Properties) -> Result<Self, String> {
+        let get =
+            |key: &str| properties.get(&format!("{PREFIX}{key}")).or(properties.get(key)).map(str::trim);
+        let login = get("basic.auth.user.info").map(basic);
+        let login = login.or(get("bearer.auth.token").map(|token| format!("Bearer {token}")));
+        let ssl_behind = |prefix| {
+            let own = properties.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
+            let ssl = own.filter(|(key, _)| key.starts_with("ssl."));
+            ssl.fold(Properties::new(), |all, (key, value)| all.set(key, value))
+        };
+        // Not mixed: the type and password of the brokers' store do not fit the registry's.
+        let ssl = Some(ssl_behind(PREFIX)).filter(|own| own.iter().next().is_some());
+        let ssl = ssl.unwrap_or_else(|| ssl_behind(""));
+        let mut all = Vec::new();
+        for url in urls.split(',').map(str::trim).filter(|url| !url.is_empty()) {
+            let (url, own_login) = without_login(url);
+            let http = Http::new(&url, &ssl).map_err(|why| format!("the schema registry's URL: {why}"))?;
+            all.push(Server { transport: Arc::new(http), authorization: own_login.or(login.clone()) });
+        }
+        if all.is_empty() {
+            return Err("the schema registry's URL is empty".to_owned());
+        }
+        Ok(Self { all, last_good_index: 0.into() })
+    }
+
+    #[cfg(feature = "wire")]
+    pub(super) fn over(transport: Arc<dyn RegistryTransport>) -> Self {
+        Self { all: vec![Server { transport, authorization: None }], last_good_index: 0.into() }
+    }
+
+    /// The same servers, with this `Authorization` header in place of the configured one.
+    #[cfg(feature = "wire")]
+    pub(super) fn with_authorization(&self, authorization: Option<String>) -> Self {
+        let all =
+            self.all.iter().map(|server| Server { authorization: authorization.clone(), ..server.clone() });
+        Self { all: all.collect(), last_good_index: self.last_good_index.load(Ordering::Relaxed).into() }
+    }
+
+    pub(super) async fn send(&self, method: &str, target: &str, body: Option<&str>) -> RegistryResponse {
+        let limit_ms = if method == "GET" { READ_MS_MAX } else { CHANGE_MS_MAX };
+        let runtime: &dyn Runtime = &Tokio::current();
+        let first = self.last_good_index.load(Ordering::Relaxed);
+        let mut outcome = Err(String::new());
+        for index in (first..self.all.len()).chain(0..first) {
+            let Server { transport, authorization } = &self.all[index];
+            let mut headers = vec![
+                ("content-type", "application/vnd.schemaregistry.v1+json"),
+                ("accept", "application/vnd.schemaregistry.v1+json, application/json"),
+                ("confluent-accept-unknown-properties", "true"),
+            ];
+            headers.extend(authorization.as_deref().map(|value| ("authorization", value)));
+            let request = RegistryRequest {
+                method,
+                target,
+                headers: &headers,
+                body,
+                response_bytes_max: RESPONSE_BYTES_MAX,
+            };
+            let response = runtime.until(runtime.mono().plus_ms(limit_ms), transport.send(request)).await;
+            outcome = response.unwrap_or_else(|| Err(format!("no answer within {} s", limit_ms / 1_000)));
+            if matches!(outcome, Ok((..500, _))) {
+                self.last_good_index.store(index, Ordering::Relaxed);
+                break;
+            }
+        }
+        outcome
+    }
+}
+
+impl RegistryTransport for Http {
+    fn send<'a>(&'a self, request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
+        Box::pin(async move {
+            let RegistryRequest { method, target, headers, body, response_bytes_max } = request;
+            let target = format!("{}{target}", self.path().trim_end_matches('/'));
+            let response =
+                Http::send(self, &Tokio::current(), (method, &target), headers, body, response_bytes_max)
+                    .await;
+            response.map_err(|why| why.to_string())
+        })
+    }
+}
+
+impl std::fmt::Debug for RegistryRequest<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.method, self.target)
+    }
+}
+
+fn without_login(url: &str) -> (String, Option<String>) {
+    let parts = url.split_once("://").and_then(|(scheme, rest)| {
+        let at = rest.split('/').next()?.rfind('@')?;
+        let login: Vec<u8> = percent_decode_str(&rest[..at]).collect();
+        Some((format!("{scheme}://{}", &rest[at + 1..]), Some(basic(login))))
+    });
+    parts.unwrap_or_else(|| (url.to_owned(), None))
+}

@@ -1,0 +1,81 @@
+//! A client of a registry that is either on the network or in this process, and that can act for another caller.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{Extensions, Request};
+use klamm_client::Properties;
+use klamm_client::schema_registry::SchemaRegistry;
+use klamm_client::wire::{BoxFuture, RegistryRequest, RegistryResponse, RegistryTransport};
+use tower_service::Service as _;
+
+/// It dereferences to the client's [`SchemaRegistry`].
+#[derive(Clone)]
+pub struct Remote {
+    client: SchemaRegistry,
+    /// For a registry in this process.
+    router: Option<Router>,
+}
+
+struct InProcess {
+    router: Router,
+    extensions: Extensions,
+}
+
+impl Remote {
+    /// As [`SchemaRegistry::with_properties`].
+    ///
+    /// # Errors
+    /// The URL is invalid, or a key store cannot be read.
+    pub fn at(url: &str, properties: &Properties) -> Result<Self, String> {
+        let client = SchemaRegistry::with_properties(url, properties).map_err(|why| why.to_string())?;
+        Ok(Self { client, router: None })
+    }
+
+    /// In this process.
+    #[must_use]
+    pub fn within(router: Router) -> Self {
+        Self::over(router, Extensions::new())
+    }
+
+    /// The same registry for somebody else, who learns nothing from this one's cache. Each call has that `Authorization`
+    /// or none, never the configured one, and within the process those extensions.
+    #[must_use]
+    pub fn as_caller(&self, authorization: Option<String>, extensions: Extensions) -> Self {
+        let base = self.router.clone().map_or_else(|| self.clone(), |router| Self::over(router, extensions));
+        Self { client: base.client.as_caller(authorization), ..base }
+    }
+
+    fn over(router: Router, extensions: Extensions) -> Self {
+        let transport = Arc::new(InProcess { router: router.clone(), extensions });
+        Self { client: SchemaRegistry::over(transport), router: Some(router) }
+    }
+}
+
+impl std::ops::Deref for Remote {
+    type Target = SchemaRegistry;
+
+    fn deref(&self) -> &SchemaRegistry {
+        &self.client
+    }
+}
+
+impl RegistryTransport for InProcess {
+    fn send<'a>(&'a self, given: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
+        Box::pin(async move {
+            let mut builder =
+                Request::builder().method(given.method).uri(given.target).header("host", "localhost");
+            for (name, value) in given.headers {
+                builder = builder.header(*name, *value);
+            }
+            let body = Body::from(given.body.unwrap_or_default().to_owned());
+            let mut request = builder.body(body).map_err(|why| why.to_string())?;
+            *request.extensions_mut() = self.extensions.clone();
+            let Ok(response) = self.router.clone().call(request).await;
+            let status = response.status().as_u16();
+            let body = axum::body::to_bytes(response.into_body(), given.response_bytes_max).await;
+            Ok((status, body.map_err(|why| why.to_string())?))
+        })
+    }
+}

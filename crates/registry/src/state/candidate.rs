@@ -1,0 +1,183 @@
+//! A submitted schema in the form in which it would be stored, and the search for versions that equal it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_protocol::ordered::CollectOrdered;
+use klamm_schema::{Schema, Validation};
+
+use super::content::{AVRO, Content, Reference};
+use super::contract;
+use super::desk::Desk;
+use super::subjects::{Shown, Version, Wanted};
+use super::submission::Submission;
+use crate::error::{Code, Result, refuse};
+use crate::names::{context_of, qualified};
+
+/// How the canonical text of an Avro record begins.
+const RECORD_PREFIX: &str = r#"{"type":"record","name":""#;
+
+/// With its canonical or normal text, and references by number.
+#[derive(Clone)]
+pub struct Candidate {
+    pub content: Content,
+    pub schema: Arc<Schema>,
+}
+
+impl<'a> Desk<'a> {
+    /// The submitted content, with its tags changed as the submission asks.
+    pub(super) fn tagged(
+        self,
+        subject: &str,
+        given: &Submission,
+        latest: Option<&Version>,
+    ) -> Result<Content> {
+        let mut changes = given.tag_changes.clone();
+        let invalid = |why| Code::InvalidSchema.because(format!("the tags cannot be applied: {why}"));
+        if let Some(latest) = latest.filter(|_| given.propagates_tags) {
+            for (entity, tags) in self.schema(latest)?.tags().map_err(invalid)? {
+                changes.entry(entity).or_default().added.splice(..0, tags);
+            }
+        }
+        if changes.is_empty() {
+            return Ok(given.content.clone());
+        }
+        let schema = self.parse(context_of(subject), &given.content, Validation::Lenient)?;
+        Ok(Content { text: schema.with_tags(&changes).map_err(invalid)?.into(), ..given.content.clone() })
+    }
+
+    /// Whether schemas of this subject are normalized, by the request or by its config.
+    pub(super) fn normalizes(self, subject: &str, is_requested: bool) -> bool {
+        is_requested || self.state.setting(subject, "normalize") == true
+    }
+
+    /// Fills in the metadata and the rules: its own or else the latest version's, over the config's defaults and under its
+    /// overrides. A producer that registers a new version knows nothing of the subject's rules, and must not end its encryption.
+    pub(super) fn completed(
+        self,
+        subject: &str,
+        mut candidate: Candidate,
+        latest: Option<&Version>,
+    ) -> Candidate {
+        let Content { metadata, rule_set, .. } = &mut candidate.content;
+        if let Some(latest) = latest.map(Version::content) {
+            if metadata.is_null() {
+                *metadata = contract::without_version(&latest.metadata);
+            }
+            if rule_set.is_null() {
+                *rule_set = latest.rule_set.clone();
+            }
+        }
+        // Another registry may have written the config in another spelling.
+        let metadata_of = |name| contract::metadata(self.state.setting(subject, name)).unwrap_or_default();
+        let rule_set_of = |name| contract::rule_set(self.state.setting(subject, name)).unwrap_or_default();
+        *metadata = contract::merge_metadata(&metadata_of("defaultMetadata"), metadata);
+        *metadata = contract::merge_metadata(metadata, &metadata_of("overrideMetadata"));
+        *rule_set = contract::merge_rule_sets(&rule_set_of("defaultRuleSet"), rule_set);
+        *rule_set = contract::merge_rule_sets(rule_set, &rule_set_of("overrideRuleSet"));
+        candidate
+    }
+
+    pub(super) fn candidate(self, subject: &str, given: &Content, normalizes: bool) -> Result<Candidate> {
+        if given.text.trim().is_empty() {
+            refuse!(InvalidSchema, "\"schema\" is missing or empty");
+        }
+        let (context, mut content) = (context_of(subject), given.clone());
+        let mut schema = self.parse(context, given, Validation::Lenient)?;
+        content.schema_type = schema.schema_type().name().to_owned();
+        for reference in content.references.iter_mut().filter(|it| it.version == -1) {
+            reference.version = self
+                .state
+                .version(&qualified(context, &reference.subject), Wanted::Latest, Shown::Live)?
+                .number;
+        }
+        if normalizes {
+            content.text = schema.normalized().into();
+            content
+                .references
+                .sort_by(|a, b| (&a.subject, a.version, &a.name).cmp(&(&b.subject, b.version, &b.name)));
+            content.references.dedup();
+            schema = self.parse(context, &content, Validation::Lenient)?;
+        } else {
+            content.text = schema.canonical().into();
+        }
+        Ok(Candidate { content, schema })
+    }
+
+    /// By its text, else by its structure: other registries and other releases print differently.
+    pub(super) fn find(self, candidate: &Candidate, among: &[&'a Version]) -> Option<&'a Version> {
+        let newest_first = || among.iter().rev().copied();
+        newest_first()
+            .find(|it| *it.content() == candidate.content)
+            .or_else(|| newest_first().find(|it| self.is_equal(candidate, it)))
+    }
+
+    pub(super) fn is_equal(self, candidate: &Candidate, version: &Version) -> bool {
+        version.stored.structure_hash.get().is_none_or(|hash| *hash == candidate.schema.structure_hash())
+            && has_same_envelope(&candidate.content, version)
+            && self.schema(version).is_ok_and(|schema| {
+                version.stored.structure_hash.get_or_init(|| schema.structure_hash());
+                schema.is_same_as(&candidate.schema)
+            })
+    }
+
+    /// The newest version whose normal form equals a normalized candidate, although it was stored without normalizing.
+    pub(super) fn find_by_normal_form(
+        self,
+        candidate: &Candidate,
+        among: &[&'a Version],
+    ) -> Option<&'a Version> {
+        among.iter().rev().copied().find(|version| {
+            has_same_envelope(&candidate.content, version)
+                && self.schema(version).is_ok_and(|schema| *schema.normalized() == *candidate.content.text)
+        })
+    }
+
+    /// A version of any subject in `context` that has the same schema, and so has its id.
+    pub(super) fn find_in_context(self, context: &str, candidate: &Candidate) -> Option<&'a Version> {
+        let content = &candidate.content;
+        let by_guid = [content.guid(), content.implied_guid()].map(|guid| self.state.with_guid(guid));
+        let by_text = by_guid.into_iter().flatten().filter(|it| it.content() == content);
+        // Other registries print Avro differently, so equal texts are not enough.
+        let by_structure = self.state.all().take_while(|_| content.schema_type == AVRO).filter(|it| {
+            may_have_root_of(&it.content().text, candidate)
+                && it.content().references == content.references
+                && it.content().metadata == content.metadata
+                && it.context() == context
+                && self.is_equal(candidate, it)
+        });
+        by_text.chain(by_structure).find(|it| it.context() == context)
+    }
+}
+
+/// Whether everything but the text is the same.
+fn has_same_envelope(given: &Content, version: &Version) -> bool {
+    let stored = version.content();
+    let places = |content: &Content| {
+        let place = |it: &Reference| (it.name.clone(), qualified(version.context(), &it.subject), it.version);
+        content.references.iter().map(place).collect_ordered::<BTreeSet<_>>()
+    };
+    given.schema_type == stored.schema_type
+        && given.rule_set == stored.rule_set
+        && contract::is_same_metadata(&given.metadata, &stored.metadata, version.number)
+        // Java's generated classes have their references written out.
+        && (given.references.is_empty() || places(given) == places(stored))
+}
+
+/// Rules out most Avro texts without parsing them, by the name of their outermost type. A wrong "no" only costs a new id.
+fn may_have_root_of(text: &str, candidate: &Candidate) -> bool {
+    let Some(full_name) = candidate.schema.record_name(None) else {
+        return !text.starts_with(RECORD_PREFIX)
+            && text.contains("\"fields\"") == candidate.content.text.contains("\"fields\"");
+    };
+    let (namespace, name) = full_name.rsplit_once('.').unwrap_or(("", full_name));
+    match text.strip_prefix(RECORD_PREFIX).and_then(|rest| rest.split_once('"')) {
+        Some((own_name, _)) if own_name != name => own_name == full_name,
+        Some((_, rest)) => match rest.strip_prefix(r#","namespace":""#).and_then(|rest| rest.split_once('"'))
+        {
+            Some((own_namespace, _)) => own_namespace == namespace,
+            None => text.contains(namespace),
+        },
+        None => text.contains(name) && text.contains(namespace),
+    }
+}

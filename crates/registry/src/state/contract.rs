@@ -1,0 +1,276 @@
+//! A schema's metadata and rule set, which Confluent calls its data contract.
+//!
+//! Clients carry out the rules. The registry checks the shape of both, gives them one spelling, and merges them.
+
+use std::collections::BTreeSet;
+
+use klamm_protocol::ordered::CollectOrdered;
+use md5::{Digest as _, Md5};
+use serde_json::{Map, Value};
+
+use crate::error::{Code, Result, refuse};
+
+/// The property in which a version carries its own number, so that the same text can be registered again.
+pub const VERSION_PROPERTY: &str = "confluent:version";
+const RULE_NAME_CHARS_MAX: usize = 256;
+const ENABLE_AT: [&str; 5] = ["ALL", "CLIENT", "GATEWAY", "SERVER", "NONE"];
+/// Each in the order in which it goes into the GUID.
+const RULE_LISTS: [&str; 3] = ["migrationRules", "domainRules", "encodingRules"];
+const METADATA: [(&str, Shape); 3] =
+    [("tags", Shape::Map(&Shape::Set)), ("properties", Shape::Map(&Shape::Text)), ("sensitive", Shape::Set)];
+const RULE: [(&str, Shape); 11] = [
+    ("name", Shape::Text),
+    ("doc", Shape::Text),
+    ("kind", Shape::OneOf(&["TRANSFORM", "CONDITION"])),
+    ("mode", Shape::OneOf(&["WRITEREAD", "WRITE", "READ", "UPGRADE", "DOWNGRADE", "UPDOWN"])),
+    ("type", Shape::Text),
+    ("tags", Shape::Set),
+    ("params", Shape::Map(&Shape::Text)),
+    ("expr", Shape::Text),
+    ("onSuccess", Shape::Text),
+    ("onFailure", Shape::Text),
+    ("disabled", Shape::Flag),
+];
+
+enum Shape {
+    Text,
+    Flag,
+    /// The first is the default.
+    OneOf(&'static [&'static str]),
+    Set,
+    Map(&'static Shape),
+}
+
+/// Adds both to the GUID of a schema.
+pub fn digest(digest: &mut Md5, metadata: &Value, rule_set: &Value) {
+    if !metadata.is_null() {
+        digest.update([1]);
+        METADATA.iter().for_each(|(name, _)| feed(digest, &metadata[name]));
+    }
+    if !rule_set.is_null() {
+        digest.update([1]);
+        for rule in rules(rule_set) {
+            RULE.iter().for_each(|(name, _)| feed(digest, &rule[name]));
+        }
+    }
+}
+
+/// The rules of all three lists.
+pub fn rules(rule_set: &Value) -> impl Iterator<Item = &Value> {
+    RULE_LISTS.iter().filter_map(|name| rule_set[name].as_array()).flatten()
+}
+
+/// The checks that a rule set must pass before it is stored.
+pub fn check_rule_set(rule_set: &Value) -> Result<()> {
+    let enable_at = &rule_set["enableAt"];
+    if !enable_at.is_null() && !ENABLE_AT.iter().any(|it| enable_at == it) {
+        refuse!(InvalidRuleSet, "ruleSet.enableAt must be one of {}", ENABLE_AT.join(", "));
+    }
+    let mut names = BTreeSet::new();
+    for list_name in RULE_LISTS {
+        for rule in list(&rule_set[list_name]).unwrap_or_default() {
+            let name = rule["name"].as_str().unwrap_or_default();
+            if let Some(problem) = rule_problem(list_name, name, rule) {
+                refuse!(InvalidRuleSet, "the rule '{name:.100}' in {list_name} {problem}");
+            }
+            if !names.insert(name) {
+                refuse!(InvalidRuleSet, "two rules have the name '{name}'");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn rule_problem(list_name: &str, name: &str, rule: &Value) -> Option<&'static str> {
+    let mode = rule["mode"].as_str().unwrap_or_default();
+    let is_name = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
+        && name.chars().all(|it| it.is_alphanumeric() || matches!(it, '_' | '-'))
+        && name.chars().count() <= RULE_NAME_CHARS_MAX;
+    let has_two_actions =
+        ["onSuccess", "onFailure"].iter().any(|key| rule[key].as_str().is_some_and(|it| it.contains(',')));
+    let has_migration_mode = matches!(mode, "UPGRADE" | "DOWNGRADE" | "UPDOWN");
+    if !is_name {
+        Some("needs a name of up to 256 letters, digits, '_' and '-' that begins with a letter or '_'")
+    } else if !rule["type"].is_string() {
+        Some("needs a type")
+    } else if has_two_actions && !matches!(mode, "WRITEREAD" | "UPDOWN") {
+        Some("has two actions, which needs the mode WRITEREAD or UPDOWN")
+    } else if list_name == "migrationRules" && !has_migration_mode {
+        Some("needs the mode UPGRADE, DOWNGRADE or UPDOWN")
+    } else if list_name != "migrationRules" && has_migration_mode {
+        Some("needs the mode WRITE, READ or WRITEREAD")
+    } else {
+        None
+    }
+}
+
+/// Properties and tags are merged by key, where `stronger` wins. The sensitive names are united.
+pub fn merge_metadata(weaker: &Value, stronger: &Value) -> Value {
+    let (Some(mut merged), Some(stronger)) = (weaker.as_object().cloned(), stronger.as_object()) else {
+        return if stronger.is_null() { weaker } else { stronger }.clone();
+    };
+    for (name, value) in stronger {
+        match (merged.get_mut(name), value) {
+            (Some(Value::Object(own)), Value::Object(more)) => own.extend(more.clone()),
+            (Some(Value::Array(own)), Value::Array(more)) => {
+                let united: BTreeSet<&str> =
+                    own.iter().chain(more).filter_map(Value::as_str).collect_ordered();
+                *own = united.into_iter().map(Value::from).collect();
+            }
+            _ => _ = merged.insert(name.clone(), value.clone()),
+        }
+    }
+    merged.into()
+}
+
+/// In each list, the rules of `stronger` replace those of the same name and come last.
+pub fn merge_rule_sets(weaker: &Value, stronger: &Value) -> Value {
+    let (Some(mut merged), Some(stronger)) = (weaker.as_object().cloned(), stronger.as_object()) else {
+        return if stronger.is_null() { weaker } else { stronger }.clone();
+    };
+    for (name, value) in stronger {
+        match (merged.get_mut(name), value) {
+            (Some(Value::Array(own)), Value::Array(more)) => {
+                let replaced: BTreeSet<Option<&str>> =
+                    more.iter().map(|rule| rule["name"].as_str()).collect_ordered();
+                own.retain(|rule| !replaced.contains(&rule["name"].as_str()));
+                own.extend(more.iter().cloned());
+            }
+            _ => _ = merged.insert(name.clone(), value.clone()),
+        }
+    }
+    merged.into()
+}
+
+pub fn remove_rules(rule_set: &mut Value, names: &BTreeSet<&str>) {
+    let Some(lists) = rule_set.as_object_mut() else { return };
+    lists.retain(|_, rules| {
+        let Some(rules) = rules.as_array_mut() else { return true };
+        rules.retain(|rule| !names.contains(rule["name"].as_str().unwrap_or_default()));
+        !rules.is_empty()
+    });
+}
+
+/// Null if nothing else is left.
+pub fn without_version(metadata: &Value) -> Value {
+    let Some(mut all) = metadata.as_object().cloned() else { return metadata.clone() };
+    if let Some(Value::Object(properties)) = all.get_mut("properties")
+        && properties.remove(VERSION_PROPERTY).is_some()
+        && properties.is_empty()
+    {
+        all.remove("properties");
+    }
+    if all.is_empty() { Value::Null } else { all.into() }
+}
+
+pub fn with_version(metadata: &Value, number: i32) -> Value {
+    merge_metadata(metadata, &serde_json::json!({ "properties": { VERSION_PROPERTY: number.to_string() } }))
+}
+
+/// Whether `given` names the version `number`, which has the metadata `stored`. A producer does not send the version
+/// property, and a caller may add it to ask for one version.
+pub fn is_same_metadata(given: &Value, stored: &Value, number: i32) -> bool {
+    let is_same_otherwise = || without_version(given) == without_version(stored);
+    match [given, stored].map(|it| it["properties"][VERSION_PROPERTY].as_str()) {
+        [None, Some(_)] => is_same_otherwise(),
+        [Some(wanted), None] => wanted.parse() == Ok(number) && is_same_otherwise(),
+        _ => given == stored,
+    }
+}
+
+fn feed(digest: &mut Md5, value: &Value) {
+    match value {
+        Value::String(text) => digest.update(text),
+        Value::Bool(true) => digest.update([1]),
+        Value::Array(all) => all.iter().for_each(|value| feed(digest, value)),
+        Value::Object(all) => all.iter().for_each(|(name, value)| {
+            digest.update(name);
+            feed(digest, value);
+        }),
+        Value::Null | Value::Bool(false) | Value::Number(_) => {}
+    }
+}
+
+/// Null counts as an empty list.
+pub fn list(value: &Value) -> Option<&[Value]> {
+    value.as_array().map(Vec::as_slice).or(value.is_null().then_some(&[]))
+}
+
+/// In its canonical spelling.
+pub fn metadata(given: &Value) -> Result<Value> {
+    if given.is_null() { Ok(Value::Null) } else { shaped("metadata", given, &METADATA) }
+}
+
+/// In its canonical spelling.
+pub fn rule_set(given: &Value) -> Result<Value> {
+    if given.is_null() {
+        return Ok(Value::Null);
+    }
+    let invalid = |why| Code::InvalidRuleSet.because(why);
+    let mut all = shaped("ruleSet", given, &[]).map_err(invalid)?;
+    for name in RULE_LISTS {
+        let Some(rules) = list(&given[name]) else {
+            refuse!(InvalidRuleSet, "ruleSet.{name} must be a list")
+        };
+        let rules = rules
+            .iter()
+            .map(|rule| shaped(name, rule, &RULE))
+            .collect::<Result<Vec<_>>>()
+            .map_err(invalid)?;
+        if !rules.is_empty() {
+            all[name] = rules.into();
+        }
+    }
+    Ok(all)
+}
+
+/// Other properties stay, for clients that are newer than this; empty ones go.
+fn shaped(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> {
+    let Some(mut all) = given.as_object().cloned() else {
+        refuse!(InvalidSchema, "{what}: an object is expected")
+    };
+    for (name, shape) in shapes {
+        let Some(value) = shape.fit(&given[name]) else {
+            refuse!(InvalidSchema, "{what}.{name} must be {shape}")
+        };
+        all.insert((*name).to_owned(), value);
+    }
+    all.retain(|_, value| {
+        !list(value).is_some_and(<[_]>::is_empty) && !value.as_object().is_some_and(Map::is_empty)
+    });
+    Ok(all.into())
+}
+
+impl Shape {
+    fn fit(&self, value: &Value) -> Option<Value> {
+        match (self, value) {
+            (Self::OneOf(all), Value::Null) => Some(all[0].into()),
+            (Self::Flag, Value::Null) => Some(false.into()),
+            (_, Value::Null) | (Self::Text, Value::String(_)) | (Self::Flag, Value::Bool(_)) => {
+                Some(value.clone())
+            }
+            (Self::Text, Value::Number(_) | Value::Bool(_)) => Some(value.to_string().into()),
+            (Self::OneOf(all), Value::String(text)) => all.contains(&text.as_str()).then(|| value.clone()),
+            (Self::Set, Value::Array(all)) => {
+                all.iter().map(Value::as_str).collect::<Option<BTreeSet<_>>>().map(Value::from_iter)
+            }
+            (Self::Map(inner), Value::Object(all)) => {
+                let given = all.iter().filter(|(_, value)| !value.is_null());
+                given.map(|(name, value)| Some((name, inner.fit(value)?))).collect()
+            }
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Shape {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Text => f.write_str("a string"),
+            Self::Flag => f.write_str("true or false"),
+            Self::OneOf(all) => write!(f, "one of {}", all.join(", ")),
+            Self::Set => f.write_str("a list of strings"),
+            Self::Map(inner) => write!(f, "an object, each of whose values is {inner}"),
+        }
+    }
+}
