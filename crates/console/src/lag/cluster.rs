@@ -2,10 +2,11 @@
 //!
 //! **Invariant:** a pair is judged only in a round that saw both its partition's end and its group's commits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_client::TopicPartition;
+use klamm_protocol::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 
 use super::ends::Ends;
@@ -142,9 +143,17 @@ impl Group {
             / self.pairs.len().max(1) as f64
     }
 
-    /// `owners` has each member's partitions.
-    pub(crate) fn handle_members(&mut self, owners: Vec<(Owner, klamm_client::Partitions)>) {
+    /// `owners` has each member's partitions. In a stable group they cover every topic that any member subscribes to.
+    pub(crate) fn handle_members(&mut self, owners: Vec<(Owner, klamm_client::Partitions)>, is_stable: bool) {
         self.member_count = owners.len();
+        let topics: BTreeSet<&str> =
+            owners.iter().flat_map(|(_, all)| all).map(|at| &*at.topic).collect_ordered();
+        for ((topic, _), pair) in &mut self.pairs {
+            // During a rebalance the assignments are incomplete, so the last stable state counts.
+            let lacks_topic =
+                if is_stable { !topics.is_empty() } else { pair.is_unsubscribed && !owners.is_empty() };
+            pair.is_unsubscribed = lacks_topic && !topics.contains(&**topic);
+        }
         self.pairs.values_mut().for_each(|pair| pair.owner = None);
         for (owner, partitions) in owners.into_iter().map(|(owner, partitions)| (Arc::new(owner), partitions))
         {

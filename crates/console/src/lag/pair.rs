@@ -107,6 +107,9 @@ pub(crate) struct Pair {
     pub(crate) verdict: Verdict,
     #[serde(skip)]
     pub(crate) owner: Option<Arc<Owner>>,
+    /// The group has members, and none of them reads the topic.
+    #[serde(skip)]
+    pub(crate) is_unsubscribed: bool,
     probe: Probe,
     /// Since when there has been something to read at this offset, as far as that is certain.
     waiting_since: Option<i64>,
@@ -244,6 +247,7 @@ impl Pair {
             ..self.verdict
         };
         self.verdict.reason = match self.reason(now, grain, sees_all_commits) {
+            Reason::Silent(_) if self.is_unsubscribed => Reason::Reading,
             reason if reason.status() == Status::Ok && expired > 0 => Reason::Expired,
             _ if offset > end => Reason::BeyondEnd,
             reason => reason,
@@ -300,6 +304,9 @@ impl Pair {
             Reason::Unknown => "the partition's end is not known".to_owned(),
             Reason::BeyondEnd => format!("the committed offset {offset} lies beyond the end"),
             Reason::CaughtUp | Reason::Expired if lag == 0 => "nothing is left to read".to_owned(),
+            Reason::Reading if self.is_unsubscribed => {
+                format!("no member subscribes to the topic; {waiting}")
+            }
             Reason::CaughtUp | Reason::Reading | Reason::Expired => waiting,
             Reason::MaybeMarker => {
                 "one offset is left, which the monitor may not read: a record, or a transaction's marker"

@@ -20,6 +20,8 @@ struct World {
     offset: i64,
     topic_id: u8,
     has_member: bool,
+    subscribed: &'static str,
+    is_stable: bool,
     may_read: bool,
     /// For Burrow.
     commits: Vec<Slot>,
@@ -38,6 +40,8 @@ impl World {
             offset: 0,
             topic_id: 0,
             has_member: true,
+            subscribed: "t",
+            is_stable: true,
             may_read: true,
             commits: vec![],
             ends: vec![],
@@ -62,11 +66,12 @@ impl World {
         self.lag.groups.entry("g".to_owned()).or_default().seen_at = now;
         self.lag.handle_offset(now, "g", &at, self.offset, read.is_some() && self.may_read);
         let owner = Owner { client_id: "app".to_owned(), host: "/10.0.0.7".to_owned(), ..Owner::default() };
-        self.lag
-            .groups
-            .get_mut("g")
-            .unwrap()
-            .handle_members(Vec::from_iter(self.has_member.then_some((owner, [at].into()))));
+        self.lag.groups.get_mut("g").unwrap().handle_members(
+            Vec::from_iter(
+                self.has_member.then_some((owner, [TopicPartition::new(self.subscribed, 0)].into())),
+            ),
+            self.is_stable,
+        );
         let probe = |world: &Self, offset| {
             if world.may_read {
                 world.first_time(offset).map_or(Probe::NothingBefore(end), Probe::Time)
@@ -119,6 +124,17 @@ impl World {
 }
 
 const ALL: Option<i64> = Some(1 << 30);
+
+#[test]
+fn a_topic_that_no_member_subscribes_to_is_no_trouble_while_the_group_has_members() {
+    let mut world = World::new();
+    world.subscribed = "other";
+    assert_eq!(world.play(&[(30, 5, None)])[0], "Ok 30");
+    world.is_stable = false;
+    assert_eq!(world.round(5, None), Status::Ok, "a rebalance changes nothing");
+    world.has_member = false;
+    assert_eq!(world.round(5, None), Status::Stop);
+}
 
 #[test]
 fn a_consumer_that_hangs_is_named_after_ninety_seconds() {

@@ -278,7 +278,7 @@ impl Monitor {
         let names: Vec<_> = self.described.iter().filter(is_due).map(|it| it.0.clone()).collect();
         drop(lag);
         for some in names.chunks(GROUPS_A_REQUEST) {
-            for (name, GroupDescription { members, .. }) in
+            for (name, GroupDescription { members, state, .. }) in
                 self.note_each("members", admin.describe_groups(some).await)
             {
                 let owners = members.into_iter().map(|it| {
@@ -287,7 +287,9 @@ impl Monitor {
                     (Owner { member_id, client_id, host: it.host }, it.assignment)
                 });
                 self.lag.change(|lag| {
-                    lag.groups.get_mut(&name).map(|group| group.handle_members(owners.collect()))
+                    lag.groups
+                        .get_mut(&name)
+                        .map(|group| group.handle_members(owners.collect(), state == "Stable"))
                 });
             }
         }
