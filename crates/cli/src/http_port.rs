@@ -170,7 +170,8 @@ impl Client {
 
 /// Every route's response passes here, so that large ones count until they have been sent.
 fn counted(response: Response, request: Busy) -> Response {
-    if response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES) {
+    let is_small = response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES);
+    if is_small || response.extensions().get::<klamm_gate::HoldsSlot>().is_some() {
         return response;
     }
     response.map(|body| {

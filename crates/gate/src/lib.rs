@@ -15,4 +15,4 @@ pub use crate::credential::{Credential, Seal};
 pub use crate::door::{Door, Refusal, Visitor, Wants};
 pub use crate::get::get;
 pub use crate::port::{Admission, Anonymous, Peer, Port, Rules};
-pub use crate::slots::{Slot, Slots};
+pub use crate::slots::{HoldsSlot, Slot, Slots};

@@ -20,6 +20,11 @@ pub struct Slot {
     _of_caller: OwnedSemaphorePermit,
 }
 
+/// An extension of an HTTP response whose body holds a [`Slot`] until it has been sent. The slots limit such responses,
+/// so they do not count against the port's budget for unsent responses.
+#[derive(Debug, Clone, Copy)]
+pub struct HoldsSlot;
+
 impl Slots {
     /// `count` slots, of which one caller holds at most `per_caller_max`.
     #[must_use]

@@ -86,8 +86,8 @@ pub(crate) async fn answer(
             .into_response();
         }
         Err(Stop::Download(file, bytes)) => {
-            return ([(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))], bytes)
-                .into_response();
+            let headers = [(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))];
+            return (headers, axum::Extension(klamm_gate::HoldsSlot), bytes).into_response();
         }
     };
     (status, cookie.value.is_none().then(|| cookie.set(&this.browser)), this.render(status, &path))

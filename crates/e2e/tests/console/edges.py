@@ -67,13 +67,11 @@ def records():
     assert len(visitor.ask("topics/t/messages/1/0").gives(200, "95.4 MiB of text; this is its beginning").body) < 100 << 10
     assert visitor.ask("topics/t/messages/1/0?download=value").body == large
     assert (visitor.headers["Content-Type"], visitor.headers["Content-Disposition"][:10]) == ("application/octet-stream", "attachment")
-    # A user has two slots. Both downloads must fit into the port's 128 MiB of unsent responses, or one would be evicted.
-    open("large", "wb").write(large[:50_000_000])
-    sh("kcat -b $KLAMM_BOOTSTRAP_SERVER -P -t t -p 1 -X message.max.bytes=104000000 large")
-    stalled = [visitor.opener.open(visitor.base + "topics/t/messages/1/1?download=value") for _ in range(2)]
+    # A user has two slots. Neither download is cut off, though together they exceed the port's budget for unsent responses.
+    stalled = [visitor.opener.open(visitor.base + "topics/t/messages/1/0?download=value") for _ in range(2)]
     visitor.ask("topics/t/messages/0/0?download=value").gives(503, "downloads")
     visitor.ask("topics/t/messages?text=late").gives(200, "Go on")
-    stalled.clear()
+    assert [len(download.read()) for download in stalled] == [len(large)] * 2
 
 
 def verdicts():
