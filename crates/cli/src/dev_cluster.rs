@@ -39,6 +39,7 @@ const CHOSEN_KEYS: [&str; 8] = [
 /// Where clients and browsers look first.
 const FIRST_PORT: u16 = 9092;
 const FIRST_HTTP_PORT: u16 = 8080;
+const FIRST_REGISTRY_PORT: u16 = 8081;
 /// Long enough to see the others take over.
 const RETURN_SECONDS: u64 = 10;
 
@@ -115,7 +116,7 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
     let first_ports = [
         wanted(LISTENERS, FIRST_PORT)?,
         wanted(HTTP_LISTENER, FIRST_HTTP_PORT)?,
-        wanted(REGISTRY_LISTENER, FIRST_HTTP_PORT)?,
+        wanted(REGISTRY_LISTENER, FIRST_REGISTRY_PORT)?,
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -153,9 +154,12 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
             ports.push(take(first)?);
         }
     }
-    for (ports, first) in ports.iter_mut().zip(first_ports) {
-        while ports.len() < count {
-            ports.push(take(ports.last().copied().flatten().map_or(first, FirstPort::From))?);
+    // The first node gets all its ports before the second gets any, so that it has the usual ones.
+    for wanted_count in [1, count] {
+        for (ports, first) in ports.iter_mut().zip(first_ports) {
+            while ports.len() < wanted_count {
+                ports.push(take(ports.last().copied().flatten().map_or(first, FirstPort::From))?);
+            }
         }
     }
     let [client_ports, http_ports, registry_ports] = ports;
@@ -321,6 +325,7 @@ mod tests {
             .iter()
             .flat_map(|it| [Some(it.port), it.http_port, it.registry_port, Some(it.controller_port)]);
         assert_eq!(ports.flatten().collect::<std::collections::BTreeSet<_>>().len(), 12);
+        assert!(nodes[0].registry_port < nodes[1].http_port, "the first node chooses first");
         assert_eq!(nodes[2].data, Path::new("data/node-3"));
     }
 

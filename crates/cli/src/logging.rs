@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use clap::ValueEnum;
 use klamm_broker::loggers;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, reload};
@@ -46,7 +47,10 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
         LogFormat::Json => printing.json().boxed(),
     };
     let (filter, handle) = reload::Layer::new(filter);
-    let keeping = fmt::layer().with_ansi(false).with_writer(Rings).with_filter(LevelFilter::INFO);
+    // The console and the registry are clients, whose routine connections would push warnings out.
+    let kept_levels =
+        Targets::new().with_default(LevelFilter::INFO).with_target("klamm_client", LevelFilter::WARN);
+    let keeping = fmt::layer().with_ansi(false).with_writer(Rings).with_filter(kept_levels);
     tracing_subscriber::registry().with(printing.with_filter(filter)).with(keeping).init();
     // The subscriber lives as long as the process.
     loggers::install(wanted, move |directives| {

@@ -146,6 +146,14 @@ impl Rules {
     }
 
     fn acls(&self) -> Result<Vec<Acl>> {
+        // Brokers compare the type exactly. Filters accept any spelling, so that such an ACL can be found and removed.
+        for (kind, name) in
+            self.allow.iter().chain(&self.deny).filter_map(|principal| principal.split_once(':'))
+        {
+            if kind != "User" && kind.trim().eq_ignore_ascii_case("user") {
+                return Err(wrong_use(format!("{kind}:{name} would match no user; write User:{name}")));
+            }
+        }
         let whole = |it: AclFilter| {
             Some(Acl {
                 resource_type: it.resource_type?,

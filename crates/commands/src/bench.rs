@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::exit::interruption;
 use crate::load::{Latencies, Pace, Values, rate};
+use crate::progress::Progress;
 use crate::report::row;
 use crate::session::Session;
 
@@ -56,6 +57,8 @@ pub struct Load {
     compression: Option<String>,
 }
 
+const PRODUCE_RECORDS: u64 = 1_000_000;
+const LATENCY_RECORDS: u64 = 5_000;
 /// Names the run, and has the planned time in microseconds since its beginning.
 const HEADER: &str = "klamm.bench";
 
@@ -64,18 +67,26 @@ struct Tally {
     records: u64,
     bytes: u64,
     latencies: Latencies,
+    progress: Progress,
 }
 
 impl Tally {
     fn add(&mut self, bytes: usize, since: Option<Instant>) {
         (self.records, self.bytes) = (self.records + 1, self.bytes + bytes as u64);
+        self.progress.set(self.records);
         since.into_iter().for_each(|since| self.latencies.add(since.elapsed()));
     }
 }
 
 pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
-    let tally =
-        RefCell::new(Tally { began: Instant::now(), records: 0, bytes: 0, latencies: Latencies::default() });
+    let progress = session.progress("records");
+    progress.set_total(match &verb {
+        Verb::Produce(load) => load.size.records.unwrap_or(PRODUCE_RECORDS),
+        Verb::Consume(size) => size.records.unwrap_or(0),
+        Verb::Latency(load) => load.size.records.unwrap_or(LATENCY_RECORDS),
+    });
+    let latencies = Latencies::default();
+    let tally = RefCell::new(Tally { began: Instant::now(), records: 0, bytes: 0, latencies, progress });
     let work = async {
         match verb {
             Verb::Produce(load) => {
@@ -89,7 +100,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         done = work => done?,
         () = interruption() => {}
     }
-    let Tally { began, records, bytes, latencies } = tally.into_inner();
+    let Tally { began, records, bytes, latencies, .. } = tally.into_inner();
     let (seconds, round) = (began.elapsed().as_secs_f64(), |number: f64| (number * 100.0).round() / 100.0);
     let mut cells =
         row![records, round(seconds), (records as f64 / seconds) as u64, round(bytes as f64 / seconds / 1e6)];
@@ -138,7 +149,9 @@ impl Load {
                 .for_each(|(since, _)| tally.borrow_mut().add(self.value_bytes as usize, Some(since)));
             anyhow::Ok(())
         };
-        for (number, producer) in (0..self.size.records.unwrap_or(1_000_000)).zip(producers.iter().cycle()) {
+        for (number, producer) in
+            (0..self.size.records.unwrap_or(PRODUCE_RECORDS)).zip(producers.iter().cycle())
+        {
             let mut turn = std::pin::pin!(pace.next());
             let planned = loop {
                 let is_settled =
@@ -168,7 +181,7 @@ impl Load {
 
     async fn latency(mut self, properties: &Properties, tally: &RefCell<Tally>) -> Result<()> {
         let (count, header) =
-            (*self.size.records.get_or_insert(5_000), format!("{HEADER}.{}", std::process::id()));
+            (*self.size.records.get_or_insert(LATENCY_RECORDS), format!("{HEADER}.{}", std::process::id()));
         self.rate.get_or_insert(1_000.0);
         let (producers, mut consumer) =
             (self.connect(properties).await?, self.size.consumer(properties, |_| true).await?);

@@ -332,6 +332,9 @@ impl Reassign {
             "broker new_path partitions",
             dirs.iter().map(|((id, path), all)| row![id, path, crate::report::texts(all)]),
         );
+        if self.consent.dry_run {
+            moves::check(admin, &plan, &dirs).await?;
+        }
         if plan.is_empty() && dirs.is_empty() {
             session.hint("all is where it is meant to be");
         } else if session.may(self.consent, "move these partitions")? {
@@ -359,13 +362,8 @@ impl Reassign {
         );
         let _ = session.report.show();
         // A broker moves between its directories only what it has.
-        while (self.wait || self.throttle.is_some() || !dirs.is_empty())
-            && admin.list_reassignments().await?.keys().any(|at| current.contains_key(at))
-        {
-            if tokio::time::timeout(Duration::from_millis(200), interruption()).await.is_ok() {
-                return Err(Interrupted)
-                    .context("the moves go on; when they are over, --cancel takes a throttle off");
-            }
+        if self.wait || self.throttle.is_some() || !dirs.is_empty() {
+            wait_for_moves(admin, current, session).await?;
         }
         for ((broker, path), partitions) in dirs {
             session.report.done(
@@ -377,6 +375,22 @@ impl Reassign {
             unthrottle(admin, &current.keys().cloned().collect_ordered()).await
         } else {
             Ok(())
+        }
+    }
+}
+
+async fn wait_for_moves(admin: &Admin, moved: &moves::Plan, session: &Session) -> Result<()> {
+    let progress = session.progress("partitions moved");
+    progress.set_total(moved.len() as u64);
+    loop {
+        let left_count = admin.list_reassignments().await?.keys().filter(|at| moved.contains_key(at)).count();
+        if left_count == 0 {
+            return Ok(());
+        }
+        progress.set((moved.len() - left_count) as u64);
+        if tokio::time::timeout(Duration::from_millis(200), interruption()).await.is_ok() {
+            return Err(Interrupted)
+                .context("the moves go on; when they are over, --cancel takes a throttle off");
         }
     }
 }

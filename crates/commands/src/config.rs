@@ -10,14 +10,14 @@ use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::report::row;
-use crate::session::{Options, Session, key_value};
+use crate::session::{Options, Session, setting};
 
 /// The verbs of `klamm config` that talk to a cluster.
 #[derive(Subcommand)]
 pub enum ConfigCommand {
     /// What is set on a topic, a broker or a group: klamm config get topic orders
     Get(Get),
-    /// Set some keys, and leave the others: klamm config set topic orders retention.ms=3600000
+    /// Set some keys, and leave the others: klamm config set topic orders retention.ms=7d
     Set(Set),
     /// Take keys back to their defaults.
     Unset(Unset),
@@ -44,7 +44,7 @@ pub struct Set {
     #[command(flatten)]
     what: What,
     /// KEY+=ITEM and KEY-=ITEM change a list.
-    #[arg(value_name = "KEY=VALUE", value_parser = key_value, required = true)]
+    #[arg(value_name = "KEY=VALUE", value_parser = setting, required = true)]
     values: Vec<(String, String)>,
     #[command(flatten)]
     options: Options,

@@ -5,22 +5,31 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Subcommand;
 use klamm_client::{Bootstrap, Properties};
+use serde_json::json;
 
 use crate::contexts::Contexts;
 use crate::report::{Report, row};
-use crate::session::key_value;
+use crate::session::{Output, setting};
+
+/// They name the Java classes of one application, and say nothing about how to reach a cluster.
+const APPLICATION_KEYS: [&str; 5] =
+    ["key.serializer", "value.serializer", "key.deserializer", "value.deserializer", "interceptor.classes"];
 
 #[derive(Subcommand)]
 pub enum Verb {
     /// All contexts, without their secrets.
-    List,
+    List {
+        /// The form of the answer.
+        #[arg(long, default_value = "table")]
+        output: Output,
+    },
     /// Make one the default of all commands.
     Use { name: String },
     /// Make or change one: klamm context set prod bootstrap.servers=k1:9092 --from client.properties
     Set {
         name: String,
         /// Client properties, under Kafka's names.
-        #[arg(value_name = "KEY=VALUE", value_parser = key_value)]
+        #[arg(value_name = "KEY=VALUE", value_parser = setting)]
         properties: Vec<(String, String)>,
         /// Take over a client.properties.
         #[arg(long, value_name = "FILE", alias = "command-config")]
@@ -33,12 +42,13 @@ pub enum Verb {
 pub(crate) fn run(verb: Verb) -> Result<()> {
     let (mut contexts, mut report) = (Contexts::load()?, Report::default());
     match verb {
-        Verb::List => {
+        Verb::List { output } => {
+            report.is_json = output == Output::Json;
             let rows = contexts.all.keys().map(|name| {
                 let (it, is_current) = (contexts.properties(name)?, contexts.current.as_ref() == Some(name));
                 Ok(row![
                     name,
-                    is_current.then_some("*"),
+                    if output == Output::Json { json!(is_current) } else { json!(is_current.then_some("*")) },
                     it.get("bootstrap.servers"),
                     it.get("security.protocol").unwrap_or("PLAINTEXT")
                 ])
@@ -48,7 +58,7 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
                 "context current bootstrap_servers protocol",
                 rows.collect::<Result<Vec<_>>>()?,
             );
-            return Ok(report.show()?);
+            return Ok(report.finish().map(drop)?);
         }
         Verb::Use { name } => {
             contexts.properties(&name)?;
@@ -62,7 +72,10 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
                 .fold(contexts.properties(&name).unwrap_or_default().and(&from), |all, (key, value)| {
                     all.set(key, value)
                 });
-            let unknown = Bootstrap::from(&all).check()?;
+            let classes = APPLICATION_KEYS.into_iter().filter(|key| all.get(key).is_some());
+            let without_classes = classes.clone().fold(all.clone(), |all, key| all.set(key, ""));
+            let mut unknown = Bootstrap::from(without_classes).check()?;
+            unknown.extend(classes.map(str::to_owned));
             unknown.iter().for_each(|key| {
                 crate::exit::say(format_args!("klamm: left out {key}, which this client does not have"))
             });

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use klamm_client::Error;
-use klamm_registry::RemoteError;
+use klamm_client::schema_registry::RegistryError;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) const FAILED: u8 = 1;
@@ -29,7 +29,7 @@ pub(crate) struct Interrupted;
 
 /// A line for the person, on stderr; one that is closed is no reason to panic.
 pub(crate) fn say(text: impl std::fmt::Display) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = crate::progress::suspended(|| writeln!(std::io::stderr(), "{text}"));
 }
 
 pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
@@ -51,12 +51,14 @@ pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
             ) => NOT_REACHED,
             _ if matches!(
                 error.downcast_ref(),
-                Some(RemoteError::Unreachable(_) | RemoteError::Refused { code: 401 | 40101, .. })
+                Some(RegistryError::Unreachable(_) | RegistryError::Refused { code: 401 | 40101, .. })
             ) =>
             {
                 NOT_REACHED
             }
-            _ if error.is::<WrongUse>() => WRONG_USE,
+            _ if error.is::<WrongUse>() || matches!(error.downcast_ref(), Some(RegistryError::Config(_))) => {
+                WRONG_USE
+            }
             _ if error.is::<Interrupted>() => INTERRUPTED,
             _ => FAILED,
         }

@@ -33,6 +33,8 @@ pub struct Format {
     pieces: Vec<Piece>,
     /// What stands for a null key or value.
     pub null: Option<Vec<u8>>,
+    /// Whether a line of JSON has its timestamp as text.
+    pub is_readable: bool,
     /// A line without its separator has no key, as in kcat.
     is_key_optional: bool,
 }
@@ -51,7 +53,20 @@ enum Coding {
     Hex,
     Base64,
     Json,
+    /// Of a timestamp: ISO 8601 in UTC.
+    Iso,
+    /// The same in this machine's time zone.
+    Local,
 }
+
+/// Each with the letters that it may follow.
+const CODINGS: [(&str, Coding, &[u8]); 5] = [
+    ("{hex}", Coding::Hex, b"tksh"),
+    ("{base64}", Coding::Base64, b"tksh"),
+    ("{json}", Coding::Json, b"tksh"),
+    ("{iso}", Coding::Iso, b"T"),
+    ("{local}", Coding::Local, b"T"),
+];
 
 /// The letter of the whole record as JSON.
 const WHOLE: u8 = b'J';
@@ -72,12 +87,17 @@ impl FromStr for Format {
                     text = &rest[2..];
                 }
                 [_, letter, ..] if b"tpokshTKS".contains(&letter) => {
-                    let codings =
-                        [("{hex}", Coding::Hex), ("{base64}", Coding::Base64), ("{json}", Coding::Json)];
-                    let coded = codings
-                        .into_iter()
-                        .find(|(name, _)| b"tksh".contains(&letter) && rest[2..].starts_with(name));
-                    let (name, coding) = coded.unwrap_or(("", Coding::Plain));
+                    let (name, coding) = match CODINGS.into_iter().find(|it| rest[2..].starts_with(it.0)) {
+                        Some((name, coding, letters)) if letters.contains(&letter) => (name, coding),
+                        None if letter != b'T' || !starts_with_word_in_braces(&rest[2..]) => {
+                            ("", Coding::Plain)
+                        }
+                        _ => {
+                            return Err(format!(
+                                "{rest:.2} does not take that; %t %k %s %h take {{hex}}, {{base64}} or {{json}}, and %T takes {{iso}} or {{local}}"
+                            ));
+                        }
+                    };
                     this.pieces.push(Piece { letter, coding, then: Vec::new() });
                     text = &rest[2 + name.len()..];
                 }
@@ -103,6 +123,32 @@ pub(crate) fn unescape(text: &str) -> Vec<u8> {
         rest = &rest[count..];
     }
     out
+}
+
+fn starts_with_word_in_braces(text: &str) -> bool {
+    let word = text.strip_prefix('{').and_then(|rest| rest.split_once('}'));
+    word.is_some_and(|(word, _)| word.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+}
+
+/// Such as `2026-01-31T12:00:00.000Z`. `None` for a record without a time, or one beyond the calendar.
+pub(crate) fn iso_time(timestamp_ms: i64) -> Option<String> {
+    Some(format!(
+        "{:.3}",
+        jiff::Timestamp::from_millisecond(timestamp_ms).ok().filter(|_| timestamp_ms >= 0)?
+    ))
+}
+
+fn local_time(timestamp_ms: i64) -> Option<String> {
+    let time = jiff::Timestamp::from_millisecond(timestamp_ms).ok().filter(|_| timestamp_ms >= 0)?;
+    Some(format!("{:.3}", time.display_with_offset(jiff::tz::TimeZone::system().to_offset(time))))
+}
+
+/// Milliseconds since 1970, or a time with an offset.
+fn parse_timestamp(text: &str) -> Result<i64, String> {
+    let as_time = || text.trim().parse().map(jiff::Timestamp::as_millisecond);
+    text.trim().parse().or_else(|_| as_time()).map_err(|_| {
+        format!("\"{text:.40}\" is neither milliseconds nor a time such as 2026-01-31T12:00:00Z")
+    })
 }
 
 fn unhex(pair: &[u8]) -> Option<u8> {
@@ -155,10 +201,21 @@ impl Format {
                 }
                 (b'p', _) => _ = write!(out, "{}", record.partition.unwrap_or(-1)),
                 (b'o', _) => _ = write!(out, "{}", record.offset),
-                (b'T', _) => _ = write!(out, "{}", record.timestamp.unwrap_or(-1)),
+                (b'T', _) => {
+                    let timestamp_ms = record.timestamp.unwrap_or(-1);
+                    let text = match coding {
+                        Coding::Iso => iso_time(timestamp_ms),
+                        Coding::Local => local_time(timestamp_ms),
+                        _ => None,
+                    };
+                    match text {
+                        Some(text) => out.extend(text.bytes()),
+                        None => _ = write!(out, "{timestamp_ms}"),
+                    }
+                }
                 (b'K', _) => _ = write!(out, "{}", size(&record.key)),
                 (b'S', _) => _ = write!(out, "{}", size(&record.value)),
-                _ => json::write(record, out),
+                _ => json::write(record, self.is_readable, out),
             }
             out.extend_from_slice(then);
         }
@@ -168,7 +225,7 @@ impl Format {
         match (field, coding) {
             (_, Coding::Json) => json::write_field(field, out),
             (None, _) => out.extend(self.null.iter().flatten()),
-            (Some(bytes), Coding::Plain) => out.extend_from_slice(bytes),
+            (Some(bytes), Coding::Plain | Coding::Iso | Coding::Local) => out.extend_from_slice(bytes),
             (Some(bytes), Coding::Hex) => bytes.iter().for_each(|byte| _ = write!(out, "{byte:02x}")),
             (Some(bytes), Coding::Base64) => out.extend(BASE64.encode(bytes).bytes()),
         }
@@ -257,7 +314,7 @@ impl Format {
                 }
             }
             (b'p', _) => record.partition = number(field)?,
-            (b'T', _) => record.timestamp = number(field)?,
+            (b'T', _) => record.timestamp = Some(parse_timestamp(&String::from_utf8_lossy(field))?),
             (b'K', _) => sizes[0] = number(field)?,
             (b'S', _) => sizes[1] = number(field)?,
             (WHOLE, _) => json::read(json::parse(field)?, record)?,
@@ -270,7 +327,7 @@ impl Format {
         Ok(Some(match coding {
             Coding::Json => return json::read_field(json::parse(field)?),
             _ if self.null.as_deref() == Some(field) => return Ok(None),
-            Coding::Plain => field.into(),
+            Coding::Plain | Coding::Iso | Coding::Local => field.into(),
             Coding::Hex => field
                 .trim_ascii()
                 .chunks(2)
@@ -304,12 +361,35 @@ mod tests {
         assert!("%ä".parse::<Format>().unwrap_err().starts_with("%ä is unknown"));
     }
 
+    #[test]
+    fn a_time_is_text_on_request_and_a_modifier_in_the_wrong_place_is_refused() {
+        let mut text = Vec::new();
+        "%T %T{iso}"
+            .parse::<Format>()
+            .unwrap()
+            .write(&Fields { timestamp: Some(1_500), ..Fields::default() }, &mut text);
+        assert_eq!(text, b"1500 1970-01-01T00:00:01.500Z");
+        assert!(
+            ["%T{hex}", "%T{date}", "%s{iso}", "%o{json}"].iter().all(|text| text.parse::<Format>().is_err())
+        );
+        assert!("%o{%s}".parse::<Format>().is_ok());
+    }
+
+    #[test]
+    fn a_misspelt_field_of_a_json_line_is_refused() {
+        let read = |line: &'static str| Format::lines(None, true).read(line.as_bytes(), true).map(drop);
+        assert!(read(r#"{"Key":"k","value":"v"}"#).unwrap_err().contains("did you mean \"key\""));
+        assert!(read(r#"{"value":"v","header":[]}"#).unwrap_err().contains("did you mean \"headers\""));
+        assert!(read(r#"{"value":"v","headers":[{"key":"h","val":"1"}]}"#).is_err());
+        assert_eq!(read(r#"{"value":"v","timestamp":"2026-01-31T12:00:00Z","broker":1}"#), Ok(()));
+    }
+
     proptest! {
         #[test]
         fn what_is_written_is_read_back_and_no_part_of_it_is(key: Option<Vec<u8>>, value: Option<String>, header: Option<Vec<u8>>, cut: prop::sample::Index) {
             let headers = vec![(b"h".into(), header.map(Cow::from))];
             let record = Fields { partition: Some(3), timestamp: Some(9), key: key.map(Cow::from), value: value.map(|it| it.into_bytes().into()), headers, ..Fields::default() };
-            let formats = [r"%%%p %T %K %S %k%s|%h{hex}\r\n", r"%p\n%T %k{base64}\t%s{json}\t%h{json}\n"].map(|text| text.parse().unwrap());
+            let formats = [r"%%%p %T %K %S %k%s|%h{hex}\r\n", r"%p\n%T{iso} %k{base64}\t%s{json}\t%h{json}\n"].map(|text| text.parse().unwrap());
             for format in formats.into_iter().chain([Format::lines(None, true)]) {
                 let (format, mut text) = (Format { null: Some(b"<null>".into()), ..format }, Vec::new());
                 format.write(&record, &mut text);

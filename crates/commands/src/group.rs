@@ -2,7 +2,8 @@
 //! offset stands for the committed one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
@@ -11,10 +12,10 @@ use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{told, wrong_use};
-use crate::monitor;
 use crate::report::{row, texts};
 use crate::session::{Consent, Selection, Session, partitions_of, read_text};
 use crate::spec::{self, Spec};
+use crate::{monitor, offsets_file};
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -30,6 +31,13 @@ pub enum Verb {
         /// A line for each member instead.
         #[arg(long)]
         members: bool,
+    },
+    /// Print a group's offsets as lines of TOPIC,PARTITION,OFFSET, which `reset --from-file` reads.
+    Export {
+        group: String,
+        /// Only the offsets of this topic.
+        #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
+        topics: Vec<Selection>,
     },
     /// Move the offsets of a group that has no members; shows the plan first.
     Reset(Reset),
@@ -107,6 +115,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         Verb::Describe { groups, filter, members } => {
             show(&groups, &filter, Some(members), &admin, session).await
         }
+        Verb::Export { group, topics } => export(&group, &topics, &admin, session).await,
         Verb::Reset(reset) => reset.run(&admin, session).await,
         Verb::Delete { groups, topics, consent } if topics.is_empty() => {
             session.report.table(
@@ -315,23 +324,11 @@ impl Reset {
                 member.host
             );
         }
-        let current: BTreeMap<_, _> = if is_share {
-            let all = admin.share_group_offsets([group]).await?.one()?;
-            all.into_iter().filter_map(|(at, it)| Some((at, it.start_offset?))).collect_ordered()
-        } else {
-            admin
-                .group_offsets([group])
-                .await?
-                .one()?
-                .into_iter()
-                .map(|(at, it)| (at, it.offset))
-                .collect_ordered()
-        };
+        let current = offsets(admin, group, is_share).await?;
         if current.is_empty() {
             tracing::warn!("group {group} has no offsets yet");
         }
-        let of_file =
-            self.from_file.as_ref().map(|path| read_offsets(&read_text(path)?, group)).transpose()?;
+        let of_file = self.from_file.as_ref().map(|path| read_offsets(path, group)).transpose()?;
         let partitions: Partitions = match &of_file {
             Some(all) => all.keys().cloned().collect_ordered(),
             None if self.topics.is_empty() => current.keys().cloned().collect_ordered(),
@@ -373,41 +370,47 @@ impl Reset {
     }
 }
 
-/// As `kafka-consumer-groups --export` writes them, with the group in front or without, and as a spreadsheet saves them.
-pub(crate) fn read_offsets(text: &str, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {
-    let mut all = BTreeMap::new();
-    for (line, number) in
-        text.replace("\r\n", "\n").split(['\n', '\r']).zip(1..).filter(|(line, _)| !line.trim().is_empty())
-    {
-        let cells: Vec<_> =
-            line.rsplitn(4, [',', ';', '\t']).map(|cell| cell.trim().trim_matches('"')).collect();
-        match cells.first_chunk().and_then(|[offset, partition, topic]| {
-            Some((TopicPartition::new(topic, partition.parse().ok()?), offset.parse().ok()?))
-        }) {
-            Some((at, offset)) => {
-                all.extend(cells.get(3).is_none_or(|it| *it == group).then_some((at, offset)))
-            }
-            None if number == 1 && line.to_lowercase().contains("offset") => {}
-            None => {
-                return Err(wrong_use(format!("line {number} of the file is not TOPIC,PARTITION,OFFSET")));
-            }
-        }
+async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut Session) -> Result<()> {
+    let is_share = admin.describe_groups([group]).await?.one().is_ok_and(|it| is_share(&it));
+    let mut all = offsets(admin, group, is_share).await?;
+    if !topics.is_empty() {
+        let wanted = partitions_of(admin, topics).await?;
+        all.retain(|at, _| wanted.contains(at));
     }
-    Ok(all)
+    if all.is_empty() {
+        bail!("group {group} has no offsets{}", if topics.is_empty() { "" } else { " in these topics" });
+    }
+    if session.report.is_json {
+        let rows = all.iter().map(|(at, offset)| row![*at.topic, at.partition, offset]);
+        session.report.table("offsets", "topic partition offset", rows);
+        return Ok(());
+    }
+    let lines: String =
+        all.iter().map(|(at, offset)| format!("{},{},{offset}\n", at.topic, at.partition)).collect();
+    Ok(std::io::stdout().write_all(lines.as_bytes())?)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn offsets_are_read_as_tools_and_spreadsheets_write_them() {
-        let read =
-            |text| read_offsets(text, "g").map(|all| format!("{all:?}")).map_err(|error| error.to_string());
-        assert_eq!(
-            read("Topic;Partition;Offset\r\n\"t\"; 0;5\r\n\r\ng,t,1,6\nother,t,1,7").unwrap(),
-            "{t-0: 5, t-1: 6}"
-        );
-        assert!(read("t,0,5\nt,0\n").unwrap_err().starts_with("line 2"));
+/// The committed offsets of a group, or the start offsets of a share group.
+async fn offsets(admin: &Admin, group: &str, is_share: bool) -> Result<BTreeMap<TopicPartition, i64>> {
+    if is_share {
+        let all = admin.share_group_offsets([group]).await?.one()?;
+        return Ok(all.into_iter().filter_map(|(at, it)| Some((at, it.start_offset?))).collect_ordered());
     }
+    let all = admin.group_offsets([group]).await?.one()?;
+    Ok(all.into_iter().map(|(at, it)| (at, it.offset)).collect_ordered())
+}
+
+fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {
+    let file = offsets_file::read(&read_text(path)?, group)?;
+    if let [first, ..] = file.other_lines[..] {
+        let count = file.other_lines.len();
+        tracing::warn!(
+            "{}: skipped {count} of the rows, which name other groups; the first is line {first}",
+            path.display()
+        );
+    }
+    if file.offsets.is_empty() {
+        return Err(wrong_use(format!("{} has no offsets for group {group}", path.display())));
+    }
+    Ok(file.offsets)
 }

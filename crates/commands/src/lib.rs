@@ -17,9 +17,12 @@ pub mod kafka;
 mod load;
 mod monitor;
 mod moves;
+mod offsets_file;
 mod produce;
+mod progress;
 mod quota;
 mod report;
+mod schema;
 mod schemas;
 mod session;
 pub mod spec;
@@ -47,8 +50,11 @@ pub enum Command {
     Consume(consume::Consume),
     /// List, describe, create, grow, trim and delete topics.
     Topic(Noun<topic::Verb>),
-    /// See who lags; reset and delete the offsets of groups.
+    /// See who lags; export, reset and delete the offsets of groups.
     Group(Noun<group::Verb>),
+    /// List, print, register, check and delete the schemas of a registry.
+    #[command(after_help = schema::EXAMPLES)]
+    Schema(schema::SchemaCommand),
     /// List transactions; find and abort those that hang.
     Transaction(Noun<transaction::Verb>),
     /// Brokers, features, quorum, log directories; elect leaders and move partitions.
@@ -84,6 +90,7 @@ impl Command {
             Self::Consume(it) => Session::run(it.options.clone(), it, consume::run),
             Self::Topic(it) => Session::run(it.options, it.verb, topic::run),
             Self::Group(it) => Session::run(it.options, it.verb, group::run),
+            Self::Schema(it) => Session::run(it.options.clone(), it, schema::run),
             Self::Transaction(it) => Session::run(it.options, it.verb, transaction::run),
             Self::Cluster(it) => Session::run(it.options, it.verb, cluster::run),
             Self::Acl(it) => Session::run(it.options, it.verb, acl::run),

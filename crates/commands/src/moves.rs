@@ -1,8 +1,9 @@
 //! Moving partitions: plans in Kafka's JSON, a plan that evens brokers out, and the throttles of a move.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::{Admin, Partitions, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
@@ -16,6 +17,8 @@ pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
 /// What goes into which directory of which broker.
 pub(crate) type Dirs = BTreeMap<(i32, String), Partitions>;
 
+/// Of one partition in a plan.
+const FIELDS: [&str; 4] = ["topic", "partition", "replicas", "log_dirs"];
 const SIDES: [&str; 2] = ["leader", "follower"];
 
 /// `{"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}`, with the directories that are not `any`.
@@ -26,8 +29,12 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
         || wrong_use(r#"a plan is {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#);
     let (mut plan, mut dirs) = (Plan::new(), Dirs::new());
     for it in json["partitions"].as_array().ok_or_else(malformed)? {
-        let fields =
-            ["topic", "partition", "replicas", "log_dirs"].into_iter().map(|name| it[name].clone()).collect();
+        if let Some(name) =
+            it.as_object().into_iter().flat_map(|it| it.keys()).find(|name| !FIELDS.contains(&name.as_str()))
+        {
+            tracing::warn!("the plan has the unknown field \"{name}\"; the fields are {}", FIELDS.join(", "));
+        }
+        let fields = FIELDS.into_iter().map(|name| it[name].clone()).collect();
         let (topic, partition, replicas, paths): (String, i32, Vec<i32>, Option<Vec<String>>) =
             serde_json::from_value(fields).map_err(|_| malformed())?;
         let at = TopicPartition::new(topic, partition);
@@ -38,6 +45,36 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
         ensure!(plan.insert(at.clone(), replicas).is_none(), "the plan has {at} twice");
     }
     Ok((plan, dirs))
+}
+
+/// Finds what the cluster would refuse in a plan, for a dry run. A broker is known if it is alive or holds a replica.
+pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()> {
+    let (cluster, topics) = tokio::try_join!(admin.describe_cluster(), admin.list_topics())?;
+    let holders =
+        topics.values().flat_map(|topic| &topic.partitions).flat_map(|it| it.replicas.iter().copied());
+    let known: BTreeSet<i32> = cluster.brokers.iter().map(|it| it.id).chain(holders).collect_ordered();
+    for (at, replicas) in plan {
+        let count = topics.get(&*at.topic).map_or(0, |topic| topic.partitions.len() as i32);
+        ensure!((0..count).contains(&at.partition), "{at}: UNKNOWN_TOPIC_OR_PARTITION");
+        if let Some(id) = replicas.iter().find(|id| !known.contains(id)) {
+            bail!("{at}: there is no broker {id}");
+        }
+        let distinct: BTreeSet<&i32> = replicas.iter().collect_ordered();
+        ensure!(
+            !replicas.is_empty() && distinct.len() == replicas.len(),
+            "{at}: the replicas must be different brokers, at least one"
+        );
+    }
+    if !dirs.is_empty() {
+        let existing = admin.describe_log_dirs().await?.successes();
+        for (id, path) in dirs.keys() {
+            let is_missing = existing
+                .get(id)
+                .is_some_and(|all| !all.iter().any(|dir| Path::new(&dir.path) == Path::new(path)));
+            ensure!(!is_missing, "broker {id} has no log directory {path}");
+        }
+    }
+    Ok(())
 }
 
 /// Where these partitions are; those that do not exist are left out.

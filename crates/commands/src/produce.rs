@@ -6,11 +6,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use klamm_client::{Delivery, Error, Producer, Properties, Record, Transaction};
+use klamm_client::{Delivery, Error, Producer, Properties, Record, RecordMetadata, Transaction};
 
 use crate::exit::{Interrupted, interruption, wrong_use};
 use crate::format::{Fields, Format};
 use crate::load::{Pace, rate};
+use crate::progress::{self, Progress};
 use crate::schemas::{Encoder, Formats, Sources};
 use crate::session::{Options, Session, key_value, with_flags};
 use crate::spec;
@@ -93,6 +94,9 @@ struct Feeder<'a> {
     pace: Pace,
     line_bytes_max: usize,
     prints_json: bool,
+    /// Each line is JSON, so an empty one is not a record.
+    skips_blank_lines: bool,
+    progress: Progress,
     written_count: u64,
     last_written: (usize, u64),
 }
@@ -125,11 +129,18 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         .unwrap_or(0_usize)
         .saturating_mul(6)
         .max(64 << 20);
-    let encoders = match args.formats.schemas(&properties)? {
+    let encoders = match args.formats.schemas(&properties).await? {
         Some(schemas) => schemas.encoders(&args.topic, &args.sources).await?,
         None => Vec::new(),
     };
+    if args.formats.readable && encoders.is_empty() && !args.json {
+        return Err(wrong_use("--readable is for --value-format, --key-format or --json"));
+    }
+    let has_json_values = encoders.iter().any(Encoder::is_for_values) && args.null.as_deref() != Some("");
+    let is_typed = args.files.is_empty() && std::io::stdin().is_terminal();
     let mut feeder = Feeder {
+        skips_blank_lines: args.json || has_json_values,
+        progress: if is_typed { Progress::hidden() } else { session.progress("records written") },
         args: &args,
         format,
         encoders,
@@ -221,7 +232,7 @@ impl Feeder<'_> {
                 .or_else(|problem| self.blank(rest, problem))
                 .with_context(|| self.place((file, line)))?
             {
-                if !(self.args.json && rest[..count].trim_ascii().is_empty()) {
+                if !(self.skips_blank_lines && rest[..count].trim_ascii().is_empty()) {
                     self.pace.next().await;
                     let delivery = self.send(sink, record).await.with_context(|| self.place((file, line)))?;
                     self.unsettled.push_back(((file, line), delivery));
@@ -245,7 +256,7 @@ impl Feeder<'_> {
         let line = input
             .split_inclusive(|byte| *byte == b'\n')
             .next()
-            .filter(|line| self.args.json && line.trim_ascii().is_empty());
+            .filter(|line| self.skips_blank_lines && line.trim_ascii().is_empty());
         line.map(|line| Some((Fields::default(), line.len()))).ok_or_else(|| anyhow!(problem))
     }
 
@@ -276,17 +287,15 @@ impl Feeder<'_> {
         self.unsettled.pop_front();
         let written = result.map_err(|error| error.cause).with_context(|| self.place(place))?;
         (self.written_count, self.last_written) = (self.written_count + 1, place);
-        // The records matter more than who reads their offsets: a closed pipe ends nothing.
-        let _ = match (self.args.print, self.prints_json) {
-            (false, _) => Ok(()),
-            (true, false) => writeln!(std::io::stdout(), "{}\t{}", written.partition, written.offset),
-            (true, true) => writeln!(
-                std::io::stdout(),
-                r#"{{"partition":{},"offset":{}}}"#,
-                written.partition,
-                written.offset
-            ),
-        };
+        self.progress.set(self.written_count);
+        if self.args.print {
+            let RecordMetadata { partition, offset, .. } = written;
+            // The records matter more than who reads their offsets: a closed pipe ends nothing.
+            let _ = progress::suspended(|| match self.prints_json {
+                false => writeln!(std::io::stdout(), "{partition}\t{offset}"),
+                true => writeln!(std::io::stdout(), r#"{{"partition":{partition},"offset":{offset}}}"#),
+            });
+        }
         Ok(())
     }
 

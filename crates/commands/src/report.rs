@@ -29,16 +29,16 @@ impl Report {
     pub(crate) fn table(&mut self, name: &str, columns: &str, rows: impl IntoIterator<Item = Vec<Value>>) {
         let rows: Vec<_> = rows.into_iter().collect();
         self.has_done_any |= !rows.is_empty();
-        if self.is_json {
-            self.object.insert(
-                name.to_owned(),
-                rows.into_iter().map(|row| columns.split(' ').zip(row).collect::<Value>()).collect(),
-            );
-        } else if !rows.is_empty() {
+        // With JSON output the text is kept only for a person who may be asked to confirm a plan.
+        if !rows.is_empty() && (!self.is_json || io::stdin().is_terminal()) {
             let is_bold =
                 io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
             self.text += if self.text.is_empty() { "" } else { "\n" };
             self.text += &render(columns, &rows, is_bold);
+        }
+        if self.is_json {
+            let objects = rows.into_iter().map(|row| columns.split(' ').zip(row).collect::<Value>());
+            self.object.insert(name.to_owned(), objects.collect());
         }
     }
 
@@ -82,8 +82,12 @@ impl Report {
 
     /// What there is so far, for a person who is about to be asked.
     pub(crate) fn show(&mut self) -> io::Result<()> {
-        let text = std::mem::take(&mut self.text);
-        if self.is_json { Ok(()) } else { io::stdout().write_all(text.as_bytes()) }
+        if self.is_json { Ok(()) } else { io::stdout().write_all(self.take_unshown_text().as_bytes()) }
+    }
+
+    /// The tables that [`Report::show`] has not printed, which with JSON output is all of them.
+    pub(crate) fn take_unshown_text(&mut self) -> String {
+        std::mem::take(&mut self.text)
     }
 
     /// Gives the exit code.

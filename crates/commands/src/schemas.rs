@@ -2,13 +2,14 @@
 //! topic what Confluent's serializers write.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, ValueEnum};
 use klamm_client::Properties;
-use klamm_registry::Remote;
-use klamm_schema::{KEY_SCHEMA_ID_HEADER, Schema, SchemaId, SchemaType, VALUE_SCHEMA_ID_HEADER};
+use klamm_client::schema_registry::{RegistryError, SchemaRegistry, escape};
+use klamm_schema::{JsonForm, KEY_SCHEMA_ID_HEADER, Schema, SchemaId, SchemaType, VALUE_SCHEMA_ID_HEADER};
 use serde_json::{Value, json};
 
 use crate::exit::wrong_use;
@@ -17,6 +18,7 @@ use crate::session::read_text;
 
 const HEADING: &str = "Schemas";
 const UNKNOWN_SUBJECT: u32 = 40401;
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 #[command(next_help_heading = HEADING)]
@@ -30,6 +32,9 @@ pub struct Formats {
     /// The schema registry [default: the property schema.registry.url; for 127.0.0.1:9092 http://127.0.0.1:8081]
     #[arg(long, value_name = "URL")]
     registry: Option<String>,
+    /// Decimals, dates, times and UUIDs are text, and optional Avro values have no wrapper. With --json, so is the record's time.
+    #[arg(long)]
+    pub(crate) readable: bool,
 }
 
 #[derive(Args)]
@@ -56,8 +61,9 @@ pub struct Sources {
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
-enum Kind {
+pub enum Kind {
     Avro,
+    #[value(alias = "json")]
     JsonSchema,
     Protobuf,
 }
@@ -70,13 +76,15 @@ enum Part {
 
 /// The parts of records that have schemas, and their registry.
 pub(crate) struct Schemas {
-    registry: Remote,
+    registry: SchemaRegistry,
+    form: JsonForm,
     parts: Vec<(Part, SchemaType)>,
 }
 
 /// Writes one part by one schema.
 pub(crate) struct Encoder {
     part: Part,
+    form: JsonForm,
     id: SchemaId,
     schema: Arc<Schema>,
     message: Option<String>,
@@ -84,7 +92,7 @@ pub(crate) struct Encoder {
 
 impl Formats {
     /// `None` where all is plain bytes.
-    pub(crate) fn schemas(&self, properties: &Properties) -> Result<Option<Schemas>> {
+    pub(crate) async fn schemas(&self, properties: &Properties) -> Result<Option<Schemas>> {
         let given = [(Part::Key, self.key_format), (Part::Value, self.value_format)];
         let parts = Vec::from_iter(given.into_iter().filter_map(|(part, kind)| Some((part, kind?.into()))));
         match (parts.is_empty(), &self.registry) {
@@ -92,16 +100,32 @@ impl Formats {
             (true, Some(_)) => return Err(wrong_use("--registry is for --value-format or --key-format")),
             (false, _) => {}
         }
-        // The ids of a registry on this machine mean nothing in another cluster.
-        let address = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));
-        let local =
-            matches!(address, Some("127.0.0.1:9092" | "localhost:9092")).then_some("http://127.0.0.1:8081");
-        let url = self.registry.as_deref().or(properties.get("schema.registry.url")).or(local);
-        let url = url.ok_or_else(|| {
-            wrong_use("say where the schemas are: --registry URL, or the property schema.registry.url")
-        })?;
-        Ok(Some(Schemas { registry: Remote::at(url, properties).map_err(wrong_use)?, parts }))
+        let registry = connect_registry(self.registry.as_deref(), properties).await?;
+        let form = if self.readable { JsonForm::Readable } else { JsonForm::Standard };
+        Ok(Some(Schemas { registry, form, parts }))
     }
+}
+
+/// The registry at `url`, or the one that the properties name. Waits for one that is starting, as long as for a broker.
+pub(crate) async fn connect_registry(url: Option<&str>, properties: &Properties) -> Result<SchemaRegistry> {
+    // The ids of a registry on this machine mean nothing in another cluster.
+    let addresses = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));
+    let first = addresses.and_then(|all| all.split(',').next());
+    let local = matches!(first, Some("127.0.0.1:9092" | "localhost:9092")).then_some("http://127.0.0.1:8081");
+    let url = url.or(properties.get("schema.registry.url")).or(local);
+    let url = url.ok_or_else(|| {
+        wrong_use("say where the schemas are: --registry URL, or the property schema.registry.url")
+    })?;
+    let registry = SchemaRegistry::with_properties(url, properties)?;
+    let wait_ms = properties.get("klamm.connect.wait.ms").and_then(|it| it.trim().parse().ok()).unwrap_or(0);
+    let waiting = async {
+        while let Err(RegistryError::Unreachable(_)) = registry.call("GET", "/", None).await {
+            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+        }
+    };
+    // If it stays away, the first real request reports that.
+    let _ = tokio::time::timeout(Duration::from_millis(wait_ms), waiting).await;
+    Ok(registry)
 }
 
 impl Schemas {
@@ -119,7 +143,7 @@ impl Schemas {
                 Err(error) if error.code() == Some(40403) => return Ok(Err(error.into())),
                 Err(error) => return Err(error.into()),
             };
-            match check_type(&schema, *wanted).and_then(|()| Ok(schema.decode(&payload)?)) {
+            match check_type(&schema, *wanted).and_then(|()| Ok(schema.decode_as(&payload, self.form)?)) {
                 Ok(json) => *data = json.into_bytes().into(),
                 Err(error) => return Ok(Err(error.context(format!("the {name}")))),
             }
@@ -154,13 +178,13 @@ impl Schemas {
                 },
             };
             check_type(&schema, wanted).context(subject)?;
-            all.push(Encoder { part, id, schema, message });
+            all.push(Encoder { part, form: self.form, id, schema, message });
         }
         Ok(all)
     }
 
     async fn register(&self, subject: &str, body: Value) -> Result<i32> {
-        let target = format!("/subjects/{}/versions", Remote::escaped(subject));
+        let target = format!("/subjects/{}/versions", escape(subject));
         let answer = self.registry.call("POST", &target, Some(body)).await?;
         answer["id"]
             .as_i64()
@@ -170,16 +194,39 @@ impl Schemas {
 }
 
 impl Encoder {
+    pub(crate) fn is_for_values(&self) -> bool {
+        self.part == Part::Value
+    }
+
     /// A null stays one.
     pub(crate) fn encode(&self, record: &mut Fields<'_>) -> Result<()> {
         // Readers would believe it before the prefix.
         self.part.take_header(record);
         let Some(data) = self.part.of(record) else { return Ok(()) };
-        let payload = || anyhow::Ok(self.schema.encode(std::str::from_utf8(data)?, self.message.as_deref())?);
+        let payload = || self.payload(std::str::from_utf8(data).context("it is not UTF-8")?);
         let payload =
             payload().with_context(|| format!("the {} does not fit its schema", self.part.name()))?;
         *data = [self.id.prefix(), payload].concat().into();
         Ok(())
+    }
+
+    fn payload(&self, json: &str) -> Result<Vec<u8>> {
+        static WARNING: Once = Once::new();
+        let encode = |form| self.schema.encode_as(json, self.message.as_deref(), form);
+        let payload = match encode(self.form) {
+            Err(error) if self.form == JsonForm::Standard && encode(JsonForm::Readable).is_ok() => {
+                bail!("{error}, or add --readable")
+            }
+            outcome => outcome?,
+        };
+        let may_be_misread =
+            self.form == JsonForm::Standard && !WARNING.is_completed() && self.schema.has_ambiguous_input();
+        if may_be_misread && encode(JsonForm::Readable).is_ok_and(|other| other != payload) {
+            WARNING.call_once(|| {
+                tracing::warn!("a decimal in quotes was read as bytes, as Avro's JSON has it; if it is a number, add --readable");
+            });
+        }
+        Ok(payload)
     }
 }
 

@@ -13,8 +13,12 @@ use regex::Regex;
 
 use crate::contexts::{Contexts, variable};
 use crate::exit::{self, say, wrong_use};
+use crate::progress::{self, Progress};
 use crate::report::Report;
 use crate::spec;
+
+/// How long a command waits for a broker that may just be starting, as after `klamm serve &`.
+const STARTUP_WAIT_MS: u64 = 3_000;
 
 #[derive(Args, Clone)]
 #[command(next_help_heading = "Cluster and output")]
@@ -29,21 +33,24 @@ pub struct Options {
     #[arg(long, global = true, value_name = "FILE")]
     command_config: Option<PathBuf>,
     /// A client property, under Kafka's name.
-    #[arg(short = 'X', long = "set", global = true, value_name = "KEY=VALUE", value_parser = key_value)]
+    #[arg(short = 'X', long = "set", global = true, value_name = "KEY=VALUE", value_parser = setting)]
     client_properties: Vec<(String, String)>,
     /// The form of the answer.
     #[arg(long, global = true, default_value = "table")]
     output: Output,
-    /// How long to try, such as 5s [default: 15s; 2m for a record that is sent]
+    /// How long to try, such as 5s [default: 3s to reach a broker, 15s for a request, 2m for a record that is sent]
     #[arg(long, global = true, value_name = "DURATION", value_parser = spec::duration)]
     timeout: Option<Duration>,
-    /// No hints and no warnings.
+    /// No hints, no progress and no warnings.
     #[arg(short, long, global = true)]
     quiet: bool,
+    /// Log connections, rebalances and retries on stderr; -vv also logs each request.
+    #[arg(short, long, global = true, action = clap::ArgAction::Count, conflicts_with = "quiet")]
+    verbose: u8,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
-enum Output {
+pub enum Output {
     Table,
     Json,
 }
@@ -70,6 +77,7 @@ impl Options {
     fn properties(&self) -> Result<Properties> {
         let mut all = Properties::new()
             .set("bootstrap.servers", "127.0.0.1:9092")
+            .set("klamm.connect.wait.ms", STARTUP_WAIT_MS)
             .set("default.api.timeout.ms", 15_000)
             .set("topic.metadata.propagation.max.ms", 3_000);
         let file = self.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
@@ -98,6 +106,7 @@ impl Options {
         if let Some(ms) = self.timeout.map(|timeout| timeout.as_millis().clamp(100, i32::MAX as u128)) {
             let keys = [
                 "default.api.timeout.ms",
+                "klamm.connect.wait.ms",
                 "max.block.ms",
                 "delivery.timeout.ms",
                 "socket.connection.setup.timeout.ms",
@@ -118,7 +127,7 @@ impl Session {
         command: impl AsyncFnOnce(V, &mut Self) -> Result<()>,
     ) -> ExitCode {
         if !options.quiet {
-            log_warnings();
+            log_to_stderr(options.verbose);
         }
         exit::finish(options.properties().and_then(|properties| {
             let mut this = Self { properties, report: Report::default(), is_quiet: options.quiet };
@@ -140,6 +149,11 @@ impl Session {
         }
     }
 
+    /// `label` follows the count, as in `120 records written`.
+    pub(crate) fn progress(&self, label: &'static str) -> Progress {
+        Progress::start(label, !self.is_quiet)
+    }
+
     /// Whether to go on with what `question` says. The plan is in the report by now.
     pub(crate) fn may(&mut self, consent: Consent, question: &str) -> Result<bool> {
         // Whoever has stopped reading has not said no.
@@ -150,7 +164,7 @@ impl Session {
         if !std::io::stdin().is_terminal() {
             return Err(wrong_use(format!("nothing was done: to {question}, add --yes")));
         }
-        write!(std::io::stderr(), "{question}? [y/N] ")?;
+        write!(std::io::stderr(), "{}{question}? [y/N] ", self.report.take_unshown_text())?;
         let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
         if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
             bail!("nothing was done");
@@ -159,15 +173,15 @@ impl Session {
     }
 }
 
-/// The client's warnings, on stderr.
-pub(crate) fn log_warnings() {
-    tracing_subscriber::fmt()
-        .with_max_level(tracing::Level::WARN)
-        .with_writer(std::io::stderr)
-        .with_ansi(false)
-        .with_target(false)
-        .without_time()
-        .init();
+/// Prints warnings, and with each step of `verbosity` a further level. Times are shown only above warnings.
+pub(crate) fn log_to_stderr(verbosity: u8) {
+    let builder =
+        tracing_subscriber::fmt().with_writer(|| progress::Stderr).with_ansi(false).with_target(false);
+    match verbosity {
+        0 => builder.with_max_level(tracing::Level::WARN).without_time().init(),
+        1 => builder.with_max_level(tracing::Level::INFO).init(),
+        _ => builder.with_max_level(tracing::Level::DEBUG).init(),
+    }
 }
 
 /// With the properties of those flags that were given.
@@ -185,6 +199,17 @@ pub(crate) fn key_value(text: &str) -> Result<(String, String), &'static str> {
     text.split_once('=')
         .map(|(key, value)| (key.trim().to_owned(), value.to_owned()))
         .ok_or("write it as KEY=VALUE")
+}
+
+/// A `KEY=VALUE` whose value may be a duration such as `7d`, if the key's unit is milliseconds.
+pub(crate) fn setting(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = key_value(text)?;
+    let has_unit = value.trim().starts_with(|it: char| it.is_ascii_digit() || it == 'P')
+        && value.trim().ends_with(|it: char| it.is_ascii_alphabetic());
+    if key.ends_with(".ms") && has_unit {
+        return Ok((key, spec::duration(value.trim())?.as_millis().to_string()));
+    }
+    Ok((key, value))
 }
 
 /// For a whole name.
@@ -250,4 +275,20 @@ pub(crate) fn read_text(path: &std::path::Path) -> Result<String> {
     let bytes =
         std::fs::read(path).map_err(|error| wrong_use(format!("cannot read {}: {error}", path.display())))?;
     Ok(klamm_protocol::properties::decode_text(&bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_becomes_milliseconds_only_where_the_key_asks_for_them() {
+        let value = |text| setting(text).map(|(_, value)| value).ok();
+        assert_eq!(value("retention.ms=7d").unwrap(), "604800000");
+        assert_eq!(value("linger.ms=1m30s").unwrap(), "90000");
+        for unchanged in ["retention.ms=-1", "retention.ms=60", "retention.ms=${env:T}", "client.id=7d"] {
+            assert_eq!(value(unchanged).as_deref(), unchanged.split('=').nth(1));
+        }
+        assert_eq!(value("retention.ms=7x"), None);
+    }
 }

@@ -12,7 +12,7 @@ use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
 use crate::report::row;
-use crate::session::{Consent, Selection, Session, anchored, key_value, partitions_of};
+use crate::session::{Consent, Selection, Session, anchored, partitions_of, setting};
 use crate::spec::Spec;
 
 #[derive(Subcommand)]
@@ -117,8 +117,8 @@ pub struct Shape {
     /// The brokers of each partition, its leader first: 1:2,2:3.
     #[arg(long, value_name = "BROKERS", value_delimiter = ',', value_parser = brokers)]
     replica_assignment: Vec<Brokers>,
-    /// A setting, such as retention.ms=3600000.
-    #[arg(short, long = "config", value_name = "KEY=VALUE", value_parser = key_value)]
+    /// A setting, such as retention.ms=7d.
+    #[arg(short, long = "config", value_name = "KEY=VALUE", value_parser = setting)]
     configs: Vec<(String, String)>,
     /// Only have the broker check it.
     #[arg(long)]

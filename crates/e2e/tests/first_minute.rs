@@ -52,6 +52,21 @@ fn the_readmes_first_message_needs_no_klamm_on_the_path() {
 }
 
 #[test]
+fn a_command_waits_for_a_broker_that_is_starting() {
+    let (folder, port) = (broker::folder(), broker::reserve_port());
+    let mut list = Command::new(klamm_e2e::binary::klamm())
+        .args(["topic", "list", "-vv", "--timeout", "60s", "-b", &format!("127.0.0.1:{port}")])
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut log = BufReader::new(list.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(log.any(|line| line.contains("refused")), "the first attempt fails");
+    let _broker = Options::new(folder.path()).port(port).start();
+    let rest: Vec<String> = log.collect();
+    assert!(list.wait().unwrap().success(), "{rest:#?}");
+}
+
+#[test]
 fn a_taken_port_is_named() {
     let folder = broker::folder();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -11,6 +11,8 @@ use klamm_e2e::{python, wait};
 
 use crate::desk::{AUTHORIZER, Desk, PLAIN};
 
+mod logical_types;
+
 const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka[avro,json,protobuf]==2.16.2", "grpcio-tools==1.86.0"];
 
 fn head(address: &str, registry: &str) -> String {
@@ -47,7 +49,10 @@ fn commands_write_and_read_by_schemas() {
     let Some(desk) = Desk::new() else { return };
     let broker = desk.options("PLAINTEXT").set("group.initial.rebalance.delay.ms", 0).start();
     let head = head(&broker.bootstrap(), &broker.registry());
-    desk.sh(&format!("{head}DOWN=127.0.0.1:{}; commands; starts", broker::reserve_port()));
+    desk.sh(&format!(
+        "{head}DOWN=127.0.0.1:{}; commands; schema_commands; readable_values; starts",
+        broker::reserve_port()
+    ));
     let page = commands_of("docs/registry.md", "order").join("\n");
     let page =
         page.replace("--value-format", "--registry $R --value-format").replace("http://127.0.0.1:8081", "$R");

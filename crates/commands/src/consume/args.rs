@@ -16,6 +16,7 @@ Examples:
   klamm consume orders -o -10                      the last ten of each partition, then follow
   klamm consume orders -o @2h..@1h --grep o-17 -f '%p %o %k: %s\\n'
   klamm consume orders --value-format avro         as JSON, by the schema that each record names
+  klamm consume __consumer_offsets --decode-offsets   commits and group changes as JSON
   klamm consume orders -g billing                  as a member of a group, which remembers
   klamm consume jobs --share workers --exec ./do   as a queue: each record to one of the group's members";
 
@@ -41,7 +42,7 @@ pub struct Consume {
     /// Be a member of this share group: the topics are a queue, and each record goes to one member.
     #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "offset", "partitions", "regex"])]
     pub(super) share: Option<String>,
-    /// Give each record to this shell command, on its stdin. Exit code 0 accepts it, 65 rejects it, any other has it come again.
+    /// Give each record to this shell command, on its stdin. Exit code 0 accepts it, and 65 rejects it. After any other it comes again, following a pause.
     #[arg(long, value_name = "COMMAND", requires = "share")]
     pub(super) exec: Option<String>,
     /// Only these partitions.
@@ -59,12 +60,15 @@ pub struct Consume {
     /// Print keys, with this behind them.
     #[arg(short = 'K', long, value_name = "TEXT", group = "form")]
     pub(super) key_separator: Option<String>,
-    /// %t topic, %p partition, %o offset, %k key, %s value, %h headers, %T timestamp, %K %S sizes; {hex}, {base64} or {json} after %k %s %h.
+    /// %t topic, %p partition, %o offset, %k key, %s value, %h headers, %T timestamp, %K %S sizes; {hex}, {base64} or {json} after %k %s %h; {iso} or {local} after %T.
     #[arg(short, long, group = "form")]
     pub(super) format: Option<Format>,
     /// A line of JSON for each record, with all that it has.
     #[arg(long, group = "form")]
     pub(super) json: bool,
+    /// Decode the records of __consumer_offsets, and print them as JSON.
+    #[arg(long, conflicts_with_all = ["key_format", "value_format"])]
+    pub(super) decode_offsets: bool,
     /// Print this for a null key or value, in place of nothing.
     #[arg(short = 'Z', long, value_name = "TEXT")]
     pub(super) null: Option<String>,

@@ -1,6 +1,7 @@
 //! `klamm consume`.
 
 mod args;
+mod group_records;
 mod printer;
 mod queue;
 mod reader;

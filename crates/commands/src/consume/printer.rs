@@ -1,21 +1,29 @@
 //! What `klamm consume` makes of a record: by its schemas, through `--grep`, in the format.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 
 use anyhow::Result;
 use klamm_client::{ConsumedRecord, Error, Properties};
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 
 use super::args::Consume;
-use crate::exit::told;
+use super::group_records;
+use crate::exit::{interruption, told, wrong_use};
 use crate::format::{Fields, Format};
+use crate::progress::{self, Progress};
 use crate::schemas::Schemas;
 use crate::session::Session;
 
 pub(super) struct Printer {
     format: Format,
     schemas: Option<Schemas>,
+    decodes_offsets: bool,
     grep: Option<regex::bytes::Regex>,
+    pub(super) progress: Progress,
+    read_count: u64,
     /// Without std's buffer, which looks for line ends.
     stdout: std::fs::File,
     /// Not yet written.
@@ -34,15 +42,36 @@ pub(super) enum Taken {
 }
 
 impl Printer {
-    pub(super) fn new(args: &Consume, properties: &Properties, session: &Session) -> Result<Self> {
+    pub(super) async fn new(args: &Consume, properties: &Properties, session: &Session) -> Result<Self> {
         let lines = || Format::lines(args.key_separator.as_deref(), args.json || session.report.is_json);
         let mut format = args.format.clone().unwrap_or_else(lines);
         format.null = args.null.clone().map(String::into_bytes);
+        format.is_readable = args.formats.readable;
+        let schemas = args.formats.schemas(properties).await?;
+        if format.is_readable
+            && schemas.is_none()
+            && !(args.json || session.report.is_json || args.decode_offsets)
+        {
+            return Err(wrong_use(
+                "--readable is for --value-format, --key-format, --json or --decode-offsets",
+            ));
+        }
+        let stdout: std::fs::File = std::io::stdout().as_fd().try_clone_to_owned()?.into();
+        // Records on the terminal show progress themselves, and a program behind a pipe may be writing to it.
+        let is_quiet_output = !stdout.is_terminal() && !is_pipe(&stdout) && args.exec.is_none();
+        let is_search = args.grep.is_some() && stdout.is_terminal();
         Ok(Self {
             format,
-            schemas: args.formats.schemas(properties)?,
+            schemas,
+            decodes_offsets: args.decode_offsets,
             grep: args.grep.clone(),
-            stdout: std::io::stdout().as_fd().try_clone_to_owned()?.into(),
+            progress: if is_quiet_output || is_search {
+                session.progress("records read")
+            } else {
+                Progress::hidden()
+            },
+            read_count: 0,
+            stdout,
             text: Vec::new(),
             records_left: args.max_records.unwrap_or(u64::MAX),
         })
@@ -51,9 +80,14 @@ impl Printer {
     /// Adds a record to the text. It fails if the registry does.
     pub(super) async fn take(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Taken> {
         let mut fields = fields(record);
-        if let Some(schemas) = &self.schemas
-            && let Err(why) = schemas.decode(&mut fields).await?
-        {
+        self.read_count += 1;
+        self.progress.set(self.read_count);
+        let decoded = match &self.schemas {
+            Some(schemas) => schemas.decode(&mut fields).await?,
+            None if self.decodes_offsets => group_records::decode(&mut fields, self.format.is_readable),
+            None => Ok(()),
+        };
+        if let Err(why) = decoded {
             let (partition, offset) = (record.topic_partition().clone(), record.offset());
             let error = Error::Record { partition, offset, reason: told(&why) };
             session.report.fail_in_stream(record.topic_partition(), &error);
@@ -66,15 +100,36 @@ impl Printer {
         }
         self.format.write(&fields, &mut self.text);
         self.records_left -= 1;
-        session.report.has_done_any = true;
         Ok(Taken::Printed)
     }
 
     pub(super) fn flush(&mut self) -> std::io::Result<()> {
-        let written = self.stdout.write_all(&self.text);
+        let written = match self.stdout.is_terminal() {
+            true if !self.text.is_empty() => progress::suspended(|| self.stdout.write_all(&self.text)),
+            _ => self.stdout.write_all(&self.text),
+        };
         self.text.clear();
         written
     }
+
+    /// Calls `stop` at Ctrl-C or SIGTERM, or when the reader of stdout has closed its pipe, as `head` does.
+    pub(super) fn stop_when_unwanted(&self, stop: impl FnOnce() + Send + 'static) {
+        let interrupted = interruption();
+        let pipe = self.stdout.try_clone().ok().filter(is_pipe);
+        // Registered as a receiver, the writing end wakes the runtime for an error only, not whenever it has room.
+        let pipe = pipe.and_then(|file| pipe::Receiver::from_file_unchecked(file).ok());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = interrupted => {}
+                Some(Ok(_)) = async { Some(pipe.as_ref()?.ready(Interest::ERROR).await) } => {}
+            }
+            stop();
+        });
+    }
+}
+
+fn is_pipe(file: &std::fs::File) -> bool {
+    file.metadata().is_ok_and(|it| it.file_type().is_fifo())
 }
 
 fn fields<'a>(record: &ConsumedRecord<'a>) -> Fields<'a> {

@@ -2,12 +2,15 @@
 //!
 //! **Invariant:** what is accepted has been written to stdout, done by `--exec`, or passed over by `--grep`.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use klamm_client::{Acknowledge, ConsumedRecord, Error, Partitions, Properties, Records, ShareConsumer};
+use klamm_client::{
+    Acknowledge, ConsumedRecord, Error, Partitions, Properties, Records, ShareConsumer, TopicPartition,
+};
 use tokio::time::Instant;
 
 use super::args::Consume;
@@ -25,6 +28,14 @@ const POLL_RECORDS: u64 = 500;
 const SILENCE: Duration = Duration::from_secs(1);
 /// So long a partition of unknown lag may be about to begin; Kafka knows none before the first acknowledgement.
 const UNKNOWN_LAG: Duration = Duration::from_secs(10);
+/// The pause after a failure of `--exec` doubles with each failure in a row. Without it, a short outage would use up the
+/// attempts of every record.
+const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// With `--exit`, so many failures in a row end the command. That is more than the five attempts of one bad record.
+const FAILURE_STREAK_MAX: u32 = 9;
+/// Bounds the memory of a worker that runs for months.
+const FAILED_RECORDS_MAX: usize = 100_000;
 
 struct Worker {
     args: Consume,
@@ -32,6 +43,9 @@ struct Worker {
     consumer: ShareConsumer,
     printer: Printer,
     partitions: Partitions,
+    failure_streak: u32,
+    /// The records for which `--exec` has failed, and has not succeeded since.
+    failed: BTreeSet<(TopicPartition, i64)>,
 }
 
 pub(super) async fn run(
@@ -60,7 +74,7 @@ pub(super) async fn run(
     if args.exec.is_some() {
         properties = properties.set("max.poll.records", 1);
     }
-    let printer = Printer::new(&args, &properties, session)?;
+    let printer = Printer::new(&args, &properties, session).await?;
     let consumer = ShareConsumer::builder(&properties).subscribe(&args.topics).connect().await?;
     let selections =
         args.topics.iter().map(|topic| Selection { topic: topic.clone(), partitions: Vec::new() });
@@ -68,14 +82,21 @@ pub(super) async fn run(
     session.hint(format_args!(
         "reading what {group} has left; a new share group begins at the end, unless its share.auto.offset.reset says otherwise"
     ));
-    let (handle, interrupted) = (consumer.handle(), interruption());
-    tokio::spawn(async move {
-        interrupted.await;
-        handle.stop();
-    });
-    let mut worker = Worker { args, group, consumer, printer, partitions };
+    let handle = consumer.handle();
+    printer.stop_when_unwanted(move || handle.stop());
+    let mut worker =
+        Worker { args, group, consumer, printer, partitions, failure_streak: 0, failed: BTreeSet::new() };
     let worked = worker.work(session).await;
     worker.consumer.close().await?;
+    if let Some((partition, offset)) = worker.failed.first() {
+        let reason = match worker.failed.len() - 1 {
+            0 => "--exec failed for this record".to_owned(),
+            other_count => format!("--exec failed for this record and for {other_count} more"),
+        };
+        session
+            .report
+            .fail(partition, &Error::Record { partition: partition.clone(), offset: *offset, reason });
+    }
     worked
 }
 
@@ -92,6 +113,13 @@ impl Worker {
                     session.report.fail_in_stream(partition, error)
                 }
                 Err(error) => return Err(error.into()),
+            }
+            if self.args.exit && self.failure_streak >= FAILURE_STREAK_MAX {
+                tracing::warn!(
+                    "--exec has failed {} times in a row; the other records stay in the queue",
+                    self.failure_streak
+                );
+                break;
             }
         }
         Ok(())
@@ -151,9 +179,33 @@ impl Worker {
         match (self.printer.take(record, session).await?, &self.args.exec) {
             (Taken::Unreadable, _) => Ok(Acknowledge::Reject),
             (Taken::Printed, Some(command)) => {
-                execute(command, record, &std::mem::take(&mut self.printer.text))
+                let verdict = execute(command, record, &std::mem::take(&mut self.printer.text))?;
+                session.report.has_done_any |= verdict != Acknowledge::Release;
+                self.note_verdict(record, verdict).await;
+                Ok(verdict)
             }
-            _ => Ok(Acknowledge::Accept),
+            (taken, _) => {
+                session.report.has_done_any |= taken == Taken::Printed;
+                Ok(Acknowledge::Accept)
+            }
+        }
+    }
+
+    /// After a failure it pauses while it still holds the record, so that no other member gets that at once.
+    async fn note_verdict(&mut self, record: &ConsumedRecord<'_>, verdict: Acknowledge) {
+        let place = (record.topic_partition().clone(), record.offset());
+        if verdict != Acknowledge::Release {
+            self.failure_streak = 0;
+            self.failed.remove(&place);
+            return;
+        }
+        if self.failed.len() < FAILED_RECORDS_MAX {
+            self.failed.insert(place);
+        }
+        let pause = FAILURE_PAUSE.saturating_mul(1 << self.failure_streak.min(16)).min(FAILURE_PAUSE_MAX);
+        self.failure_streak = self.failure_streak.saturating_add(1);
+        if !self.args.exit || self.failure_streak < FAILURE_STREAK_MAX {
+            let _ = tokio::time::timeout(pause, interruption()).await;
         }
     }
 }

@@ -14,8 +14,8 @@ use klamm_protocol::ordered::CollectOrdered;
 use tokio::time::Instant;
 
 use super::args::Consume;
-use super::printer::Printer;
-use crate::exit::{interruption, wrong_use};
+use super::printer::{Printer, Taken};
+use crate::exit::wrong_use;
 use crate::session::{Selection, Session, partitions_of, with_flags};
 use crate::spec::Spec;
 
@@ -33,6 +33,8 @@ struct Reader {
     ends: BTreeMap<TopicPartition, i64>,
     unfinished: Partitions,
     is_placed: bool,
+    /// The offsets between the starts and the ends, where both are known.
+    total_count: u64,
 }
 
 pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut Session) -> Result<()> {
@@ -51,24 +53,37 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
     }
     args.exit |= args.offset.is_some_and(|range| range.to.is_some());
     let mut reader = Reader {
-        printer: Printer::new(&args, &properties, session)?,
+        printer: Printer::new(&args, &properties, session).await?,
         consumer: Consumer::builder(&properties).connect().await?,
         args,
         ends: BTreeMap::new(),
         unfinished: Partitions::new(),
         is_placed: false,
+        total_count: 0,
     };
     reader.subscribe().await?;
-    if properties.get("auto.offset.reset").is_none() {
-        let start =
-            if reader.args.group.is_some() { "the group's offsets, or else the end" } else { "the end" };
-        session.hint(format_args!("reading from {start}; --from-beginning shows what is there already"));
+    let is_in_group = reader.args.group.is_some();
+    match properties.get("auto.offset.reset") {
+        None if reader.args.exit && !is_in_group => {
+            tracing::warn!(
+                "reading begins at the end, so --exit prints nothing; add --from-beginning or --offset"
+            );
+        }
+        None => {
+            let start = if is_in_group { "the group's offsets, or else the end" } else { "the end" };
+            session.hint(format_args!("reading from {start}; --from-beginning shows what is there already"));
+        }
+        Some(_) => {}
     }
-    let (handle, interrupted) = (reader.consumer.handle(), interruption());
-    tokio::spawn(async move {
-        interrupted.await;
-        handle.stop();
-    });
+    if is_in_group
+        && properties.get("enable.auto.commit").is_some_and(|it| it.trim().eq_ignore_ascii_case("false"))
+    {
+        tracing::warn!(
+            "enable.auto.commit is false, so nothing is committed; -X enable.auto.commit=true commits"
+        );
+    }
+    let handle = reader.consumer.handle();
+    reader.printer.stop_when_unwanted(move || handle.stop());
     let read = reader.read(session).await;
     reader.consumer.close().await?;
     read
@@ -154,18 +169,26 @@ impl Reader {
         );
         // All of a partition that was made while reading is new.
         let is_late = self.args.group.is_none() && std::mem::replace(&mut self.is_placed, true);
-        if let Some(from) =
-            is_late.then_some(Spec::At(Position::Beginning)).or(self.args.offset.map(|range| range.from))
-        {
-            for (at, offset) in from.resolve(&admin, &new).await? {
-                self.consumer.seek(&at, Position::Offset(offset))?;
+        let from =
+            is_late.then_some(Spec::At(Position::Beginning)).or(self.args.offset.map(|range| range.from));
+        let mut starts = None;
+        if let Some(from) = from {
+            for (at, offset) in starts.insert(from.resolve(&admin, &new).await?) {
+                self.consumer.seek(at, Position::Offset(*offset))?;
             }
+        } else if self.args.exit && self.args.from_beginning && self.args.group.is_none() {
+            starts = Some(Spec::At(Position::Beginning).resolve(&admin, &new).await?);
         }
         self.ends.extend(new.iter().map(|at| (at.clone(), i64::MAX)));
         if self.args.exit {
             let to = self.args.offset.and_then(|range| range.to).unwrap_or(Spec::At(Position::End));
             self.ends.extend(to.resolve(&admin, &new).await?);
             assigned.iter().try_for_each(|at| self.consumer.end_at(at, self.ends[at]))?;
+            if let Some(starts) = starts {
+                let count: i64 = starts.iter().map(|(at, start)| (self.ends[at] - start).max(0)).sum();
+                self.total_count += count as u64;
+                self.printer.progress.set_total(self.total_count);
+            }
         }
         self.unfinished.extend(assigned);
         Ok(())
@@ -177,7 +200,10 @@ impl Reader {
             && failure.is_none()
             && let Some(record) = rest.next()
         {
-            failure = self.printer.take(&record, session).await.err().map(|error| (record, error));
+            match self.printer.take(&record, session).await {
+                Ok(taken) => session.report.has_done_any |= taken == Taken::Printed,
+                Err(error) => failure = Some((record, error)),
+            }
         }
         if let Err(error) = self.printer.flush() {
             unread(&mut self.consumer, records.iter());

@@ -1,16 +1,23 @@
 //! A record as one line of JSON. Bytes that are not UTF-8 are `{"base64": ".."}`.
 
 use std::io::Write;
+use std::sync::Once;
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+use klamm_protocol::nearest::nearest_key;
 use serde_json::Value;
 
-use super::{Field, Fields};
+use super::{Field, Fields, iso_time, parse_timestamp};
 
-pub(super) fn write(record: &Fields<'_>, out: &mut Vec<u8>) {
+/// The topic and the offset are printed, and skipped when they are read.
+const FIELDS: [&str; 7] = ["topic", "partition", "offset", "timestamp", "key", "value", "headers"];
+
+pub(super) fn write(record: &Fields<'_>, is_readable: bool, out: &mut Vec<u8>) {
     let Fields { topic, partition, offset, timestamp, key, value, .. } = record;
-    let (topic, partition, timestamp) =
-        (Value::from(*topic), Value::from(*partition), Value::from(*timestamp));
+    let topic = Value::from(*topic);
+    let partition = Value::from(*partition);
+    let timestamp =
+        timestamp.filter(|_| is_readable).and_then(iso_time).map_or(Value::from(*timestamp), Value::from);
     let _ = write!(
         out,
         r#"{{"topic":{topic},"partition":{partition},"offset":{offset},"timestamp":{timestamp},"#
@@ -55,15 +62,39 @@ pub(super) fn read(mut json: Value, record: &mut Fields<'_>) -> Result<(), Strin
     // A document that was meant as the value would become a tombstone.
     json.get("value")
         .ok_or("--json wants {\"key\": .., \"value\": ..}; to send JSON as it is, leave --json out")?;
+    check_fields(&json)?;
     record.partition =
         serde_json::from_value(json["partition"].take()).map_err(|_| "partition is no number")?;
-    record.timestamp =
-        serde_json::from_value(json["timestamp"].take()).map_err(|_| "timestamp is no number")?;
+    record.timestamp = match json["timestamp"].take() {
+        Value::String(text) => Some(parse_timestamp(&text)?),
+        other => serde_json::from_value(other).map_err(|_| "timestamp is no number")?,
+    };
     (record.key, record.value) = (read_field(json["key"].take())?, read_field(json["value"].take())?);
     read_headers(json["headers"].take(), record)
 }
 
+/// Refuses a field that looks misspelt. Other tools add fields of their own, so any other unknown field only gets a warning.
+fn check_fields(json: &Value) -> Result<(), String> {
+    static WARNING: Once = Once::new();
+    for name in
+        json.as_object().into_iter().flat_map(|it| it.keys()).filter(|name| !FIELDS.contains(&name.as_str()))
+    {
+        match nearest_key(&name.to_lowercase(), FIELDS.into_iter()).filter(|known| json.get(known).is_none())
+        {
+            Some(known) => return Err(format!("the field \"{name}\" is unknown; did you mean \"{known}\"?")),
+            None => WARNING
+                .call_once(|| tracing::warn!("the field {name:?} is not part of a record, and is skipped")),
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), String> {
+    let mut names =
+        json.as_array().into_iter().flatten().filter_map(Value::as_object).flat_map(|it| it.keys());
+    if let Some(name) = names.find(|name| !matches!(name.as_str(), "key" | "value")) {
+        return Err(format!("a header has \"key\" and \"value\", not \"{name}\""));
+    }
     let pairs = match json {
         Value::Null => Vec::new(),
         Value::Object(all) => all.into_iter().map(|(name, value)| (name.into(), value)).collect(),

@@ -130,7 +130,7 @@ impl Tool {
                 let words = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
                 say(format_args!("WARN passed over, as no option takes it: {words}"));
             }
-            crate::session::log_warnings();
+            crate::session::log_to_stderr(0);
             exit::block_on((self.run)(&options))?;
         }
         Ok(())

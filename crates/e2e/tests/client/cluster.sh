@@ -3,6 +3,8 @@ move() {
   klamm topic create t --replica-assignment 1:2,2:1 -c min.insync.replicas=1
   seq 1000 | klamm produce t -p 0
   gives 2 '|t 0 1,2 3,2|t 1 2,1 2,3|.*add --yes' klamm cluster reassign --topic t --broker 2,3
+  gives 1 'broker 9' klamm cluster reassign --topic t --broker 2,9 --dry-run
+  gives 1 'none' klamm cluster reassign --dry-run --plan <(echo '{"version": 1, "partitions": [{"topic": "none", "partition": 0, "replicas": [1]}]}')
   klamm cluster reassign --topic t --broker 2,3 --throttle 1000000 --yes
   soon says '|t 0 [23] 3,2 ' klamm topic describe t
   soon says 'VALUE|t min.insync.replicas DYNAMIC_TOPIC_CONFIG 1|$' klamm config get topic t

@@ -9,7 +9,11 @@ says '^fffe0062|$' klamm consume odd -o 1..4 --grep b -f '%s{hex}\n'
 (klamm consume odd -o ..end --json; echo) | klamm produce copy --json
 cmp <(klamm consume odd -o ..end --json | cut -d, -f2-) <(klamm consume 'c.p.' -r --from-beginning -e --json | cut -d, -f2-)
 echo '{"id": 1}' | gives 1 'line 1: --json wants' klamm produce copy --json
+echo '{"Key": "a", "value": "b"}' | gives 1 'line 1: .*did you mean "key"' klamm produce copy --json
 says '^|$' klamm consume odd --idle 100ms
+says 'WARN.*--from-beginning' klamm consume odd -e
+says '^20[0-9-]*T[0-9:.]*Z|$' klamm consume odd -o 0 -n 1 -f '%T{iso}\n'
+says 'INFO.*connected' klamm -v consume odd -o 0 -n 1
 
 (echo fits; head -c 2000000 /dev/zero; printf '\nnever\n') > long
 gives 1 'long, line 2: the record takes 2000097 bytes, max.request.size allows 1048576' klamm produce long long
@@ -26,6 +30,9 @@ for acks in 0 1; do seq 50000 | klamm produce many --acks $acks; done
 soon says ' 0 100000|' klamm topic offsets many
 klamm consume many -g piped --from-beginning | head -1
 says '|piped classic Empty 0 [5-9]....\|100000 ' klamm group describe piped
+# It also ends where no further record would reveal the closed pipe.
+timeout 60 klamm consume copy --from-beginning | head -1
+[ ${PIPESTATUS[0]} != 124 ]
 for signal in INT TERM; do
   klamm consume signals -g stopped --from-beginning > printed &
   echo $signal | klamm produce signals

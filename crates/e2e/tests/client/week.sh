@@ -4,6 +4,9 @@ says '^created orders|$' klamm topic create orders -p 2 -c retention.ms=86400000
 gives 4 '"done":\["more"\],"failed":\[{"code":"TOPIC_ALREADY_EXISTS".*"name":"orders"' klamm topic create orders more --output json
 says '^|$' klamm topic create orders --if-not-exists
 gives 1 INVALID_CONFIG klamm config set topic orders retention.ms=soon
+klamm config set topic more retention.ms=7d
+soon says ' 604800000|' klamm config get topic more retention.ms
+klamm config unset topic more retention.ms
 klamm config set topic more cleanup.policy+=compact segment.ms=999999
 klamm config unset topic more segment.ms
 soon says 'VALUE|more cleanup.policy DYNAMIC_TOPIC_CONFIG delete,compact|$' klamm config get topic more
@@ -30,6 +33,12 @@ klamm group reset billing --topic orders:1 --shift 4 --yes
 says '^9|10|$' klamm consume orders -g billing -e
 klamm group reset billing --from-file <(echo orders,1,7) --yes
 says '^8|9|10|$' klamm consume orders -g billing -e -X group.protocol=consumer
+klamm group export billing > billing.csv
+klamm group reset copied --from-file billing.csv --yes
+diff billing.csv <(klamm group export copied)
+gives 0 'WARN.*line 2.*|copied orders 1 10 3|' klamm group reset copied --from-file <(printf '%s\n' '"orders",1,"3"' other,orders,0,0) --dry-run
+says '"group":"copied".*"offset":10' klamm consume __consumer_offsets -o ..end --decode-offsets
+klamm group delete copied --yes
 gives 1 GROUP_ID_NOT_FOUND klamm group describe nobody
 klamm group delete billing --topic orders:0 --yes
 says 'deleted billing' klamm group delete billing --yes
@@ -43,6 +52,7 @@ says '|orders 1 1 1 1 7 10 [1-9][0-9]*|' klamm topic describe orders --offsets -
 klamm acl add --allow ann --as consumer --topic ord --group bill --prefixed
 soon says 'HOST|TOPIC ord PREFIXED ALLOW User:ann READ \*|TOPIC ord PREFIXED ALLOW User:ann DESCRIBE \*|$' klamm acl list --topic orders
 says 'resourceType=GROUP, name=bill, patternType=PREFIXED.*User:ann, host=\*, operation=READ' kafka-acls.sh --bootstrap-server $B --list
+gives 2 'User:ann' klamm acl add --allow user:ann --as consumer --topic ord --group bill
 gives 2 'add --yes' klamm acl remove --allow ann
 klamm acl remove --allow ann --yes
 soon says '^|$' klamm acl list
@@ -60,6 +70,7 @@ says '|1 leader ' klamm cluster quorum
 says '|1 3 Metadata 0 13|' klamm cluster api-versions --broker 1
 says '/data orders 1 [1-9]' klamm cluster log-dirs --topic orders:1
 gives 2 'more 1|.*add --yes' klamm topic delete --match 'm.*'
+gives 2 'more.*add --yes' klamm topic delete --match 'm.*' --output json
 gives 4 'none: UNKNOWN_TOPIC_OR_PARTITION|deleted more' klamm topic delete more none --yes
 gives 2 'linger.sm: .*did you mean linger.ms' klamm topic list -X linger.sm=1
 printf '# a\r\nrequest.timeout.ms = soon\r\n' > wrong.properties
@@ -67,6 +78,8 @@ gives 2 'wrong.properties:2: request.timeout.ms: "soon" is not allowed' klamm to
 unset KLAMM_BOOTSTRAP_SERVER
 klamm context set here bootstrap.servers=$B
 klamm context set secret bootstrap.servers=$B security.protocol=SASL_PLAINTEXT sasl.mechanism=PLAIN sasl.username=a sasl.password=b
+klamm context set app bootstrap.servers=$B value.deserializer=io.confluent.kafka.serializers.KafkaAvroDeserializer
+says '"context":"app","current":false' klamm context list --output json
 klamm context use secret
 says '^600|' stat -c %a config/klamm/config.toml
 gives 3 'wants no login' klamm topic list

@@ -26,3 +26,9 @@ assert number >= 5
 
 # The monitor within the broker sees share groups too.
 soon(lambda: "mailers" in Visitor(broker.banner["console"]).json("/v3/kafka/local/topic/jobs/consumers")["consumers"])
+
+# A command that always fails is given up after a few attempts, and most of the queue is left for a working one.
+sh("klamm config set group failing share.auto.offset.reset=earliest; seq 50 | klamm produce backlog")
+failing = subprocess.run("klamm consume backlog --share failing --exit --exec 'exit 1'", shell=True, capture_output=True, text=True)
+assert failing.returncode == 1 and failing.stderr.count("WARN released") == 9, failing
+assert len(sh("klamm consume backlog --share failing --exit").splitlines()) >= 48

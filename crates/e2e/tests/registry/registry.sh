@@ -132,6 +132,37 @@ commands() {
   says '{"n":3}' klamm consume copy -g g --from-beginning -e $avro
 }
 
+schema_commands() {
+  schema() { klamm schema "$@" --registry $R; }
+  echo '{"type":"record","name":"Item","fields":[{"name":"n","type":"int"}]}' > item.avsc
+  sed 's/"int"/"long"/' item.avsc > wider.avsc
+  sed 's/"int"/"string"/' item.avsc > other.avsc
+  says '|shop/item 1 [0-9]*|$' schema register shop/item item.avsc
+  says '|shop/item true|$' schema check shop/item wider.avsc
+  gives 1 'other.avsc: .*version 1' schema check shop/item other.avsc
+  gives 1 'other.avsc: .*40901' schema register shop/item other.avsc
+  says '|shop/item 2 ' schema register shop/item - < wider.avsc
+  says '|shop/item 2 [0-9]* AVRO|' schema list
+  says '^{"type":"record","name":"Item".*"int"' schema get shop/item --version 1
+  says '|cart 1 ' schema register cart <(echo '["null", "Item"]') --reference Item=shop/item:1
+  gives 2 'add --type' schema register text <(echo '{"type":"string"}')
+  gives 2 'shop/item 1,2|.*add --yes' schema delete shop/item
+  gives 1 42206 schema delete shop/item --yes
+  says '^deleted shop/item version 2|$' schema delete shop/item --version latest --permanent --yes
+  says 'DELETED|shop/item 1 [0-9]* AVRO false|$' schema list shop/item --deleted
+  gives 1 40401 schema get none
+  gives 3 'cannot be reached' klamm schema list --registry http://$DOWN --timeout 100ms
+}
+
+readable_values() {
+  local avro="--value-format avro --registry $R"
+  echo '{"type":"record","name":"Sale","fields":[{"name":"day","type":{"type":"int","logicalType":"date"}},
+    {"name":"price","type":{"type":"bytes","logicalType":"decimal","precision":9,"scale":2}}]}' > sale.avsc
+  printf '%s\n' '{"day":"2026-01-31","price":"19.99"}' '' '{"day":1,"price":5}' '' | klamm produce sales $avro --value-schema sale.avsc
+  says '^{"day":"2026-01-31","price":"19.99"}|{"day":"1970-01-02","price":"5.00"}|$' klamm consume sales -o ..end $avro --readable
+  says '^{"day":20484,"price":"\\u0007Ï"}|' klamm consume sales -o ..end $avro
+}
+
 starts() {
   local any='--set klamm.registry.listener=127.0.0.1:0'
   gives 1 'klamm.registry.listener=HOST:PORT' klamm registry -b $B --set klamm.registry.listener=${R#*//}

@@ -7,12 +7,12 @@ use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{say, wrong_use};
-use crate::group::read_offsets;
 use crate::kafka::exception::Exception;
 use crate::kafka::java;
 use crate::kafka::options::Options;
 use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, out, table};
+use crate::offsets_file;
 use crate::session::{partitions_of, read_text};
 use crate::spec::{self, Spec};
 
@@ -85,7 +85,7 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
 async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Result<Plan> {
     let value = options.get(scenario).unwrap_or_default();
     if scenario == "from-file" {
-        let wanted = read_offsets(&read_text(value.as_ref())?, id)?;
+        let wanted = offsets_file::read(&read_text(value.as_ref())?, id)?.offsets;
         if wanted.is_empty() {
             out!("\nError: No reset plan for group {id} found.");
         }

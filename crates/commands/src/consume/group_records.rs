@@ -1,0 +1,162 @@
+//! The records of `__consumer_offsets` as JSON.
+//!
+//! Offset commits and the membership of consumer groups are decoded in full. Other records show their type and group.
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use klamm_protocol::messages::group_records as records;
+use klamm_protocol::wire::{Message, decode_data, decode_versioned};
+use serde_json::{Value, json};
+
+use crate::format::{Fields, iso_time};
+
+/// By the number that begins the key.
+const TYPES: [(i16, &str); 22] = [
+    (0, "offset_commit"),
+    (1, "offset_commit"),
+    (2, "group_metadata"),
+    (3, "consumer_group_metadata"),
+    (4, "consumer_group_partition_metadata"),
+    (5, "consumer_group_member_metadata"),
+    (6, "consumer_group_target_assignment_metadata"),
+    (7, "consumer_group_target_assignment_member"),
+    (8, "consumer_group_current_member_assignment"),
+    (10, "share_group_member_metadata"),
+    (11, "share_group_metadata"),
+    (12, "share_group_target_assignment_metadata"),
+    (13, "share_group_target_assignment_member"),
+    (14, "share_group_current_member_assignment"),
+    (15, "share_group_state_partition_metadata"),
+    (16, "consumer_group_regular_expression"),
+    (17, "streams_group_metadata"),
+    (19, "streams_group_member_metadata"),
+    (20, "streams_group_target_assignment_metadata"),
+    (21, "streams_group_target_assignment_member"),
+    (22, "streams_group_current_member_assignment"),
+    (23, "streams_group_topology"),
+];
+
+/// Replaces the key and the value with JSON. The value repeats the key's fields, so that it makes sense alone, and a
+/// tombstone has `"deleted": true`.
+pub(super) fn decode(record: &mut Fields<'_>, is_readable: bool) -> Result<()> {
+    let key = Bytes::copy_from_slice(record.key.as_deref().unwrap_or_default());
+    let record_type = i16::from_be_bytes(*key.first_chunk().context("the key has no record type")?);
+    let key = key_json(record_type, key.slice(2..)).context("the key is not that of a group record")?;
+    let mut value = match &record.value {
+        Some(bytes) => value_json(record_type, Bytes::copy_from_slice(bytes), is_readable)?,
+        None => json!({ "deleted": true }),
+    };
+    for (name, field) in key.as_object().into_iter().flatten() {
+        value[name] = field.clone();
+    }
+    record.key = Some(key.to_string().into_bytes().into());
+    record.value = Some(value.to_string().into_bytes().into());
+    Ok(())
+}
+
+fn key_json(record_type: i16, bytes: Bytes) -> Result<Value> {
+    let Some((_, name)) = TYPES.iter().find(|it| it.0 == record_type) else {
+        return Ok(json!({ "type": "unknown", "record_type": record_type }));
+    };
+    // Every key begins with the group. The keys of members then have the member's id.
+    let (group, rest) = string(&bytes).context("it has no group")?;
+    let mut key = json!({ "type": name, "group": group });
+    if *name == "offset_commit" {
+        let commit: records::OffsetCommitKey = decode_data(bytes.clone(), 0)?;
+        key["topic"] = commit.topic.as_str().into();
+        key["partition"] = commit.partition.into();
+    } else if name.contains("member") {
+        key["member"] = string(rest).context("it has no member")?.0.into();
+    }
+    Ok(key)
+}
+
+/// A string after a 16-bit length, and the bytes that follow it.
+fn string(bytes: &[u8]) -> Option<(&str, &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let (text, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
+    Some((str::from_utf8(text).ok()?, rest))
+}
+
+fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value> {
+    let time = |ms: i64| iso_time(ms).filter(|_| is_readable).map_or(Value::from(ms), Value::from);
+    Ok(match record_type {
+        0 | 1 => {
+            let it: records::OffsetCommitValue = versioned(bytes)?;
+            json!({
+                "offset": it.offset,
+                "leader_epoch": it.leader_epoch,
+                "metadata": it.metadata.as_str(),
+                "commit_timestamp": time(it.commit_timestamp),
+            })
+        }
+        2 => {
+            let it: records::GroupMetadataValue = versioned(bytes)?;
+            let members = it.members.iter().map(|member| {
+                json!({
+                    "member": member.member_id.as_str(),
+                    "instance": member.group_instance_id.as_deref(),
+                    "client": member.client_id.as_str(),
+                    "host": member.client_host.as_str(),
+                })
+            });
+            json!({
+                "protocol_type": it.protocol_type.as_str(),
+                "protocol": it.protocol.as_deref(),
+                "generation": it.generation,
+                "leader": it.leader.as_deref(),
+                "state_timestamp": time(it.current_state_timestamp),
+                "members": Value::from_iter(members),
+            })
+        }
+        3 => json!({ "epoch": versioned::<records::ConsumerGroupMetadataValue>(bytes)?.epoch }),
+        5 => {
+            let it: records::ConsumerGroupMemberMetadataValue = versioned(bytes)?;
+            json!({
+                "instance": it.instance_id.as_deref(),
+                "client": it.client_id.as_str(),
+                "host": it.client_host.as_str(),
+                "topics": Value::from_iter(it.subscribed_topic_names.iter().map(|name| name.as_str())),
+                "regex": it.subscribed_topic_regex.as_deref(),
+            })
+        }
+        8 => {
+            let it: records::ConsumerGroupCurrentMemberAssignmentValue = versioned(bytes)?;
+            let topics = it.assigned_partitions.iter();
+            let assignment =
+                topics.map(|it| json!({ "topic_id": it.topic_id.to_string(), "partitions": it.partitions }));
+            json!({ "member_epoch": it.member_epoch, "assignment": Value::from_iter(assignment) })
+        }
+        _ => json!({ "value_bytes": bytes.len() }),
+    })
+}
+
+fn versioned<M: Message>(bytes: Bytes) -> Result<M> {
+    Ok(decode_versioned(bytes).context("the value is not that of a group record")?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_protocol::wire::encode_versioned;
+
+    use super::*;
+
+    fn decoded(key: &[u8], value: Option<&[u8]>) -> Result<Value> {
+        let mut record = Fields { key: Some(key.into()), value: value.map(Into::into), ..Fields::default() };
+        decode(&mut record, true)?;
+        Ok(serde_json::from_slice(&record.value.unwrap())?)
+    }
+
+    #[test]
+    fn a_commit_and_its_tombstone_name_the_partition() {
+        let key = b"\0\x01\0\x01g\0\x01t\0\0\0\x02";
+        let value = records::OffsetCommitValue { offset: 7, commit_timestamp: 1_500, ..Default::default() };
+        let commit = decoded(key, Some(&encode_versioned(&value, 3).unwrap())).unwrap();
+        assert_eq!(commit["offset"], 7);
+        assert_eq!(commit["commit_timestamp"], "1970-01-01T00:00:01.500Z");
+        let tombstone =
+            json!({ "type": "offset_commit", "group": "g", "topic": "t", "partition": 2, "deleted": true });
+        assert_eq!(decoded(key, None).unwrap(), tombstone);
+        assert!((0..key.len()).all(|length| decoded(&key[..length], None).is_err()));
+    }
+}

@@ -1,0 +1,129 @@
+//! One line on stderr that shows how far a long command is. It appears only on a terminal, and only after a second.
+//!
+//! **Invariant:** the line is erased before anything else is written to the terminal through [`suspended`].
+
+use std::io::{IsTerminal, Write};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+const DELAY: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Returns to the start of the line and erases it.
+const ERASE: &str = "\r\x1b[K";
+
+/// Whether the line is on the screen. Holding the lock keeps it from being drawn.
+static IS_DRAWN: Mutex<bool> = Mutex::new(false);
+
+/// Counts work, and shows the count until it is dropped.
+pub(crate) struct Progress {
+    counts: Arc<Counts>,
+    drawing: Option<tokio::task::JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Counts {
+    done: AtomicU64,
+    /// Zero while it is unknown.
+    total: AtomicU64,
+}
+
+impl Progress {
+    /// `label` follows the count, as in `120 records written`.
+    pub(crate) fn start(label: &'static str, is_wanted: bool) -> Self {
+        let counts = Arc::<Counts>::default();
+        let is_shown = is_wanted
+            && std::io::stderr().is_terminal()
+            && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
+        Self { drawing: is_shown.then(|| tokio::spawn(draw(label, counts.clone()))), counts }
+    }
+
+    /// One that only counts.
+    pub(crate) fn hidden() -> Self {
+        Self { counts: Arc::default(), drawing: None }
+    }
+
+    pub(crate) fn set(&self, done: u64) {
+        self.counts.done.store(done, Relaxed);
+    }
+
+    pub(crate) fn set_total(&self, total: u64) {
+        self.counts.total.store(total, Relaxed);
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if let Some(drawing) = &self.drawing {
+            // The task may be about to draw once more, so it must see that this is gone.
+            suspended(|| self.counts.done.store(u64::MAX, Relaxed));
+            drawing.abort();
+        }
+    }
+}
+
+/// Erases the line, and keeps it away while `write` runs.
+pub(crate) fn suspended<T>(write: impl FnOnce() -> T) -> T {
+    let mut is_drawn = lock();
+    if std::mem::take(&mut *is_drawn) {
+        let _ = std::io::stderr().write_all(ERASE.as_bytes());
+    }
+    write()
+}
+
+/// Stderr for log lines.
+pub(crate) struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        suspended(|| std::io::stderr().write_all(bytes)).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+fn lock() -> MutexGuard<'static, bool> {
+    IS_DRAWN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn draw(label: &'static str, counts: Arc<Counts>) {
+    let began = Instant::now();
+    tokio::time::sleep(DELAY).await;
+    loop {
+        // This task shares its thread with heartbeats, so it never waits for a write that is blocked.
+        if let Ok(mut is_drawn) = IS_DRAWN.try_lock() {
+            let done = counts.done.load(Relaxed);
+            if done == u64::MAX {
+                return;
+            }
+            let text = line(label, done, counts.total.load(Relaxed), began.elapsed());
+            *is_drawn = write!(std::io::stderr(), "{ERASE}{text}").is_ok();
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn line(label: &str, done: u64, total: u64, elapsed: Duration) -> String {
+    let seconds = elapsed.as_secs();
+    match total {
+        0 => format!("{done} {label}, {seconds} s"),
+        _ => format!(
+            "{done} of {total} {label} ({}%), {seconds} s",
+            u128::from(done.min(total)) * 100 / u128::from(total)
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_has_the_share_when_the_total_is_known() {
+        let elapsed = Duration::from_millis(2_500);
+        assert_eq!(line("records written", 7, 0, elapsed), "7 records written, 2 s");
+        assert_eq!(line("partitions moved", 1, 3, elapsed), "1 of 3 partitions moved (33%), 2 s");
+    }
+}

@@ -1,0 +1,356 @@
+//! `klamm schema`: the subjects of any registry with Confluent's API.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use clap::{Args, Subcommand};
+use futures_util::stream::{self, StreamExt};
+use klamm_client::Error;
+use klamm_client::schema_registry::{SchemaRegistry, SchemaType, escape};
+use serde_json::{Value, json};
+
+use crate::exit::wrong_use;
+use crate::report::row;
+use crate::schemas::{Kind, connect_registry};
+use crate::session::{Consent, Options, Session, read_text};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  klamm schema register orders-value order.avsc
+  klamm schema check orders-value order-v2.avsc    exits with 1 if it is incompatible
+  klamm schema list orders-value                   the versions of one subject
+  klamm schema get orders-value > order.avsc";
+
+/// Requests at a time, when a list needs one for each row.
+const CONCURRENCY: usize = 8;
+const UNKNOWN_SUBJECT: u32 = 40401;
+const SUBJECT_SOFT_DELETED: u32 = 40404;
+const VERSION_SOFT_DELETED: u32 = 40406;
+
+#[derive(Args)]
+pub struct SchemaCommand {
+    #[command(subcommand)]
+    verb: Verb,
+    /// The schema registry [default: the property schema.registry.url; for 127.0.0.1:9092 http://127.0.0.1:8081]
+    #[arg(long, global = true, value_name = "URL")]
+    registry: Option<String>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// List all subjects with their latest versions, or the versions of one subject.
+    List {
+        subject: Option<String>,
+        /// Include softly deleted subjects and versions.
+        #[arg(long)]
+        deleted: bool,
+    },
+    /// Print a schema.
+    Get {
+        #[arg(required_unless_present = "id")]
+        subject: Option<String>,
+        /// Print this version [default: latest]
+        #[arg(long, value_name = "N", value_parser = version)]
+        version: Option<String>,
+        /// Print the schema with this id.
+        #[arg(long, conflicts_with = "version")]
+        id: Option<u32>,
+    },
+    /// Register a schema as the next version of a subject, unless the subject has it already.
+    Register(Submission),
+    /// Check whether a schema is compatible with a subject. The exit code is 1 if it is not.
+    Check {
+        #[command(flatten)]
+        submission: Submission,
+        /// Check against this version [default: those that the subject's compatibility level names]
+        #[arg(long, value_name = "N", value_parser = version)]
+        version: Option<String>,
+    },
+    /// Delete a subject, or one of its versions.
+    Delete {
+        subject: String,
+        /// Delete only this version.
+        #[arg(long, value_name = "N", value_parser = version)]
+        version: Option<String>,
+        /// Delete permanently. Records that were written with these schemas can then not be read.
+        #[arg(long)]
+        permanent: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+#[derive(Args)]
+struct Submission {
+    subject: String,
+    /// The file with the schema, or - for stdin.
+    file: PathBuf,
+    /// The schema's language [default: by the file's extension and content]
+    #[arg(long = "type", value_name = "TYPE")]
+    kind: Option<Kind>,
+    /// A schema that this one refers to, by an Avro type, a $ref or an import [default version: latest]
+    #[arg(long = "reference", value_name = "NAME=SUBJECT[:VERSION]", value_parser = reference)]
+    references: Vec<Value>,
+    /// Let the registry normalize the schema.
+    #[arg(long)]
+    normalize: bool,
+}
+
+fn version(text: &str) -> Result<String, &'static str> {
+    let is_valid = text == "latest" || text.parse::<i32>().is_ok_and(|number| number > 0);
+    is_valid.then(|| text.to_owned()).ok_or("a version is a number from 1, or latest")
+}
+
+fn reference(text: &str) -> Result<Value, &'static str> {
+    let (name, target) = text.rsplit_once('=').ok_or("write it as NAME=SUBJECT or NAME=SUBJECT:VERSION")?;
+    // A subject in a context has colons of its own.
+    let versioned = target.rsplit_once(':').filter(|(_, text)| version(text).is_ok());
+    let (subject, number) =
+        versioned.map_or((target, -1), |(subject, text)| (subject, text.parse().unwrap_or(-1)));
+    Ok(json!({ "name": name, "subject": subject, "version": number }))
+}
+
+pub(crate) async fn run(command: SchemaCommand, session: &mut Session) -> Result<()> {
+    let registry = connect_registry(command.registry.as_deref(), &session.properties).await?;
+    match command.verb {
+        Verb::List { subject, deleted } => list(&registry, subject, deleted, session).await,
+        Verb::Get { subject, version, id } => {
+            let subject = escape(subject.as_deref().unwrap_or_default());
+            let target = match id {
+                Some(id) => format!("/schemas/ids/{id}?subject={subject}"),
+                None => format!("/subjects/{subject}/versions/{}", version.as_deref().unwrap_or("latest")),
+            };
+            let found = registry.call("GET", &target, None).await?;
+            let text = found["schema"].as_str().context("the schema registry's response has no schema")?;
+            let text = if session.report.is_json { &found.to_string() } else { text.trim_end() };
+            Ok(writeln!(std::io::stdout(), "{text}")?)
+        }
+        Verb::Register(submission) => submission.register(&registry, session).await,
+        Verb::Check { submission, version } => submission.check(&registry, version, session).await,
+        Verb::Delete { subject, version, permanent, consent } => {
+            delete(&registry, &subject, version, permanent, consent, session).await
+        }
+    }
+}
+
+async fn list(
+    registry: &SchemaRegistry,
+    subject: Option<String>,
+    deleted: bool,
+    session: &mut Session,
+) -> Result<()> {
+    let wanted: Vec<(String, String)> = match subject {
+        Some(subject) => {
+            let numbers = versions(registry, &subject, deleted).await?;
+            numbers.iter().map(|number| (subject.clone(), number.to_string())).collect()
+        }
+        None => {
+            let all = registry.call("GET", &format!("/subjects?deleted={deleted}"), None).await?;
+            let all: Vec<String> =
+                serde_json::from_value(all).context("the response is not a list of subjects")?;
+            all.into_iter().map(|subject| (subject, "latest".to_owned())).collect()
+        }
+    };
+    let progress = session.progress("schemas read");
+    progress.set_total(wanted.len() as u64);
+    let fetches = stream::iter(&wanted).map(async |(subject, version)| {
+        let target = format!("/subjects/{}/versions/{version}?deleted={deleted}", escape(subject));
+        (subject, registry.call("GET", &target, None).await)
+    });
+    let mut fetches = fetches.buffered(CONCURRENCY);
+    let mut rows = Vec::new();
+    while let Some((subject, found)) = fetches.next().await {
+        match found {
+            Ok(it) => {
+                let mut cells =
+                    row![subject, it["version"], it["id"], it["schemaType"].as_str().unwrap_or("AVRO")];
+                cells.extend(deleted.then(|| json!(it["deleted"] == true)));
+                rows.push(cells);
+            }
+            Err(error) if error.code().is_some() => {
+                session.report.fail(subject, &Error::Invalid(error.to_string()))
+            }
+            Err(error) => return Err(error.into()),
+        }
+        progress.set(rows.len() as u64);
+    }
+    session.report.table(
+        "schemas",
+        if deleted { "subject version id type deleted" } else { "subject version id type" },
+        rows,
+    );
+    Ok(())
+}
+
+async fn versions(registry: &SchemaRegistry, subject: &str, with_deleted: bool) -> Result<Vec<i64>> {
+    let target = format!("/subjects/{}/versions?deleted={with_deleted}", escape(subject));
+    serde_json::from_value(registry.call("GET", &target, None).await?)
+        .context("the response is not a list of versions")
+}
+
+async fn delete(
+    registry: &SchemaRegistry,
+    subject: &str,
+    version: Option<String>,
+    is_permanent: bool,
+    consent: Consent,
+    session: &mut Session,
+) -> Result<()> {
+    let mut path = format!("/subjects/{}", escape(subject));
+    let numbers = match &version {
+        Some(version) => {
+            // `latest` is resolved once, because it means another version after the soft deletion.
+            let target = format!("{path}/versions/{version}?deleted={}", is_permanent && version != "latest");
+            let number = registry.call("GET", &target, None).await?["version"].as_i64();
+            let number = number.context("the schema registry's response has no version")?;
+            path = format!("{path}/versions/{number}");
+            vec![number]
+        }
+        None => versions(registry, subject, is_permanent).await?,
+    };
+    session.report.table("plan", "subject versions", (!consent.yes).then(|| row![subject, numbers]));
+    if !session.may(
+        consent,
+        if is_permanent { "delete these versions permanently" } else { "delete these versions" },
+    )? {
+        return Ok(());
+    }
+    // A registry deletes permanently only what has been deleted softly.
+    match registry.call("DELETE", &path, None).await {
+        Err(error)
+            if is_permanent && matches!(error.code(), Some(SUBJECT_SOFT_DELETED | VERSION_SOFT_DELETED)) => {}
+        outcome => drop(outcome?),
+    }
+    if is_permanent {
+        registry.call("DELETE", &format!("{path}?permanent=true"), None).await?;
+    }
+    numbers
+        .iter()
+        .for_each(|number| session.report.done_one("deleted", format!("{subject} version {number}")));
+    Ok(())
+}
+
+impl Submission {
+    async fn register(&self, registry: &SchemaRegistry, session: &mut Session) -> Result<()> {
+        let body = self.body()?;
+        let subject = escape(&self.subject);
+        let target = format!("/subjects/{subject}/versions?normalize={}", self.normalize);
+        let registered = registry.call("POST", &target, Some(body.clone())).await;
+        let mut registered = registered.with_context(|| self.file.display().to_string())?;
+        // Older registries respond with the id alone.
+        if registered["version"].is_null() {
+            registered = registry
+                .call("POST", &format!("/subjects/{subject}?normalize={}", self.normalize), Some(body))
+                .await?;
+        }
+        session.report.table(
+            "schemas",
+            "subject version id",
+            [row![self.subject, registered["version"], registered["id"]]],
+        );
+        Ok(())
+    }
+
+    async fn check(
+        &self,
+        registry: &SchemaRegistry,
+        version: Option<String>,
+        session: &mut Session,
+    ) -> Result<()> {
+        let against = version.map(|version| format!("/{version}")).unwrap_or_default();
+        let path = format!("/subjects/{}/versions", escape(&self.subject));
+        let target = format!("/compatibility{path}{against}?verbose=true&normalize={}", self.normalize);
+        let verdict = registry.call("POST", &target, Some(self.body()?)).await?;
+        let Some(is_compatible) = verdict["is_compatible"].as_bool() else {
+            bail!("the schema registry's response has no verdict");
+        };
+        if is_compatible
+            && registry.call("GET", &path, None).await.is_err_and(|it| it.code() == Some(UNKNOWN_SUBJECT))
+        {
+            tracing::warn!(
+                "subject {} has no versions, so any valid schema is compatible with it",
+                self.subject
+            );
+        }
+        session.report.table("checks", "subject compatible", [row![self.subject, is_compatible]]);
+        if !is_compatible {
+            let messages: Vec<String> =
+                serde_json::from_value(verdict["messages"].clone()).unwrap_or_default();
+            for message in
+                Some(messages).filter(|it| !it.is_empty()).unwrap_or(vec!["it is incompatible".to_owned()])
+            {
+                session.report.fail(self.file.display(), &Error::Invalid(message));
+            }
+            session.report.has_done_any = false;
+        }
+        Ok(())
+    }
+
+    fn body(&self) -> Result<Value> {
+        let text = read_text(if self.file == Path::new("-") { Path::new("/dev/stdin") } else { &self.file })?;
+        let schema_type = self.kind.map(SchemaType::from).or_else(|| guess_type(&self.file, &text));
+        let schema_type = schema_type.ok_or_else(|| {
+            wrong_use(format!(
+                "{}: cannot tell the schema's language; add --type avro, json-schema or protobuf",
+                self.file.display()
+            ))
+        })?;
+        if text.trim().is_empty() {
+            return Err(wrong_use(format!("{} is empty", self.file.display())));
+        }
+        Ok(json!({ "schemaType": schema_type.name(), "schema": text, "references": self.references }))
+    }
+}
+
+/// `None` where the text could be in more than one language, such as `{"type": "string"}`.
+fn guess_type(path: &Path, text: &str) -> Option<SchemaType> {
+    match path.extension().and_then(|it| it.to_str()).map(str::to_lowercase).as_deref() {
+        Some("avsc" | "avro") => return Some(SchemaType::Avro),
+        Some("proto") => return Some(SchemaType::Protobuf),
+        _ => {}
+    }
+    let Ok(json) = serde_json::from_str::<Value>(text) else {
+        let is_protobuf = text
+            .lines()
+            .any(|line| ["syntax", "edition", "message "].iter().any(|it| line.trim().starts_with(it)));
+        return is_protobuf.then_some(SchemaType::Protobuf);
+    };
+    let has_any = |keys: &[&str]| keys.iter().any(|key| json.get(key).is_some());
+    match json["type"].as_str() {
+        Some("record" | "enum" | "fixed" | "map") => Some(SchemaType::Avro),
+        _ if json.is_string() || json.is_array() => Some(SchemaType::Avro),
+        Some("object") => Some(SchemaType::Json),
+        _ => has_any(&["$schema", "$id", "$ref", "properties", "oneOf", "anyOf", "allOf"])
+            .then_some(SchemaType::Json),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_language_is_guessed_only_where_it_is_certain() {
+        for (path, text, expected) in [
+            ("a.AVSC", r#"{"type":"string"}"#, Some(SchemaType::Avro)),
+            ("a.json", r#"{"type":"record"}"#, Some(SchemaType::Avro)),
+            ("a.json", r#"{"type":"object"}"#, Some(SchemaType::Json)),
+            ("-", "// A file.\nmessage A {}", Some(SchemaType::Protobuf)),
+            ("a.json", r#"{"type":"string"}"#, None),
+        ] {
+            assert_eq!(guess_type(Path::new(path), text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_reference_may_name_a_subject_in_a_context() {
+        assert_eq!(
+            reference("a.proto=:.eu:a:3"),
+            Ok(json!({ "name": "a.proto", "subject": ":.eu:a", "version": 3 }))
+        );
+        assert_eq!(reference("R=:.eu:r"), Ok(json!({ "name": "R", "subject": ":.eu:r", "version": -1 })));
+    }
+}
