@@ -143,12 +143,10 @@ fn local_time(timestamp_ms: i64) -> Option<String> {
     Some(format!("{:.3}", time.display_with_offset(jiff::tz::TimeZone::system().to_offset(time))))
 }
 
-/// Milliseconds since 1970, or a time with an offset.
-fn parse_timestamp(text: &str) -> Result<i64, String> {
-    let as_time = || text.trim().parse().map(jiff::Timestamp::as_millisecond);
-    text.trim().parse().or_else(|_| as_time()).map_err(|_| {
-        format!("\"{text:.40}\" is neither milliseconds nor a time such as 2026-01-31T12:00:00Z")
-    })
+/// A time with an offset, as milliseconds since 1970.
+fn parse_time(text: &str) -> Result<i64, String> {
+    let time = text.trim().parse().map(jiff::Timestamp::as_millisecond);
+    time.map_err(|_| format!("\"{text:.40}\" is not a time such as 2026-01-31T12:00:00Z"))
 }
 
 fn unhex(pair: &[u8]) -> Option<u8> {
@@ -314,7 +312,10 @@ impl Format {
                 }
             }
             (b'p', _) => record.partition = number(field)?,
-            (b'T', _) => record.timestamp = Some(parse_timestamp(&String::from_utf8_lossy(field))?),
+            (b'T', Coding::Iso | Coding::Local) => {
+                record.timestamp = Some(parse_time(&String::from_utf8_lossy(field))?)
+            }
+            (b'T', _) => record.timestamp = number(field)?,
             (b'K', _) => sizes[0] = number(field)?,
             (b'S', _) => sizes[1] = number(field)?,
             (WHOLE, _) => json::read(json::parse(field)?, record)?,

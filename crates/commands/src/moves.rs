@@ -28,7 +28,7 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
     let malformed =
         || wrong_use(r#"a plan is {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#);
     let (mut plan, mut dirs) = (Plan::new(), Dirs::new());
-    for it in json["partitions"].as_array().ok_or_else(malformed)? {
+    for (number, it) in (1..).zip(json["partitions"].as_array().ok_or_else(malformed)?) {
         if let Some(name) =
             it.as_object().into_iter().flat_map(|it| it.keys()).find(|name| !FIELDS.contains(&name.as_str()))
         {
@@ -36,7 +36,13 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
         }
         let fields = FIELDS.into_iter().map(|name| it[name].clone()).collect();
         let (topic, partition, replicas, paths): (String, i32, Vec<i32>, Option<Vec<String>>) =
-            serde_json::from_value(fields).map_err(|_| malformed())?;
+            serde_json::from_value(fields).map_err(|error| {
+                wrong_use(format!(
+                    "entry {number} of the plan, {:.200}: {error}; {}",
+                    it.to_string(),
+                    malformed()
+                ))
+            })?;
         let at = TopicPartition::new(topic, partition);
         for goal in replicas.iter().copied().zip(paths.unwrap_or_default()).filter(|(_, path)| path != "any")
         {

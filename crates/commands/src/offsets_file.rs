@@ -10,6 +10,11 @@ use crate::exit::wrong_use;
 
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
 
+/// Names of columns in lower case and without anything but letters, the preferred ones first.
+const OFFSET_COLUMNS: [&str; 5] = ["newoffset", "targetoffset", "offset", "committedoffset", "currentoffset"];
+const GROUP_COLUMNS: [&str; 6] =
+    ["group", "groupid", "groupname", "consumergroup", "consumergroupid", "consumer"];
+
 /// The offsets of one group.
 #[derive(Debug, Default)]
 pub(crate) struct OffsetsFile {
@@ -21,30 +26,51 @@ pub(crate) struct OffsetsFile {
 /// Which cell holds what.
 #[derive(Clone, Copy)]
 struct Columns {
+    count: usize,
     group: Option<usize>,
     topic: usize,
     partition: usize,
     offset: usize,
 }
 
-/// Without a header, a row is `TOPIC,PARTITION,OFFSET` or `GROUP,TOPIC,PARTITION,OFFSET`. Rows above a header are a title.
+/// Without a header, a row is `TOPIC,PARTITION,OFFSET` or `GROUP,TOPIC,PARTITION,OFFSET`. Text above a header is a title.
 pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
     let text = text.replace("\r\n", "\n");
     let lines: Vec<(usize, &str)> = (1..).zip(text.split(['\n', '\r'])).collect();
-    let header = lines.iter().find_map(|(number, line)| Some((*number, Columns::of_header(&split(line).1)?)));
+    let header_number = lines.iter().find(|(_, line)| is_header(&split(line).1)).map(|(number, _)| *number);
+    let mut header = None;
     let mut file = OffsetsFile::default();
     for (number, line) in lines {
-        let (delimiter, cells) = split(line);
-        let is_header =
-            Columns::of_header(&cells).is_some() || line.starts_with("sep=") || line.starts_with('#');
-        let columns = header.filter(|it| it.0 < number).map(|it| it.1).or(Columns::by_position(cells.len()));
-        let row = columns.and_then(|columns| columns.read(&cells, delimiter));
-        let Some((row_group, at, offset)) = row else {
-            if cells.is_empty() || is_header || header.is_some_and(|it| number < it.0) {
-                continue;
+        let (delimiter, mut cells) = split(line);
+        let is_comment = line.starts_with('#') && cells[0] != group;
+        if is_header(&cells) {
+            let columns = Columns::of_header(&cells);
+            header = Some(columns.ok_or_else(|| {
+                wrong_use(format!(
+                    "line {number} of the file names several offsets; call the one to use \"offset\""
+                ))
+            })?);
+            continue;
+        }
+        let is_title = header_number
+            .map_or(number == 1 && line.to_lowercase().contains("offset"), |header| number < header)
+            && cells.iter().all(|cell| cell.parse::<i64>().is_err());
+        if cells.is_empty() || is_comment || is_title || line.starts_with("sep=") {
+            continue;
+        }
+        let columns = match header {
+            Some(columns) if cells.len() <= columns.count => Some(columns),
+            // A cell too many may be the rest of a number such as 1,200, unless the row begins with this group.
+            Some(_) if cells[0] != group => None,
+            _ => {
+                cells.retain(|cell| !cell.is_empty());
+                Columns::by_position(cells.len())
             }
+        };
+        let Some((row_group, at, offset)) = columns.and_then(|columns| columns.read(&cells, delimiter))
+        else {
             return Err(wrong_use(format!(
-                "line {number} of the file is not TOPIC,PARTITION,OFFSET with two whole numbers"
+                "line {number} of the file is not TOPIC,PARTITION,OFFSET with two whole numbers: {line:.100}"
             )));
         };
         if row_group.is_some_and(|it| it != group) {
@@ -58,27 +84,39 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
     Ok(file)
 }
 
+/// A row of data has numbers, even if its topic is called `topic-partition-offsets`.
+fn is_header(cells: &[String]) -> bool {
+    let has = |word: &&str| cells.iter().any(|cell| cell.to_lowercase().contains(word));
+    cells.len() >= 3
+        && ["topic", "partition", "offset"].iter().all(has)
+        && cells.iter().all(|cell| cell.parse::<i64>().is_err())
+}
+
 impl Columns {
+    /// `None` if it is unclear which column has the offset.
     fn of_header(cells: &[String]) -> Option<Self> {
-        let names: Vec<String> = cells.iter().map(|cell| cell.to_lowercase()).collect();
-        let find = |word: &str| names.iter().position(|name| name.contains(word));
-        let preferred = ["new", "current"].into_iter().find_map(|word| {
-            names.iter().position(|name| name.starts_with(word) && name.ends_with("offset"))
-        });
-        let columns = Self {
-            group: find("group"),
-            topic: find("topic")?,
-            partition: find("partition")?,
-            offset: preferred.or(find("offset"))?,
-        };
-        // A topic may be called `topic-partition-offsets`.
-        (columns.topic != columns.partition && columns.partition != columns.offset).then_some(columns)
+        let names: Vec<String> = cells
+            .iter()
+            .map(|cell| cell.to_lowercase().replace(|it: char| !it.is_alphabetic(), ""))
+            .collect();
+        let named =
+            |wanted: &[&str]| wanted.iter().find_map(|wanted| names.iter().position(|name| name == wanted));
+        let containing =
+            |word: &str| named(&[word]).or_else(|| names.iter().position(|name| name.contains(word)));
+        let is_offset_unique = names.iter().filter(|name| name.contains("offset")).count() == 1;
+        Some(Self {
+            count: cells.len(),
+            group: named(&GROUP_COLUMNS),
+            topic: containing("topic")?,
+            partition: containing("partition")?,
+            offset: named(&OFFSET_COLUMNS).or(containing("offset").filter(|_| is_offset_unique))?,
+        })
     }
 
     fn by_position(cell_count: usize) -> Option<Self> {
         match cell_count {
-            3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2 }),
-            4 => Some(Self { group: Some(0), topic: 1, partition: 2, offset: 3 }),
+            3 => Some(Self { count: 3, group: None, topic: 0, partition: 1, offset: 2 }),
+            4 => Some(Self { count: 4, group: Some(0), topic: 1, partition: 2, offset: 3 }),
             _ => None,
         }
     }
@@ -147,6 +185,10 @@ mod tests {
             "t,0,\"1,200\"\r\n,,\r\n\"t\", 1,6.00,\r\n",
             "sep=;\nOffsets of g\n\nTopic;Partition;Offset\nt;0;1.200\nt;1;6,0",
             "NEW-OFFSET\tpartition\ttopic\tgroup\n1 200\t0\tt\tg\n6\t1\tt\tg",
+            "topic,partition,end offset,committed offset,group lag\nt,0,3000,1200,1800\nt,1,7,6,1",
+            "topic,partition,current offset,target offset\nt,0,1,1200\n# t,0,5\nt,1,2,6",
+            "name,part,offset\n,t,0,1200\nt,,1,6",
+            "topic,partition,offset\ng,t,0,1200\ng,t,1,6",
         ] {
             assert_eq!(described(text), "{t-0: 1200, t-1: 6} []", "{text}");
         }
@@ -158,5 +200,13 @@ mod tests {
         for row in ["t,1", "t,1,1.200", "t,1,\"12,00\"", "t;1;1,200", "t,1,1.2E+10", "t,0,6", "a,b,t,1,5"] {
             assert!(described(&format!("t,0,5\n{row}")).starts_with("line 2"), "{row}");
         }
+        for text in [
+            "topic,partition,offset\nt,0,1,200",
+            "\ntopic,partition,start offset,end offset",
+            "\nt,0,12x\ntopic,partition,offset",
+        ] {
+            assert!(described(text).starts_with("line 2"), "{text}");
+        }
+        assert_eq!(described("consumer,topic,partition,offset\nother,t,1,7"), "{} [2]");
     }
 }

@@ -222,9 +222,7 @@ impl Feeder<'_> {
                     None => is_all = true,
                 },
             }
-            while self.unsettled.front_mut().is_some_and(|first| first.1.is_settled()) {
-                self.settle_first().await?;
-            }
+            self.settle_finished().await?;
             let mut rest = &input[..];
             while let Some((record, count)) = self
                 .format
@@ -236,6 +234,9 @@ impl Feeder<'_> {
                     self.pace.next().await;
                     let delivery = self.send(sink, record).await.with_context(|| self.place((file, line)))?;
                     self.unsettled.push_back(((file, line), delivery));
+                    if self.args.rate.is_some() {
+                        self.settle_finished().await?;
+                    }
                 }
                 (rest, line) = (&rest[count..], line + 1);
             }
@@ -278,6 +279,13 @@ impl Feeder<'_> {
             Sink::Plain(producer) => Ok(producer.enqueue(record).await?),
             Sink::Transaction(transaction) => Ok(transaction.enqueue(record).await?),
         }
+    }
+
+    async fn settle_finished(&mut self) -> Result<()> {
+        while self.unsettled.front_mut().is_some_and(|first| first.1.is_settled()) {
+            self.settle_first().await?;
+        }
+        Ok(())
     }
 
     /// Cancel-safe.

@@ -91,6 +91,7 @@ fn lock() -> MutexGuard<'static, bool> {
 async fn draw(label: &'static str, counts: Arc<Counts>) {
     let began = Instant::now();
     tokio::time::sleep(DELAY).await;
+    let mut last_done = 0;
     loop {
         // This task shares its thread with heartbeats, so it never waits for a write that is blocked.
         if let Ok(mut is_drawn) = IS_DRAWN.try_lock() {
@@ -98,10 +99,27 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
             if done == u64::MAX {
                 return;
             }
-            let text = line(label, done, counts.total.load(Relaxed), began.elapsed());
-            *is_drawn = write!(std::io::stderr(), "{ERASE}{text}").is_ok();
+            // While a command waits for input, the program that feeds it may be using the terminal, as for a password.
+            let total = counts.total.load(Relaxed);
+            if (done != last_done || total > 0) && is_in_foreground() {
+                let text = line(label, done, total, began.elapsed());
+                *is_drawn = write!(std::io::stderr(), "{ERASE}{text}").is_ok();
+                last_done = done;
+            }
         }
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// A background job must leave the terminal to the shell. Where that cannot be told, it is taken to be in the foreground.
+fn is_in_foreground() -> bool {
+    let status = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields: Vec<&str> = status.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+    match fields[..] {
+        [_state, _parent, group, _session, _terminal, foreground_group, ..] => {
+            foreground_group == group || foreground_group == "-1"
+        }
+        _ => true,
     }
 }
 

@@ -55,7 +55,7 @@ enum Verb {
         /// Print this version [default: latest]
         #[arg(long, value_name = "N", value_parser = version)]
         version: Option<String>,
-        /// Print the schema with this id.
+        /// Print the schema with this id. A subject then only chooses the context.
         #[arg(long, conflicts_with = "version")]
         id: Option<u32>,
     },
@@ -292,15 +292,18 @@ impl Submission {
     fn body(&self) -> Result<Value> {
         let text = read_text(if self.file == Path::new("-") { Path::new("/dev/stdin") } else { &self.file })?;
         let schema_type = self.kind.map(SchemaType::from).or_else(|| guess_type(&self.file, &text));
-        let schema_type = schema_type.ok_or_else(|| {
-            wrong_use(format!(
-                "{}: cannot tell the schema's language; add --type avro, json-schema or protobuf",
-                self.file.display()
-            ))
-        })?;
         if text.trim().is_empty() {
             return Err(wrong_use(format!("{} is empty", self.file.display())));
         }
+        let schema_type = schema_type.ok_or_else(|| {
+            let problem = match serde_json::from_str::<Value>(&text) {
+                Err(error) => format!("it is neither Protobuf nor valid JSON: {error}"),
+                Ok(_) => {
+                    "cannot tell the schema's language; add --type avro, json-schema or protobuf".to_owned()
+                }
+            };
+            wrong_use(format!("{}: {problem}", self.file.display()))
+        })?;
         Ok(json!({ "schemaType": schema_type.name(), "schema": text, "references": self.references }))
     }
 }

@@ -168,14 +168,11 @@ impl Schemas {
                 let body = json!({ "schemaType": wanted.name(), "schema": read_text(file)? });
                 id = Some(self.register(&subject, body).await.with_context(|| file.display().to_string())?);
             }
-            let (id, schema) = match id.map(SchemaId::Id) {
-                Some(id) => (id, self.registry.schema(&subject, id).await?),
-                None => match self.registry.latest(&subject).await {
-                    Err(error) if error.code() == Some(UNKNOWN_SUBJECT) => {
-                        bail!("{error}; --{name}-schema FILE registers a schema")
-                    }
-                    latest => latest?,
-                },
+            let (id, schema) = match self.registry.schema_for_writing(&subject, id).await {
+                Err(error) if error.code() == Some(UNKNOWN_SUBJECT) => {
+                    bail!("{error}; --{name}-schema FILE registers a schema")
+                }
+                found => found?,
             };
             check_type(&schema, wanted).context(subject)?;
             all.push(Encoder { part, form: self.form, id, schema, message });

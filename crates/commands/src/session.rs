@@ -107,6 +107,7 @@ impl Options {
             let keys = [
                 "default.api.timeout.ms",
                 "klamm.connect.wait.ms",
+                "schema.registry.http.read.timeout.ms",
                 "max.block.ms",
                 "delivery.timeout.ms",
                 "socket.connection.setup.timeout.ms",
@@ -207,7 +208,11 @@ pub(crate) fn setting(text: &str) -> Result<(String, String), &'static str> {
     let has_unit = value.trim().starts_with(|it: char| it.is_ascii_digit() || it == 'P')
         && value.trim().ends_with(|it: char| it.is_ascii_alphabetic());
     if key.ends_with(".ms") && has_unit {
-        return Ok((key, spec::duration(value.trim())?.as_millis().to_string()));
+        let duration = spec::duration(value.trim())?;
+        if !duration.subsec_nanos().is_multiple_of(1_000_000) {
+            return Err("this setting takes whole milliseconds");
+        }
+        return Ok((key, duration.as_millis().to_string()));
     }
     Ok((key, value))
 }

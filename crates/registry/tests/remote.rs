@@ -23,8 +23,8 @@ async fn a_record_is_read_by_its_schema_with_the_references_of_its_context() {
     "#;
     converse(&router, script).await;
     let remote = Remote::within(router);
-    assert_eq!(remote.latest(":.c:t-key").await.unwrap().0, SchemaId::Id(2));
-    assert_eq!(remote.latest("none").await.err().unwrap().code(), Some(40401));
+    assert_eq!(remote.schema_for_writing(":.c:t-key", None).await.unwrap().0, SchemaId::Id(2));
+    assert_eq!(remote.schema_for_writing("none", None).await.err().unwrap().code(), Some(40401));
     let guid =
         remote.call("GET", "/schemas/ids/2", None).await.unwrap()["guid"].as_str().unwrap().replace('-', "");
     let header = SchemaId::Guid(u128::from_str_radix(&guid, 16).unwrap().to_be_bytes()).prefix();

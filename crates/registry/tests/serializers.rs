@@ -62,5 +62,6 @@ async fn the_schema_is_found_as_the_options_say() {
     assert_eq!(registry.serializer().schema_id(1).for_values("t").await.unwrap().schema_id(), 1);
     assert!(matches!(given().message("M").for_values("t").await, Err(RegistryError::Config(_))));
     let refusal = given().for_values("secret").await.unwrap_err().to_string();
+    assert_eq!(registry.schema_for_writing("secret-value", None).await.unwrap_err().to_string(), refusal);
     assert!(refusal.contains("the rule \"hide\" for writing"), "{refusal}");
 }

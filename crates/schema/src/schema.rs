@@ -215,7 +215,13 @@ impl Schema {
         if self.schema_type() == SchemaType::Json {
             check_record_size(json.len(), RECORD_BYTES_MAX)?;
         }
-        Ok(self.encode_value(&json::parse(json)?, json.len(), message, form)?)
+        Ok(self.encode_value(
+            &json::parse(json)?,
+            json.len(),
+            message,
+            form,
+            json.contains(avro::ESCAPED_POINT),
+        )?)
     }
 
     /// The payload of a serde type. `message` is as in [`Schema::encode`].
@@ -231,7 +237,7 @@ impl Schema {
             return self.encode(&serde_json::to_string(value).map_err(Fault::new)?, message);
         }
         let value = Json::from_serde(value)?;
-        Ok(self.encode_value(&value, value.size_bytes(), message, JsonForm::Readable)?)
+        Ok(self.encode_value(&value, value.size_bytes(), message, JsonForm::Readable, false)?)
     }
 
     fn encode_value(
@@ -240,9 +246,10 @@ impl Schema {
         input_bytes: usize,
         message: Option<&str>,
         form: JsonForm,
+        is_printed: bool,
     ) -> Result<Vec<u8>, Fault> {
         match &self.language {
-            Language::Avro(avro) => avro.encode(value, input_bytes, form),
+            Language::Avro(avro) => avro.encode(value, input_bytes, form, is_printed),
             Language::Json(schema) => schema.encode(value, input_bytes),
             Language::Protobuf(protobuf) => protobuf.encode(value, input_bytes, message),
         }

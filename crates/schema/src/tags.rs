@@ -64,26 +64,33 @@ pub(crate) fn visit_attribute(object: &mut Object, names: &[Entity], visitor: &m
 /// Applies `changes` to the entities that `visit_all` finds, and returns the text that it prints.
 pub(crate) fn apply(
     changes: &BTreeMap<Entity, TagChange>,
-    visit_all: impl FnOnce(&mut EntityVisitor<'_>) -> Result<String, Fault>,
+    visit_all: impl Fn(&mut EntityVisitor<'_>) -> Result<String, Fault>,
 ) -> Result<String, Fault> {
-    let mut left: BTreeMap<&Entity, &TagChange> = BTreeMap::new();
-    left.extend(changes);
-    let text = visit_all(&mut |names, tags| {
-        let own: Vec<&TagChange> = names.iter().filter_map(|name| left.remove(name)).collect();
-        if own.is_empty() {
-            return;
+    // For each name in `changes`, the usual names of the entities that answer to it.
+    let mut matches: BTreeMap<Entity, Vec<Entity>> = BTreeMap::new();
+    visit_all(&mut |names, _| {
+        for name in names.iter().filter(|name| changes.contains_key(name)) {
+            matches.entry(name.clone()).or_default().push(names[0].clone());
         }
+    })?;
+    let mut by_entity: BTreeMap<&Entity, Vec<&TagChange>> = BTreeMap::new();
+    for (name, change) in changes {
+        let (path, kind) = (&name.path, if name.kind == EntityKind::Record { "record" } else { "field" });
+        let entity = match matches.get(name).map_or(&[][..], Vec::as_slice) {
+            all if all.contains(name) => name,
+            [first, others @ ..] if others.iter().all(|other| other == first) => first,
+            _ if !change.is_required => continue,
+            [] => return fail!("the schema has no {kind} `{path:.200}` to tag"),
+            [first, .., last] | [first @ last] => {
+                return fail!("`{path:.200}` could be `{:.200}` or `{:.200}`", first.path, last.path);
+            }
+        };
+        by_entity.entry(entity).or_default().push(change);
+    }
+    visit_all(&mut |names, tags| {
+        let Some(own) = by_entity.get(&names[0]) else { return };
         tags.extend(own.iter().flat_map(|change| change.added.iter().cloned()));
         let mut seen = BTreeSet::new();
         tags.retain(|tag| seen.insert(tag.clone()) && !own.iter().any(|change| change.removed.contains(tag)));
-    })?;
-    match left.into_iter().find(|(_, change)| change.is_required) {
-        Some((Entity { kind: EntityKind::Record, path }, _)) => {
-            fail!("the schema has no record `{path:.200}` to tag")
-        }
-        Some((Entity { kind: EntityKind::Field, path }, _)) => {
-            fail!("the schema has no field `{path:.200}` to tag")
-        }
-        None => Ok(text),
-    }
+    })
 }

@@ -299,10 +299,10 @@ impl Cluster {
                     ));
                 }
                 // The first connection's failure is the caller's to tell.
-                if slot.failure.replace((error.clone(), now)).is_none() && !metadata.view.brokers.is_empty() {
-                    tracing::warn!("{error}");
-                } else {
-                    tracing::debug!(%error, "cannot connect");
+                match slot.failure.replace((error.clone(), now)) {
+                    None if metadata.view.brokers.is_empty() => tracing::info!(%error, "cannot connect"),
+                    None => tracing::warn!("{error}"),
+                    Some(_) => tracing::debug!(%error, "cannot connect"),
                 }
             }
         }

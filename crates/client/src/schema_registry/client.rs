@@ -125,7 +125,7 @@ impl SchemaRegistry {
         Self::with_properties(url, &Properties::new())
     }
 
-    /// Like [`new`](Self::new), with `basic.auth.user.info`, `bearer.auth.token` and the `ssl.*` properties. Each of these may
+    /// Like [`new`](Self::new), with `basic.auth.user.info`, `bearer.auth.token`, `http.read.timeout.ms` and the `ssl.*` properties. Each of these may
     /// have the prefix `schema.registry.`, which takes precedence.
     ///
     /// # Errors
@@ -217,6 +217,7 @@ impl SchemaRegistry {
         Box::pin(async move {
             let body = body.map(|body| body.to_string());
             let answer = self.0.servers.send(method, path_and_query, body.as_deref()).await;
+            tracing::debug!(method, path = path_and_query, outcome = ?answer.as_ref().map(|it| it.0), "schema registry request");
             let (status, bytes) = answer.map_err(RegistryError::Unreachable)?;
             let answer: Value =
                 serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
@@ -250,22 +251,37 @@ impl SchemaRegistry {
         }))
     }
 
-    /// The newest version of a subject, asked for each time.
+    /// The schema with this id, or else the subject's latest version, for a tool that writes records. It is asked for each time.
     ///
     /// # Errors
-    /// 40401 for an unknown subject; those of [`call`](Self::call); the schema does not parse.
-    pub async fn latest(&self, subject: &str) -> Result<(SchemaId, Arc<Schema>), RegistryError> {
-        self.latest_boxed(subject).await
+    /// 40401 for an unknown subject; those of [`call`](Self::call); the schema does not parse; it has a rule that transforms
+    /// what is written, such as encryption. A rule that only checks it gets a warning.
+    pub async fn schema_for_writing(
+        &self,
+        subject: &str,
+        id: Option<i32>,
+    ) -> Result<(SchemaId, Arc<Schema>), RegistryError> {
+        self.schema_for_writing_boxed(subject, id).await
     }
 
-    fn latest_boxed<'a>(
+    fn schema_for_writing_boxed<'a>(
         &'a self,
         subject: &'a str,
+        id: Option<i32>,
     ) -> BoxFuture<'a, Result<(SchemaId, Arc<Schema>), RegistryError>> {
         Box::pin(async move {
-            let target = format!("/subjects/{}/versions/latest", escape(subject));
+            let target = match id {
+                Some(id) => format!("/schemas/ids/{id}?subject={}", escape(subject)),
+                None => format!("/subjects/{}/versions/latest", escape(subject)),
+            };
             let answer = self.call("GET", &target, None).await?;
-            let id = answer["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| lacks("id"))?;
+            for rule in rules_for_writing(&answer["ruleSet"]) {
+                if rule["kind"] != "CONDITION" {
+                    return Err(rule_refusal(subject, rule));
+                }
+                tracing::warn!("records are not checked against the rule {} of {subject}", rule["name"]);
+            }
+            let id = id.or_else(|| answer["id"].as_i64()?.try_into().ok()).ok_or_else(|| lacks("id"))?;
             Ok((SchemaId::Id(id), self.parsed(subject, &answer).await?.0))
         })
     }
@@ -402,6 +418,21 @@ fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RegistryErro
 
 fn text_of(answer: &Value) -> Result<Arc<str>, RegistryError> {
     answer["schema"].as_str().map(Arc::from).ok_or_else(|| lacks("schema"))
+}
+
+/// The enabled rules that a client has to carry out when it writes.
+pub(super) fn rules_for_writing(rule_set: &Value) -> impl Iterator<Item = &Value> {
+    let is_for_clients = !matches!(rule_set["enableAt"].as_str(), Some("GATEWAY" | "SERVER" | "NONE"));
+    let rules =
+        ["domainRules", "encodingRules"].into_iter().filter_map(|list| rule_set[list].as_array()).flatten();
+    rules.filter(move |rule| is_for_clients && rule["disabled"] != true && rule["mode"] != "READ")
+}
+
+pub(super) fn rule_refusal(subject: &str, rule: &Value) -> RegistryError {
+    RegistryError::Unusable(format!(
+        "{subject} has the rule {} for writing, and this client does not carry out rules",
+        rule["name"]
+    ))
 }
 
 pub(super) fn lacks(what: &str) -> RegistryError {

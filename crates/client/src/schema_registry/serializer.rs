@@ -6,7 +6,7 @@ use klamm_schema::{Schema, SchemaId, SchemaType};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::client::{RegistryError, SchemaRegistry, escape, lacks};
+use super::client::{RegistryError, SchemaRegistry, escape, lacks, rule_refusal, rules_for_writing};
 use crate::driver::runtime::BoxFuture;
 
 /// How the subject of a topic's keys or values is named.
@@ -148,11 +148,8 @@ impl SerializerBuilder {
             // Protobuf records name their message by its position in the registered text, which may differ from the given one.
             let target = format!("/schemas/ids/{id}?subject={}", escape(&subject));
             let registered = self.registry.call("GET", &target, None).await?;
-            if let Some(rule) = rule_for_writing(&registered["ruleSet"]) {
-                let why = format!(
-                    "{subject} has the rule {rule} for writing, and this client does not carry out rules"
-                );
-                return Err(RegistryError::Unusable(why));
+            if let Some(rule) = rules_for_writing(&registered["ruleSet"]).next() {
+                return Err(rule_refusal(&subject, rule));
             }
             let (schema, _) = self.registry.parsed(&subject, &registered).await?;
             self.check_message(&schema)?;
@@ -225,14 +222,4 @@ impl Serializer {
     pub fn schema_id(&self) -> i32 {
         self.id
     }
-}
-
-/// The name of the first enabled rule that a client has to carry out when it writes.
-fn rule_for_writing(rule_set: &Value) -> Option<&Value> {
-    if matches!(rule_set["enableAt"].as_str(), Some("GATEWAY" | "SERVER" | "NONE")) {
-        return None;
-    }
-    let mut rules =
-        ["domainRules", "encodingRules"].into_iter().filter_map(|list| rule_set[list].as_array()).flatten();
-    rules.find(|rule| rule["disabled"] != true && rule["mode"] != "READ").map(|rule| &rule["name"])
 }

@@ -45,6 +45,8 @@ pub trait RegistryTransport: Send + Sync {
 pub(super) struct Servers {
     all: Vec<Server>,
     last_good_index: AtomicUsize,
+    /// In place of the defaults for reads and changes.
+    timeout_ms: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -70,18 +72,27 @@ impl Servers {
         let mut all = Vec::new();
         for url in urls.split(',').map(str::trim).filter(|url| !url.is_empty()) {
             let (url, own_login) = without_login(url);
+            if url.contains('@') {
+                return Err("the schema registry's URL: write a / in the user or the password as %2F, and begin with http:// or https://".to_owned());
+            }
             let http = Http::new(&url, &ssl).map_err(|why| format!("the schema registry's URL: {why}"))?;
             all.push(Server { transport: Arc::new(http), authorization: own_login.or(login.clone()) });
         }
         if all.is_empty() {
             return Err("the schema registry's URL is empty".to_owned());
         }
-        Ok(Self { all, last_good_index: 0.into() })
+        let timeout_ms = get("http.read.timeout.ms").map(str::parse).transpose();
+        let timeout_ms = timeout_ms.map_err(|_| "http.read.timeout.ms must be a number of milliseconds")?;
+        Ok(Self { all, last_good_index: 0.into(), timeout_ms: timeout_ms.filter(|ms| *ms > 0) })
     }
 
     #[cfg(feature = "wire")]
     pub(super) fn over(transport: Arc<dyn RegistryTransport>) -> Self {
-        Self { all: vec![Server { transport, authorization: None }], last_good_index: 0.into() }
+        Self {
+            all: vec![Server { transport, authorization: None }],
+            last_good_index: 0.into(),
+            timeout_ms: None,
+        }
     }
 
     /// The same servers, with this `Authorization` header in place of the configured one.
@@ -89,11 +100,15 @@ impl Servers {
     pub(super) fn with_authorization(&self, authorization: Option<String>) -> Self {
         let all =
             self.all.iter().map(|server| Server { authorization: authorization.clone(), ..server.clone() });
-        Self { all: all.collect(), last_good_index: self.last_good_index.load(Ordering::Relaxed).into() }
+        Self {
+            all: all.collect(),
+            last_good_index: self.last_good_index.load(Ordering::Relaxed).into(),
+            timeout_ms: self.timeout_ms,
+        }
     }
 
     pub(super) async fn send(&self, method: &str, target: &str, body: Option<&str>) -> RegistryResponse {
-        let limit_ms = if method == "GET" { READ_MS_MAX } else { CHANGE_MS_MAX };
+        let limit_ms = self.timeout_ms.unwrap_or(if method == "GET" { READ_MS_MAX } else { CHANGE_MS_MAX });
         let runtime: &dyn Runtime = &Tokio::current();
         let first = self.last_good_index.load(Ordering::Relaxed);
         let mut outcome = Err(String::new());
@@ -113,7 +128,8 @@ impl Servers {
                 response_bytes_max: RESPONSE_BYTES_MAX,
             };
             let response = runtime.until(runtime.mono().plus_ms(limit_ms), transport.send(request)).await;
-            outcome = response.unwrap_or_else(|| Err(format!("no answer within {} s", limit_ms / 1_000)));
+            outcome =
+                response.unwrap_or_else(|| Err(format!("no answer within {} s", limit_ms as f64 / 1e3)));
             if matches!(outcome, Ok((..500, _))) {
                 self.last_good_index.store(index, Ordering::Relaxed);
                 break;

@@ -21,6 +21,8 @@ pub(super) struct Printer {
     format: Format,
     schemas: Option<Schemas>,
     decodes_offsets: bool,
+    /// With `--exec`, records go to the command instead.
+    writes_to_stdout: bool,
     grep: Option<regex::bytes::Regex>,
     pub(super) progress: Progress,
     read_count: u64,
@@ -64,6 +66,7 @@ impl Printer {
             format,
             schemas,
             decodes_offsets: args.decode_offsets,
+            writes_to_stdout: args.exec.is_none(),
             grep: args.grep.clone(),
             progress: if is_quiet_output || is_search {
                 session.progress("records read")
@@ -104,6 +107,10 @@ impl Printer {
     }
 
     pub(super) fn flush(&mut self) -> std::io::Result<()> {
+        // The progress line would overwrite a line that is not finished.
+        if self.text.last().is_some_and(|byte| *byte != b'\n') && self.stdout.is_terminal() {
+            self.progress = Progress::hidden();
+        }
         let written = match self.stdout.is_terminal() {
             true if !self.text.is_empty() => progress::suspended(|| self.stdout.write_all(&self.text)),
             _ => self.stdout.write_all(&self.text),
@@ -115,7 +122,7 @@ impl Printer {
     /// Calls `stop` at Ctrl-C or SIGTERM, or when the reader of stdout has closed its pipe, as `head` does.
     pub(super) fn stop_when_unwanted(&self, stop: impl FnOnce() + Send + 'static) {
         let interrupted = interruption();
-        let pipe = self.stdout.try_clone().ok().filter(is_pipe);
+        let pipe = self.stdout.try_clone().ok().filter(|file| self.writes_to_stdout && is_pipe(file));
         // Registered as a receiver, the writing end wakes the runtime for an error only, not whenever it has room.
         let pipe = pipe.and_then(|file| pipe::Receiver::from_file_unchecked(file).ok());
         tokio::spawn(async move {

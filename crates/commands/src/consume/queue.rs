@@ -28,12 +28,12 @@ const POLL_RECORDS: u64 = 500;
 const SILENCE: Duration = Duration::from_secs(1);
 /// So long a partition of unknown lag may be about to begin; Kafka knows none before the first acknowledgement.
 const UNKNOWN_LAG: Duration = Duration::from_secs(10);
-/// The pause after a failure of `--exec` doubles with each failure in a row. Without it, a short outage would use up the
-/// attempts of every record.
+/// The pause after a failure of `--exec` grows fourfold with each further record that fails in a row. Without it, a short
+/// outage would use up the attempts of every record. A few bad records cost only seconds.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// With `--exit`, so many failures in a row end the command. That is more than the five attempts of one bad record.
-const FAILURE_STREAK_MAX: u32 = 9;
+/// With `--exit`, the command ends when so many different records have failed in a row.
+const FAILURE_STREAK_MAX: usize = 4;
 /// Bounds the memory of a worker that runs for months.
 const FAILED_RECORDS_MAX: usize = 100_000;
 
@@ -43,7 +43,8 @@ struct Worker {
     consumer: ShareConsumer,
     printer: Printer,
     partitions: Partitions,
-    failure_streak: u32,
+    /// The records that have failed since the last success, up to the number at which the pause stops growing.
+    failure_streak: BTreeSet<(TopicPartition, i64)>,
     /// The records for which `--exec` has failed, and has not succeeded since.
     failed: BTreeSet<(TopicPartition, i64)>,
 }
@@ -84,8 +85,15 @@ pub(super) async fn run(
     ));
     let handle = consumer.handle();
     printer.stop_when_unwanted(move || handle.stop());
-    let mut worker =
-        Worker { args, group, consumer, printer, partitions, failure_streak: 0, failed: BTreeSet::new() };
+    let mut worker = Worker {
+        args,
+        group,
+        consumer,
+        printer,
+        partitions,
+        failure_streak: BTreeSet::new(),
+        failed: BTreeSet::new(),
+    };
     let worked = worker.work(session).await;
     worker.consumer.close().await?;
     if let Some((partition, offset)) = worker.failed.first() {
@@ -114,10 +122,9 @@ impl Worker {
                 }
                 Err(error) => return Err(error.into()),
             }
-            if self.args.exit && self.failure_streak >= FAILURE_STREAK_MAX {
+            if self.gives_up() {
                 tracing::warn!(
-                    "--exec has failed {} times in a row; the other records stay in the queue",
-                    self.failure_streak
+                    "--exec has failed for {FAILURE_STREAK_MAX} records in a row; the others stay in the queue"
                 );
                 break;
             }
@@ -195,18 +202,32 @@ impl Worker {
     async fn note_verdict(&mut self, record: &ConsumedRecord<'_>, verdict: Acknowledge) {
         let place = (record.topic_partition().clone(), record.offset());
         if verdict != Acknowledge::Release {
-            self.failure_streak = 0;
+            self.failure_streak.clear();
             self.failed.remove(&place);
             return;
         }
+        // Ctrl-C also kills the command, which is not the record's failure.
+        if tokio::time::timeout(FAILURE_PAUSE, interruption()).await.is_ok() {
+            return;
+        }
         if self.failed.len() < FAILED_RECORDS_MAX {
-            self.failed.insert(place);
+            self.failed.insert(place.clone());
         }
-        let pause = FAILURE_PAUSE.saturating_mul(1 << self.failure_streak.min(16)).min(FAILURE_PAUSE_MAX);
-        self.failure_streak = self.failure_streak.saturating_add(1);
-        if !self.args.exit || self.failure_streak < FAILURE_STREAK_MAX {
-            let _ = tokio::time::timeout(pause, interruption()).await;
+        if self.pause() < FAILURE_PAUSE_MAX {
+            self.failure_streak.insert(place);
         }
+        if !self.gives_up() {
+            let _ = tokio::time::timeout(self.pause() - FAILURE_PAUSE, interruption()).await;
+        }
+    }
+
+    fn pause(&self) -> Duration {
+        let further_count = self.failure_streak.len().saturating_sub(1) as u32;
+        (FAILURE_PAUSE * 4_u32.pow(further_count)).min(FAILURE_PAUSE_MAX)
+    }
+
+    fn gives_up(&self) -> bool {
+        self.args.exit && self.failure_streak.len() >= FAILURE_STREAK_MAX
     }
 }
 

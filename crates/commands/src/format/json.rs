@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use klamm_protocol::nearest::nearest_key;
 use serde_json::Value;
 
-use super::{Field, Fields, iso_time, parse_timestamp};
+use super::{Field, Fields, iso_time, parse_time};
 
 /// The topic and the offset are printed, and skipped when they are read.
 const FIELDS: [&str; 7] = ["topic", "partition", "offset", "timestamp", "key", "value", "headers"];
@@ -66,7 +66,7 @@ pub(super) fn read(mut json: Value, record: &mut Fields<'_>) -> Result<(), Strin
     record.partition =
         serde_json::from_value(json["partition"].take()).map_err(|_| "partition is no number")?;
     record.timestamp = match json["timestamp"].take() {
-        Value::String(text) => Some(parse_timestamp(&text)?),
+        Value::String(text) => Some(parse_time(&text)?),
         other => serde_json::from_value(other).map_err(|_| "timestamp is no number")?,
     };
     (record.key, record.value) = (read_field(json["key"].take())?, read_field(json["value"].take())?);
@@ -79,7 +79,8 @@ fn check_fields(json: &Value) -> Result<(), String> {
     for name in
         json.as_object().into_iter().flat_map(|it| it.keys()).filter(|name| !FIELDS.contains(&name.as_str()))
     {
-        match nearest_key(&name.to_lowercase(), FIELDS.into_iter()).filter(|known| json.get(known).is_none())
+        match nearest_key(&name.to_lowercase(), FIELDS.into_iter())
+            .filter(|known| json.get(known).is_none() && !matches!(*known, "topic" | "offset"))
         {
             Some(known) => return Err(format!("the field \"{name}\" is unknown; did you mean \"{known}\"?")),
             None => WARNING
@@ -90,9 +91,14 @@ fn check_fields(json: &Value) -> Result<(), String> {
 }
 
 pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), String> {
-    let mut names =
-        json.as_array().into_iter().flatten().filter_map(Value::as_object).flat_map(|it| it.keys());
-    if let Some(name) = names.find(|name| !matches!(name.as_str(), "key" | "value")) {
+    // Other tools add fields of their own. One that stands in place of the value is a mistake.
+    let without_value = json
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_object)
+        .filter(|it| !it.contains_key("value"));
+    if let Some(name) = without_value.flat_map(|it| it.keys()).find(|name| *name != "key") {
         return Err(format!("a header has \"key\" and \"value\", not \"{name}\""));
     }
     let pairs = match json {

@@ -148,19 +148,30 @@ impl Group {
         self.member_count = owners.len();
         let topics: BTreeSet<&str> =
             owners.iter().flat_map(|(_, all)| all).map(|at| &*at.topic).collect_ordered();
+        let members: Arc<BTreeSet<String>> =
+            Arc::new(owners.iter().map(|(owner, _)| owner.member_id.clone()).collect_ordered());
         for ((topic, _), pair) in &mut self.pairs {
+            // If its owner has gone and others have stayed, the topic has lost its reader. A new release replaces all members.
+            let is_deserted = pair.last_owner.as_ref().is_some_and(|(owner, others)| {
+                !members.contains(&owner.member_id) && !members.is_disjoint(others)
+            });
             // During a rebalance the assignments are incomplete, so the last stable state counts.
-            let lacks_topic =
-                if is_stable { !topics.is_empty() } else { pair.is_unsubscribed && !owners.is_empty() };
+            let lacks_topic = if is_stable {
+                !topics.is_empty() && !is_deserted
+            } else {
+                pair.is_unsubscribed && !owners.is_empty()
+            };
             pair.is_unsubscribed = lacks_topic && !topics.contains(&**topic);
+            pair.last_owner.take_if(|_| pair.is_unsubscribed);
+            pair.owner = None;
         }
-        self.pairs.values_mut().for_each(|pair| pair.owner = None);
         for (owner, partitions) in owners.into_iter().map(|(owner, partitions)| (Arc::new(owner), partitions))
         {
             for at in partitions {
-                self.pairs
-                    .entry((at.topic, at.partition))
-                    .and_modify(|pair| pair.owner = Some(owner.clone()));
+                if let Some(pair) = self.pairs.get_mut(&(at.topic, at.partition)) {
+                    pair.owner = Some(owner.clone());
+                    pair.last_owner = Some((owner.clone(), members.clone()));
+                }
             }
         }
     }

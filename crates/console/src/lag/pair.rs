@@ -107,7 +107,10 @@ pub(crate) struct Pair {
     pub(crate) verdict: Verdict,
     #[serde(skip)]
     pub(crate) owner: Option<Arc<Owner>>,
-    /// The group has members, and none of them reads the topic.
+    /// The member that had the partition last, and the ids of all members at that time.
+    #[serde(skip)]
+    pub(crate) last_owner: Option<(Arc<Owner>, Arc<std::collections::BTreeSet<String>>)>,
+    /// The group has members, and they have given up the topic.
     #[serde(skip)]
     pub(crate) is_unsubscribed: bool,
     probe: Probe,

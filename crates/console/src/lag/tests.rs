@@ -137,6 +137,25 @@ fn a_topic_that_no_member_subscribes_to_is_no_trouble_while_the_group_has_member
 }
 
 #[test]
+fn a_topic_whose_only_reader_has_gone_is_not_excused_until_all_members_are_replaced() {
+    let mut world = World::new();
+    world.play(&[(3, 5, ALL)]);
+    let group = world.lag.groups.get_mut("g").unwrap();
+    let mut is_excused = |members: &[(&str, &str)]| {
+        let owner = |id: &str| Owner { member_id: id.to_owned(), ..Owner::default() };
+        let owners = members.iter().map(|(id, topic)| (owner(id), [TopicPartition::new(topic, 0)].into()));
+        group.handle_members(owners.collect(), true);
+        group.pairs.values().all(|pair| pair.is_unsubscribed)
+    };
+    assert!(!is_excused(&[("a", "t"), ("b", "other")]));
+    assert!(!is_excused(&[("b", "other")]));
+    assert!(is_excused(&[("c", "other")]));
+    assert!(!is_excused(&[("c", "other"), ("d", "t")]));
+    assert!(is_excused(&[("c", "other"), ("d", "third")]));
+    assert!(is_excused(&[("c", "other")]));
+}
+
+#[test]
 fn a_consumer_that_hangs_is_named_after_ninety_seconds() {
     let mut world = World::new();
     assert_eq!(world.play(&[(20, 100, ALL), (84, 100, None)])[0], "Ok 29, Stop 75");

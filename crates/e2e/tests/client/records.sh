@@ -10,6 +10,7 @@ says '^fffe0062|$' klamm consume odd -o 1..4 --grep b -f '%s{hex}\n'
 cmp <(klamm consume odd -o ..end --json | cut -d, -f2-) <(klamm consume 'c.p.' -r --from-beginning -e --json | cut -d, -f2-)
 echo '{"id": 1}' | gives 1 'line 1: --json wants' klamm produce copy --json
 echo '{"Key": "a", "value": "b"}' | gives 1 'line 1: .*did you mean "key"' klamm produce copy --json
+echo '{"value": "b", "timestamp": "2026"}' | gives 1 'line 1: "2026" is not a time' klamm produce copy --json
 says '^|$' klamm consume odd --idle 100ms
 says 'WARN.*--from-beginning' klamm consume odd -e
 says '^20[0-9-]*T[0-9:.]*Z|$' klamm consume odd -o 0 -n 1 -f '%T{iso}\n'

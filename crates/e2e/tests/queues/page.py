@@ -30,5 +30,10 @@ soon(lambda: "mailers" in Visitor(broker.banner["console"]).json("/v3/kafka/loca
 # A command that always fails is given up after a few attempts, and most of the queue is left for a working one.
 sh("klamm config set group failing share.auto.offset.reset=earliest; seq 50 | klamm produce backlog")
 failing = subprocess.run("klamm consume backlog --share failing --exit --exec 'exit 1'", shell=True, capture_output=True, text=True)
-assert failing.returncode == 1 and failing.stderr.count("WARN released") == 9, failing
-assert len(sh("klamm consume backlog --share failing --exit").splitlines()) >= 48
+assert failing.returncode == 1 and failing.stderr.count("WARN released") == 16, failing
+assert len(sh("klamm consume backlog --share failing --exit").splitlines()) == 47
+
+# Two bad jobs do not stop the others, and neither does a closed stdout.
+sh("klamm config set group mixed share.auto.offset.reset=earliest; seq 9 | klamm produce mixed")
+sh("klamm consume mixed --share mixed --exit --exec 'grep -v [12] >> done' | true")
+assert open("done").read().split() == list("3456789")

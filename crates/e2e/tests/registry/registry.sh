@@ -54,6 +54,7 @@ grant() {
 rights() {
   local users=(nobody reader writer deleter keeper root) int='{"schema":"\"int\""}' level='{"compatibility":"FULL"}'
   local peek='{"schema":"\"F\"","references":[{"name":"F","subject":"no topic","version":1}]}' mode='{"mode":"READWRITE"}' none=
+  local alias='{"alias":"other"}'
   says '"id":1' curl -su root:root $R/subjects/t-value/versions -d $int
   says '"id":2' curl -su root:root $R/subjects/no%20topic/versions -d $(fixed 1)
   local guid=$(curl -su root:root $R/schemas/ids/1 -H 'Confluent-Accept-Unknown-Properties: true' | jq -r .guid)
@@ -91,6 +92,8 @@ GET    /contexts                                    none  1     2     2     2   
 PUT    /config/t-value                              level 40301 40301 40301 40301 ok    ok
 GET    /config/t-value                              none  40301 ok    ok    ok    ok    ok
 DELETE /config/t-value                              none  40301 40301 40301 40301 ok    40401
+PUT    /config/t-key                                alias 40301 40301 40301 40301 40301 ok
+DELETE /config/t-key                                none  40301 40301 40301 40301 ok    40401
 PUT    /config/other                                level 40301 40301 40301 40301 40301 ok
 PUT    /config                                      level 40301 40301 40301 40301 ok    ok
 GET    /config                                      none  ok    ok    ok    ok    ok    ok

@@ -76,6 +76,7 @@ impl Call {
             Route::Subject(subject, action) => {
                 let target = action.target(state, subject);
                 subjects.extend([subject.clone(), target.clone()]);
+                subjects.extend(self.new_alias_target(subject, *action));
                 let subject = &target;
                 subjects.extend(self.imports(state).then(|| CLUSTER.to_owned()));
                 subjects
@@ -96,6 +97,14 @@ impl Call {
             }
         }
         all.into_iter().map(str::to_owned).collect_ordered()
+    }
+
+    /// The subject that this request makes `subject` an alias of.
+    fn new_alias_target(&self, subject: &str, action: Action) -> Option<String> {
+        let target = self.body["alias"]
+            .as_str()
+            .filter(|it| !it.is_empty() && matches!(action, Action::Config(Verb::Put)))?;
+        Some(qualified(context_of(subject), target))
     }
 
     /// Ids are everybody's: who picks them can use them up, or give that of a deleted schema to another.
@@ -197,6 +206,10 @@ impl<'a> Asked<'a> {
             rights.check(call.operation(), named)?;
             rights.check(call.operation(), subject)?;
         }
+        // An alias sends other users' requests to its target, such as an administrator's deletion.
+        if let Some(target) = call.new_alias_target(subject, action) {
+            rights.check(Operation::AlterConfigs, &target)?;
+        }
         let submission = || {
             let given = Submission::of(&call.body)?;
             referred(state, subject, &given)
@@ -279,6 +292,9 @@ impl<'a> Asked<'a> {
     }
 
     fn with_metadata(self, subject: &str) -> Result<Value> {
+        if self.call.values("key").count() != self.call.values("value").count() {
+            refuse!(BadRequest, "each parameter `key` needs a parameter `value`");
+        }
         let wanted = || self.call.values("key").zip(self.call.values("value"));
         let all = self.desk.state.subject(subject, self.call.shown())?;
         match all.iter().rfind(|it| wanted().all(|(key, value)| it.content().property(key) == Some(value))) {

@@ -17,7 +17,7 @@ pub struct AuditLine {
     /// The method, the path and the query.
     request: String,
     subject: Option<String>,
-    /// The compatibility level or mode that is set.
+    /// The alias, compatibility level or mode that is set.
     value: Option<String>,
     is_change: bool,
     /// `None` while the request has no outcome.
@@ -40,8 +40,10 @@ impl AuditLine {
     /// The request goes on to write to the topic.
     pub fn note_write(&mut self, body: &Value) {
         self.is_change = true;
-        self.value =
-            body["compatibility"].as_str().or(body["mode"].as_str()).map(|value| format!("{value:.50}"));
+        self.value = ["alias", "compatibility", "mode"]
+            .iter()
+            .find_map(|name| body[name].as_str())
+            .map(|value| format!("{value:.250}"));
     }
 
     pub fn note_outcome<T>(&mut self, outcome: &Result<T>) {

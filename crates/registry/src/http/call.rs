@@ -108,6 +108,11 @@ impl Call {
         if self.has_word("format", "logical") {
             refuse!(BadRequest, "format=logical is not supported by this registry");
         }
+        if self.text("referenceFormat").is_some()
+            && !["default", "qualified"].iter().any(|it| self.has_word("referenceFormat", it))
+        {
+            refuse!(BadRequest, "referenceFormat must be default or qualified");
+        }
         let of_associations = ["resourceType", "associationType", "lifecycle"];
         match of_associations.into_iter().find(|name| self.text(name).is_some()) {
             Some(name) if matches!(self.route, Route::Schemas) => {

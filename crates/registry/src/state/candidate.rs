@@ -17,6 +17,9 @@ use crate::names::{context_of, qualified};
 /// How the canonical text of an Avro record begins.
 const RECORD_PREFIX: &str = r#"{"type":"record","name":""#;
 
+/// How many field names are searched for in a text before it is parsed.
+const FIELD_NAMES_MAX: usize = 64;
+
 /// With its canonical or normal text, and references by number.
 #[derive(Clone)]
 pub struct Candidate {
@@ -69,8 +72,10 @@ impl<'a> Desk<'a> {
             }
         }
         // Another registry may have written the config in another spelling.
-        let metadata_of = |name| contract::metadata(self.state.setting(subject, name)).unwrap_or_default();
-        let rule_set_of = |name| contract::rule_set(self.state.setting(subject, name)).unwrap_or_default();
+        let metadata_of =
+            |name| contract::metadata(self.state.contract_setting(subject, name)).unwrap_or_default();
+        let rule_set_of =
+            |name| contract::rule_set(self.state.contract_setting(subject, name)).unwrap_or_default();
         *metadata = contract::merge_metadata(&metadata_of("defaultMetadata"), metadata);
         *metadata = contract::merge_metadata(metadata, &metadata_of("overrideMetadata"));
         *rule_set = contract::merge_rule_sets(&rule_set_of("defaultRuleSet"), rule_set);
@@ -83,6 +88,18 @@ impl<'a> Desk<'a> {
             refuse!(InvalidSchema, "\"schema\" is missing or empty");
         }
         let (context, mut content) = (context_of(subject), given.clone());
+        // Clients would fetch the alias's target, and the registry would check against the subject itself.
+        for reference in &given.references {
+            let named = qualified(context, &reference.subject);
+            let target = self.state.resolve(&named);
+            if target != named {
+                refuse!(
+                    InvalidSchema,
+                    "reference '{}': '{named}' is an alias; refer to '{target}'",
+                    reference.name
+                );
+            }
+        }
         let mut schema = self.parse(context, given, Validation::Lenient)?;
         content.schema_type = schema.schema_type().name().to_owned();
         for reference in content.references.iter_mut().filter(|it| it.version == -1) {
@@ -139,8 +156,13 @@ impl<'a> Desk<'a> {
         let by_guid = [content.guid(), content.implied_guid()].map(|guid| self.state.with_guid(guid));
         let by_text = by_guid.into_iter().flatten().filter(|it| it.content() == content);
         // Other registries print Avro differently, so equal texts are not enough.
+        // Connect and ksqlDB give all their records one name, so the names of the fields must rule out texts too.
+        let field_names = candidate.schema.field_names();
+        let quoted: Vec<String> =
+            field_names.iter().rev().take(FIELD_NAMES_MAX).map(|name| format!("\"{name}\"")).collect();
         let by_structure = self.state.all().take_while(|_| content.schema_type == AVRO).filter(|it| {
             may_have_root_of(&it.content().text, candidate)
+                && quoted.iter().all(|name| it.content().text.contains(name))
                 && it.content().references == content.references
                 && it.content().metadata == content.metadata
                 && it.context() == context
@@ -158,7 +180,7 @@ fn has_same_envelope(given: &Content, version: &Version) -> bool {
         content.references.iter().map(place).collect_ordered::<BTreeSet<_>>()
     };
     given.schema_type == stored.schema_type
-        && given.rule_set == stored.rule_set
+        && (given.rule_set == stored.rule_set || given.rule_set.is_null() && contract::is_empty(&stored.rule_set))
         && contract::is_same_metadata(&given.metadata, &stored.metadata, version.number)
         // Java's generated classes have their references written out.
         && (given.references.is_empty() || places(given) == places(stored))

@@ -174,7 +174,7 @@ pub fn is_same_metadata(given: &Value, stored: &Value, number: i32) -> bool {
     match [given, stored].map(|it| it["properties"][VERSION_PROPERTY].as_str()) {
         [None, Some(_)] => is_same_otherwise(),
         [Some(wanted), None] => wanted.parse() == Ok(number) && is_same_otherwise(),
-        _ => given == stored,
+        _ => given == stored || given.is_null() && is_empty(stored),
     }
 }
 
@@ -189,6 +189,21 @@ fn feed(digest: &mut Md5, value: &Value) {
         }),
         Value::Null | Value::Bool(false) | Value::Number(_) => {}
     }
+}
+
+/// Whether metadata or a rule set is null or `{}`, which is how Python sends one without content.
+pub fn is_empty(value: &Value) -> bool {
+    value.as_object().map_or(value.is_null(), Map::is_empty)
+}
+
+/// The fields that metadata may have.
+pub fn metadata_fields() -> [&'static str; 3] {
+    METADATA.map(|(name, _)| name)
+}
+
+/// The fields that a rule set may have.
+pub fn rule_set_fields() -> Vec<&'static str> {
+    [&RULE_LISTS[..], &["enableAt"]].concat()
 }
 
 /// Null counts as an empty list.

@@ -98,7 +98,7 @@ impl<'a> Desk<'a> {
             given.content = Content { metadata, rule_set, ..latest.content().clone() };
         }
         let latest = live.last().copied().filter(|_| !imports || amended.is_some());
-        let content = self.tagged(subject, &given, latest)?;
+        let content = self.tagged(subject, &given, live.last().copied())?;
         let as_given = self.candidate(subject, &content, !imports && self.normalizes(subject, normalizes))?;
         let mut candidate = match imports && amended.is_none() {
             true => as_given.clone(),
@@ -119,17 +119,31 @@ impl<'a> Desk<'a> {
             || !imports
                 && self.state.has_contract_config(subject)
                 && self.state.check_writable(subject).is_ok();
-        let mut found = self.find(&as_given, &fitting).filter(|_| !needs_completion);
+        // The completed form comes first, so that a producer learns of rules that were added to its schema.
+        let mut found = self.find(&candidate, &fitting);
+        if found.is_none() && !needs_completion {
+            found = self.find(&as_given, &fitting);
+        }
         // Karapace has stored what this producer sent it with the keys sorted.
         if found.is_none() && !needs_completion && as_given.schema.schema_type() == SchemaType::Json {
             found = self.find(&self.candidate(subject, &content, true)?, &fitting);
         }
-        if let Some(found) = found.or_else(|| self.find(&candidate, &fitting)) {
+        // A schema that was copied from another subject brings that subject's version number, which means nothing here.
+        let stamp = candidate.content.property(VERSION_PROPERTY).filter(|_| found.is_none() && !imports);
+        if stamp.is_some_and(|stamp| stamp.parse().ok() != self.next_number(subject, NewVersion::Any).ok()) {
+            let mut unstamped = candidate.clone();
+            unstamped.content.metadata = contract::without_version(&candidate.content.metadata);
+            found = self.find(&unstamped, &fitting);
+        }
+        if let Some(found) = found {
             return Ok((Vec::new(), found.clone()));
         }
 
         self.state.check_writable(subject)?;
         contract::check_rule_set(&content.rule_set)?;
+        if self.state.has_contract_config(subject) {
+            contract::check_rule_set(&candidate.content.rule_set)?;
+        }
         let (id, number, stored) = match (imports, given.id) {
             (true, Some(id)) => {
                 let stored = self.imported(subject, id, candidate, content.text)?;
@@ -143,7 +157,7 @@ impl<'a> Desk<'a> {
                 let is_known_text = live.iter().any(|it| {
                     it.content().text == given.content.text && it.content().references == content.references
                 });
-                if self.validates(subject) && !is_known_text {
+                if !is_known_text {
                     self.check_new(subject, &content)?;
                 }
                 if !is_forced {
@@ -184,7 +198,10 @@ impl<'a> Desk<'a> {
                 version.subject
             );
         }
-        self.parse(context_of(subject), content, Validation::Strict).map(drop)
+        if self.validates(subject) {
+            self.parse(context_of(subject), content, Validation::Strict)?;
+        }
+        Ok(())
     }
 
     fn check_compatible(self, subject: &str, candidate: &Candidate, live: Vec<&Version>) -> Result<()> {

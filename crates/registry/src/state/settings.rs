@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::contract;
 use super::desk::Decision;
 use super::record::{Key, Record};
-use super::subjects::State;
+use super::subjects::{Shown, State};
 use super::submission::refuse_unknown_fields;
 use crate::error::{Code, Result, refuse};
 use crate::names::{GLOBAL, SUBJECT_BYTES_MAX, context_of, is_context, is_within, qualified, split};
@@ -66,7 +66,12 @@ impl State {
 
     /// Whether default or override metadata or rules are in force for a subject.
     pub(super) fn has_contract_config(&self, subject: &str) -> bool {
-        CONTRACT.iter().any(|name| !self.setting(subject, name).is_null())
+        CONTRACT.iter().any(|name| !self.contract_setting(subject, name).is_null())
+    }
+
+    /// Default or override metadata or rules, or null if they are empty.
+    pub(super) fn contract_setting(&self, subject: &str, name: &str) -> &Value {
+        Some(self.setting(subject, name)).filter(|it| !contract::is_empty(it)).unwrap_or(&Value::Null)
     }
 
     /// The subject that `subject` is an alias of, or else itself. An alias of an alias is not followed.
@@ -112,7 +117,16 @@ impl State {
             refuse!(InvalidLevel, "nothing is set; \"compatibility\" is one of {}", LEVELS.join(", "));
         }
         self.check_writable(scope)?;
-        let records = vec![self.changed(Key::Config(scope.to_owned()), scope, changes.clone())];
+        // Clients fetch references through aliases, so they would read existing records with another schema.
+        let is_referred_to =
+            || self.versions(scope, Shown::All).any(|it| self.referrers(it).next().is_some());
+        if changes.get(ALIAS).is_some_and(Value::is_string) && is_referred_to() {
+            refuse!(
+                Referenced,
+                "'{scope}' cannot become an alias, because other schemas refer to its versions"
+            );
+        }
+        let records = self.changed(&Key::Config(scope.to_owned()), scope, changes.clone());
         if let Some(level) = changes.remove(LEVEL) {
             changes.insert("compatibility".to_owned(), level);
         }
@@ -171,7 +185,7 @@ impl State {
             );
         }
         let changes = Map::from_iter([("mode".to_owned(), mode)]);
-        let records = vec![self.changed(Key::Mode(scope.to_owned()), scope, changes.clone())];
+        let records = self.changed(&Key::Mode(scope.to_owned()), scope, changes.clone());
         Ok(Decision { records, answer: changes.into() })
     }
 
@@ -201,14 +215,17 @@ impl State {
         }
     }
 
-    fn changed(&self, key: Key, scope: &str, changes: Map<String, Value>) -> Record {
-        let mut all = self.values.get(&key).and_then(Value::as_object).cloned().unwrap_or_default();
+    fn changed(&self, key: &Key, scope: &str, changes: Map<String, Value>) -> Vec<Record> {
+        let mut all = self.values.get(key).and_then(Value::as_object).cloned().unwrap_or_default();
         all.extend(changes);
         all.retain(|_, value| !value.is_null());
+        if all.keys().all(|name| name == "subject") {
+            return self.tombstones(key);
+        }
         if !scope.is_empty() {
             all.insert("subject".to_owned(), scope.into());
         }
-        self.put(&key, &all.into())
+        vec![self.put(key, &all.into())]
     }
 }
 
@@ -232,8 +249,12 @@ fn config_value(scope: &str, name: &str, given: &Value) -> Result<Value> {
         _ if FLAGS.contains(&name) => {
             (one_of(name, given, &["true", "false"], Code::InvalidLevel)? == "true").into()
         }
-        ("defaultMetadata" | "overrideMetadata", _) => contract::metadata(given)?,
+        ("defaultMetadata" | "overrideMetadata", _) => {
+            refuse_unknown_fields(given, &contract::metadata_fields(), Code::InvalidLevel)?;
+            contract::metadata(given)?
+        }
         ("defaultRuleSet" | "overrideRuleSet", _) => {
+            refuse_unknown_fields(given, &contract::rule_set_fields(), Code::InvalidRuleSet)?;
             contract::rule_set(given).and_then(|it| contract::check_rule_set(&it).map(|()| it))?
         }
         (_, Value::String(text)) if text.is_empty() => Value::Null,

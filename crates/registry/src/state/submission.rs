@@ -48,6 +48,7 @@ impl Submission {
         let version = match optional_number(body, "version", Code::InvalidVersion)? {
             Some(number @ 1..) => NewVersion::Number(number),
             Some(-1) => NewVersion::Latest,
+            Some(..-1) => refuse!(InvalidVersion, "\"version\" must be positive, or -1 for the latest"),
             _ if !tag_changes.is_empty() => NewVersion::Latest,
             _ => NewVersion::Any,
         };
@@ -66,6 +67,7 @@ impl Submission {
         refuse_unknown_fields(body, &TAGS_FIELDS, Code::InvalidSchema)?;
         let version = match optional_number(body, "newVersion", Code::InvalidVersion)? {
             Some(number @ 1..) => NewVersion::Number(number),
+            Some(..-1) => refuse!(InvalidVersion, "\"newVersion\" must be positive"),
             _ => NewVersion::Latest,
         };
         let metadata = match contract::metadata(&body["metadata"])? {

@@ -2,6 +2,7 @@
 //!
 //! Every value adds to the text, and the text is bounded: so is the work, also for values that take no bytes.
 
+use super::logical::{ESCAPED_POINT, Logical, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex};
 use crate::error::{Below, Fault};
 use crate::json::{Quoted, java_float, push};
@@ -125,7 +126,14 @@ impl Decoder<'_> {
             Some(logical) => logical.print_bytes(bytes)?,
             None => bytes.iter().copied().map(char::from).collect(),
         };
-        push(&mut self.out, Quoted(&text));
+        if self.form == JsonForm::Standard
+            && looks_like_number(&text)
+            && matches!(expected.logical(), Some(Logical::Decimal { .. }))
+        {
+            push(&mut self.out, format_args!("\"{}\"", text.replace('.', ESCAPED_POINT)));
+        } else {
+            push(&mut self.out, Quoted(&text));
+        }
         Ok(())
     }
 }

@@ -33,17 +33,25 @@ struct Source<'a> {
 struct Value<'a, 's> {
     source: &'s mut Source<'a>,
     of: &'a Type,
+    /// The branches of its union. Empty if there is no union, or if an `Option` has stood for it.
+    branches: &'a [TypeIndex],
     depth: usize,
 }
 
 impl<'a> Source<'a> {
     fn value<'s>(&'s mut self, mut index: TypeIndex, depth: usize) -> Result<Value<'a, 's>, Fault> {
         self.budget.spend(1)?;
-        if let Kind::Union(branches) = &self.avro.types[index].kind {
-            index = *self.input.choice("branch", branches)?;
+        let mut branches: &[TypeIndex] = &[];
+        if let Kind::Union(all) = &self.avro.types[index].kind {
+            (index, branches) = (*self.input.choice("branch", all)?, all);
         }
         // The frames of a derived `Deserialize` are large, so this allows half the usual depth.
-        Ok(Value { of: &self.avro.types[index], source: self, depth: deeper(depth, NESTING_MAX / 2)? })
+        Ok(Value {
+            of: &self.avro.types[index],
+            branches,
+            source: self,
+            depth: deeper(depth, NESTING_MAX / 2)?,
+        })
     }
 }
 
@@ -133,7 +141,10 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
     numbers!(false: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128);
     numbers!(true: deserialize_f32 deserialize_f64);
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+        if self.source.avro.optional_branch(self.branches).is_some() {
+            self.branches = &[];
+        }
         if matches!(self.of.kind, Kind::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
@@ -170,7 +181,7 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
         let label = self.of.label();
         let variant =
             variants.iter().find(|it| **it == label || it.eq_ignore_ascii_case(split_name(label).1));
-        match (variant, &self.of.kind) {
+        match (variant.filter(|_| !self.branches.is_empty()), &self.of.kind) {
             (None, Kind::Enum(_) | Kind::String) => {
                 visitor.visit_enum(<String as de::Deserialize>::deserialize(self)?.into_deserializer())
             }
@@ -276,6 +287,9 @@ impl<'de> de::VariantAccess<'de> for Value<'_, '_> {
     type Error = Fault;
 
     fn unit_variant(self) -> Result<(), Fault> {
+        if matches!(self.of.kind, Kind::Enum(_) | Kind::String) {
+            return fail!("the variant for the branch `{}` has no field for its value", self.of.label());
+        }
         self.deserialize_any(IgnoredAny).map(drop)
     }
 

@@ -1,6 +1,6 @@
 //! From JSON to Avro's binary encoding. The defaults of a schema are checked by encoding them.
 
-use super::logical::Logical;
+use super::logical::{Logical, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex, split_name};
 use crate::error::{Below, Fault, fail};
 use crate::json::{Json, Object};
@@ -11,11 +11,24 @@ use crate::logical::{self, JsonForm};
 use crate::wire::put_zigzag;
 
 impl Avro {
-    /// `input_bytes` is the size of the value as text, from which the limits are derived.
-    pub(crate) fn encode(&self, value: &Json, input_bytes: usize, form: JsonForm) -> Result<Vec<u8>, Fault> {
+    /// `input_bytes` is the size of the value as text, from which the limits are derived. `is_printed` says that it comes
+    /// from the decoder and not from a person.
+    pub(crate) fn encode(
+        &self,
+        value: &Json,
+        input_bytes: usize,
+        form: JsonForm,
+        is_printed: bool,
+    ) -> Result<Vec<u8>, Fault> {
         let budget = &mut Budget::for_input(input_bytes);
-        let mut encoder =
-            Encoder { avro: self, form, out: Vec::new(), bytes_max: record_bytes_max(input_bytes), budget };
+        let mut encoder = Encoder {
+            avro: self,
+            form,
+            is_printed,
+            out: Vec::new(),
+            bytes_max: record_bytes_max(input_bytes),
+            budget,
+        };
         if self.is_bare_bytes() {
             return encoder.bytes(&self.types[self.root], value, Origin::Record);
         }
@@ -32,6 +45,7 @@ impl Avro {
         let mut encoder = Encoder {
             avro: self,
             form: JsonForm::Standard,
+            is_printed: false,
             out: Vec::new(),
             bytes_max: RECORD_BYTES_MAX,
             budget,
@@ -52,6 +66,7 @@ enum Origin {
 struct Encoder<'a> {
     avro: &'a Avro,
     form: JsonForm,
+    is_printed: bool,
     out: Vec<u8>,
     bytes_max: usize,
     budget: &'a mut Budget,
@@ -81,6 +96,12 @@ impl Encoder<'_> {
         let misfit = || misfit(expected, value);
         match (&expected.kind, value) {
             (Kind::Null, Json::Null) => {}
+            // This is how serde's variant `Null` arrives.
+            (Kind::Enum(_), Json::Object(object))
+                if object.len() == 1 && object.get("Null") == Some(&Json::Null) =>
+            {
+                return self.scalar(expected, &Json::String("Null".to_owned()), origin);
+            }
             (Kind::Boolean, Json::Bool(value)) => self.out.push(u8::from(*value)),
             (Kind::Int | Kind::Long, Json::String(text)) if origin == Origin::Record => {
                 put_zigzag(&mut self.out, expected.logical().ok_or_else(misfit)?.parse_number(text)?);
@@ -115,7 +136,7 @@ impl Encoder<'_> {
                 self.decimal(expected, text, precision, scale)
             }
             (Some(Logical::Decimal { precision, scale }), Json::String(text))
-                if is_readable || is_meant_as_decimal(expected, text, precision)? =>
+                if is_readable || !self.is_printed && is_meant_as_decimal(expected, text, precision)? =>
             {
                 self.decimal(expected, text, precision, scale)
             }
@@ -133,7 +154,7 @@ impl Encoder<'_> {
         }
     }
 
-    fn decimal(&mut self, expected: &Type, text: &str, precision: u32, scale: u32) -> Result<Vec<u8>, Fault> {
+    fn decimal(&mut self, expected: &Type, text: &str, precision: u32, scale: i32) -> Result<Vec<u8>, Fault> {
         let mut bytes = logical::parse_decimal(text, precision, scale.into()).map_err(Fault::new)?;
         self.budget.spend(bytes.len() * bytes.len() / BYTES_PER_STEP)?;
         if let Kind::Fixed(size) = expected.kind {
@@ -201,7 +222,13 @@ impl Encoder<'_> {
         let named = if origin == Origin::Record { self.named_branch(branches, value) } else { None };
         // In the readable form an optional value has no wrapper, so an object with one member is first taken as the value.
         let is_bare = self.form == JsonForm::Readable && self.avro.optional_branch(branches).is_some();
-        let bare = (0..branches.len()).map(|position| (position, value));
+        // A branch that takes the value as it is comes before one that would convert it.
+        let avro = self.avro;
+        let bare = [false, true].into_iter().flat_map(|is_late| {
+            let positions = (0..branches.len())
+                .filter(move |it| would_convert(&avro.types[branches[*it]], value) == is_late);
+            positions.map(|position| (position, value))
+        });
         let mut nearest: Option<Fault> = None;
         for (position, value) in
             named.filter(|_| !is_bare).into_iter().chain(bare).chain(named.filter(|_| is_bare))
@@ -262,6 +289,15 @@ impl Encoder<'_> {
     }
 }
 
+fn would_convert(expected: &Type, value: &Json) -> bool {
+    match (&expected.kind, value) {
+        (Kind::Fixed(size), Json::String(text)) => *size as usize != text.chars().count(),
+        (Kind::Int | Kind::Long, Json::String(_))
+        | (Kind::Bytes | Kind::Fixed(_), Json::Number(_) | Json::Array(_)) => true,
+        _ => false,
+    }
+}
+
 fn misfit(expected: &Type, value: &Json) -> Fault {
     Fault::new(format_args!("expected {}, found {}", expected.label(), value.in_short()))
 }
@@ -288,18 +324,13 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
 /// its bytes cannot be a value of the type. If they can, a string with a decimal point is refused as ambiguous, and one of
 /// digits alone stays bytes, because ordinary values such as 0.49 are printed that way.
 fn is_meant_as_decimal(expected: &Type, text: &str, precision: u32) -> Result<bool, Fault> {
-    let magnitude = text.strip_prefix('-').unwrap_or(text);
-    if !magnitude
-        .splitn(2, '.')
-        .all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
-    {
-        return Ok(false);
-    }
     let has_size = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
     let fits =
         logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize);
-    match (has_size && fits, text.contains('.')) {
-        (false, _) => Ok(true),
+    let is_typed =
+        text.bytes().all(|byte| matches!(byte, b' '..=b'~')) && text.contains(|it: char| it.is_ascii_digit());
+    match (has_size && fits, text.contains('.') && looks_like_number(text)) {
+        (false, _) => Ok(is_typed),
         (true, false) => Ok(false),
         (true, true) => Err(Fault::giving_up(format_args!(
             "\"{text:.60}\" could be a number or the bytes of a decimal; for the number, leave out the quotes"

@@ -1,14 +1,20 @@
-//! Avro's logical types. One whose attributes are invalid is ignored, as the specification requires.
+//! Avro's logical types. The specification says to ignore a decimal whose precision is missing or below its scale, but
+//! Kafka Connect writes such types and means them, so they count here.
 
 use super::types::{Kind, Type};
 use crate::error::{Fault, fail};
+use crate::json::Json;
 use crate::logical::{self, PRECISION_MAX, Unit};
+
+/// How a `.` is printed where the bytes of a decimal look like a number. Nobody types that, so a record that has it was
+/// printed here, and its strings are bytes.
+pub(crate) const ESCAPED_POINT: &str = "\\u002e";
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Logical {
     Decimal {
         precision: u32,
-        scale: u32,
+        scale: i32,
     },
     /// On a fixed type of 16 bytes. A UUID on a string is text already.
     Uuid,
@@ -27,10 +33,16 @@ impl Type {
         let timestamp = |unit, is_local| Logical::Timestamp { unit, is_local };
         Some(match (attribute("logicalType")?.as_str()?, &self.kind) {
             ("decimal", Kind::Bytes | Kind::Fixed(_)) => {
-                let precision =
-                    attribute("precision")?.as_number().filter(|it| (1..=PRECISION_MAX).contains(it))?;
-                let scale =
-                    attribute("scale").map_or(Some(0), |it| it.as_number()).filter(|it| *it <= precision)?;
+                let number = |value: &Json| value.as_number::<i32>().or_else(|| value.as_str()?.parse().ok());
+                let precision = attribute("precision").and_then(number).map_or(PRECISION_MAX, |it| {
+                    u32::try_from(it)
+                        .ok()
+                        .filter(|it| (1..PRECISION_MAX).contains(it))
+                        .unwrap_or(PRECISION_MAX)
+                });
+                let scale = attribute("scale")
+                    .map_or(Some(0), number)
+                    .filter(|it| it.unsigned_abs() <= PRECISION_MAX)?;
                 Logical::Decimal { precision, scale }
             }
             ("uuid", Kind::Fixed(16)) => Logical::Uuid,
@@ -46,6 +58,12 @@ impl Type {
             _ => return None,
         })
     }
+}
+
+/// Whether the text is digits with an optional sign and decimal point.
+pub(super) fn looks_like_number(text: &str) -> bool {
+    let mut parts = text.strip_prefix('-').unwrap_or(text).splitn(2, '.');
+    parts.all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 impl Logical {

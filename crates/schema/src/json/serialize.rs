@@ -114,7 +114,8 @@ impl ser::Serializer for Serializer {
     }
 
     fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Result<Json, Fault> {
-        self.serialize_str(variant)
+        // As a string it would choose the branch `string` of a union.
+        if variant == "Null" { Ok(tagged(Some(variant), Json::Null)) } else { self.serialize_str(variant) }
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(

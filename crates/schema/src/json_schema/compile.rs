@@ -21,10 +21,13 @@ impl Graph {
         compiler.graph.nodes = vec![Node::default(), Node { types: Types::NONE, ..Node::default() }];
         // What other registries take a schema for that names no draft.
         let draft = stated_draft(document).unwrap_or(Draft::Seven);
-        compiler.graph.root = compiler.document("", document, draft, validation == Validation::Strict)?;
+        let is_strict = validation == Validation::Strict;
+        compiler.graph.root = compiler.document("", document, draft, is_strict)?;
+        let mut reference_roots = Vec::new();
         for (name, document) in references {
             let draft = stated_draft(document).unwrap_or(draft);
-            compiler.document(name, document, draft, false).map_err(|fault| fault.in_reference(name))?;
+            let root = compiler.document(name, document, draft, is_strict);
+            reference_roots.push(root.map_err(|fault| fault.in_reference(name))?);
         }
         while let Some((index, keyword, target)) = compiler.unresolved.pop_front() {
             compiler
@@ -32,7 +35,11 @@ impl Graph {
                 .map_err(|fault| compiler.placed(fault.below(keyword), index))?;
             compiler.read_all()?;
         }
-        compiler.check_used_nodes()?;
+        // What a reference itself uses was accepted when it was registered. Its other definitions were never checked.
+        compiler.take_mistakes(reference_roots);
+        if let Some((index, mistake)) = compiler.take_mistakes(vec![compiler.graph.root]).into_iter().next() {
+            return Err(compiler.placed(mistake, index));
+        }
         let mut graph = compiler.graph;
         for node in graph.nodes.iter_mut().filter(|node| node.applied().next().is_none()) {
             node.additional_properties = node.additional_properties.or(node.unevaluated_properties.take());
@@ -228,19 +235,18 @@ impl<'a> Compiler<'a> {
         self.node(value, resource, Some((referrer, "$ref".to_owned())))
     }
 
-    /// Fails with the first mistake that the root leads to. Other registries accept a broken definition that nothing uses.
-    fn check_used_nodes(&mut self) -> Result<(), Fault> {
-        let mut pending = VecDeque::from([self.graph.root]);
+    /// The mistakes that `roots` lead to, the nearest first. Other registries accept a broken definition that nothing uses.
+    fn take_mistakes(&mut self, roots: Vec<NodeIndex>) -> Vec<(NodeIndex, Fault)> {
+        let mut pending = VecDeque::from(roots);
         let mut seen = BTreeSet::new();
+        let mut found = Vec::new();
         while !self.mistakes.is_empty()
             && let Some(index) = pending.pop_front()
         {
-            if let Some(mistake) = self.mistakes.remove(&index) {
-                return Err(self.placed(mistake, index));
-            }
+            found.extend(self.mistakes.remove_entry(&index));
             pending.extend(self.graph.nodes[index].children().filter(|child| seen.insert(*child)));
         }
-        Ok(())
+        found
     }
 
     fn placed(&self, fault: Fault, index: NodeIndex) -> Fault {

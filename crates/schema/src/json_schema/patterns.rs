@@ -16,8 +16,9 @@ const PROGRAMS_BYTES_MAX: usize = 64 << 20;
 /// Classes are looked up before any size is checked, at kilobytes for each `\pL`.
 const SOURCE_BYTES_MAX: usize = 10_000;
 
-/// The limits of a backtracking match. Each backtrack may scan the rest of the text.
-const BACKTRACKS_MAX: usize = 100_000;
+/// Tried in turn, because the engine does not say how often it has backtracked, and each try is charged in full.
+const BACKTRACK_LIMITS: [usize; 3] = [200, 5_000, 100_000];
+/// Each backtrack may scan the rest of the text.
 const BACKTRACKED_TEXT_BYTES_MAX: usize = 10_000;
 
 /// Programs that are kept for all schemas of the process, since the versions of a schema mostly have the same patterns.
@@ -38,7 +39,8 @@ pub(super) struct Patterns(Mutex<Programs>);
 struct Programs {
     /// `None` for a pattern that cannot be compiled.
     by_source: BTreeMap<String, Option<Program>>,
-    backtracking: BTreeMap<String, Option<Arc<fancy_regex::Regex>>>,
+    /// By source and limit of backtracks.
+    backtracking: BTreeMap<(String, usize), Option<Arc<fancy_regex::Regex>>>,
     spent_bytes: usize,
 }
 
@@ -73,24 +75,28 @@ impl Patterns {
         text: &str,
         budget: &mut Budget,
     ) -> Result<Option<bool>, Fault> {
-        let program =
-            lock(&self.0).get_backtracking(source).filter(|_| text.len() <= BACKTRACKED_TEXT_BYTES_MAX);
-        let Some(program) = program else { return Ok(None) };
-        budget.spend(100 + text.len() * text.len() / 128)?;
-        Ok(program.is_match(text).ok())
+        for limit in BACKTRACK_LIMITS.into_iter().filter(|_| text.len() <= BACKTRACKED_TEXT_BYTES_MAX) {
+            let Some(program) = lock(&self.0).get_backtracking(source, limit) else { break };
+            budget.spend(limit / 2 + text.len() * text.len() / 384)?;
+            if let Ok(verdict) = program.is_match(text) {
+                return Ok(Some(verdict));
+            }
+        }
+        Ok(None)
     }
 }
 
 impl Programs {
-    fn get_backtracking(&mut self, source: &str) -> Option<Arc<fancy_regex::Regex>> {
-        if !self.backtracking.contains_key(source) {
-            let program = self.compile_backtracking(source);
-            self.backtracking.insert(source.to_owned(), program.map(Arc::new));
+    fn get_backtracking(&mut self, source: &str, limit: usize) -> Option<Arc<fancy_regex::Regex>> {
+        let key = (source.to_owned(), limit);
+        if !self.backtracking.contains_key(&key) {
+            let program = self.compile_backtracking(source, limit);
+            self.backtracking.insert(key.clone(), program.map(Arc::new));
         }
-        self.backtracking[source].clone()
+        self.backtracking[&key].clone()
     }
 
-    fn compile_backtracking(&mut self, source: &str) -> Option<fancy_regex::Regex> {
+    fn compile_backtracking(&mut self, source: &str, limit: usize) -> Option<fancy_regex::Regex> {
         let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
         // Each part between two groups or alternatives may become a linear-time program of its own.
         let part_count = 1 + 2 * translated.matches(['(', '|']).count() + translated.matches('\\').count();
@@ -103,7 +109,7 @@ impl Programs {
             // The backtracking engine has no word boundary for ASCII alone.
             let mut builder = fancy_regex::RegexBuilder::new(&translated.replace(ASCII_WORD_BOUNDARY, r"\b"));
             builder
-                .backtrack_limit(BACKTRACKS_MAX)
+                .backtrack_limit(limit)
                 .delegate_size_limit(size_bytes)
                 .delegate_dfa_size_limit(size_bytes);
             builder.build().ok()
@@ -150,8 +156,8 @@ impl Programs {
 
 /// Finds the mistakes that every dialect of regular expressions refuses. Anything else may be valid for some client.
 pub(super) fn syntax_error(source: &str) -> Option<&'static str> {
-    // Java's quoted text may contain anything.
-    if source.contains(r"\Q") {
+    // Java's quoted text and comments may contain anything.
+    if source.contains(r"\Q") || source.contains("(?x") {
         return None;
     }
     let mut open_count = 0_usize;

@@ -28,7 +28,7 @@ pub(super) fn visit_entities(
                     visit_entities(inner, &format!("{path}object.{name}."), true, visitor)?;
                 }
             }
-            ("definitions" | "$defs", Json::Object(members)) => {
+            ("definitions" | "$defs" | "patternProperties", Json::Object(members)) => {
                 for (name, inner) in members.iter_mut() {
                     visit_entities(inner, &format!("{path}object.{keyword}.{name}."), false, visitor)?;
                 }
@@ -43,6 +43,14 @@ pub(super) fn visit_entities(
                         false,
                         visitor,
                     )?;
+                }
+            }
+            ("additionalProperties", inner) => {
+                visit_entities(inner, &format!("{path}object.additionalProperties."), false, visitor)?;
+            }
+            ("items" | "prefixItems", Json::Array(items)) => {
+                for (position, item) in items.iter_mut().enumerate() {
+                    visit_entities(item, &format!("{path}array.{position}."), false, visitor)?;
                 }
             }
             ("items", inner) => visit_entities(inner, &format!("{path}array."), false, visitor)?,

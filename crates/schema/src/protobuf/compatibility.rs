@@ -2,7 +2,7 @@
 //!
 //! There is no choice among alternatives here, so pairs wait in a queue and no chain of messages is too long.
 
-use super::pool::{FieldType, Kind, MessageIndex, MessageType, Origin, Pool};
+use super::pool::{FieldType, Kind, MessageIndex, MessageType, OUTERMOST_SCOPE, Origin, Pool};
 use super::scalar::Scalar;
 use super::syntax::Label;
 use crate::comparison::{Comparison, Incompatibility, Policy, Walked};
@@ -26,6 +26,20 @@ impl Pool {
         let message = &self.messages[index];
         let start = if message.origin == Origin::Own { self.package_name().len() } else { 0 };
         message.full_name[start..].trim_start_matches('.')
+    }
+
+    /// The name from its outermost message on.
+    fn name_in_package(&self, index: MessageIndex) -> &str {
+        let mut name = &*self.messages[index].full_name;
+        let mut start = 0;
+        while let Some((outer, _)) = name.rsplit_once('.') {
+            if self.message(OUTERMOST_SCOPE, &format!(".{outer}")).is_none() {
+                start = outer.len() + 1;
+                break;
+            }
+            name = outer;
+        }
+        &self.messages[index].full_name[start..]
     }
 
     /// Those that a record may be.
@@ -147,8 +161,10 @@ impl<'a> Comparison<'a, Pool> {
         match (reader.kind, writer.kind) {
             _ if read_shape != written_shape => self.differ("FIELD_KIND_CHANGED", read_shape, written_shape),
             (Kind::Message(read), Kind::Message(written)) => {
-                // A message may move to another package or parent, as from `v1.Money` to `v2.Money`. Its fields then decide.
-                if read_name.rsplit('.').next() == written_name.rsplit('.').next() {
+                // A message may move to another package, as from `v1.Money` to `v2.Money`. Its fields then decide.
+                if read_name == written_name
+                    || self.reader.name_in_package(read) == self.writer.name_in_package(written)
+                {
                     pending.push_back((read, written));
                 } else {
                     self.differ("FIELD_NAMED_TYPE_CHANGED", read_name, written_name);

@@ -18,7 +18,7 @@ impl<'a> Lexer<'a> {
         loop {
             rest = rest.trim_start_matches([' ', '\t', '\n', '\r', '\u{b}', '\u{c}', '\u{feff}']);
             if rest.starts_with("//") {
-                rest = rest.split_once('\n').map_or("", |parts| parts.1);
+                rest = rest.split_once(['\n', '\r']).map_or("", |parts| parts.1);
             } else if let Some((_, after)) =
                 rest.strip_prefix("/*").and_then(|comment| comment.split_once("*/"))
             {

@@ -20,6 +20,8 @@ use crate::tags::EntityVisitor;
 use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
 use std::collections::BTreeMap;
 
+const META_FILE: &str = "confluent/meta.proto";
+
 pub(crate) struct Protobuf {
     file: File,
     pool: Pool,
@@ -59,7 +61,26 @@ impl Protobuf {
                 || is_builtin(path)
                 || self.references.contains_key(path)
         });
-        BASE64_STANDARD.encode(to_descriptor(&file, &self.pool))
+        let with_meta = self.with_meta_import(&file);
+        let (file, pool) = with_meta.as_ref().map_or((&file, &self.pool), |it| (&it.file, &it.pool));
+        BASE64_STANDARD.encode(to_descriptor(file, pool))
+    }
+
+    /// `file` with the import that defines Confluent's options, if it uses them without. Clients find tags in the
+    /// descriptor, and would not encrypt a field whose tags are only in the text.
+    fn with_meta_import(&self, file: &File) -> Option<Self> {
+        let has_import = file.imports.iter().any(|(_, path)| path == META_FILE);
+        if has_import || !["(confluent.", "(.confluent."].iter().any(|it| print(file).contains(it)) {
+            return None;
+        }
+        let mut file = file.clone();
+        file.imports.push((Import::Plain, META_FILE.to_owned()));
+        let dependency = |(name, (file, _)): (&String, &(File, ScopeIndex))| Dependency {
+            name: name.clone(),
+            text: print(file).into(),
+        };
+        let dependencies: Vec<Dependency> = self.references.iter().map(dependency).collect();
+        Self::link(file, &dependencies, Validation::Lenient).ok()
     }
 
     pub(crate) fn structure(&self) -> String {

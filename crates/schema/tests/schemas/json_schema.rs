@@ -196,6 +196,9 @@ fn a_broken_definition_matters_only_if_it_is_used_and_a_broken_pattern_is_refuse
     let broken = "'definitions':{'broken':{'type':'text'}}";
     assert!(parse_with(Json, &format!("{{{broken}}}"), &[]).is_ok());
     assert!(parse_with(Json, &format!("{{{broken},'$ref':'#/definitions/broken'}}"), &[]).is_err());
+    let library = format!("{{{broken},'required':true}}");
+    assert!(parse_with(Json, "{'$ref':'lib.json'}", &[("lib.json", &library)]).is_ok());
+    assert!(parse_with(Json, "{'$ref':'lib.json#/definitions/broken'}", &[("lib.json", &library)]).is_err());
     assert!(parse_with(Json, "{'pattern':'(a'}", &[]).is_err());
 }
 
@@ -213,4 +216,12 @@ fn hundreds_of_event_types_are_compared_in_any_order() {
         verdict(&one_of((1..301).rev().map(event).collect()), &writer, Policy::Strict),
         "BRANCH_MISSING"
     );
+}
+
+#[test]
+fn backtracking_is_charged_to_the_record() {
+    let schema = parse(Json, r"{'items':{'pattern':'^(?:(a|a)*\\1b|a+)$'}}");
+    let record = |count| serde_json::json!(vec!["a".repeat(13); count]).to_string();
+    assert!(schema.encode(&record(2), None).is_ok());
+    assert!(schema.encode(&record(400), None).unwrap_err().to_string().contains("too complex"));
 }

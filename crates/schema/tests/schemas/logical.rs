@@ -11,6 +11,8 @@ fn avro(name: &str) -> Schema {
         "price" => logical("bytes", "decimal','precision':9,'scale':2,'doc':'"),
         "wide price" => logical("bytes", "decimal','precision':18,'scale':2,'doc':'"),
         "fixed price" => logical("fixed", "decimal','precision':9,'scale':2,'size':4,'name':'F"),
+        "large scale" => logical("bytes", "decimal','precision':1,'scale':2,'doc':'"),
+        "no precision" => logical("bytes", "decimal','scale':2,'doc':'"),
         "uuid" => logical("fixed", "uuid','size':16,'name':'F"),
         "optional date" => format!("['null',{}]", logical("int", "date")),
         "float" => "'float'".to_owned(),
@@ -30,6 +32,9 @@ fn avro_values_are_written_from_text_in_both_forms_and_shown_as_text_in_the_read
         price | '19.99' | 04 07cf | '19.99'
         price | 19.9 | 04 07c6 | '19.90'
         price | -0.01 | 02 ff | '-0.01'
+        large scale | 0.05 | 02 05 | '0.05'
+        no precision | 19.99 | 04 07cf | '19.99'
+        price | 32230.93 | 06 312e35 | '32230.93'
         fixed price | '-1.00' | ffffff9c | '-1.00'
         uuid | '00112233-4455-6677-8899-AABBCCDDEEFF' | 00112233445566778899aabbccddeeff | '00112233-4455-6677-8899-aabbccddeeff'
         date | '1969-12-31' | 01 | '1969-12-31'
@@ -59,6 +64,7 @@ fn a_value_that_would_be_stored_as_another_is_refused() {
     let table = "
         price | 19.999 | more than 2 digits after
         price | 12345678.9 | precision 9
+        price | '19,99' | not a decimal number
         wide price | '19.99' | leave out the quotes
         float | 1e60 | too large for a float
         date | '2026-01-31T12:00:00' | a date such as
@@ -92,5 +98,19 @@ fn built_in_protobuf_messages_are_text_in_the_readable_form() {
         assert_eq!(schema.encode(&record(text), None).as_ref(), Ok(&payload), "{text}");
         assert_eq!(schema.decode_as(&payload, Readable), Ok(record(text)));
         assert!(schema.decode(&payload).unwrap().starts_with("{\"a\":{"));
+    }
+}
+
+#[test]
+fn a_branch_that_takes_the_value_as_it_is_comes_first() {
+    let table = "
+        {'type':'long','logicalType':'timestamp-millis'},'string' | '2026-01-31T12:30:00Z' | string
+        {'type':'bytes','logicalType':'decimal','precision':9,'scale':2},'double' | 1.5 | double
+        'bytes',{'type':'array','items':'int'} | [1,2] | array
+    ";
+    for [branches, value, expected] in rows(table) {
+        let schema = parse(Avro, &format!("['null',{branches}]"));
+        let payload = schema.encode_as(&quotes(value), None, Readable).unwrap();
+        assert_eq!(schema.decode(&payload), Ok(quotes(&format!("{{'{expected}':{value}}}"))));
     }
 }

@@ -240,3 +240,18 @@ fn a_descriptor_has_a_json_name_only_where_the_text_gives_one() {
     let text = String::from_utf8_lossy(&bytes);
     assert!(text.contains("givenName") && !text.contains("firstName"), "{text}");
 }
+
+#[test]
+fn a_message_of_the_same_short_name_in_another_parent_is_another_type() {
+    let with = |name| {
+        proto3(&format!(
+            "message M {{ {name}.Id a = 1; }} message Cat {{ message Id {{}} }} message Dog {{ message Id {{}} }}"
+        ))
+    };
+    assert_eq!(verdict(&with("Dog"), &with("Cat"), Policy::Strict), "FIELD_NAMED_TYPE_CHANGED");
+}
+
+#[test]
+fn a_comment_ends_at_a_carriage_return() {
+    assert_eq!(proto3("// A comment.\rmessage M { bool a = 1; }\r").field_names(), ["a"]);
+}

@@ -99,3 +99,29 @@ fn an_enum_chooses_the_branch_of_an_avro_union() {
         assert_eq!(schema.deserialize(&payload), Ok(event));
     }
 }
+
+#[test]
+fn a_variant_that_is_named_like_a_type_is_not_mistaken_for_it() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Kind {
+        Payment,
+        Refund,
+        Null,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Cell {
+        Null,
+        String(String),
+    }
+    let symbols = "{'type':'enum','name':'Payment','symbols':['Payment','Refund','Null']}";
+    let (plain, optional) = (parse(Avro, symbols), parse(Avro, &format!("[{symbols},'null']")));
+    assert_eq!(plain.deserialize(&[2]), Ok(Kind::Refund));
+    assert_eq!(plain.serialize(&Kind::Null, None), Ok(vec![4]));
+    assert_eq!(optional.deserialize(&[0, 2]), Ok(Some(Kind::Refund)));
+
+    let cell = parse(Avro, "['null','string']");
+    for (value, payload) in [(Cell::Null, &b"\0"[..]), (Cell::String("Null".to_owned()), b"\x02\x08Null")] {
+        assert_eq!(cell.serialize(&value, None).as_deref(), Ok(payload));
+        assert_eq!(cell.deserialize(payload), Ok(value));
+    }
+}

@@ -1,7 +1,7 @@
 //! Tags on records and fields.
 
 use crate::{parse, rows};
-use klamm_schema::{Entity, EntityKind, TagChange};
+use klamm_schema::{Entity, EntityKind, SchemaType, TagChange};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
@@ -10,6 +10,7 @@ fn a_tag_is_added_found_and_removed_by_its_path() {
         AVRO | {'type':'record','name':'R','namespace':'n','fields':[{'name':'a','type':'int'}]} | n.R | n.R.a
         AVRO | ['null',{'type':'array','items':{'type':'record','name':'R','fields':[{'name':'a','type':'int'}]}}] | R | R.a
         JSON | {'type':'object','properties':{'a':{'type':'string'}}} | object | object.a
+        JSON | {'additionalProperties':{'type':'object','properties':{'a':{'type':'string'}}}} | object.additionalProperties.object | object.additionalProperties.object.a
         PROTOBUF | syntax = 'proto3'; package p; message M { message N { int32 a = 1; } } | M.N | M.N.a
     ";
     for [language, text, record, field] in rows(table) {
@@ -33,4 +34,24 @@ fn a_tag_is_added_found_and_removed_by_its_path() {
             assert!(schema.with_tags(&BTreeMap::from([(missing, addition)])).is_err());
         }
     }
+}
+
+#[test]
+fn a_short_name_that_fits_two_fields_is_refused() {
+    let address = |namespace| {
+        format!("{{'type':'record','name':'{namespace}.Address','fields':[{{'name':'s','type':'int'}}]}}")
+    };
+    let schema = parse(SchemaType::Avro, &format!("[{},{}]", address("bill"), address("ship")));
+    let change = TagChange { added: vec!["PII".to_owned()], is_required: true, ..TagChange::default() };
+    let changes =
+        BTreeMap::from([(Entity { kind: EntityKind::Field, path: "Address.s".to_owned() }, change)]);
+    let error = schema.with_tags(&changes).unwrap_err().to_string();
+    assert!(error.contains("`bill.Address.s` or `ship.Address.s`"), "{error}");
+}
+
+#[test]
+fn a_descriptor_has_the_tags_of_a_text_that_does_not_import_their_definition() {
+    let text = "syntax = 'proto3'; message M { string a = 1 [(confluent.field_meta).tags = 'PII']; }";
+    let schema = parse(SchemaType::Protobuf, text);
+    assert_eq!(parse(SchemaType::Protobuf, &schema.formatted("serialized").unwrap()).tags(), schema.tags());
 }

@@ -110,13 +110,17 @@ pub fn check_manifest(path: &str, text: &str, findings: &mut Vec<Finding>) {
             && !line.trim().is_empty()
             && !line.starts_with('#')
             && !names(line, "workspace")
-            // An inherited dependency cannot switch off the default features, so a sibling may be named by its path.
-            && !(line.contains("path = \"../") && line.contains("default-features = false"))
+            && !is_sibling_without_defaults(line)
         {
             let message = "take it from [workspace.dependencies]: `name.workspace = true`";
             findings.push(Finding::error(path, index + 1, "dependency", message));
         }
     }
+}
+
+/// An inherited dependency cannot switch off the default features, so such a one is named by its path.
+fn is_sibling_without_defaults(line: &str) -> bool {
+    line.contains("path = \"../") && line.contains("default-features = false")
 }
 
 fn member(package: &Value) -> Member {

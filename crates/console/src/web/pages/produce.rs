@@ -82,8 +82,10 @@ async fn encoded(
                 .map_err(|why| wrong(&format!("this is not base64: {why}")))
         }
         ("schema", Some(registry)) => {
-            let (id, schema) =
-                registry.latest(&format!("{topic}-{part}")).await.map_err(|why| wrong(&why))?;
+            let (id, schema) = registry
+                .schema_for_writing(&format!("{topic}-{part}"), None)
+                .await
+                .map_err(|why| wrong(&why))?;
             let encoded = schema.encode(text, None);
             schema.release_patterns();
             Ok([id.prefix(), encoded.map_err(|why| wrong(&why))?].concat())
