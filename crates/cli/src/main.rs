@@ -18,6 +18,7 @@ mod secure;
 mod serve;
 mod visitors;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -69,12 +70,28 @@ then, in another terminal:
 These work with any Kafka: -b HOST:PORT, or --command-config client.properties.
 Exit codes: 0 done, 1 refused or failed, 2 wrong use, 3 nobody reached or not let in, 4 done in part.";
 
+/// People also write `klamm -v -b HOST topic list`. The options belong to the commands, so they move behind the first word.
+fn with_leading_options_moved(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let mut end = 1;
+    loop {
+        end += match arguments.get(end).and_then(|it| it.to_str()) {
+            Some("-v" | "-vv" | "--verbose" | "-q" | "--quiet") => 1,
+            Some("-b" | "--bootstrap-server" | "--context" | "--command-config") => 2,
+            _ => break,
+        };
+    }
+    if let Some(leading) = arguments.get_mut(1..=end) {
+        leading.rotate_right(1);
+    }
+    arguments
+}
+
 fn main() -> ExitCode {
     memory::limit_arenas();
     if let Some(code) = klamm_commands::kafka::run(std::env::args_os().collect()) {
         return code;
     }
-    let outcome = match Cli::parse().command {
+    let outcome = match Cli::parse_from(with_leading_options_moved(std::env::args_os().collect())).command {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),

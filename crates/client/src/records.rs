@@ -3,7 +3,7 @@
 //! **Invariant:** every run was parsed once before it was handed out, so iterating cannot fail.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use klamm_protocol::records::{self, BatchHeader, RecordIter, TimestampType};
@@ -23,8 +23,9 @@ pub struct Records(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     list: RunList,
-    /// The most records that any iterator has moved past.
+    /// How many records the iterator that has moved last has moved past.
     handled_count: AtomicUsize,
+    was_iterated: AtomicBool,
 }
 
 /// The runs of a poll, while they are collected.
@@ -62,21 +63,31 @@ impl Records {
         self.len() == 0
     }
 
-    /// Each of them.
+    /// Iterates the records.
+    ///
+    /// `next`, `take` and `zip` do not ask for a record after the last, so for [`close`](crate::Consumer::close) the poll
+    /// counts as handled as soon as this has returned its last record. In `for record in &records`, the last record counts only
+    /// when the loop has finished it.
     #[must_use]
     pub fn iter(&self) -> Iter<'_> {
-        Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
+        Iter { complete_at: self.len(), ..self.into_iter() }
+    }
+
+    /// Whether an iteration has begun and has not reached the end.
+    pub(crate) fn is_partly_handled(&self) -> bool {
+        self.0.was_iterated.load(Relaxed) && !self.is_handled()
     }
 
     /// Whether an iterator has reached the end.
-    pub(crate) fn is_handled(&self) -> bool {
+    fn is_handled(&self) -> bool {
         self.0.handled_count.load(Relaxed) == self.len()
     }
 
-    /// The records that no iterator has moved past.
-    pub(crate) fn unhandled(&self) -> impl Iterator<Item = ConsumedRecord<'_>> {
-        let runs = if self.is_handled() { &[][..] } else { &self.0.list.runs };
-        Iter::over(runs).skip(self.0.handled_count.load(Relaxed))
+    /// The records that the application has not moved past, or else all records.
+    pub(crate) fn unhandled(&self, trusts_iteration: bool) -> impl Iterator<Item = ConsumedRecord<'_>> {
+        let handled_count = if trusts_iteration { self.0.handled_count.load(Relaxed) } else { 0 };
+        let runs = if handled_count == self.len() { &[][..] } else { &self.0.list.runs };
+        Iter::over(runs).skip(handled_count)
     }
 
     /// Whether another clone exists.
@@ -112,7 +123,7 @@ impl RunList {
 
     /// `None` if it has no records.
     pub(crate) fn finish(self) -> Option<Records> {
-        (self.count > 0).then(|| Records(Arc::new(Inner { list: self, handled_count: AtomicUsize::new(0) })))
+        (self.count > 0).then(|| Records(Arc::new(Inner { list: self, ..Inner::default() })))
     }
 }
 
@@ -121,7 +132,8 @@ impl<'a> IntoIterator for &'a Records {
     type IntoIter = Iter<'a>;
 
     fn into_iter(self) -> Iter<'a> {
-        self.iter()
+        self.0.was_iterated.store(true, Relaxed);
+        Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
     }
 }
 
@@ -132,12 +144,27 @@ pub struct Iter<'a> {
     current: Option<(&'a Run, RecordIter<'a>)>,
     yielded_count: usize,
     handled_count: Option<&'a AtomicUsize>,
+    /// Returning this many records counts as having handled them.
+    complete_at: usize,
 }
 
 impl<'a> Iter<'a> {
     /// An iterator that leaves no mark.
     fn over(runs: &'a [Run]) -> Self {
-        Self { runs: runs.iter(), current: None, yielded_count: 0, handled_count: None }
+        Self {
+            runs: runs.iter(),
+            current: None,
+            yielded_count: 0,
+            handled_count: None,
+            complete_at: usize::MAX,
+        }
+    }
+
+    #[inline]
+    fn mark(handled_count: Option<&AtomicUsize>, count: usize) {
+        if let Some(handled_count) = handled_count {
+            handled_count.store(count, Relaxed);
+        }
     }
 }
 
@@ -146,17 +173,18 @@ impl<'a> Iterator for Iter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        // A load and a store cost less than `fetch_max`. A race between two iterators can only count too few.
-        if let Some(handled_count) = self.handled_count
-            && handled_count.load(Relaxed) < self.yielded_count
-        {
-            handled_count.store(self.yielded_count, Relaxed);
+        // A later pass replaces the mark of an earlier one, unless it only looks at the first record.
+        if self.yielded_count > 0 {
+            Self::mark(self.handled_count, self.yielded_count);
         }
         loop {
             if let Some((run, records)) = &mut self.current {
                 let start = RecordIter::position(records);
                 if let Some(Ok(record)) = records.next() {
                     self.yielded_count += 1;
+                    if self.yielded_count == self.complete_at {
+                        Self::mark(self.handled_count, self.yielded_count);
+                    }
                     return Some(ConsumedRecord {
                         run,
                         record,

@@ -150,8 +150,8 @@ impl<'p> Transaction<'p> {
         })
     }
 
-    /// Makes the transaction commit exactly these offsets for `consumer`'s group, instead of the offsets of everything that the
-    /// consumer has handed out. Each offset is that of the next record to read. Later calls add to earlier ones.
+    /// Makes the transaction commit exactly these offsets, instead of those of everything that the consumer of
+    /// [`begin_with`](TransactionalProducer::begin_with) has handed out. Each offset is that of the next record to read. Later calls add to earlier ones.
     ///
     /// The offsets are sent with [`commit`](Self::commit). If the transaction is aborted, the consumer goes back to the first
     /// record that no transaction has committed: drop the rest of its last poll, and poll again.
@@ -164,7 +164,7 @@ impl<'p> Transaction<'p> {
     ///         let mut transaction = producer.begin_with(&consumer).await?;
     ///         transaction.enqueue(Record::to("copies").value(record.value())).await?;
     ///         let next = (record.topic_partition().clone(), (record.offset() + 1).into());
-    ///         transaction.send_offsets(&consumer, [next].into())?;
+    ///         transaction.send_offsets([next].into())?;
     ///         transaction.commit().await?;
     ///     }
     /// }
@@ -172,16 +172,17 @@ impl<'p> Transaction<'p> {
     /// ```
     ///
     /// # Errors
-    /// The consumer has no `group.id` or commits automatically, the transaction belongs to another consumer, or an offset is
-    /// negative. If a partition is not assigned to the consumer, `commit` fails and the transaction is aborted.
-    pub fn send_offsets(&mut self, consumer: &ConsumerHandle, offsets: Offsets) -> Result<(), Error> {
-        consumer.change(|core, _| core.check_transactional())?;
+    /// The transaction was begun without a consumer, or an offset is negative. If a partition is not assigned to the
+    /// consumer, `commit` fails and the transaction is aborted.
+    pub fn send_offsets(&mut self, offsets: Offsets) -> Result<(), Error> {
+        // Without a consumer from the start, an abort before this call could not take it back.
+        if self.consumer.is_none() {
+            return Err(Error::Invalid(
+                "a transaction that commits offsets must be begun with begin_with".to_owned(),
+            ));
+        }
         if let Some((at, it)) = offsets.iter().find(|(_, it)| it.offset < 0) {
             return Err(Error::Invalid(format!("{at}: the offset {} is negative", it.offset)));
-        }
-        let own = self.consumer.get_or_insert_with(|| consumer.clone());
-        if !std::sync::Arc::ptr_eq(&own.0, &consumer.0) {
-            return Err(Error::Invalid("a transaction commits the offsets of only one consumer".to_owned()));
         }
         self.offsets.get_or_insert_default().extend(offsets);
         Ok(())

@@ -218,3 +218,32 @@ fn closing_does_not_wait_for_the_commit_of_a_deleted_topic() {
         assert_eq!(closed.unwrap_err().code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
     });
 }
+
+#[test]
+fn a_member_that_had_no_partition_reads_its_share_of_a_topic_that_is_created_again() {
+    for kind in ["range", "consumer"] {
+        simulate(1, async |cluster| {
+            let to = with(&cluster, "allow.auto.create.topics=false metadata.max.age.ms=1000");
+            let connect =
+                async || member(&to, kind).set("auto.offset.reset", "latest").connect().await.unwrap();
+            let (mut first, mut second) = (connect().await, connect().await);
+            let read_count = async |consumer: &mut Consumer| {
+                let mut count = 0;
+                let reading = async {
+                    loop {
+                        count += consumer.poll().await.map_or(0, |records| records.unwrap().len());
+                    }
+                };
+                timeout(ms(30_000), reading).await.unwrap_err();
+                count
+            };
+            tokio::join!(read_count(&mut first), read_count(&mut second));
+            cluster.admin().delete_topics(["t"]).await.unwrap().all().unwrap();
+            tokio::join!(read_count(&mut first), read_count(&mut second));
+            cluster.admin().create_topics([NewTopic::new("t").partitions(2)]).await.unwrap().all().unwrap();
+            fill(&cluster, 0..10).await;
+            let counts = tokio::join!(read_count(&mut first), read_count(&mut second));
+            assert_eq!(counts.0 + counts.1, 10, "{kind}");
+        });
+    }
+}

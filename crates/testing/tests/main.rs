@@ -4,6 +4,7 @@
 mod cancellation;
 mod consumer;
 mod groups;
+mod handled;
 mod histories;
 mod old_and_odd;
 mod parallel;
@@ -15,3 +16,4 @@ mod stage;
 #[path = "../examples/tour.rs"]
 mod tour;
 mod transactions;
+mod waiting;

@@ -294,7 +294,7 @@ fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs
 fn records_that_wait_for_the_next_poll_keep_their_locks() {
     simulate_seed(1, 3, 3, async |cluster| {
         queue(&cluster, 0).await;
-        let mut consumer = worker(&cluster, "klamm.share.auto.renew=true").await;
+        let mut consumer = worker(&cluster, "").await;
         assert_eq!(taken(&mut consumer).await, []);
         // Every leader has a waiting fetch. One responds to this poll, and the other two respond after it.
         let producer = Producer::connect(&cluster).await.unwrap();
@@ -303,6 +303,7 @@ fn records_that_wait_for_the_next_poll_keep_their_locks() {
         };
         assert_eq!(tokio::join!(taken(&mut consumer), send(0)).0, [(0, 1)]);
         tokio::join!(send(1), send(2));
+        consumer.commit().await.unwrap();
         sleep(ms(100_000)).await;
         let mut rest = taken(&mut consumer).await;
         rest.sort_unstable();
@@ -325,5 +326,21 @@ fn the_parallel_consumer_pauses_longer_before_each_release() {
         timeout(ms(60_000), running).await.unwrap_err();
         let times = times.lock().unwrap();
         assert_eq!(Vec::from_iter(times.windows(2).map(|two| (two[1] - two[0]).as_secs())), [1, 2, 4, 8]);
+    });
+}
+
+#[test]
+fn records_that_keep_failing_do_not_slow_down_the_others() {
+    simulate(1, async |cluster| {
+        queue(&cluster, 1_000).await;
+        let handled = Arc::new(Mutex::new(0));
+        let own = handled.clone();
+        let running = Parallel::shared(worker(&cluster, "").await).run(move |record| {
+            let is_bad = record.get().offset() % 10 == 0;
+            *own.lock().unwrap() += usize::from(!is_bad);
+            async move { if is_bad { Err("it is bad".into()) } else { Ok(()) } }
+        });
+        timeout(ms(15_000), running).await.unwrap_err();
+        assert_eq!(*handled.lock().unwrap(), 900);
     });
 }

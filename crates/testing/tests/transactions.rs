@@ -166,25 +166,56 @@ fn a_transaction_for_each_record_commits_only_the_offsets_that_it_names() {
             member(&cluster, "range").set("enable.auto.commit", false).connect().await.unwrap();
         assert_eq!(numbers(&mut consumer).await, [0, 1, 2, 3]);
 
-        let mut first = writing(&mut producer, 0).await;
+        assert_says(
+            &writing(&mut producer, 0).await.send_offsets(Offsets::new()).unwrap_err(),
+            &["begin_with"],
+        );
+        let mut first = producer.begin_with(&consumer).await.unwrap();
+        first.enqueue(Record::to("out").value(0_i64)).await.unwrap();
         let offset = CommittedOffset { metadata: "first".to_owned(), ..1.into() };
-        first.send_offsets(&consumer, [(at(0), offset.clone())].into()).unwrap();
+        first.send_offsets([(at(0), offset.clone())].into()).unwrap();
         first.commit().await.unwrap();
         assert_eq!(cluster.admin().group_offsets(["g"]).await.unwrap().one().unwrap()[&at(0)], offset);
 
         producer.begin_with(&consumer).await.unwrap().abort().await.unwrap();
-        let mut stale = writing(&mut producer, 2).await;
-        stale.send_offsets(&consumer, [(at(0), 3.into())].into()).unwrap();
+        let mut stale = producer.begin_with(&consumer).await.unwrap();
+        stale.send_offsets([(at(0), 3.into())].into()).unwrap();
         assert!(
             matches!(stale.commit().await, Err(CommitError::Aborted(_))),
             "it would skip the aborted record"
         );
         assert_eq!(numbers(&mut consumer).await, [1, 2, 3]);
 
-        let mut foreign = writing(&mut producer, 1).await;
-        foreign.send_offsets(&consumer, [(at(7), 1.into())].into()).unwrap();
+        let mut foreign = producer.begin_with(&consumer).await.unwrap();
+        foreign.send_offsets([(at(7), 1.into())].into()).unwrap();
         assert_says(&foreign.commit().await.unwrap_err(), &["t-7 is not assigned"]);
         assert_eq!(committed(&cluster).await, [1]);
         assert_eq!(numbers_in(&cluster, "out").await, [0]);
+    });
+}
+
+#[test]
+fn named_offsets_before_a_marker_leave_nothing_for_a_rebalance_to_lose() {
+    simulate(2, async |cluster| {
+        let mut upstream = TransactionalProducer::connect(&cluster, "upstream").await.unwrap();
+        let input = upstream.begin().await.unwrap();
+        for partition in 0..2 {
+            input.enqueue(Record::to("t").partition(partition).value(0_i64)).await.unwrap();
+        }
+        input.commit().await.unwrap();
+        sleep(ms(1_000)).await;
+        let to = with(&cluster, "enable.auto.commit=false isolation.level=read_committed");
+        let mut producer = TransactionalProducer::connect(&cluster, "x").await.unwrap();
+        let mut consumer = member(&to, "cooperative-sticky").connect().await.unwrap();
+        assert_eq!(numbers(&mut consumer).await, [0, 0]);
+        let mut copy = producer.begin_with(&consumer).await.unwrap();
+        copy.send_offsets([(at(0), 1.into()), (at(1), 1.into())].into()).unwrap();
+        copy.commit().await.unwrap();
+
+        let mut second = member(&to, "cooperative-sticky").connect().await.unwrap();
+        while second.assignment().is_empty() {
+            tokio::join!(numbers(&mut consumer), numbers(&mut second));
+        }
+        producer.begin_with(&consumer).await.unwrap().commit().await.unwrap();
     });
 }

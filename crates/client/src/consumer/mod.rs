@@ -12,6 +12,7 @@ pub use self::builder::ConsumerBuilder;
 pub use self::handle::{Commit, ConsumerHandle};
 pub use self::stream::StreamRecord;
 use crate::bootstrap::Bootstrap;
+use crate::core::consumer::handled::Tracking;
 use crate::core::consumer::member::Subscription;
 use crate::core::consumer::state::Event;
 use crate::driver::runtime::BoxFuture;
@@ -63,11 +64,14 @@ impl Consumer {
         let Self { handle: ConsumerHandle(shared), scratch } = self;
         let _polling = task::Polling(shared);
         loop {
-            let Some(event) = shared
-                .quietly(|core| (!core.is_stopped).then(|| core.poll_event(shared.cluster.runtime.mono())))
-            else {
-                return Ok(None);
-            };
+            let event = shared.quietly(|core| {
+                if core.is_stopped {
+                    core.positions().handed_out.begin_last_poll();
+                    return None;
+                }
+                Some(core.poll_event(shared.cluster.runtime.mono()))
+            });
+            let Some(event) = event else { return Ok(None) };
             if let Some(event) = event? {
                 return Ok(Some(event));
             }
@@ -176,7 +180,7 @@ impl Consumer {
 
     /// Commits the handled records if `enable.auto.commit` is on, and leaves the group, within `default.api.timeout.ms`.
     ///
-    /// A record of the last poll counts as handled once its iterator has been asked for the next record. So after a loop
+    /// A record of the last poll counts as handled once `for record in &records` has moved past it. So after a loop
     /// that was cancelled or left with `break`, the record that it was working on and all later ones are delivered again. To
     /// commit the whole poll regardless, call [`commit`](ConsumerHandle::commit) first.
     ///
@@ -203,25 +207,24 @@ impl Consumer {
 /// `None` if nothing is buffered; no records if it held none.
 fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList> {
     let (settings, mut records, mut size_bytes) = (&shared.settings, RunList::default(), 0);
-    let mut next = Some(shared.quietly(|core| core.positions().lend())?);
+    let (mut next, tracking) =
+        shared.quietly(|core| (core.positions().lend(), core.positions().handed_out.tracking));
+    next.as_ref()?;
+    // A stream of single records buffers none, so that a pause or a rebalance takes effect at once.
+    let records_max = if tracking == Tracking::Records { 1 } else { settings.poll_records_max };
     while let Some(mut lent) = next {
         let (before, mut failure, mut has_room) = (records.len(), None, true);
         let first_run = records.runs().len();
         while has_room && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
-            match lent.chunk.read(
-                &mut lent.next,
-                lent.end,
-                settings.poll_records_max - records.len(),
-                settings,
-                scratch,
-            ) {
+            match lent.chunk.read(&mut lent.next, lent.end, records_max - records.len(), settings, scratch) {
                 Ok(run) => run.into_iter().for_each(|run| {
                     size_bytes += run.bytes.len();
+                    lent.records_end = lent.next.offset;
                     records.push(run);
                 }),
                 Err(error) => failure = Some(error),
             }
-            has_room = records.len() < settings.poll_records_max && size_bytes < POLL_BYTES;
+            has_room = records.len() < records_max && size_bytes < POLL_BYTES;
         }
         next = shared.quietly(|core| {
             let source = lent.chunk.source;

@@ -1,34 +1,31 @@
 //! A consumer as a stream: of whole polls, or of single records that are acknowledged one by one.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 
-use futures_util::Stream;
-use tokio::sync::mpsc;
+use futures_util::{Stream, StreamExt};
 
 use super::{Consumer, ConsumerHandle};
 use crate::core::consumer::handled::Tracking;
+use crate::core::consumer::state::Event;
 use crate::error::Error;
 use crate::records::{OwnedRecord, Records};
 
-/// How long a stopped stream waits for the records that are still being handled.
+/// How long a stream waits for the records that are still being handled, before it gives up partitions.
 const DRAIN_MS_MAX: u64 = 30_000;
+const DRAIN_INTERVAL_MS: u64 = 10;
 
 impl Consumer {
     /// Turns [`poll`](Self::poll) into a stream. When the consumer is [stopped](ConsumerHandle::stop), the stream closes it
     /// and ends.
     ///
-    /// A batch counts as handled once it has been iterated to its end or dropped, so batches may be handled concurrently.
-    /// Records that were [detached](crate::ConsumedRecord::detach) are not tracked: to pass single records to other tasks, use
+    /// A batch is not committed before it has been dropped, so batches may be handled concurrently. Before a rebalance and
+    /// before it closes, the stream waits up to 30 seconds for the batches that are still held.
+    ///
+    /// Polling on after a batch was dropped declares it handled, even if its handler has failed, and
+    /// [detached](crate::ConsumedRecord::detach) records are not tracked. Where that matters, use
     /// [`into_record_stream`](Self::into_record_stream).
     pub fn into_stream(self) -> impl Stream<Item = Result<Records, Error>> + Send + Unpin {
-        self.change(|core, _| core.positions().handed_out.tracking = Tracking::Batches);
-        Box::pin(futures_util::stream::unfold(Some(self), async |this| {
-            let mut this = this?;
-            match this.poll().await.transpose() {
-                Some(polled) => Some((polled, Some(this))),
-                None => Some((Err(this.close().await.err()?), None)),
-            }
-        }))
+        self.stream(Tracking::Batches, Arc::default())
     }
 
     /// Turns the consumer into a stream of single records, each of which must be [acknowledged](StreamRecord::acknowledge).
@@ -36,50 +33,51 @@ impl Consumer {
     /// Records may be handled concurrently and acknowledged in any order. Each partition is committed up to its first record
     /// that is not acknowledged, so that record and all later ones are delivered again after a restart or a rebalance.
     ///
-    /// When the consumer is [stopped](ConsumerHandle::stop), the stream waits up to 30 seconds until the records that it has
-    /// yielded are acknowledged or dropped. It then closes the consumer and ends.
+    /// Before a rebalance, and when the consumer is [stopped](ConsumerHandle::stop), the stream waits up to 30 seconds until
+    /// the records that it has yielded are acknowledged or dropped. After a stop it closes the consumer and ends.
     pub fn into_record_stream(self) -> impl Stream<Item = Result<StreamRecord, Error>> + Send + Unpin {
-        self.change(|core, _| core.positions().handed_out.tracking = Tracking::Records);
-        let (in_use, all_released) = mpsc::channel(1);
-        let state = RecordStream { consumer: self, buffered: VecDeque::new(), in_use, all_released };
-        Box::pin(futures_util::stream::unfold(Some(state), async |this| {
-            let mut this = this?;
-            match this.next().await.transpose() {
-                Some(record) => Some((record, Some(this))),
-                None => Some((Err(this.close().await.err()?), None)),
+        let (consumer, in_use) = (self.handle(), Arc::new(()));
+        let token = Arc::downgrade(&in_use);
+        self.stream(Tracking::Records, in_use).map(move |records| {
+            let record = records?.iter().next().expect("a poll returns one record").detach();
+            Ok(StreamRecord { record, consumer: consumer.clone(), _in_use: token.upgrade() })
+        })
+    }
+
+    /// Each [`StreamRecord`] holds a clone of `in_use`.
+    fn stream(
+        self,
+        tracking: Tracking,
+        in_use: Arc<()>,
+    ) -> impl Stream<Item = Result<Records, Error>> + Send + Unpin {
+        self.change(|core, _| core.positions().handed_out.tracking = tracking);
+        Box::pin(futures_util::stream::unfold(Some((self, in_use)), async |state| {
+            let (mut this, in_use) = state?;
+            loop {
+                match this.next().await {
+                    Ok(Some(Event::Records(records))) => return Some((Ok(records), Some((this, in_use)))),
+                    Ok(Some(Event::Revoking(_))) => this.drain(&in_use).await,
+                    Ok(Some(_)) => {}
+                    Err(error) => return Some((Err(error), Some((this, in_use)))),
+                    Ok(None) => break,
+                }
             }
+            this.drain(&in_use).await;
+            this.0.quietly(|core| core.positions().handed_out.begin_last_poll());
+            Some((Err(this.close().await.err()?), None))
         }))
     }
-}
 
-struct RecordStream {
-    consumer: Consumer,
-    buffered: VecDeque<OwnedRecord>,
-    /// Each yielded record holds a clone. Nothing is ever sent: the receiver ends when all clones are gone.
-    in_use: mpsc::Sender<()>,
-    all_released: mpsc::Receiver<()>,
-}
-
-impl RecordStream {
-    async fn next(&mut self) -> Result<Option<StreamRecord>, Error> {
-        if self.consumer.0.quietly(|core| core.is_stopped) {
-            return Ok(None);
+    /// Waits until the application has dropped what the stream has yielded.
+    async fn drain(&self, in_use: &Arc<()>) {
+        let runtime = &self.0.cluster.runtime;
+        let deadline = runtime.mono().plus_ms(DRAIN_MS_MAX.min(self.0.settings.poll_interval_ms_max / 2));
+        let is_in_use = || {
+            Arc::strong_count(in_use) > 1 || self.0.quietly(|core| core.positions().handed_out.is_in_use())
+        };
+        while is_in_use() && runtime.mono() < deadline {
+            runtime.sleep_until(runtime.mono().plus_ms(DRAIN_INTERVAL_MS)).await;
         }
-        if self.buffered.is_empty() {
-            let Some(records) = self.consumer.poll().await? else { return Ok(None) };
-            self.buffered.extend(records.iter().map(|record| record.detach()));
-        }
-        let record = self.buffered.pop_front().expect("a poll returns at least one record");
-        Ok(Some(StreamRecord { record, consumer: self.consumer.handle(), _in_use: self.in_use.clone() }))
-    }
-
-    async fn close(self) -> Result<(), Error> {
-        let Self { consumer, in_use, mut all_released, .. } = self;
-        drop(in_use);
-        let runtime = consumer.0.cluster.runtime.clone();
-        let wait_ms = DRAIN_MS_MAX.min(consumer.0.settings.poll_interval_ms_max / 2);
-        runtime.until(runtime.mono().plus_ms(wait_ms), all_released.recv()).await;
-        consumer.close().await
     }
 }
 
@@ -89,7 +87,7 @@ impl RecordStream {
 pub struct StreamRecord {
     record: OwnedRecord,
     consumer: ConsumerHandle,
-    _in_use: mpsc::Sender<()>,
+    _in_use: Option<Arc<()>>,
 }
 
 impl StreamRecord {

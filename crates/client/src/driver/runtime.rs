@@ -3,7 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -20,6 +20,8 @@ pub(crate) type TokenSource = Arc<
 
 /// Work for [`Runtime::run_after_shutdown`]. It receives the runtime that it runs on.
 pub type LastWork = Box<dyn FnOnce(Arc<dyn Runtime>) -> BoxFuture<'static, ()> + Send>;
+
+use crate::core::promise::lock;
 
 /// How long dropping a client, or shutting down its runtime, may block a thread.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(1);
@@ -171,13 +173,21 @@ impl Runtime for Tokio {
         if self.connector.is_some() {
             return;
         }
+        // The clients of a runtime end one after the other, and must not each wait for a broker that is silent.
+        static GAVE_UP_AT: Mutex<Option<Instant>> = Mutex::new(None);
+        if lock(&GAVE_UP_AT).is_some_and(|at| at.elapsed() < BLOCK_TIME_MAX) {
+            return;
+        }
         let run = move || {
             let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
                 return;
             };
-            _ = runtime.block_on(async {
+            let outcome = runtime.block_on(async {
                 tokio::time::timeout(BLOCK_TIME_MAX, work(Arc::new(Self::current()))).await
             });
+            if outcome.is_err() {
+                *lock(&GAVE_UP_AT) = Some(Instant::now());
+            }
             // A name lookup that is still running must not be waited for.
             runtime.shutdown_background();
         };

@@ -31,7 +31,8 @@ pub(super) fn run(
         while work.failure.is_none() {
             let mut timer = Timer::at(work.runtime.mono());
             work.start_handlers(&mut timer);
-            let held: usize = work.scheduler.lanes.values().map(|lane| lane.progress.open.len()).sum();
+            let open: usize = work.scheduler.lanes.values().map(|lane| lane.progress.open.len()).sum();
+            let held = open.saturating_sub(work.set_aside_count.min(buffer_records - held_max));
             // While handlers are busy and have as much waiting, a fetch for each record that is done would be a waste.
             let has_room = held < held_max && (held <= at_once || work.running < concurrency);
             consumer.set_max_poll_records(

@@ -1,6 +1,6 @@
 //! The handlers at work, whichever kind of consumer feeds them: which run, and what becomes of a record that fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -22,6 +22,7 @@ const DRAIN_MS_MAX: u64 = 30_000;
 /// In a share group, the pause before a record's first release. It doubles with each delivery.
 const RELEASE_PAUSE_MS: u64 = 1_000;
 const RELEASE_PAUSE_MS_MAX: u64 = 30_000;
+const SET_ASIDE_CREDIT_MAX: usize = 32;
 
 pub(super) type Handler =
     Arc<dyn Fn(Vec<OwnedRecord>) -> BoxFuture<'static, Result<(), BatchFailure>> + Send + Sync>;
@@ -31,7 +32,8 @@ pub(super) enum Finished {
     Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
     Letter(Box<Item<OwnedRecord>>, Result<(), Error>),
     /// The pause before a failed record of a share group is released.
-    ReleasePause(Box<Item<OwnedRecord>>),
+    /// With whether the record was counted in `set_aside_count`.
+    ReleasePause(Box<Item<OwnedRecord>>, bool),
 }
 
 pub(super) struct Work {
@@ -47,6 +49,12 @@ pub(super) struct Work {
     pub(super) scheduler: Scheduler<OwnedRecord>,
     pub(super) under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
     pub(super) running: usize,
+    /// In a share group: failed records that wait for their release, and whose places others may take meanwhile.
+    pub(super) set_aside_count: usize,
+    /// Those that were set aside before, and are again after each further failure.
+    set_aside: BTreeSet<(TopicPartition, i64)>,
+    /// How many more may be set aside. Each success earns one, so that an outage does not draw in the whole queue.
+    set_aside_credit: usize,
     /// So many more jobs get one record each, to find the one that a batch has panicked at.
     singly: usize,
     pub(super) failure: Option<Error>,
@@ -70,6 +78,9 @@ impl Work {
             scheduler: Scheduler::new(),
             under_way: FuturesUnordered::new(),
             running: 0,
+            set_aside_count: 0,
+            set_aside: BTreeSet::new(),
+            set_aside_credit: 0,
             singly: 0,
             failure: None,
         }
@@ -145,7 +156,10 @@ impl Work {
                 }
                 items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
             }
-            Finished::ReleasePause(item) => self.finish(*item, Acknowledge::Release),
+            Finished::ReleasePause(item, was_set_aside) => {
+                self.set_aside_count -= usize::from(was_set_aside);
+                self.finish(*item, Acknowledge::Release);
+            }
             Finished::Letter(item, Ok(())) => self.finish(*item, Acknowledge::Accept),
             Finished::Letter(item, Err(error)) => {
                 self.scheduler.give_back(*item, false);
@@ -213,13 +227,25 @@ impl Work {
         let share = self.share.clone().expect("only a share group releases records");
         let runtime = self.runtime.clone();
         let until = runtime.mono().plus_ms(pause_ms);
+        let place = (item.record.get().topic_partition().clone(), item.record.get().offset());
+        if self.set_aside_credit > 0 && self.set_aside.insert(place.clone()) {
+            self.set_aside_credit -= 1;
+        }
+        let is_set_aside = self.set_aside.contains(&place);
+        if self.set_aside.len() > self.plan.buffer_records {
+            self.set_aside.pop_first();
+        }
+        self.set_aside_count += usize::from(is_set_aside);
         self.under_way.push(Box::pin(async move {
             runtime.until(until, share.stopped()).await;
-            Finished::ReleasePause(Box::new(item))
+            Finished::ReleasePause(Box::new(item), is_set_aside)
         }));
     }
 
     fn finish(&mut self, item: Item<OwnedRecord>, kind: Acknowledge) {
+        if kind == Acknowledge::Accept {
+            self.set_aside_credit = SET_ASIDE_CREDIT_MAX.min(self.set_aside_credit + 1);
+        }
         // One that is not this member's any more comes again, and the consumer has said why.
         self.share.iter().for_each(|share| _ = share.acknowledge(&item.record.get(), kind));
         self.scheduler.give_back(item, true);

@@ -145,13 +145,16 @@ impl Producer {
         })
     }
 
-    /// Sends all that was enqueued so far, and waits until each record is acknowledged or has failed.
+    /// Sends all that was enqueued so far or is waiting to be, and waits until each record is acknowledged or has failed.
     ///
     /// # Errors
     /// Records of any clone have failed since the last flush of this one, and their `Delivery` has not told so. Give each
     /// task that flushes a clone of its own.
     pub async fn flush(&self) -> Result<(), FlushError> {
         let known = self.known_failures.load(Relaxed);
+        for admission in self.change(|sender| sender.admissions()) {
+            admission.wait().await;
+        }
         let mut receipts: Vec<_> = self.change(|sender| {
             sender.close_all();
             sender.unsettled().map(|batch| batch.receipt.clone()).collect()
@@ -240,7 +243,7 @@ impl Producer {
             Ok(delivery) => Ok(Accepted::Batched { delivery, has_woken_task: false }),
             Err(refusal @ (Refusal::NoMetadata(_) | Refusal::NoMemory)) if may_wait => {
                 let (id, admission) = sender.wait(record, refusal, now());
-                Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id, admission }))
+                Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id: Some(id), admission }))
             }
             Err(refusal) => Err(sender.explain(refusal)),
         });

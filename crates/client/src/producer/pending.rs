@@ -12,7 +12,8 @@ use crate::error::Error;
 /// Resolves when the record is in its batch. Dropping it before that withdraws the record.
 pub(super) struct PendingRecord {
     pub(super) shared: Arc<Shared>,
-    pub(super) id: WaitId,
+    /// `None` if the record is to be sent even if this is dropped.
+    pub(super) id: Option<WaitId>,
     pub(super) admission: Admission,
 }
 
@@ -29,8 +30,8 @@ impl Future for PendingRecord {
 
 impl Drop for PendingRecord {
     fn drop(&mut self) {
-        if self.admission.get().is_none() {
-            self.shared.change(|sender| sender.withdraw(self.id));
+        if let Some(id) = self.id.filter(|_| self.admission.get().is_none()) {
+            self.shared.change(|sender| sender.withdraw(id));
         }
     }
 }

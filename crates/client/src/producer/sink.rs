@@ -1,17 +1,17 @@
 //! A producer as a [`Sink`], for the end of a stream pipeline.
 
+use std::collections::VecDeque;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::Sink;
 
 use super::pending::PendingRecord;
 use super::{Accepted, Producer};
-use crate::driver::runtime::BoxFuture;
+use crate::core::producer::receipt::Delivery;
 use crate::encoding::Encode;
-use crate::error::{Error, FlushError};
+use crate::error::Error;
 use crate::record::Record;
 
 /// A [`Sink`] of records with keys of type `K` and values of type `V`. See [`Producer::sink`].
@@ -22,36 +22,33 @@ pub struct ProducerSink<K, V> {
 
 /// The part that does not depend on the types of keys and values.
 struct State {
-    /// A clone of its own, so that a flush reports each failure to this sink once.
-    producer: Arc<Producer>,
+    producer: Producer,
     pending: Option<PendingRecord>,
-    flush: Option<BoxFuture<'static, Result<(), FlushError>>>,
+    /// Of the sink's own records, the oldest first.
+    deliveries: VecDeque<Delivery>,
 }
 
 impl Producer {
     /// Returns a [`Sink`] that enqueues each record in order, and is not ready while a record waits for memory or metadata.
     ///
-    /// Flushing or closing the sink waits until its records are acknowledged, and fails with the cause of the first record
-    /// that was not. The producer itself stays open.
+    /// Flushing or closing the sink waits until its records are acknowledged. Each of its records that fails is an error of
+    /// the sink. The producer itself stays open.
     #[must_use]
     pub fn sink<K: Encode, V: Encode>(&self) -> ProducerSink<K, V> {
-        let state = State { producer: Arc::new(self.clone()), pending: None, flush: None };
+        let state = State { producer: self.clone(), pending: None, deliveries: VecDeque::new() };
         ProducerSink { state, types: PhantomData }
     }
 }
 
 impl State {
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        // A flush that was begun must finish, or a failure that it has collected would never be reported.
-        if let Some(flush) = &mut self.flush {
-            let result = ready!(flush.as_mut().poll(context));
-            self.flush = None;
-            result.map_err(|error| error.cause)?;
-        }
         if let Some(pending) = &mut self.pending {
             let result = ready!(Pin::new(pending).poll(context));
             self.pending = None;
-            result?;
+            self.deliveries.push_back(result?);
+        }
+        while self.deliveries.front_mut().is_some_and(Delivery::is_settled) {
+            ready!(self.poll_first_delivery(context))?;
         }
         // On a single-threaded runtime, a stream that is always ready would otherwise starve the producer's task.
         ready!(tokio::task::coop::poll_proceed(context)).made_progress();
@@ -59,16 +56,18 @@ impl State {
     }
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        if self.flush.is_none() {
-            ready!(self.poll_ready(context))?;
+        ready!(self.poll_ready(context))?;
+        // This closes no batch: `forward` flushes whenever its stream is pending, and would get a batch for each record.
+        while !self.deliveries.is_empty() {
+            ready!(self.poll_first_delivery(context))?;
         }
-        let flush = self.flush.get_or_insert_with(|| {
-            let producer = self.producer.clone();
-            Box::pin(async move { producer.flush().await })
-        });
-        let result = ready!(flush.as_mut().poll(context));
-        self.flush = None;
-        Poll::Ready(result.map_err(|error| error.cause))
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_first_delivery(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        let result = ready!(Pin::new(&mut self.deliveries[0]).poll(context));
+        self.deliveries.pop_front();
+        Poll::Ready(result.map(drop).map_err(|error| error.cause))
     }
 }
 
@@ -84,8 +83,10 @@ impl<K: Encode, V: Encode> Sink<Record<'_, K, V>> for ProducerSink<K, V> {
         if state.pending.is_some() {
             return Err(Error::Invalid("a record was sent to a sink that was not ready".to_owned()));
         }
-        if let Accepted::Waiting(pending) = state.producer.accept(&record)? {
-            state.pending = Some(pending);
+        match state.producer.accept(&record)? {
+            Accepted::Batched { delivery, .. } => state.deliveries.push_back(delivery),
+            // The sink has accepted the record, so dropping the sink must not withdraw it.
+            Accepted::Waiting(pending) => state.pending.insert(pending).id = None,
         }
         Ok(())
     }

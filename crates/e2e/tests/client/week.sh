@@ -84,5 +84,6 @@ klamm context use secret
 says '^600|' stat -c %a config/klamm/config.toml
 gives 3 'wants no login' klamm topic list
 says orders klamm topic list --context here
+says orders klamm -q -b $B topic list
 KLAMM_CONTEXT=secret says orders klamm topic list -b $B
 klamm context delete secret

@@ -118,7 +118,7 @@ fn descriptors_and_records_agree_with_buf() {
                 )))
                 .unwrap()
             };
-        assert_eq!(as_json("ours"), as_json("theirs"), "{text}");
+        assert_eq!(without_json_names(as_json("ours")), without_json_names(as_json("theirs")), "{text}");
 
         let bytes = schema.encode(&record, None).unwrap();
         let convert = |name: &str, content: &[u8], format: &str| {
@@ -249,4 +249,16 @@ fn json_schema_agrees_with_python() {
         2 * PAIR_COUNT * VALUE_COUNT,
         compatible.len()
     );
+}
+
+/// buf writes the default JSON name of each field, and Confluent's registry leaves it out.
+fn without_json_names(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(without_json_names).collect(),
+        Value::Object(members) => {
+            let kept = members.into_iter().filter(|(name, _)| name != "jsonName");
+            kept.map(|(name, value)| (name, without_json_names(value))).collect()
+        }
+        other => other,
+    }
 }

@@ -44,10 +44,10 @@ pub(crate) struct Fetcher {
     pub(crate) view: Arc<View>,
     pub(crate) hints: Hints,
     sessions: BTreeMap<i32, Session>,
-    /// The id of each topic that has been assigned, as it was last seen. It outlasts the assignment, because a group takes a
+    /// The id of each topic that has been subscribed to or assigned, as it was last seen. It outlasts the assignment, because a group takes a
     /// deleted topic away before it assigns the new one.
     topic_ids: BTreeMap<Arc<str>, Uuid>,
-    /// Topics that were deleted and created again, each with the partitions that have been given a start position since.
+    /// Topics that were deleted and created again, each with the partitions whose start position is safe since.
     recreated: BTreeMap<Arc<str>, BTreeSet<i32>>,
     /// The bytes that each broker's fetch may bring.
     in_flight: BTreeMap<i32, usize>,
@@ -80,8 +80,20 @@ impl Fetcher {
         }
     }
 
+    /// Notices if the view has another topic of that name than before.
+    pub(crate) fn note_topic_id(&mut self, topic: &Arc<str>) {
+        let id = self.view.id_of(topic);
+        if id != Uuid::ZERO && self.topic_ids.insert(topic.clone(), id).is_some_and(|before| before != id) {
+            tracing::warn!("topic {topic} was deleted and created again; its old offsets are void");
+            self.recreated.insert(topic.clone(), BTreeSet::new());
+        }
+    }
+
     /// For a new view, and for new partitions.
     pub(crate) fn find_leaders(&mut self) {
+        let mut topics: Vec<Arc<str>> = self.positions.cursors.keys().map(|at| at.topic.clone()).collect();
+        topics.dedup();
+        topics.iter().for_each(|topic| self.note_topic_id(topic));
         let mut replaced = Vec::new();
         for (at, cursor) in &mut self.positions.cursors {
             let (leader, id) = (self.view.leader(at), self.view.id_of(&at.topic));
@@ -91,10 +103,6 @@ impl Fetcher {
             }
             if id == Uuid::ZERO {
                 continue;
-            }
-            if self.topic_ids.insert(at.topic.clone(), id).is_some_and(|before| before != id) {
-                tracing::warn!("topic {} was deleted and created again; its old offsets are void", at.topic);
-                self.recreated.insert(at.topic.clone(), BTreeSet::new());
             }
             if ![id, Uuid::ZERO].contains(&std::mem::replace(&mut cursor.topic_id, id)) {
                 cursor.dirty_from = None;
@@ -154,12 +162,18 @@ impl Fetcher {
             Reset::ByDuration(ms) => Some(wall.0.saturating_sub_unsigned(ms).max(0)),
             Reset::None => None,
         };
-        for (at, cursor) in
-            self.positions.cursors.iter_mut().filter(|(_, cursor)| cursor.stage == Stage::Reset)
-        {
-            // Every record of a recreated topic was written after the consumer started, so none may be skipped.
-            let is_recreated =
-                self.recreated.get_mut(&at.topic).is_some_and(|seen| seen.insert(at.partition));
+        for (at, cursor) in &mut self.positions.cursors {
+            // Every record of a recreated topic was written after the consumer started, so none may be skipped. Until the
+            // partition has a commit, a rebalance makes it start anew.
+            let started = self.recreated.get_mut(&at.topic);
+            let is_recreated = started.is_some_and(|started| {
+                let is_safe = cursor.committed.is_some() || self.positions.settings.group_id.is_none();
+                started.extend((cursor.stage == Stage::Reading && is_safe).then_some(at.partition));
+                !started.contains(&at.partition)
+            });
+            if cursor.stage != Stage::Reset {
+                continue;
+            }
             let from_beginning = cursor.resets_to_beginning || is_recreated && time.is_some();
             let time = if from_beginning { Some(EARLIEST) } else { time };
             cursor.stage = time.map_or(Stage::Stopped, Stage::Time);

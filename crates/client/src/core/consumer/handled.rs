@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use crate::partition::TopicPartition;
 use crate::records::Records;
 
-/// What marks a record as handled, apart from iteration.
+/// What marks a record as handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Tracking {
-    /// The next poll.
+    /// Iteration, or the next poll.
     #[default]
     Polls,
-    /// The first poll after the application has dropped the batch.
+    /// The same, but only once the application has dropped the batch.
     Batches,
     /// Only its acknowledgement, which is kept in the partition's cursor.
     Records,
@@ -36,7 +36,18 @@ impl HandedOut {
 
     pub(crate) fn begin_poll(&mut self) {
         let is_concurrent = self.tracking == Tracking::Batches;
-        self.batches.retain(|batch| is_concurrent && batch.is_shared() && !batch.is_handled());
+        self.batches.retain(|batch| is_concurrent && batch.is_shared());
+    }
+
+    /// The application polls a consumer that is stopped. A loop that it has left early was probably left because of that.
+    pub(crate) fn begin_last_poll(&mut self) {
+        let is_concurrent = self.tracking == Tracking::Batches;
+        self.batches.retain(|batch| is_concurrent && batch.is_shared() || batch.is_partly_handled());
+    }
+
+    /// Whether the application still holds a batch of a stream.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.batches.iter().any(Records::is_shared)
     }
 
     /// The application has declared all of them handled.
@@ -47,7 +58,9 @@ impl HandedOut {
     /// The lowest offset that is not handled, for each partition that has one.
     pub(crate) fn first_unhandled(&self) -> BTreeMap<&TopicPartition, i64> {
         let mut first = BTreeMap::new();
-        for record in self.batches.iter().flat_map(Records::unhandled) {
+        // A stream's handler may have started all records of its batch at once, as `join_all` does.
+        let trusts_iteration = |batch: &Records| self.tracking != Tracking::Batches || !batch.is_shared();
+        for record in self.batches.iter().flat_map(|batch| batch.unhandled(trusts_iteration(batch))) {
             let offset: &mut i64 = first.entry(record.topic_partition()).or_insert(i64::MAX);
             *offset = record.offset().min(*offset);
         }

@@ -45,6 +45,10 @@ pub(crate) struct Cursor {
     pub(crate) unacknowledged: BTreeSet<i64>,
     /// The position was replaced after the last records were handed out, so those records do not hold back a commit.
     pub(crate) was_repositioned: bool,
+    /// What the application has last committed by naming it, which a later automatic commit must not take back.
+    pub(crate) committed_by_hand: Option<i64>,
+    /// The offset after the last record that was handed out. `next` may be further, past the markers of transactions.
+    pub(crate) records_end: i64,
     /// What the group is known to have.
     pub(crate) committed: Option<CommittedOffset>,
     /// What the group has committed counts only from here on: where a transaction began whose end is unknown.
@@ -90,6 +94,7 @@ pub(crate) struct Lent {
     pub(crate) chunk: Chunk,
     pub(crate) next: Mark,
     pub(crate) end: i64,
+    pub(crate) records_end: i64,
 }
 
 impl Positions {
@@ -117,6 +122,8 @@ impl Positions {
             handled: None,
             unacknowledged: BTreeSet::new(),
             was_repositioned: false,
+            committed_by_hand: None,
+            records_end: 0,
             committed: None,
             floor: None,
             dirty_from: None,
@@ -175,6 +182,7 @@ impl Positions {
         cursor.fetch = next.unwrap_or(cursor.fetch);
         // Who goes back has not handled what lies ahead.
         cursor.handled.take_if(|handled| next.is_none_or(|next| next.offset < handled.offset));
+        cursor.committed_by_hand.take_if(|offset| next.is_none_or(|next| next.offset < *offset));
         self.note_moved(at);
     }
 
@@ -242,9 +250,7 @@ impl Positions {
         self.offsets(|at, cursor| {
             let mark = pick(at, cursor)?;
             let unhandled = first_unhandled.get(at).filter(|_| !cursor.was_repositioned);
-            // The application may have committed the record that it was working on by hand.
-            let committed = cursor.committed.as_ref().map_or(0, |it| it.offset);
-            let unhandled = unhandled.map(|offset| committed.max(*offset));
+            let unhandled = unhandled.map(|offset| cursor.committed_by_hand.unwrap_or(0).max(*offset));
             let first_open = unhandled.into_iter().chain(cursor.unacknowledged.first().copied()).min();
             Some(
                 first_open
@@ -274,15 +280,20 @@ impl Positions {
         let chunk = self.chunks.remove(index)?;
         let cursor = &self.cursors[&chunk.partition];
         self.lent = Some(chunk.partition.clone());
-        Some(Lent { next: cursor.next?, end: cursor.end, chunk })
+        Some(Lent { next: cursor.next?, end: cursor.end, records_end: cursor.records_end, chunk })
     }
 
     /// False if the partition was lost or moved meanwhile: then what was read of it is void.
-    pub(crate) fn give_back(&mut self, Lent { chunk, next, end }: Lent, failure: Option<Error>) -> bool {
+    pub(crate) fn give_back(
+        &mut self,
+        Lent { chunk, next, end, records_end }: Lent,
+        failure: Option<Error>,
+    ) -> bool {
         let Some(at) = self.lent.take() else { return false };
         let cursor = self.cursors.get_mut(&at).expect("removing a partition voids its chunk");
         cursor.dirty_from = cursor.dirty_from.or(cursor.next.replace(next));
         cursor.was_repositioned = false;
+        cursor.records_end = records_end;
         match failure {
             Some(error) => self.stop(&at, error),
             None if next.offset >= end => self.refetch(&at),

@@ -263,6 +263,11 @@ impl Core {
     pub(crate) fn commit(&mut self, now: MonoMs, offsets: Option<Offsets>) -> Result<Option<Done>, Error> {
         self.group_id()?;
         self.check_member()?;
+        for (at, it) in offsets.iter().flatten() {
+            if let Ok(cursor) = self.positions().cursor(at) {
+                cursor.committed_by_hand = Some(it.offset);
+            }
+        }
         let offsets = offsets.unwrap_or_else(|| {
             self.positions().handed_out.clear();
             self.fetcher.positions.handled_offsets(|at, cursor| cursor.next.filter(|_| !self.is_released(at)))
@@ -323,6 +328,12 @@ impl Core {
             .filter(|error| !error.is_retriable())
             .for_each(|error| self.positions().report(error.clone()));
         self.fetcher.view = view;
+        // A member without partitions of a topic may get some of its successor.
+        self.member
+            .subscription
+            .iter()
+            .flat_map(|it| &it.topics)
+            .for_each(|topic| self.fetcher.note_topic_id(topic));
         self.fetcher.find_leaders();
     }
 

@@ -132,10 +132,21 @@ impl Sender {
         record: &EncodedRecord<'_>,
         now: impl Fn() -> MonoMs,
     ) -> Result<Delivery, Refusal> {
+        self.append_in_turn(record, now, false)
+    }
+
+    /// A record that `has_waited` is older than those that are still waiting.
+    #[inline]
+    fn append_in_turn(
+        &mut self,
+        record: &EncodedRecord<'_>,
+        now: impl Fn() -> MonoMs,
+        has_waited: bool,
+    ) -> Result<Delivery, Refusal> {
         let size_bytes = record.size_bytes_max();
         self.check(record, BATCH_HEADER_BYTES + size_bytes).map_err(Refusal::Final)?;
         let index = self.topic_index(record.topic)?;
-        if let Some(refusal) = self.waiting.refusal(index) {
+        if let Some(refusal) = self.waiting.refusal((index, None)).filter(|_| !has_waited) {
             return Err(refusal.clone());
         }
         self.require_metadata(index, &now)?;
@@ -146,7 +157,13 @@ impl Sender {
             None => self.sticky(index, size_bytes),
         };
         let (place, limit_bytes) = ((index, partition), self.topics[index].limit_bytes);
+        if self.waiting.refusal((index, Some(partition as i32))).is_some() {
+            return Err(Refusal::NoMetadata(self.queue(place).partition.clone()));
+        }
         if !self.queue(place).batches.back_mut().is_some_and(|last| last.make_room(size_bytes, limit_bytes)) {
+            if !has_waited && self.waiting.lacks_memory() {
+                return Err(Refusal::NoMemory);
+            }
             self.open(place, BATCH_HEADER_BYTES + size_bytes, record.timestamp_ms, now())?;
         }
         let batch = self.queue(place).batches.back_mut().expect("opened");

@@ -37,6 +37,13 @@ pub(crate) struct Unpacked {
 }
 
 impl Delivery {
+    /// How many offsets it has locks for.
+    pub(super) fn acquired_count(&self) -> u64 {
+        let ranges = self.parts.iter().flat_map(|(_, _, acquired)| acquired);
+        ranges
+            .fold(0, |sum, it| sum.saturating_add(it.last_offset.abs_diff(it.first_offset)).saturating_add(1))
+    }
+
     pub(crate) fn unpack(self, settings: &Settings, scratch: &mut Scratch) -> Unpacked {
         let mut all = Unpacked {
             source: self.source,

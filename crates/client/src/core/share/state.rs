@@ -141,13 +141,16 @@ impl Core {
         self.polled_at = Some(now);
     }
 
-    /// All buffered responses, to be unpacked and passed to [`Core::hand_out`].
+    /// As many buffered responses as a poll may return, and at least one, to be unpacked and passed to [`Core::hand_out`].
     pub(crate) fn take_deliveries(&mut self, now: MonoMs) -> Result<Vec<Delivery>, Error> {
         if self.is_gone {
             return Err(Error::Closed);
         }
         self.errors.pop_front().map_or(Ok(()), Err)?;
-        let deliveries = std::mem::take(&mut self.deliveries);
+        let mut room = self.records_max as u64;
+        let fits = |it: &&Delivery| room.checked_sub(it.acquired_count()).map(|left| room = left).is_some();
+        let count = self.deliveries.iter().take_while(fits).count().max(1);
+        let deliveries: Vec<Delivery> = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
         // Nothing more is acquired while they are unpacked.
         let was_unpacking =
             std::mem::replace(&mut self.polled_at, (!deliveries.is_empty()).then_some(now)).is_some();
@@ -181,7 +184,7 @@ impl Core {
         }
         if fetched_count > runs.len() {
             tracing::warn!(
-                "{} fetched records lost their locks before the next poll, which cost each a delivery attempt; poll more often, or set klamm.share.auto.renew",
+                "{} fetched records lost their locks before the next poll, which cost each a delivery attempt; poll more often",
                 fetched_count - runs.len()
             );
         }
@@ -429,7 +432,8 @@ impl Core {
         self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
         let endpoints = answer.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
         self.hints.brokers.extend(endpoints);
-        let renews_until = self.renews_until(now);
+        // The application has not seen these records yet, so they are renewed whatever it has set.
+        let renews_until = now.plus_ms(self.settings.consumer.poll_interval_ms_max);
         let session = self.sessions.get_mut(&node).expect("it has asked");
         let (mut parts, mut errors) = (Vec::new(), Vec::new());
         for topic in answer.responses {

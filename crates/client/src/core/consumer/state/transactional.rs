@@ -91,7 +91,8 @@ impl Core {
                     let committed = named
                         .get(&at)
                         .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
-                    let next_offset = cursor.next.map_or(i64::MAX, |next| next.offset);
+                    let next_offset =
+                        cursor.next.map_or(i64::MAX, |next| next.offset).min(cursor.records_end);
                     cursor.dirty_from = committed.or(began).filter(|mark| mark.offset < next_offset);
                 }
                 (Ending::Aborted, Some(began)) => positions.start(&at, began),

@@ -3,7 +3,9 @@
 //! A record that cannot go into a batch is copied into its topic's queue, and the producer's task appends it later. Its
 //! caller only awaits the result, so a future that is not being polled never holds up the records behind it.
 //!
-//! **Invariant:** while a topic has waiting records, no later record of that topic is appended.
+//! A record for a partition that its topic does not have yet waits in a queue for that partition, where it holds up no other.
+//!
+//! **Invariant:** while a topic or a partition has waiting records, no later record for it is appended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,11 +31,14 @@ pub(crate) struct WaitId {
     number: u64,
 }
 
+/// The index of a topic, and the partition if the queue is for one alone.
+type QueueKey = (usize, Option<i32>);
+
 /// The waiting records of all topics.
 #[derive(Default)]
 pub(super) struct WaitQueues {
-    /// By topic index. No queue is empty.
-    by_topic: BTreeMap<usize, WaitQueue>,
+    /// No queue is empty.
+    queues: BTreeMap<QueueKey, WaitQueue>,
     next_number: u64,
     /// How many metadata updates the sender has seen.
     pub(super) view_count: u64,
@@ -60,10 +65,23 @@ struct Waiting {
 }
 
 impl WaitQueues {
-    /// What holds up the records of a topic, if any are waiting.
+    /// What holds up the records of a queue, if any are waiting.
     #[inline]
-    pub(super) fn refusal(&self, topic_index: usize) -> Option<&Refusal> {
-        self.by_topic.get(&topic_index).map(|queue| &queue.refusal)
+    pub(super) fn refusal(&self, key: QueueKey) -> Option<&Refusal> {
+        self.queues.get(&key).map(|queue| &queue.refusal)
+    }
+
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.queues.values().any(|queue| queue.refusal == Refusal::NoMemory)
+    }
+
+    fn insert(&mut self, key: QueueKey, refusal: Refusal, number: u64, record: Waiting) {
+        let queue = self.queues.entry(key).or_insert_with(|| WaitQueue {
+            records: BTreeMap::new(),
+            refusal,
+            tried_at: None,
+        });
+        queue.records.insert(number, record);
     }
 }
 
@@ -90,47 +108,75 @@ impl Sender {
             first_view_count: self.waiting.view_count,
             admission: admission.clone(),
         };
-        let queue = self.waiting.by_topic.entry(id.topic_index).or_insert_with(|| {
-            self.needs_poll = true;
-            WaitQueue { records: BTreeMap::new(), refusal, tried_at: None }
-        });
-        queue.records.insert(id.number, waiting);
+        let is_behind_topic = self.waiting.refusal((id.topic_index, None)).is_some();
+        let key =
+            (id.topic_index, self.missing_partition(id.topic_index, &refusal).filter(|_| !is_behind_topic));
+        self.needs_poll |= self.waiting.refusal(key).is_none();
+        self.waiting.insert(key, refusal, id.number, waiting);
         (id, admission)
+    }
+
+    /// The partition that a refusal is about, if the topic itself is known.
+    fn missing_partition(&self, topic_index: usize, refusal: &Refusal) -> Option<i32> {
+        match refusal {
+            Refusal::NoMetadata(at) if self.topics[topic_index].count > 0 => Some(at.partition),
+            _ => None,
+        }
     }
 
     /// Removes a record whose caller has stopped waiting. Does nothing if the record has left its queue.
     pub(crate) fn withdraw(&mut self, id: WaitId) {
-        let Some(queue) = self.waiting.by_topic.get_mut(&id.topic_index) else { return };
+        let mut of_topic = self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
+        let Some((key, queue)) = of_topic.find(|(_, queue)| queue.records.contains_key(&id.number)) else {
+            return;
+        };
         if queue.records.first_key_value().is_some_and(|(first, _)| *first == id.number) {
             queue.tried_at = None;
             self.needs_poll = true;
         }
-        queue.records.remove(&id.number);
+        // A flush may be waiting for it.
+        queue.records.remove(&id.number).expect("it was just found").admission.keep(Err(Error::Closed));
         if queue.records.is_empty() {
-            self.waiting.by_topic.remove(&id.topic_index);
+            let key = *key;
+            self.waiting.queues.remove(&key);
         }
+    }
+
+    /// The results of all waiting records.
+    pub(crate) fn admissions(&self) -> Vec<Admission> {
+        let records = self.waiting.queues.values().flat_map(|queue| queue.records.values());
+        records.map(|record| record.admission.clone()).collect()
     }
 
     /// Appends waiting records, the oldest first, and fails those that have no hope or have waited for `max.block.ms`.
     pub(super) fn admit_waiting(&mut self, timer: &mut Timer) {
-        let first_numbers = self.waiting.by_topic.iter().filter_map(|(topic_index, queue)| {
-            queue.records.first_key_value().map(|(number, _)| (*number, *topic_index))
-        });
-        let mut heads: BTreeSet<(u64, usize)> = first_numbers.collect_ordered();
+        let first_numbers =
+            self.waiting.queues.iter().filter_map(|(key, queue)| {
+                queue.records.first_key_value().map(|(number, _)| (*number, *key))
+            });
+        let mut heads: BTreeSet<(u64, QueueKey)> = first_numbers.collect_ordered();
         // Memory goes to the oldest record that waits for it, so small records cannot starve a large one.
         let mut is_memory_full = false;
-        while let Some((number, topic_index)) = heads.pop_first() {
-            let mut queue = self.waiting.by_topic.remove(&topic_index).expect("it has a first record");
-            match self.admit_first(timer, topic_index, &mut queue, is_memory_full) {
-                Some(result) => {
-                    queue.records.remove(&number).expect("it is the first").admission.keep(result);
-                    queue.tried_at = None;
-                    heads.extend(queue.records.first_key_value().map(|(next, _)| (*next, topic_index)));
+        while let Some((number, key @ (topic_index, own_partition))) = heads.pop_first() {
+            let mut queue = self.waiting.queues.remove(&key).expect("it has a first record");
+            let result = self.admit_first(timer, topic_index, &mut queue, is_memory_full);
+            let missing =
+                self.missing_partition(topic_index, &queue.refusal).filter(|_| own_partition.is_none());
+            if result.is_some() || missing.is_some() {
+                let record = queue.records.remove(&number).expect("it is the first");
+                match result {
+                    Some(result) => record.admission.keep(result),
+                    None => {
+                        self.waiting.insert((topic_index, missing), queue.refusal.clone(), number, record)
+                    }
                 }
-                None => is_memory_full |= queue.refusal == Refusal::NoMemory,
+                queue.tried_at = None;
+                heads.extend(queue.records.first_key_value().map(|(next, _)| (*next, key)));
+            } else {
+                is_memory_full |= queue.refusal == Refusal::NoMemory;
             }
             if !queue.records.is_empty() {
-                self.waiting.by_topic.insert(topic_index, queue);
+                self.waiting.queues.insert(key, queue);
             }
         }
     }
@@ -183,13 +229,13 @@ impl Sender {
             headers: &headers,
         };
         // The user's partitioner runs before any state changes, so its panic costs only this record.
-        catch_unwind(AssertUnwindSafe(|| self.append(&record, || now)))
+        catch_unwind(AssertUnwindSafe(|| self.append_in_turn(&record, || now, true)))
             .unwrap_or_else(|_| Err(Refusal::Final(Error::Invalid("the partitioner panicked".to_owned()))))
     }
 
     /// Fails every waiting record.
     pub(super) fn fail_all_waiting(&mut self, error: &Error) {
-        for queue in std::mem::take(&mut self.waiting.by_topic).into_values() {
+        for queue in std::mem::take(&mut self.waiting.queues).into_values() {
             queue.records.values().for_each(|record| record.admission.keep(Err(error.clone())));
         }
     }

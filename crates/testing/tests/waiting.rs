@@ -1,0 +1,124 @@
+//! Records that wait for metadata or memory, and the sink.
+
+use futures_util::{SinkExt, StreamExt, stream};
+
+use crate::stage::*;
+
+#[test]
+fn a_record_for_a_missing_partition_holds_up_no_other() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(&cluster).await.unwrap();
+        producer.send(Record::to("t")).await.unwrap();
+        let other = producer.clone();
+        tokio::spawn(async move {
+            loop {
+                let _ = other.send(Record::to("t").partition(7)).await;
+            }
+        });
+        sleep(ms(10)).await;
+        let tried = producer.try_enqueue(Record::to("t").partition(0)).map(drop);
+        let began = Instant::now();
+        for _ in 0..20 {
+            producer.send(Record::to("t").partition(0)).await.unwrap();
+        }
+        assert!(
+            tried.is_ok() && began.elapsed() < ms(1_000),
+            "{tried:?}, 20 sends took {:?}",
+            began.elapsed()
+        );
+    });
+}
+
+#[test]
+fn close_sends_the_records_that_are_waiting() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(&cluster).await.unwrap();
+        let tasks: Vec<_> = (0..10_i64)
+            .map(|n| {
+                let p = producer.clone();
+                tokio::spawn(async move { p.send(Record::to("t").value(n)).await.is_ok() })
+            })
+            .collect();
+        tokio::task::yield_now().await;
+        let closed = producer.close(ms(30_000)).await;
+        let ok = futures_util::future::join_all(tasks)
+            .await
+            .into_iter()
+            .filter(|it| *it.as_ref().unwrap())
+            .count();
+        assert_eq!((closed.is_ok(), ok), (true, 10));
+    });
+}
+
+#[test]
+fn small_records_of_another_topic_do_not_starve_a_large_one() {
+    simulate(1, async |cluster| {
+        let producer =
+            Producer::connect(with(&cluster, "buffer.memory=1048576 max.block.ms=5000")).await.unwrap();
+        producer.send(Record::to("t")).await.unwrap();
+        cluster.set_delay(ms(10));
+        let other = producer.clone();
+        tokio::spawn(async move {
+            loop {
+                drop(other.enqueue(Record::to("out").value("x")).await);
+                sleep(ms(2)).await;
+            }
+        });
+        sleep(ms(500)).await;
+        producer.send(Record::to("t").value(vec![0_u8; 600_000])).await.unwrap();
+    });
+}
+
+#[test]
+fn a_record_that_a_sink_has_accepted_is_sent_when_the_producer_closes() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(&cluster).await.unwrap();
+        let mut sink = producer.sink();
+        sink.feed(Record::to("t").value(1_i64)).await.unwrap();
+        producer.flush().await.unwrap();
+        producer.close(ms(30_000)).await.unwrap();
+        drop(sink);
+        assert_eq!(numbers_in(&cluster, "t").await, [1]);
+    });
+}
+
+#[test]
+fn a_sink_fails_for_its_own_records_only() {
+    simulate(1, async |cluster| {
+        cluster
+            .admin()
+            .create_topics([NewTopic::new("c").config("cleanup.policy", "compact")])
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        let producer = Producer::connect(&cluster).await.unwrap();
+        let mut sink = producer.sink();
+        drop(producer.enqueue(Record::to("c").value("no key")).await.unwrap());
+        assert!(producer.flush().await.is_err());
+        sink.send(Record::to("t").value(1_i64)).await.unwrap();
+        assert!(sink.send(Record::to("c").value(2_i64)).await.is_err());
+    });
+}
+
+#[test]
+fn forwarding_a_stream_that_awaits_costs_no_round_trip_for_each_record() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(&cluster).await.unwrap();
+        producer.send(Record::to("t").value(0_i64)).await.unwrap();
+        cluster.set_delay(ms(10));
+        let source = || {
+            stream::iter(0..1_000_i64).then(async |n| {
+                sleep(ms(1)).await;
+                Record::to("t").value(n)
+            })
+        };
+        let began = Instant::now();
+        source().for_each(async |record| drop(producer.enqueue(record).await.unwrap())).await;
+        producer.flush().await.unwrap();
+        let plain = began.elapsed();
+        let began = Instant::now();
+        source().map(Ok).forward(producer.sink()).await.unwrap();
+        assert!(began.elapsed() < plain * 2, "enqueue {plain:?}, sink {:?}", began.elapsed());
+    });
+}
