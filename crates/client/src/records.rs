@@ -70,7 +70,12 @@ impl Records {
     /// when the loop has finished it.
     #[must_use]
     pub fn iter(&self) -> Iter<'_> {
-        Iter { complete_at: self.len(), ..self.into_iter() }
+        Iter { complete_at: self.len(), ..self.tracked() }
+    }
+
+    fn tracked(&self) -> Iter<'_> {
+        self.0.was_iterated.store(true, Relaxed);
+        Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
     }
 
     /// Whether an iteration has begun and has not reached the end.
@@ -132,8 +137,9 @@ impl<'a> IntoIterator for &'a Records {
     type IntoIter = Iter<'a>;
 
     fn into_iter(self) -> Iter<'a> {
-        self.0.was_iterated.store(true, Relaxed);
-        Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
+        // A loop begins with nothing handled, whatever has looked at the records before.
+        self.0.handled_count.store(0, Relaxed);
+        self.tracked()
     }
 }
 

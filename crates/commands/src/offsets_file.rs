@@ -10,6 +10,7 @@ use crate::exit::wrong_use;
 
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
 
+const HEADER_WORDS: [&str; 3] = ["topic", "partition", "offset"];
 /// Names of columns in lower case and without anything but letters, the preferred ones first.
 const OFFSET_COLUMNS: [&str; 5] = ["newoffset", "targetoffset", "offset", "committedoffset", "currentoffset"];
 const GROUP_COLUMNS: [&str; 6] =
@@ -86,10 +87,13 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
 
 /// A row of data has numbers, even if its topic is called `topic-partition-offsets`.
 fn is_header(cells: &[String]) -> bool {
-    let has = |word: &&str| cells.iter().any(|cell| cell.to_lowercase().contains(word));
-    cells.len() >= 3
-        && ["topic", "partition", "offset"].iter().all(has)
-        && cells.iter().all(|cell| cell.parse::<i64>().is_err())
+    // Each word has a cell of its own, unlike in a sentence.
+    let has = |word: &&str| {
+        cells.iter().map(|cell| cell.to_lowercase()).any(|cell| {
+            cell.contains(word) && HEADER_WORDS.iter().filter(|other| cell.contains(*other)).count() == 1
+        })
+    };
+    HEADER_WORDS.iter().all(has) && cells.iter().all(|cell| cell.parse::<i64>().is_err())
 }
 
 impl Columns {
@@ -104,13 +108,14 @@ impl Columns {
         let containing =
             |word: &str| named(&[word]).or_else(|| names.iter().position(|name| name.contains(word)));
         let is_offset_unique = names.iter().filter(|name| name.contains("offset")).count() == 1;
-        Some(Self {
+        let columns = Self {
             count: cells.len(),
             group: named(&GROUP_COLUMNS),
             topic: containing("topic")?,
             partition: containing("partition")?,
             offset: named(&OFFSET_COLUMNS).or(containing("offset").filter(|_| is_offset_unique))?,
-        })
+        };
+        (columns.topic != columns.partition && columns.partition != columns.offset).then_some(columns)
     }
 
     fn by_position(cell_count: usize) -> Option<Self> {
@@ -187,6 +192,7 @@ mod tests {
             "NEW-OFFSET\tpartition\ttopic\tgroup\n1 200\t0\tt\tg\n6\t1\tt\tg",
             "topic,partition,end offset,committed offset,group lag\nt,0,3000,1200,1800\nt,1,7,6,1",
             "topic,partition,current offset,target offset\nt,0,1,1200\n# t,0,5\nt,1,2,6",
+            "# topic, partition and offset, saved Monday\nt,0,1200\nt,1,6",
             "name,part,offset\n,t,0,1200\nt,,1,6",
             "topic,partition,offset\ng,t,0,1200\ng,t,1,6",
         ] {

@@ -83,12 +83,12 @@ fn an_earlier_pass_over_a_poll_does_not_count() {
         let records = consumer.poll().await.unwrap().unwrap();
         assert_eq!(records.iter().last().unwrap().offset(), 399);
         for record in &records {
-            if record.offset() == 10 {
+            if record.offset() == 0 {
                 break;
             }
         }
         consumer.close().await.unwrap();
-        assert_eq!(committed(&cluster).await, [10]);
+        assert_eq!(committed(&cluster).await, [0]);
     });
 }
 

@@ -122,3 +122,16 @@ fn forwarding_a_stream_that_awaits_costs_no_round_trip_for_each_record() {
         assert!(began.elapsed() < plain * 2, "enqueue {plain:?}, sink {:?}", began.elapsed());
     });
 }
+
+#[test]
+fn a_record_that_a_sink_has_accepted_is_sent_or_reported_after_the_sink_is_dropped() {
+    simulate(1, async |cluster| {
+        let producer = Producer::connect(&cluster).await.unwrap();
+        producer.sink().feed(Record::to("out").partition(7).value(0_i64)).await.unwrap();
+        assert_says(&producer.flush().await.unwrap_err(), &["out-7"]);
+        producer.sink().feed(Record::to("t").value(1_i64)).await.unwrap();
+        drop(producer);
+        sleep(ms(1_000)).await;
+        assert_eq!(numbers_in(&cluster, "t").await, [1]);
+    });
+}

@@ -102,7 +102,7 @@ impl Producer {
     ///
     /// # Errors
     /// [`Error::BufferFull`]; a retriable one while the topic's metadata is on its way. The same errors are returned while
-    /// earlier records of the topic are waiting.
+    /// earlier records are waiting for the same.
     pub fn try_enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         let mut scratch = Scratch::take();
         let (record, more) = self.encode(&record, &mut scratch)?;
@@ -152,7 +152,11 @@ impl Producer {
     /// task that flushes a clone of its own.
     pub async fn flush(&self) -> Result<(), FlushError> {
         let known = self.known_failures.load(Relaxed);
-        for admission in self.change(|sender| sender.admissions()) {
+        let admissions = self.change(|sender| {
+            sender.close_all();
+            sender.admissions()
+        });
+        for admission in admissions {
             admission.wait().await;
         }
         let mut receipts: Vec<_> = self.change(|sender| {
@@ -243,7 +247,7 @@ impl Producer {
             Ok(delivery) => Ok(Accepted::Batched { delivery, has_woken_task: false }),
             Err(refusal @ (Refusal::NoMetadata(_) | Refusal::NoMemory)) if may_wait => {
                 let (id, admission) = sender.wait(record, refusal, now());
-                Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id: Some(id), admission }))
+                Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id, admission }))
             }
             Err(refusal) => Err(sender.explain(refusal)),
         });

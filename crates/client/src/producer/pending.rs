@@ -12,8 +12,7 @@ use crate::error::Error;
 /// Resolves when the record is in its batch. Dropping it before that withdraws the record.
 pub(super) struct PendingRecord {
     pub(super) shared: Arc<Shared>,
-    /// `None` if the record is to be sent even if this is dropped.
-    pub(super) id: Option<WaitId>,
+    pub(super) id: WaitId,
     pub(super) admission: Admission,
 }
 
@@ -30,8 +29,8 @@ impl Future for PendingRecord {
 
 impl Drop for PendingRecord {
     fn drop(&mut self) {
-        if let Some(id) = self.id.filter(|_| self.admission.get().is_none()) {
-            self.shared.change(|sender| sender.withdraw(id));
+        if self.admission.get().is_none() {
+            self.shared.change(|sender| sender.withdraw(self.id));
         }
     }
 }

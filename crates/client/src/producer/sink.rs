@@ -32,7 +32,7 @@ impl Producer {
     /// Returns a [`Sink`] that enqueues each record in order, and is not ready while a record waits for memory or metadata.
     ///
     /// Flushing or closing the sink waits until its records are acknowledged. Each of its records that fails is an error of
-    /// the sink. The producer itself stays open.
+    /// the sink. Only closing cuts short a `linger.ms` that was set. The producer itself stays open.
     #[must_use]
     pub fn sink<K: Encode, V: Encode>(&self) -> ProducerSink<K, V> {
         let state = State { producer: self.clone(), pending: None, deliveries: VecDeque::new() };
@@ -86,7 +86,10 @@ impl<K: Encode, V: Encode> Sink<Record<'_, K, V>> for ProducerSink<K, V> {
         match state.producer.accept(&record)? {
             Accepted::Batched { delivery, .. } => state.deliveries.push_back(delivery),
             // The sink has accepted the record, so dropping the sink must not withdraw it.
-            Accepted::Waiting(pending) => state.pending.insert(pending).id = None,
+            Accepted::Waiting(pending) => {
+                state.producer.change(|sender| sender.detach(pending.id));
+                state.pending = Some(pending);
+            }
         }
         Ok(())
     }
@@ -96,7 +99,10 @@ impl<K: Encode, V: Encode> Sink<Record<'_, K, V>> for ProducerSink<K, V> {
     }
 
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        self.get_mut().state.poll_flush(context)
+        let state = &mut self.get_mut().state;
+        ready!(state.poll_ready(context))?;
+        state.producer.change(|sender| sender.close_all());
+        state.poll_flush(context)
     }
 }
 

@@ -92,7 +92,8 @@ impl Shared {
 
     pub(super) fn abandon(&self) {
         let mut state = lock(&self.state);
-        let count: i32 = state.sender.unsettled().map(|batch| batch.record_count()).sum();
+        let batched_count: i32 = state.sender.unsettled().map(|batch| batch.record_count()).sum();
+        let count = batched_count as usize + state.sender.waiting_count();
         if count > 0 && state.sender.transactions.obstacle().is_none() {
             tracing::warn!(
                 "a producer is dropped with {count} records unsent; they are lost if the process ends first: call flush"
@@ -137,10 +138,11 @@ impl Task {
                 start(cluster, &mut calls, links, action, sender.transactions.is_v2);
             }
             cluster.hint(std::mem::take(&mut sender.hints));
-            let is_done = *is_abandoned && sender.unsettled().next().is_none() && {
-                gives_up_at = gives_up_at.min(now.plus_ms(*block_ms_max));
-                !sender.transactions.is_open() || timer.is_due(gives_up_at)
-            };
+            let is_done =
+                *is_abandoned && sender.unsettled().next().is_none() && sender.waiting_count() == 0 && {
+                    gives_up_at = gives_up_at.min(now.plus_ms(*block_ms_max));
+                    !sender.transactions.is_open() || timer.is_due(gives_up_at)
+                };
             drop(state);
             self.0.report();
             if is_done {

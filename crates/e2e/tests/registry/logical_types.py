@@ -1,7 +1,7 @@
 """Checks the orders in the topics KIND.rust with confluent-kafka, and writes the same order to KIND.python."""
 
 import sys
-from datetime import date, datetime, time, timezone
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
@@ -21,7 +21,7 @@ order = {
     "price": Decimal("-19.99"),
     "day": date(2026, 1, 31),
     "opens_at": time(12, 30),
-    "paid_at": datetime(2026, 1, 31, 12, 30, 0, 123456, timezone.utc),
+    "paid_at": datetime(2026, 1, 31, 12, 30, 0, 123456, UTC),
     "note": None,
 }
 texts = {name: value and str(value) for name, value in order.items()} | {"paid_at": "2026-01-31T12:30:00.123456Z"}

@@ -27,6 +27,14 @@ pub struct Candidate {
     pub schema: Arc<Schema>,
 }
 
+impl Candidate {
+    /// A schema that was copied from another subject brings that subject's version number, which means nothing here.
+    pub(super) fn without_version(&self) -> Self {
+        let metadata = contract::without_version(&self.content.metadata);
+        Self { content: Content { metadata, ..self.content.clone() }, schema: self.schema.clone() }
+    }
+}
+
 impl<'a> Desk<'a> {
     /// The submitted content, with its tags changed as the submission asks.
     pub(super) fn tagged(
@@ -88,18 +96,6 @@ impl<'a> Desk<'a> {
             refuse!(InvalidSchema, "\"schema\" is missing or empty");
         }
         let (context, mut content) = (context_of(subject), given.clone());
-        // Clients would fetch the alias's target, and the registry would check against the subject itself.
-        for reference in &given.references {
-            let named = qualified(context, &reference.subject);
-            let target = self.state.resolve(&named);
-            if target != named {
-                refuse!(
-                    InvalidSchema,
-                    "reference '{}': '{named}' is an alias; refer to '{target}'",
-                    reference.name
-                );
-            }
-        }
         let mut schema = self.parse(context, given, Validation::Lenient)?;
         content.schema_type = schema.schema_type().name().to_owned();
         for reference in content.references.iter_mut().filter(|it| it.version == -1) {

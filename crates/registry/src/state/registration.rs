@@ -17,7 +17,7 @@ use super::settings::check_name;
 use super::subjects::{Shown, Version, Wanted};
 use super::submission::{NewVersion, Submission};
 use crate::error::{Code, Result, refuse};
-use crate::names::{DEFAULT_CONTEXT, context_of, is_context};
+use crate::names::{DEFAULT_CONTEXT, context_of, is_context, qualified};
 
 impl<'a> Desk<'a> {
     /// The newest version that equals it: as it was given, with the metadata and rules that a registration would add, or in
@@ -40,7 +40,9 @@ impl<'a> Desk<'a> {
                 let by_normal_form = || self.find_by_normal_form(candidate, &all);
                 self.find(candidate, &all).or_else(|| (is_normal && normalizes).then(by_normal_form)?)
             };
-            if let Some(found) = find(&as_given).or_else(|| find(&completed)) {
+            let is_stamped = completed.content.property(VERSION_PROPERTY).is_some();
+            let unstamped = || is_stamped.then(|| find(&completed.without_version()))?;
+            if let Some(found) = find(&as_given).or_else(|| find(&completed)).or_else(unstamped) {
                 return Ok(found);
             }
         }
@@ -128,12 +130,10 @@ impl<'a> Desk<'a> {
         if found.is_none() && !needs_completion && as_given.schema.schema_type() == SchemaType::Json {
             found = self.find(&self.candidate(subject, &content, true)?, &fitting);
         }
-        // A schema that was copied from another subject brings that subject's version number, which means nothing here.
+        // Only the next number asks for a new version.
         let stamp = candidate.content.property(VERSION_PROPERTY).filter(|_| found.is_none() && !imports);
         if stamp.is_some_and(|stamp| stamp.parse().ok() != self.next_number(subject, NewVersion::Any).ok()) {
-            let mut unstamped = candidate.clone();
-            unstamped.content.metadata = contract::without_version(&candidate.content.metadata);
-            found = self.find(&unstamped, &fitting);
+            found = self.find(&candidate.without_version(), &fitting);
         }
         if let Some(found) = found {
             return Ok((Vec::new(), found.clone()));
@@ -141,7 +141,8 @@ impl<'a> Desk<'a> {
 
         self.state.check_writable(subject)?;
         contract::check_rule_set(&content.rule_set)?;
-        if self.state.has_contract_config(subject) {
+        // Inherited rules may be older than these checks, and must not stop a producer.
+        if latest.is_none_or(|it| contract::check_rule_set(&it.content().rule_set).is_ok()) {
             contract::check_rule_set(&candidate.content.rule_set)?;
         }
         let (id, number, stored) = match (imports, given.id) {
@@ -189,6 +190,18 @@ impl<'a> Desk<'a> {
     }
 
     fn check_new(self, subject: &str, content: &Content) -> Result<()> {
+        // Clients would fetch the alias's target, and the registry would check against the subject itself.
+        for reference in &content.references {
+            let named = qualified(context_of(subject), &reference.subject);
+            let target = self.state.resolve(&named);
+            if target != named {
+                refuse!(
+                    InvalidSchema,
+                    "reference '{}': '{named}' is an alias; refer to '{target}'",
+                    reference.name
+                );
+            }
+        }
         let referred = self.state.dependencies(context_of(subject), content)?;
         if let Some((name, version)) = referred.iter().find(|(_, version)| version.is_deleted) {
             refuse!(

@@ -147,19 +147,20 @@ impl Untold {
         Err(FlushError { count: self.count - known_count, ..first.clone() })
     }
 
+    /// Counts failures that no delivery can tell any more.
+    pub(crate) fn add(&mut self, partition: TopicPartition, cause: &Error, count: usize) {
+        self.first.take_if(|(_, is_flushed)| *is_flushed);
+        self.first.get_or_insert_with(|| (FlushError { count: 0, partition, cause: cause.clone() }, false));
+        self.count += count;
+    }
+
     fn sum_up(&mut self, is_final: fn(&mut BatchReport) -> bool) {
-        for report in self.open.extract_if(.., is_final) {
+        let reports: Vec<BatchReport> = self.open.extract_if(.., is_final).collect();
+        for report in reports {
             if let (Err(error), count @ 1..) =
                 (report.result(), report.record_count.saturating_sub(report.receipt.told.load(Relaxed)))
             {
-                let first = || FlushError {
-                    count: 0,
-                    partition: report.partition().clone(),
-                    cause: error.cause.clone(),
-                };
-                self.first.take_if(|(_, is_flushed)| *is_flushed);
-                self.first.get_or_insert_with(|| (first(), false));
-                self.count += count;
+                self.add(report.partition().clone(), &error.cause, count);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! One share consumer: when to fetch from whom, and what an answer means.
 //!
 //! **Invariants:** records are acquired only while a poll waits for them, since each delivery is one of a record's attempts
-//! and its lock runs; a poll hands out every buffered response; no record is handed out whose lock has ended, or whose
+//! and its lock runs; the locks of buffered responses are renewed; no record is handed out whose lock has ended, or whose
 //! session is gone.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -19,6 +19,7 @@ use crate::core::producer::receipt::Delivery;
 use crate::core::promise::Promise;
 use crate::core::timing::Timer;
 use crate::error::Error;
+use crate::partition::TopicPartition;
 use crate::record::{EncodedRecord, Header};
 
 /// The result of a waiting record: its place in a batch, or why it got none.
@@ -62,6 +63,8 @@ struct Waiting {
     deadline: MonoMs,
     first_view_count: u64,
     admission: Admission,
+    /// Nobody may be waiting for its result, so it is never withdrawn, and a flush reports its failure.
+    is_detached: bool,
 }
 
 impl WaitQueues {
@@ -107,6 +110,7 @@ impl Sender {
             deadline: now.plus_ms(self.settings.block_ms_max),
             first_view_count: self.waiting.view_count,
             admission: admission.clone(),
+            is_detached: false,
         };
         let is_behind_topic = self.waiting.refusal((id.topic_index, None)).is_some();
         let key =
@@ -124,10 +128,33 @@ impl Sender {
         }
     }
 
-    /// Removes a record whose caller has stopped waiting. Does nothing if the record has left its queue.
+    /// Makes a waiting record independent of its caller.
+    pub(crate) fn detach(&mut self, id: WaitId) {
+        let mut of_topic = self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
+        if let Some(record) = of_topic.find_map(|(_, queue)| queue.records.get_mut(&id.number)) {
+            record.is_detached = true;
+        }
+    }
+
+    /// How many records are waiting.
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.waiting.queues.values().map(|queue| queue.records.len()).sum()
+    }
+
+    fn settle_waiting(&mut self, topic_index: usize, record: Waiting, result: Result<Delivery, Error>) {
+        if let Some(error) = result.as_ref().err().filter(|_| record.is_detached) {
+            let topic = self.topics[topic_index].name.clone();
+            self.untold.add(TopicPartition { topic, partition: record.partition.unwrap_or(-1) }, error, 1);
+        }
+        record.admission.keep(result);
+    }
+
+    /// Removes a record whose caller has stopped waiting. Does nothing if the record has left its queue or is detached.
     pub(crate) fn withdraw(&mut self, id: WaitId) {
         let mut of_topic = self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
-        let Some((key, queue)) = of_topic.find(|(_, queue)| queue.records.contains_key(&id.number)) else {
+        let Some((key, queue)) =
+            of_topic.find(|(_, queue)| queue.records.get(&id.number).is_some_and(|it| !it.is_detached))
+        else {
             return;
         };
         if queue.records.first_key_value().is_some_and(|(first, _)| *first == id.number) {
@@ -165,7 +192,7 @@ impl Sender {
             if result.is_some() || missing.is_some() {
                 let record = queue.records.remove(&number).expect("it is the first");
                 match result {
-                    Some(result) => record.admission.keep(result),
+                    Some(result) => self.settle_waiting(topic_index, record, result),
                     None => {
                         self.waiting.insert((topic_index, missing), queue.refusal.clone(), number, record)
                     }
@@ -235,8 +262,11 @@ impl Sender {
 
     /// Fails every waiting record.
     pub(super) fn fail_all_waiting(&mut self, error: &Error) {
-        for queue in std::mem::take(&mut self.waiting.queues).into_values() {
-            queue.records.values().for_each(|record| record.admission.keep(Err(error.clone())));
+        for ((topic_index, _), queue) in std::mem::take(&mut self.waiting.queues) {
+            queue
+                .records
+                .into_values()
+                .for_each(|record| self.settle_waiting(topic_index, record, Err(error.clone())));
         }
     }
 }
