@@ -95,7 +95,7 @@ impl Release {
         tree.file(&format!("{folder}THIRD-PARTY-LICENSES"), 0o644, self.licences.clone());
         for page in std::fs::read_dir(self.root.join("docs")).context("list docs")? {
             let name = page.context("list docs")?.file_name().to_string_lossy().into_owned();
-            if name.ends_with(".md") && name != "SUMMARY.md" {
+            if name.ends_with(".md") {
                 tree.file(&format!("{folder}docs/{name}"), 0o644, self.text(&format!("docs/{name}"))?);
             }
         }
