@@ -30,7 +30,9 @@ fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
                 Producer::connect(with(to, "max.block.ms=600000 delivery.timeout.ms=600000")).await.unwrap();
             let faults = tokio::spawn(disturb(cluster.clone(), brokers_of(seed)));
             let sends = stream::iter(0..3_000_i64).map(async |number| {
-                let record = Record::to(["t", "out"][number as usize % 2]).key(number % 7).value(number);
+                // With keys of different sizes, a small record would fit where a large one has to wait.
+                let key = vec![0_u8; 1 + number as usize % 7 * 100];
+                let record = Record::to(["t", "out"][number as usize % 2]).key(key).value(number);
                 let written = cancel_at_random(&cluster, 12, producer.send(record)).await;
                 written.map(|written| written.map(|_| number).unwrap())
             });
