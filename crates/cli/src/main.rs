@@ -70,7 +70,8 @@ then, in another terminal:
 These work with any Kafka: -b HOST:PORT, or --command-config client.properties.
 Exit codes: 0 done, 1 refused or failed, 2 wrong use, 3 nobody reached or not let in, 4 done in part.";
 
-/// People also write `klamm -v -b HOST topic list`. The options belong to the commands, so they move behind the first word.
+/// People also write `klamm -v -b HOST topic list`. These options belong to the subcommands, so they are
+/// moved after the first subcommand name.
 fn with_leading_options_moved(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut end = 1;
     loop {

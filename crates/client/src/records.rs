@@ -23,7 +23,7 @@ pub struct Records(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     list: RunList,
-    /// How many records the iterator that has moved last has moved past.
+    /// The number of handled records, as set by the iterator that advanced most recently.
     handled_count: AtomicUsize,
     was_iterated: AtomicBool,
 }
@@ -88,7 +88,7 @@ impl Records {
         self.0.handled_count.load(Relaxed) == self.len()
     }
 
-    /// The records that the application has not moved past, or else all records.
+    /// The records that the application has not iterated past, or all records if `trusts_iteration` is false.
     pub(crate) fn unhandled(&self, trusts_iteration: bool) -> impl Iterator<Item = ConsumedRecord<'_>> {
         let handled_count = if trusts_iteration { self.0.handled_count.load(Relaxed) } else { 0 };
         let runs = if handled_count == self.len() { &[][..] } else { &self.0.list.runs };

@@ -150,8 +150,9 @@ impl<'p> Transaction<'p> {
         })
     }
 
-    /// Makes the transaction commit exactly these offsets, instead of those of everything that the consumer of
-    /// [`begin_with`](TransactionalProducer::begin_with) has handed out. Each offset is that of the next record to read. Later calls add to earlier ones.
+    /// Makes the transaction commit exactly these offsets, instead of the positions of the consumer that was
+    /// passed to [`begin_with`](TransactionalProducer::begin_with). Each offset is that of the next record to
+    /// read. Later calls add to earlier ones.
     ///
     /// The offsets are sent with [`commit`](Self::commit). If the transaction is aborted, the consumer goes back to the first
     /// record that no transaction has committed: drop the rest of its last poll, and poll again.

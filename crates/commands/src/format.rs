@@ -130,16 +130,18 @@ fn starts_with_word_in_braces(text: &str) -> bool {
     word.is_some_and(|(word, _)| word.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
-/// Such as `2026-01-31T12:00:00.000Z`. `None` for a record without a time, or one beyond the calendar.
+/// `None` for a record without a timestamp, or with one that is out of range.
+fn record_time(timestamp_ms: i64) -> Option<jiff::Timestamp> {
+    jiff::Timestamp::from_millisecond(timestamp_ms).ok().filter(|_| timestamp_ms >= 0)
+}
+
+/// Formats a record's timestamp like `2026-01-31T12:00:00.000Z`, if it has a valid one.
 pub(crate) fn iso_time(timestamp_ms: i64) -> Option<String> {
-    Some(format!(
-        "{:.3}",
-        jiff::Timestamp::from_millisecond(timestamp_ms).ok().filter(|_| timestamp_ms >= 0)?
-    ))
+    Some(format!("{:.3}", record_time(timestamp_ms)?))
 }
 
 fn local_time(timestamp_ms: i64) -> Option<String> {
-    let time = jiff::Timestamp::from_millisecond(timestamp_ms).ok().filter(|_| timestamp_ms >= 0)?;
+    let time = record_time(timestamp_ms)?;
     Some(format!("{:.3}", time.display_with_offset(jiff::tz::TimeZone::system().to_offset(time))))
 }
 

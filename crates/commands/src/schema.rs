@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::exit::wrong_use;
 use crate::report::row;
-use crate::schemas::{Kind, connect_registry};
+use crate::schemas::{Kind, UNKNOWN_SUBJECT, connect_registry};
 use crate::session::{Consent, Options, Session, read_text};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -24,7 +24,6 @@ Examples:
 
 /// Requests at a time, when a list needs one for each row.
 const CONCURRENCY: usize = 8;
-const UNKNOWN_SUBJECT: u32 = 40401;
 const SUBJECT_SOFT_DELETED: u32 = 40404;
 const VERSION_SOFT_DELETED: u32 = 40406;
 
@@ -44,7 +43,7 @@ enum Verb {
     /// List all subjects with their latest versions, or the versions of one subject.
     List {
         subject: Option<String>,
-        /// Include softly deleted subjects and versions.
+        /// Include soft-deleted subjects and versions.
         #[arg(long)]
         deleted: bool,
     },

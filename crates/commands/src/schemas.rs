@@ -17,7 +17,7 @@ use crate::format::{Field, Fields};
 use crate::session::read_text;
 
 const HEADING: &str = "Schemas";
-const UNKNOWN_SUBJECT: u32 = 40401;
+pub(crate) const UNKNOWN_SUBJECT: u32 = 40401;
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]

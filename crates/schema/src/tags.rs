@@ -82,7 +82,8 @@ pub(crate) fn apply(
             _ if !change.is_required => continue,
             [] => return fail!("the schema has no {kind} `{path:.200}` to tag"),
             [first, .., last] | [first @ last] => {
-                return fail!("`{path:.200}` could be `{:.200}` or `{:.200}`", first.path, last.path);
+                let (first, last) = (&first.path, &last.path);
+                return fail!("`{path:.200}` could be `{first:.200}` or `{last:.200}`; use the full name");
             }
         };
         by_entity.entry(entity).or_default().push(change);

@@ -147,8 +147,8 @@ fn a_stopped_stream_waits_for_its_batches() {
             })
             .await
             .unwrap();
-        let done = *done.lock().unwrap();
-        assert_eq!(committed(&cluster).await, [done]);
+        assert_eq!(*done.lock().unwrap(), 40);
+        assert_eq!(committed(&cluster).await, [40]);
     });
 }
 
@@ -174,18 +174,20 @@ fn a_slow_record_stream_stays_in_its_group() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..500).await;
         let seen = Mutex::new(Vec::new());
-        let run = async |name: &'static str, after: u64| {
+        let run = async |after: u64| {
             sleep(ms(after)).await;
             let consumer = member(&cluster, "consumer").connect().await.unwrap();
             let mut records = consumer.into_record_stream();
             while let Some(Ok(record)) = records.next().await {
                 sleep(ms(1_000)).await;
-                seen.lock().unwrap().push((name, record.get().offset()));
+                seen.lock().unwrap().push(record.get().offset());
                 record.acknowledge();
             }
         };
-        let _ = timeout(ms(1_000_000), async { tokio::join!(run("a", 0), run("b", 20_000)) }).await;
-        assert_eq!(seen.lock().unwrap().len(), 500);
+        let _ = timeout(ms(1_000_000), async { tokio::join!(run(0), run(20_000)) }).await;
+        let mut seen = seen.into_inner().unwrap();
+        seen.sort_unstable();
+        assert_eq!(seen, Vec::from_iter(0..500));
     });
 }
 
@@ -208,7 +210,9 @@ fn a_record_stream_hands_over_a_partition_without_duplicates() {
                 .await
         };
         let _ = timeout(ms(300_000), async { tokio::join!(run(0), run(10_000)) }).await;
-        assert_eq!(seen.lock().unwrap().len(), 400);
+        let mut seen = seen.into_inner().unwrap();
+        seen.sort_unstable();
+        assert_eq!(seen, Vec::from_iter(0..400));
     });
 }
 

@@ -35,18 +35,15 @@ fn close_sends_the_records_that_are_waiting() {
         let producer = Producer::connect(&cluster).await.unwrap();
         let tasks: Vec<_> = (0..10_i64)
             .map(|n| {
-                let p = producer.clone();
-                tokio::spawn(async move { p.send(Record::to("t").value(n)).await.is_ok() })
+                let producer = producer.clone();
+                tokio::spawn(async move { producer.send(Record::to("t").value(n)).await })
             })
             .collect();
         tokio::task::yield_now().await;
-        let closed = producer.close(ms(30_000)).await;
-        let ok = futures_util::future::join_all(tasks)
-            .await
-            .into_iter()
-            .filter(|it| *it.as_ref().unwrap())
-            .count();
-        assert_eq!((closed.is_ok(), ok), (true, 10));
+        producer.close(ms(30_000)).await.unwrap();
+        for task in tasks {
+            task.await.unwrap().unwrap();
+        }
     });
 }
 

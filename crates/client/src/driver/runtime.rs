@@ -13,6 +13,8 @@ use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::core::promise::lock;
+
 /// Returns a valid OAUTHBEARER token. It is called for each login.
 pub(crate) type TokenSource = Arc<
     dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + Sync,
@@ -20,8 +22,6 @@ pub(crate) type TokenSource = Arc<
 
 /// Work for [`Runtime::run_after_shutdown`]. It receives the runtime that it runs on.
 pub type LastWork = Box<dyn FnOnce(Arc<dyn Runtime>) -> BoxFuture<'static, ()> + Send>;
-
-use crate::core::promise::lock;
 
 /// How long dropping a client, or shutting down its runtime, may block a thread.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(1);

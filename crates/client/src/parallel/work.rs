@@ -22,6 +22,7 @@ const DRAIN_MS_MAX: u64 = 30_000;
 /// In a share group, the pause before a record's first release. It doubles with each delivery.
 const RELEASE_PAUSE_MS: u64 = 1_000;
 const RELEASE_PAUSE_MS_MAX: u64 = 30_000;
+/// How many failed records in a row may be set aside before a success is needed.
 const SET_ASIDE_CREDIT_MAX: usize = 32;
 
 pub(super) type Handler =
@@ -32,7 +33,7 @@ pub(super) enum Finished {
     Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
     Letter(Box<Item<OwnedRecord>>, Result<(), Error>),
     /// The pause before a failed record of a share group is released.
-    /// With whether the record was counted in `set_aside_count`.
+    /// The pause before a failed record's release is over. The flag is set if `set_aside_count` includes it.
     ReleasePause(Box<Item<OwnedRecord>>, bool),
 }
 
@@ -49,9 +50,10 @@ pub(super) struct Work {
     pub(super) scheduler: Scheduler<OwnedRecord>,
     pub(super) under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
     pub(super) running: usize,
-    /// In a share group: failed records that wait for their release, and whose places others may take meanwhile.
+    /// In a share group, the number of failed records that are set aside: they wait to be released, and other
+    /// records may use their slots in the meantime.
     pub(super) set_aside_count: usize,
-    /// Those that were set aside before, and are again after each further failure.
+    /// Records that have been set aside once. Setting them aside again costs no credit.
     set_aside: BTreeSet<(TopicPartition, i64)>,
     /// How many more may be set aside. Each success earns one, so that an outage does not draw in the whole queue.
     set_aside_credit: usize,

@@ -101,8 +101,8 @@ impl Producer {
     /// As [`enqueue`](Self::enqueue), but never waits. [`partition_count`](Self::partition_count) makes a topic known.
     ///
     /// # Errors
-    /// [`Error::BufferFull`]; a retriable one while the topic's metadata is on its way. The same errors are returned while
-    /// earlier records are waiting for the same.
+    /// [`Error::BufferFull`] if there is no memory for the record, and a retriable error while the topic's metadata
+    /// is being fetched. It also fails that way while earlier records are still waiting for memory or metadata.
     pub fn try_enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         let mut scratch = Scratch::take();
         let (record, more) = self.encode(&record, &mut scratch)?;
@@ -145,7 +145,8 @@ impl Producer {
         })
     }
 
-    /// Sends all that was enqueued so far or is waiting to be, and waits until each record is acknowledged or has failed.
+    /// Sends all enqueued records, including those that still wait for memory or metadata, and waits until each
+    /// is acknowledged or has failed.
     ///
     /// # Errors
     /// Records of any clone have failed since the last flush of this one, and their `Delivery` has not told so. Give each

@@ -125,8 +125,8 @@ impl SchemaRegistry {
         Self::with_properties(url, &Properties::new())
     }
 
-    /// Like [`new`](Self::new), with `basic.auth.user.info`, `bearer.auth.token`, `http.read.timeout.ms` and the `ssl.*` properties. Each of these may
-    /// have the prefix `schema.registry.`, which takes precedence.
+    /// Like [`new`](Self::new), with `basic.auth.user.info`, `bearer.auth.token`, `http.read.timeout.ms` and
+    /// the `ssl.*` properties. Each may have the prefix `schema.registry.`, which takes precedence.
     ///
     /// # Errors
     /// The URL is invalid, or a key store cannot be read.
@@ -271,7 +271,7 @@ impl SchemaRegistry {
     ) -> BoxFuture<'a, Result<(SchemaId, Arc<Schema>), RegistryError>> {
         Box::pin(async move {
             let target = match id {
-                Some(id) => format!("/schemas/ids/{id}?subject={}", escape(subject)),
+                Some(id) => path_of_id(id, subject),
                 None => format!("/subjects/{}/versions/latest", escape(subject)),
             };
             let answer = self.call("GET", &target, None).await?;
@@ -289,7 +289,8 @@ impl SchemaRegistry {
     /// The schema of an id, with all that it refers to; `subject` tells the context.
     ///
     /// # Errors
-    /// 40403 for an unknown id; those of [`call`](Self::call); the schema does not parse. They stand for 10 s.
+    /// 40403 for an unknown id; those of [`call`](Self::call); the schema does not parse. Errors are cached
+    /// for 10 seconds.
     pub async fn schema(&self, subject: &str, id: SchemaId) -> Result<Arc<Schema>, RegistryError> {
         self.schema_boxed(subject, id).await
     }
@@ -315,7 +316,7 @@ impl SchemaRegistry {
                 return Err(RegistryError::Unusable(why));
             }
             let target = match id {
-                SchemaId::Id(id) => format!("/schemas/ids/{id}?subject={}", escape(subject)),
+                SchemaId::Id(id) => path_of_id(id, subject),
                 SchemaId::Guid(_) => format!("/schemas/guids/{id}"),
             };
             let fetching = async { self.parsed(subject, &self.call("GET", &target, None).await?).await };
@@ -430,9 +431,14 @@ pub(super) fn rules_for_writing(rule_set: &Value) -> impl Iterator<Item = &Value
 
 pub(super) fn rule_refusal(subject: &str, rule: &Value) -> RegistryError {
     RegistryError::Unusable(format!(
-        "{subject} has the rule {} for writing, and this client does not carry out rules",
+        "{subject} has the rule {} for writing, and this client does not execute rules; write with a client that does",
         rule["name"]
     ))
+}
+
+/// The request path for a schema id. The subject selects the context in which the id is looked up.
+pub(super) fn path_of_id(id: i32, subject: &str) -> String {
+    format!("/schemas/ids/{id}?subject={}", escape(subject))
 }
 
 pub(super) fn lacks(what: &str) -> RegistryError {

@@ -6,7 +6,9 @@ use klamm_schema::{Schema, SchemaId, SchemaType};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::client::{RegistryError, SchemaRegistry, escape, lacks, rule_refusal, rules_for_writing};
+use super::client::{
+    RegistryError, SchemaRegistry, escape, lacks, path_of_id, rule_refusal, rules_for_writing,
+};
 use crate::driver::runtime::BoxFuture;
 
 /// How the subject of a topic's keys or values is named.
@@ -146,7 +148,7 @@ impl SerializerBuilder {
             };
             let id = self.find_id(&subject).await?;
             // Protobuf records name their message by its position in the registered text, which may differ from the given one.
-            let target = format!("/schemas/ids/{id}?subject={}", escape(&subject));
+            let target = path_of_id(id, &subject);
             let registered = self.registry.call("GET", &target, None).await?;
             if let Some(rule) = rules_for_writing(&registered["ruleSet"]).next() {
                 return Err(rule_refusal(&subject, rule));

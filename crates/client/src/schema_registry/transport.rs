@@ -73,7 +73,8 @@ impl Servers {
         for url in urls.split(',').map(str::trim).filter(|url| !url.is_empty()) {
             let (url, own_login) = without_login(url);
             if url.contains('@') {
-                return Err("the schema registry's URL: write a / in the user or the password as %2F, and begin with http:// or https://".to_owned());
+                return Err("the schema registry's URL must begin with http:// or https://, and a / in its user name or \
+                     password must be written as %2F".to_owned());
             }
             let http = Http::new(&url, &ssl).map_err(|why| format!("the schema registry's URL: {why}"))?;
             all.push(Server { transport: Arc::new(http), authorization: own_login.or(login.clone()) });

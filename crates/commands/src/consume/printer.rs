@@ -28,6 +28,7 @@ pub(super) struct Printer {
     read_count: u64,
     /// Without std's buffer, which looks for line ends.
     stdout: std::fs::File,
+    is_terminal: bool,
     /// Not yet written.
     pub(super) text: Vec<u8>,
     /// Of `--max-records`.
@@ -59,9 +60,10 @@ impl Printer {
             ));
         }
         let stdout: std::fs::File = std::io::stdout().as_fd().try_clone_to_owned()?.into();
+        let is_terminal = stdout.is_terminal();
         // Records on the terminal show progress themselves, and a program behind a pipe may be writing to it.
-        let is_quiet_output = !stdout.is_terminal() && !is_pipe(&stdout) && args.exec.is_none();
-        let is_search = args.grep.is_some() && stdout.is_terminal();
+        let is_quiet_output = !is_terminal && !is_pipe(&stdout) && args.exec.is_none();
+        let is_search = args.grep.is_some() && is_terminal;
         Ok(Self {
             format,
             schemas,
@@ -75,6 +77,7 @@ impl Printer {
             },
             read_count: 0,
             stdout,
+            is_terminal,
             text: Vec::new(),
             records_left: args.max_records.unwrap_or(u64::MAX),
         })
@@ -108,12 +111,13 @@ impl Printer {
 
     pub(super) fn flush(&mut self) -> std::io::Result<()> {
         // The progress line would overwrite a line that is not finished.
-        if self.text.last().is_some_and(|byte| *byte != b'\n') && self.stdout.is_terminal() {
+        if self.is_terminal && self.text.last().is_some_and(|byte| *byte != b'\n') {
             self.progress = Progress::hidden();
         }
-        let written = match self.stdout.is_terminal() {
-            true if !self.text.is_empty() => progress::suspended(|| self.stdout.write_all(&self.text)),
-            _ => self.stdout.write_all(&self.text),
+        let written = if self.is_terminal && !self.text.is_empty() {
+            progress::suspended(|| self.stdout.write_all(&self.text))
+        } else {
+            self.stdout.write_all(&self.text)
         };
         self.text.clear();
         written

@@ -28,9 +28,9 @@ const POLL_RECORDS: u64 = 500;
 const SILENCE: Duration = Duration::from_secs(1);
 /// So long a partition of unknown lag may be about to begin; Kafka knows none before the first acknowledgement.
 const UNKNOWN_LAG: Duration = Duration::from_secs(10);
-/// The pause after a failure of `--exec` grows with each attempt, and fourfold with each further record that fails in a row.
-/// Without it, a short
-/// outage would use up the attempts of every record. A few bad records cost only seconds.
+/// The pause after a failure of `--exec` grows with each attempt, and fourfold with each further record that
+/// fails in a row. Without it, a short outage would use up the attempts of every record. A few bad records
+/// cost only seconds.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// With `--exit`, the command ends when so many different records have failed in a row.

@@ -151,7 +151,8 @@ impl Group {
         let members: Arc<BTreeSet<String>> =
             Arc::new(owners.iter().map(|(owner, _)| owner.member_id.clone()).collect_ordered());
         for ((topic, _), pair) in &mut self.pairs {
-            // If its owner has gone and others have stayed, the topic has lost its reader. A new release replaces all members.
+            // If its owner has left and other members have stayed, the topic has lost its reader. When all
+            // members have changed, the application was probably redeployed.
             let is_deserted = pair.last_owner.as_ref().is_some_and(|(owner, others)| {
                 !members.contains(&owner.member_id) && !members.is_disjoint(others)
             });

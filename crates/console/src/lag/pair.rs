@@ -2,7 +2,7 @@
 //!
 //! No rule has a threshold on lag. All go by how long records have waited, against how long they usually wait here.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ pub(crate) struct Pair {
     pub(crate) owner: Option<Arc<Owner>>,
     /// The member that had the partition last, and the ids of all members at that time.
     #[serde(skip)]
-    pub(crate) last_owner: Option<(Arc<Owner>, Arc<std::collections::BTreeSet<String>>)>,
+    pub(crate) last_owner: Option<(Arc<Owner>, Arc<BTreeSet<String>>)>,
     /// The group has members, and they have given up the topic.
     #[serde(skip)]
     pub(crate) is_unsubscribed: bool,

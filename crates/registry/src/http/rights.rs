@@ -7,12 +7,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use klamm_client::admin::Operation;
+use klamm_client::wire::Recent;
 use klamm_gate::Visitor;
 use tokio::time::Instant;
 
 use crate::error::{Code, Result, refuse};
 use crate::names::{SUBJECT_BYTES_MAX, topic_of};
-use klamm_client::wire::Recent;
 
 /// For so long a right outlives its ACL. Refusals are not remembered.
 const REMEMBERED: Duration = Duration::from_secs(2);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use klamm_client::wire::Recent;
 use klamm_schema::{Dependency, Schema, Validation};
 use serde_json::Value;
 
@@ -11,7 +12,6 @@ use super::record::Record;
 use super::subjects::{Shown, State, Version, Wanted};
 use crate::error::{Code, Result, refuse};
 use crate::names::qualified;
-use klamm_client::wire::Recent;
 
 /// Of one schema's references: in a row, in all, and their texts.
 const REFERENCE_DEPTH_MAX: usize = 100;

@@ -130,7 +130,7 @@ impl<'a> Desk<'a> {
         if found.is_none() && !needs_completion && as_given.schema.schema_type() == SchemaType::Json {
             found = self.find(&self.candidate(subject, &content, true)?, &fitting);
         }
-        // Only the next number asks for a new version.
+        // The version property forces a new version only if it names the next version number.
         let stamp = candidate.content.property(VERSION_PROPERTY).filter(|_| found.is_none() && !imports);
         if stamp.is_some_and(|stamp| stamp.parse().ok() != self.next_number(subject, NewVersion::Any).ok()) {
             found = self.find(&candidate.without_version(), &fitting);
@@ -261,7 +261,7 @@ impl<'a> Desk<'a> {
         }
     }
 
-    /// An import may replace a softly deleted version that nothing refers to.
+    /// An import may replace a soft-deleted version that nothing refers to.
     fn imported_number(self, subject: &str, id: i32, wanted: NewVersion) -> Result<i32> {
         let NewVersion::Number(number) = wanted else { return self.next_number(subject, wanted) };
         match self.state.version(subject, Wanted::Number(number), Shown::All) {

@@ -6,8 +6,8 @@ use crate::error::{Fault, fail};
 use crate::json::Json;
 use crate::logical::{self, PRECISION_MAX, Unit};
 
-/// How a `.` is printed where the bytes of a decimal look like a number. Nobody types that, so a record that has it was
-/// printed here, and its strings are bytes.
+/// Replaces the `.` when the raw bytes of a decimal happen to look like a number. People do not type this
+/// escape, so the encoder takes it as a sign that Klamm printed the record and that its strings are raw bytes.
 pub(crate) const ESCAPED_POINT: &str = "\\u002e";
 
 #[derive(Clone, Copy, PartialEq)]

@@ -6,8 +6,8 @@ use crate::comparison::{Comparison, Policy, Walked};
 use crate::error::TooComplex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Whether one branch of the reader takes all of the writer's is not asked beyond this many pairs of branches. That search
-/// would use up the budget, and hide which branch is missing.
+/// Beyond this many pairs of branches, the search for a single reader branch that accepts all of the writer's
+/// is skipped. It would use up the budget and hide which branch is missing.
 const DIRECT_PAIRS_MAX: usize = 10_000;
 
 /// A place where the writer may meet a demand.

@@ -70,7 +70,8 @@ impl Protobuf {
     /// descriptor, and would not encrypt a field whose tags are only in the text.
     fn with_meta_import(&self, file: &File) -> Option<Self> {
         let has_import = file.imports.iter().any(|(_, path)| path == META_FILE);
-        if has_import || !["(confluent.", "(.confluent."].iter().any(|it| print(file).contains(it)) {
+        let uses_options = |text: String| text.contains("(confluent.") || text.contains("(.confluent.");
+        if has_import || !uses_options(print(file)) {
             return None;
         }
         let mut file = file.clone();

@@ -44,10 +44,11 @@ pub(crate) struct Fetcher {
     pub(crate) view: Arc<View>,
     pub(crate) hints: Hints,
     sessions: BTreeMap<i32, Session>,
-    /// The id of each topic that has been subscribed to or assigned, as it was last seen. It outlasts the assignment, because a group takes a
-    /// deleted topic away before it assigns the new one.
+    /// The last known id of each subscribed or assigned topic. An entry outlives the assignment, because a
+    /// group revokes a deleted topic before it assigns the recreated one.
     topic_ids: BTreeMap<Arc<str>, Uuid>,
-    /// Topics that were deleted and created again, each with the partitions whose start position is safe since.
+    /// Topics that were deleted and recreated, each with the partitions that no longer need to be reset to
+    /// the earliest offset.
     recreated: BTreeMap<Arc<str>, BTreeSet<i32>>,
     /// The bytes that each broker's fetch may bring.
     in_flight: BTreeMap<i32, usize>,
@@ -80,11 +81,11 @@ impl Fetcher {
         }
     }
 
-    /// Notices if the view has another topic of that name than before.
+    /// Detects that a topic was recreated, by comparing its id with the last known one.
     pub(crate) fn note_topic_id(&mut self, topic: &Arc<str>) {
         let id = self.view.id_of(topic);
         if id != Uuid::ZERO && self.topic_ids.insert(topic.clone(), id).is_some_and(|before| before != id) {
-            tracing::warn!("topic {topic} was deleted and created again; its old offsets are void");
+            tracing::warn!("topic {topic} was deleted and created again; its old offsets no longer apply");
             self.recreated.insert(topic.clone(), BTreeSet::new());
         }
     }
@@ -163,8 +164,8 @@ impl Fetcher {
             Reset::None => None,
         };
         for (at, cursor) in &mut self.positions.cursors {
-            // Every record of a recreated topic was written after the consumer started, so none may be skipped. Until the
-            // partition has a commit, a rebalance makes it start anew.
+            // Every record of a recreated topic was written after the consumer started, so none may be skipped.
+            // This holds until the partition has a committed offset, because a rebalance resets its position.
             let started = self.recreated.get_mut(&at.topic);
             let is_recreated = started.is_some_and(|started| {
                 let is_safe = cursor.committed.is_some() || self.positions.settings.group_id.is_none();

@@ -39,7 +39,8 @@ impl HandedOut {
         self.batches.retain(|batch| is_concurrent && batch.is_shared());
     }
 
-    /// The application polls a consumer that is stopped. A loop that it has left early was probably left because of that.
+    /// Begins a poll after the consumer was stopped. A partly iterated batch does not count as handled, because
+    /// the application probably left its loop in response to the stop.
     pub(crate) fn begin_last_poll(&mut self) {
         let is_concurrent = self.tracking == Tracking::Batches;
         self.batches.retain(|batch| is_concurrent && batch.is_shared() || batch.is_partly_handled());

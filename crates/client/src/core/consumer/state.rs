@@ -328,7 +328,7 @@ impl Core {
             .filter(|error| !error.is_retriable())
             .for_each(|error| self.positions().report(error.clone()));
         self.fetcher.view = view;
-        // A member without partitions of a topic may get some of its successor.
+        // Track every subscribed topic: one with no partitions assigned may have some after it is recreated.
         self.member
             .subscription
             .iter()

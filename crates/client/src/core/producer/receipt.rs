@@ -147,7 +147,7 @@ impl Untold {
         Err(FlushError { count: self.count - known_count, ..first.clone() })
     }
 
-    /// Counts failures that no delivery can tell any more.
+    /// Counts failures that no `Delivery` is left to report, so that the next flush reports them.
     pub(crate) fn add(&mut self, partition: TopicPartition, cause: &Error, count: usize) {
         self.first.take_if(|(_, is_flushed)| *is_flushed);
         self.first.get_or_insert_with(|| (FlushError { count: 0, partition, cause: cause.clone() }, false));

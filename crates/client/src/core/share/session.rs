@@ -336,7 +336,8 @@ impl Session {
             let verdict =
                 verdicts.get(&(self.ids[&at.topic], at.partition)).ok_or_else(|| Error::left_out(at));
             if let Err(error) = verdict.and_then(|(code, message)| Error::check(*code, at, *message)) {
-                // A group may forbid renewals. The application has not asked for that of buffered records.
+                // A group may forbid renewals. The client renews buffered records on its own, so that refusal
+                // is not reported to the application.
                 let is_unasked = self.buffered.get(at).is_some_and(|it| it.lock.is_renewing)
                     && batches.iter().all(|batch| batch.2 == Acknowledge::Renew as i8);
                 if !is_unasked {

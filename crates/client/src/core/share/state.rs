@@ -147,10 +147,15 @@ impl Core {
             return Err(Error::Closed);
         }
         self.errors.pop_front().map_or(Ok(()), Err)?;
-        let mut room = self.records_max as u64;
-        let fits = |it: &&Delivery| room.checked_sub(it.acquired_count()).map(|left| room = left).is_some();
-        let count = self.deliveries.iter().take_while(fits).count().max(1);
-        let deliveries: Vec<Delivery> = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
+        let (mut count, mut record_count) = (0, 0);
+        for delivery in &self.deliveries {
+            record_count += delivery.acquired_count();
+            if count > 0 && record_count > self.records_max as u64 {
+                break;
+            }
+            count += 1;
+        }
+        let deliveries: Vec<Delivery> = self.deliveries.drain(..count).collect();
         // Nothing more is acquired while they are unpacked.
         let was_unpacking =
             std::mem::replace(&mut self.polled_at, (!deliveries.is_empty()).then_some(now)).is_some();

@@ -80,7 +80,8 @@ impl Core {
         })
     }
 
-    /// Unless it is committed, what was handed out comes again; an older lookup that is under way is void.
+    /// After an abort, the transaction's records are delivered again. If the outcome is unknown, the committed
+    /// offsets are fetched again, and a lookup that is already in flight is discarded.
     pub(crate) fn handle_transaction_ended(&mut self, ending: Ending<'_>) {
         let positions = self.positions();
         for at in positions.cursors.keys().cloned().collect::<Vec<_>>() {

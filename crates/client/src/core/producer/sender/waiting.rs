@@ -63,7 +63,7 @@ struct Waiting {
     deadline: MonoMs,
     first_view_count: u64,
     admission: Admission,
-    /// Nobody may be waiting for its result, so it is never withdrawn, and a flush reports its failure.
+    /// The caller need not await the result. Such a record is never withdrawn, and a flush reports its failure.
     is_detached: bool,
 }
 
@@ -175,7 +175,7 @@ impl Sender {
         records.map(|record| record.admission.clone()).collect()
     }
 
-    /// Appends waiting records, the oldest first, and fails those that have no hope or have waited for `max.block.ms`.
+    /// Appends waiting records, the oldest first, and fails those that cannot be sent or have waited for `max.block.ms`.
     pub(super) fn admit_waiting(&mut self, timer: &mut Timer) {
         let first_numbers =
             self.waiting.queues.iter().filter_map(|(key, queue)| {
