@@ -1,23 +1,23 @@
-//! The words of ACLs, by Kafka's numbers (KIP-140, KIP-290).
+//! ACL resource types, operations, pattern types and permissions, with Kafka's wire codes (KIP-140, KIP-290).
 
-/// In a filter: whatever type, pattern, operation or permission.
+/// In a filter, matches any resource type, pattern type, operation or permission.
 pub const ANY: i8 = 1;
-/// In a filter: every pattern that covers the name.
+/// In a filter, selects every pattern that matches the resource name.
 pub const MATCH: i8 = 2;
-/// The pattern of one name, or of all if that is `*`.
+/// The pattern type that matches exactly one name, or every name if the name is `*`.
 pub const LITERAL: i8 = 3;
-/// The pattern of all names that begin so.
+/// The pattern type that matches every name with a given prefix.
 pub const PREFIXED: i8 = 4;
-/// The permission that wins.
+/// The permission that denies access. It takes precedence over [`ALLOW`].
 pub const DENY: i8 = 2;
-/// The other one.
+/// The permission that grants access.
 pub const ALLOW: i8 = 3;
-/// The name of the one resource of the type cluster.
+/// The name of the only resource of type [`ResourceType::Cluster`].
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 
-/// What an ACL is about.
+/// The type of resource that an ACL applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Kafka's names")]
+#[allow(missing_docs, reason = "the variants use Kafka's names")]
 pub enum ResourceType {
     Topic = 2,
     Group = 3,
@@ -27,9 +27,9 @@ pub enum ResourceType {
     User = 7,
 }
 
-/// What is done to it.
+/// The operation that an ACL allows or denies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Kafka's names")]
+#[allow(missing_docs, reason = "the variants use Kafka's names")]
 pub enum Operation {
     All = 2,
     Read = 3,
@@ -48,7 +48,7 @@ pub enum Operation {
 }
 
 impl ResourceType {
-    /// What can be done to a resource of this type.
+    /// Returns the operations that are valid for this resource type.
     #[must_use]
     pub const fn operations(self) -> &'static [Operation] {
         use Operation::*;

@@ -1,8 +1,8 @@
-//! Cluster metadata and configuration; pure: no I/O, clock, threads or randomness.
+//! Cluster metadata and configuration. This crate is pure: it uses no I/O, clock, threads or randomness.
 //!
-//! Requests become records ([`controller`]), records become the image that brokers read
-//! ([`image`]), and the image becomes records again ([`snapshot`]). How the records reach a
-//! disk or a quorum is behind [`metadata_log`], which also knows their bytes.
+//! The [`controller`] turns requests into records. Applying the records produces the [`image`] that brokers
+//! read, and a [`snapshot`] turns an image back into records. The [`metadata_log`] module defines the formats
+//! in which records are stored on disk and replicated by the quorum.
 
 pub mod question;
 

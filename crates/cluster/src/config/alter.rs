@@ -1,7 +1,7 @@
-//! What AlterConfigs and IncrementalAlterConfigs do to a resource's stored values.
+//! Computes how AlterConfigs and IncrementalAlterConfigs change the stored values of a resource.
 //!
-//! Only the arithmetic of the change; whether the result is valid is asked of the `validate_*` functions, and whether
-//! the resource exists is the controller's business.
+//! This module only computes the change. The `validate_*` functions check that the result is valid, and the
+//! controller checks that the resource exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,24 +10,24 @@ use super::{definition::ConfigType, error::ConfigError, layers::Values, scope::C
 /// An operation of IncrementalAlterConfigs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlterOp {
-    /// The value replaces what is there.
+    /// Replaces the current value.
     Set,
-    /// Back to the default.
+    /// Reverts the key to its default.
     Delete,
-    /// Items are added to a list.
+    /// Adds items to a list.
     Append,
-    /// Items are taken from a list.
+    /// Removes items from a list.
     Subtract,
 }
 
 impl AlterOp {
-    /// The operation with this code on the wire.
+    /// Returns the operation with the given wire code.
     pub fn from_code(code: i8) -> Option<Self> {
         [Self::Set, Self::Delete, Self::Append, Self::Subtract].get(usize::try_from(code).ok()?).copied()
     }
 }
 
-/// One change of one key.
+/// A change to one config key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigChange {
     /// The key.
@@ -38,9 +38,11 @@ pub struct ConfigChange {
     pub value: Option<String>,
 }
 
-/// Applies `changes` to the values stored for a resource; gives what must be written, `None` deleting a key.
+/// Applies `changes` to the stored values of a resource and returns the entries to write. A value of `None`
+/// deletes the key.
 ///
-/// A change that changes nothing is left out. Lists start from the key's default where nothing is stored.
+/// Changes that have no effect are omitted. If no value is stored, list operations start from the key's
+/// default.
 pub fn apply_changes(
     scope: ConfigScope,
     stored: &Values,
@@ -111,7 +113,7 @@ mod tests {
         ConfigChange { name: name.to_owned(), op, value: value.map(str::to_owned) }
     }
 
-    /// What Kafka 4.3.1 stores after each step.
+    /// The expected values are those that Kafka 4.3.1 stores after each step.
     #[test]
     fn lists_grow_and_shrink_as_in_kafka() {
         use AlterOp::{Append, Delete, Set, Subtract};
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_nothing_writes_nothing() {
+    fn no_op_changes_write_nothing() {
         let stored = Values::from([("retention.ms".to_owned(), "5".to_owned())]);
         let same =
             [change("retention.ms", AlterOp::Set, Some("5")), change("no.such", AlterOp::Delete, None)];
@@ -155,9 +157,11 @@ mod tests {
     }
 
     #[test]
-    fn refusals_read_as_kafkas() {
+    fn error_messages_match_kafka() {
         let refusal = |changes: &[ConfigChange]| {
-            apply_changes(ConfigScope::Topic, &Values::new(), changes).expect_err("refused").to_string()
+            apply_changes(ConfigScope::Topic, &Values::new(), changes)
+                .expect_err("the change is invalid")
+                .to_string()
         };
         assert_eq!(
             refusal(&[change("retention.ms", AlterOp::Append, Some("5"))]),

@@ -1,37 +1,37 @@
-//! What every config key is: its type, default, check, synonyms and how it can be changed.
+//! The definition of every config key: its type, default, validation, synonyms and update mode.
 //!
-//! The facts live in the tables under `definitions/`, one key a line with its text below, and are parsed once. This
-//! module knows nothing of values that somebody set.
+//! The definitions are stored in the tables under `definitions/` and are parsed once. Each key takes one
+//! line, followed by a line with its description. This module does not deal with configured values.
 //!
-//! Invariant: the tables parse (they are part of the program; a test reads every line).
+//! Invariant: the tables always parse. They are compiled into the program, and a test reads every line.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-/// The type of a config, as Kafka's configuration framework has them.
+/// The type of a config value, as defined by Kafka's configuration framework.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigType {
-    /// `true` or `false`, in any case.
+    /// `true` or `false`, case-insensitive.
     Boolean,
     /// Free text.
     String,
-    /// 32 bits.
+    /// A 32-bit integer.
     Int,
-    /// 16 bits.
+    /// A 16-bit integer.
     Short,
-    /// 64 bits.
+    /// A 64-bit integer.
     Long,
     /// A Java double.
     Double,
-    /// Comma-separated.
+    /// A comma-separated list.
     List,
     /// The name of a Java class.
     Class,
-    /// Never shown.
+    /// A secret that is never displayed.
     Password,
 }
 
 impl ConfigType {
-    /// The type's code in DescribeConfigs responses; a key that nobody knows has 0.
+    /// Returns the type's code in DescribeConfigs responses. Unknown keys are reported with code 0.
     pub fn code(self) -> i8 {
         match self {
             Self::Boolean => 1,
@@ -46,7 +46,7 @@ impl ConfigType {
         }
     }
 
-    /// Kafka's name of the type.
+    /// Returns Kafka's name for the type.
     pub fn name(self) -> &'static str {
         match self {
             Self::Boolean => "BOOLEAN",
@@ -77,30 +77,30 @@ impl ConfigType {
     }
 }
 
-/// What a value must satisfy beyond its type.
+/// A constraint that a value must satisfy in addition to its type.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Check {
-    /// Anything of the type.
+    /// Any value of the type.
     None,
     /// A number within inclusive bounds.
     Range {
-        /// Smallest value, if there is one.
+        /// The minimum, if any.
         min: Option<f64>,
-        /// Largest value, if there is one.
+        /// The maximum, if any.
         max: Option<f64>,
     },
-    /// One of these words.
+    /// One of the listed strings.
     OneOf(Vec<&'static str>),
-    /// One of these words, in any case.
+    /// One of the listed strings, compared case-insensitively.
     OneOfAnyCase(Vec<&'static str>),
-    /// A list without empty items, of these words if any are named.
+    /// A list without empty items, optionally restricted to a set of allowed items.
     Items {
-        /// The allowed items; none: anything.
+        /// The allowed items. If this is empty, any item is allowed.
         allowed: Vec<&'static str>,
         /// Whether the list itself may be empty.
         may_be_empty: bool,
     },
-    /// Not empty.
+    /// A non-empty value.
     NonEmpty,
     /// 1 to 9, or -1 for the codec's default.
     GzipLevel,
@@ -117,94 +117,98 @@ pub enum Check {
 /// How a broker config can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateMode {
-    /// At start only.
+    /// Only at startup.
     ReadOnly,
-    /// While running, for one broker.
+    /// At runtime, for one broker.
     PerBroker,
-    /// While running, for one broker or for all.
+    /// At runtime, for one broker or for all brokers.
     ClusterWide,
 }
 
-/// Where a key comes from and when it is shown.
+/// Where a key is defined, which determines when DescribeConfigs reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visibility {
     /// Always described.
     Public,
-    /// Kafka's internal keys: described only where they are set.
+    /// Internal to Kafka, and described only when it is set.
     Internal,
     /// Exists only as a dynamic config.
     DynamicOnly,
-    /// Read by one of Kafka's plug-ins, not by its broker.
+    /// Read by a Kafka plugin rather than by the Kafka broker.
     Extra,
-    /// Klamm's own.
+    /// Specific to Klamm.
     Klamm,
 }
 
-/// What Klamm does with a key.
+/// The level of support that Klamm has for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// It has its effect.
+    /// The key takes effect.
     Honoured,
-    /// It is checked, stored and described, but has no effect yet.
+    /// The key is validated, stored and described, but has no effect yet.
     Later,
-    /// Klamm has nothing that it could mean.
+    /// The key has no counterpart in Klamm.
     Never,
-    /// Ignoring it would weaken safety: any value but the default stops the start.
+    /// Ignoring the key would weaken safety, so any value other than the default prevents startup.
     Stops,
 }
 
-/// A broker-level key behind a topic-level or group-level one.
+/// A broker-level key that supplies the default for a topic-level or group-level key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Synonym {
-    /// The broker's key.
+    /// The broker-level key.
     pub name: &'static str,
-    /// Multiplies the broker's value into the unit of the topic's key (hours or minutes into milliseconds).
+    /// The factor that converts the broker's value to the unit of the topic's key (hours or minutes to
+    /// milliseconds).
     pub factor: i64,
 }
 
-/// One config key.
+/// The definition of one config key.
 #[derive(Clone, Debug)]
 pub struct Definition {
     /// The key.
     pub name: &'static str,
-    /// Its type.
+    /// The type of the value.
     pub config_type: ConfigType,
-    /// Klamm's default; `None` is null.
+    /// Klamm's default. `None` means null.
     pub default: Option<&'static str>,
-    /// Kafka's default where it differs: `Some(None)` where Kafka has none and requires the key.
+    /// Kafka's default, if it differs from Klamm's. `Some(None)` means that Kafka has no default and requires
+    /// the key.
     pub kafka_default: Option<Option<&'static str>>,
-    /// What values must satisfy.
+    /// The constraint that values must satisfy.
     pub check: Check,
-    /// The broker's keys that stand behind this one, the strongest first.
+    /// The broker-level keys that this key falls back to, highest precedence first.
     pub synonyms: Vec<Synonym>,
-    /// How it can be changed; topic, group and client metrics configs always can.
+    /// How the value can be changed. Topic, group and client metrics configs can always be changed at
+    /// runtime.
     pub update_mode: UpdateMode,
-    /// When it is shown.
+    /// When DescribeConfigs reports the key.
     pub visibility: Visibility,
-    /// What Klamm does with it.
+    /// The level of support that Klamm has for the key.
     pub support: Support,
-    /// What it decides, in a sentence or two; see [`Definition::documentation`].
+    /// A description of the key in one or two sentences. See [`Definition::documentation`].
     pub text: &'static str,
 }
 
 impl Definition {
-    /// Whether the value must never be shown.
+    /// Returns whether the value must never be displayed.
     pub fn is_sensitive(&self) -> bool {
         self.config_type == ConfigType::Password
     }
 
-    /// What the key decides and whether it does so in Klamm, for people.
+    /// Returns the user-facing description of the key, with a note if Klamm does not support it.
     pub fn documentation(&self) -> String {
         let effect = match self.support {
             Support::Honoured => "",
             Support::Later => " It has no effect yet.",
-            Support::Never => " It means nothing in Klamm.",
-            Support::Stops => " It is not honoured yet, so Klamm only starts with its default.",
+            Support::Never => " It does not apply to Klamm.",
+            Support::Stops => " It is not supported yet, so Klamm starts only with its default.",
         };
         format!("{}{effect}", self.text)
     }
 
-    /// The allowed values in words, for people: `1 to 17`, `at least 0`, `compact, delete`. `None`: anything.
+    /// Describes the allowed values for users, such as `1 to 17`, `at least 0` or `compact, delete`. Returns
+    /// `None` if any value is allowed.
     pub fn allowed(&self) -> Option<String> {
         let bounds = match self.config_type {
             ConfigType::Short => Some((f64::from(i16::MIN), f64::from(i16::MAX))),
@@ -231,7 +235,7 @@ impl Definition {
             _ => match self.config_type {
                 ConfigType::Boolean => Some("true, false".to_owned()),
                 ConfigType::Short | ConfigType::Int => bounds.map(|(min, max)| format!("{min} to {max}")),
-                ConfigType::Long => Some("a 64-bit whole number".to_owned()),
+                ConfigType::Long => Some("a 64-bit integer".to_owned()),
                 ConfigType::Double => Some("a number".to_owned()),
                 _ => None,
             },
@@ -239,7 +243,7 @@ impl Definition {
     }
 }
 
-/// The keys of one kind of resource.
+/// The config definitions for one resource type.
 #[derive(Debug)]
 pub struct Definitions {
     in_order: Vec<Definition>,
@@ -247,12 +251,12 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    /// The key's definition.
+    /// Returns the definition of the key `name`.
     pub fn get(&self, name: &str) -> Option<&Definition> {
         self.by_name.get(name).map(|&at| &self.in_order[at])
     }
 
-    /// All keys, in the order in which Kafka checks them.
+    /// Iterates over all keys in the order in which Kafka validates them.
     pub fn iter(&self) -> impl Iterator<Item = &Definition> {
         self.in_order.iter()
     }
@@ -275,42 +279,44 @@ impl Definitions {
     }
 }
 
-/// Topic configs.
+/// Returns the definitions of topic configs.
 pub fn topic_definitions() -> &'static Definitions {
     static TABLE: LazyLock<Definitions> = LazyLock::new(|| {
-        Definitions::parse(include_str!("definitions/topic.txt")).expect("a table of ours, read by a test")
+        Definitions::parse(include_str!("definitions/topic.txt")).expect("the built-in table is valid")
     });
     &TABLE
 }
 
-/// Broker configs.
+/// Returns the definitions of broker configs.
 pub fn broker_definitions() -> &'static Definitions {
     static TABLE: LazyLock<Definitions> = LazyLock::new(|| {
-        Definitions::parse(include_str!("definitions/broker.txt")).expect("a table of ours, read by a test")
+        Definitions::parse(include_str!("definitions/broker.txt")).expect("the built-in table is valid")
     });
     &TABLE
 }
 
-/// Group configs.
+/// Returns the definitions of group configs.
 pub fn group_definitions() -> &'static Definitions {
     static TABLE: LazyLock<Definitions> = LazyLock::new(|| {
-        Definitions::parse(include_str!("definitions/group.txt")).expect("a table of ours, read by a test")
+        Definitions::parse(include_str!("definitions/group.txt")).expect("the built-in table is valid")
     });
     &TABLE
 }
 
-/// Client metrics subscription configs.
+/// Returns the definitions of client metrics subscription configs.
 pub fn client_metrics_definitions() -> &'static Definitions {
     static TABLE: LazyLock<Definitions> = LazyLock::new(|| {
         let table = include_str!("definitions/client_metrics.txt");
-        Definitions::parse(table).expect("a table of ours, read by a test")
+        Definitions::parse(table).expect("the built-in table is valid")
     });
     &TABLE
 }
 
-/// The families of broker keys that mean the same thing in different units, the strongest first.
+/// Returns the family of broker keys that express the same setting as `name` in different units, highest
+/// precedence first.
 ///
-/// `log.retention.ms`, `.minutes` and `.hours` are one family; a key without twins is alone in its own.
+/// For example, `log.retention.ms`, `.minutes` and `.hours` form one family. A key without synonyms is the
+/// only member of its family.
 pub fn broker_synonyms(name: &str) -> Vec<&str> {
     static FAMILIES: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock::new(|| {
         let mut families = BTreeMap::new();
@@ -320,7 +326,8 @@ pub fn broker_synonyms(name: &str) -> Vec<&str> {
                 families.insert(name, family.clone());
             }
         }
-        // Kafka's one asymmetry: describing the scheduler's interval does not look at the topic-level interval.
+        // This is the one asymmetry in Kafka: when it describes the scheduler's interval, it ignores the
+        // topic-level interval.
         families.remove("log.flush.scheduler.interval.ms");
         families
     });
@@ -333,9 +340,10 @@ pub fn broker_synonyms(name: &str) -> Vec<&str> {
     }
 }
 
-/// The broker key that `listener.name.<listener>.<key>` (or `.<mechanism>.<key>`) overrides for one listener.
+/// Returns the broker key that `listener.name.<listener>.<key>` (or `.<mechanism>.<key>`) overrides for one
+/// listener.
 pub fn without_listener_prefix(name: &str) -> Option<&str> {
-    /// Keys that may also be given for one SASL mechanism of a listener.
+    /// Keys that can also be set for a single SASL mechanism of a listener.
     const OF_A_MECHANISM: [&str; 5] = [
         "connections.max.reauth.ms",
         "sasl.jaas.config",
@@ -352,7 +360,7 @@ pub fn without_listener_prefix(name: &str) -> Option<&str> {
     Some(OF_A_MECHANISM.into_iter().find(|key| base.ends_with(key)).unwrap_or(base))
 }
 
-/// The definition of a broker key, also where it carries a listener's prefix.
+/// Returns the definition of a broker key, with or without a listener prefix.
 pub fn broker_definition(name: &str) -> Option<&'static Definition> {
     let definitions = broker_definitions();
     definitions.get(name).or_else(|| definitions.get(without_listener_prefix(name)?))
@@ -457,12 +465,13 @@ mod tests {
     use crate::config::value::parse_value;
 
     #[test]
-    fn every_table_parses_and_every_default_passes_its_own_check() {
+    fn every_table_parses_and_every_default_is_valid() {
         for definitions in
             [topic_definitions(), broker_definitions(), group_definitions(), client_metrics_definitions()]
         {
             for definition in definitions.iter() {
-                // Not given at all is how a listener for controllers is absent here.
+                // A node without a controller listener leaves this key unset, so its default need not pass
+                // the check.
                 if definition.name == "controller.listener.names" {
                     continue;
                 }
@@ -488,13 +497,13 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_a_short_text() {
+    fn every_key_has_a_short_description() {
         for definitions in
             [topic_definitions(), broker_definitions(), group_definitions(), client_metrics_definitions()]
         {
             for definition in definitions.iter() {
                 let (name, text) = (definition.name, definition.documentation());
-                assert!(definition.text.ends_with('.'), "{name} needs a text with a full stop");
+                assert!(definition.text.ends_with('.'), "the description of {name} must end with a period");
                 assert!(text.chars().count() <= 240, "{name}: {} characters", text.chars().count());
             }
         }
@@ -510,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn listener_prefixes_are_seen_through() {
+    fn listener_prefixes_are_stripped() {
         assert_eq!(without_listener_prefix("listener.name.ext.ssl.client.auth"), Some("ssl.client.auth"));
         assert_eq!(
             without_listener_prefix("listener.name.ext.scram-sha-256.sasl.jaas.config"),

@@ -1,11 +1,13 @@
-//! The entries of a DescribeConfigs answer: value, source and the values behind it.
+//! Builds the entries of a DescribeConfigs response: the value, source and synonyms of each config.
 //!
-//! Kafka's rule for where a broker-level value comes from, quirk included: the synonyms of the key and its family,
-//! layer by layer, from the first that carries the key's own name on. So `retention.ms` that stems from
-//! `log.retention.hours` alone is reported as a default without synonyms.
+//! The source of a broker-level value follows Kafka's rule, including its quirk. The synonyms of the key and
+//! its family are listed layer by layer, and everything before the first synonym with the key's own name is
+//! dropped. As a result, a `retention.ms` that derives only from `log.retention.hours` is reported as a
+//! default without synonyms.
 //!
-//! Where Klamm's default is not Kafka's (`listeners`), it counts as given at start, as it would have to be in Kafka:
-//! who compares brokers, or looks for what is set, finds it.
+//! Where Klamm's default differs from Kafka's (`listeners`, for example), it is reported as a static broker
+//! config, because it would have to be one in Kafka. Tools that compare brokers or list non-default values
+//! therefore find it.
 
 use super::{
     definition::{
@@ -39,7 +41,7 @@ pub enum ConfigSource {
 }
 
 impl ConfigSource {
-    /// The code on the wire.
+    /// Returns the wire code.
     pub fn code(self) -> i8 {
         match self {
             Self::Topic => 1,
@@ -54,14 +56,14 @@ impl ConfigSource {
     }
 }
 
-/// One value behind an entry.
+/// One of the values that can determine a config entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigSynonym {
-    /// The key that carries it.
+    /// The key under which the value is set.
     pub name: String,
-    /// The value; `None` where it is hidden.
+    /// The value, or `None` if it is sensitive.
     pub value: Option<String>,
-    /// Its layer.
+    /// The source of the value.
     pub source: ConfigSource,
 }
 
@@ -70,33 +72,33 @@ pub struct ConfigSynonym {
 pub struct ConfigEntry {
     /// The key.
     pub name: String,
-    /// The effective value; `None` for null and for what is hidden.
+    /// The effective value, or `None` if it is null or sensitive.
     pub value: Option<String>,
     /// Where the value comes from.
     pub source: ConfigSource,
-    /// The type; `None` for keys that nobody knows.
+    /// The type, or `None` for an unknown key.
     pub config_type: Option<ConfigType>,
-    /// Whether it can only be set at start.
+    /// Whether the config can only be set at startup.
     pub read_only: bool,
     /// Whether the value is hidden.
     pub sensitive: bool,
-    /// The values behind it, the effective one first.
+    /// The values that can determine this entry, starting with the effective one.
     pub synonyms: Vec<ConfigSynonym>,
 }
 
 impl ConfigEntry {
-    /// Whether nobody set it.
+    /// Returns whether the entry has its default value because no source sets it.
     pub fn is_default(&self) -> bool {
         self.source == ConfigSource::Default
     }
 
-    /// The type's code on the wire.
+    /// Returns the wire code of the type.
     pub fn type_code(&self) -> i8 {
         self.config_type.map_or(0, ConfigType::code)
     }
 }
 
-/// A topic's configs, by name.
+/// Describes the configs of a topic, sorted by name.
 pub fn describe_topic(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEntry> {
     let definitions = topic_definitions();
     let always = [Visibility::Public, Visibility::Klamm];
@@ -123,7 +125,7 @@ pub fn describe_topic(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
         .collect()
 }
 
-/// A broker's configs, by name.
+/// Describes the configs of a broker, sorted by name.
 pub fn describe_broker(layers: &ConfigLayers) -> Vec<ConfigEntry> {
     let always = [Visibility::Public, Visibility::Klamm];
     let shown = broker_definitions().iter().filter(|definition| always.contains(&definition.visibility));
@@ -134,7 +136,7 @@ pub fn describe_broker(layers: &ConfigLayers) -> Vec<ConfigEntry> {
     sorted(names).into_iter().map(|name| broker_entry(name, layers)).collect()
 }
 
-/// What is set for all brokers, by name: the empty broker name.
+/// Describes the cluster-wide dynamic configs (the broker resource with an empty name), sorted by name.
 pub fn describe_broker_defaults(layers: &ConfigLayers) -> Vec<ConfigEntry> {
     let of_cluster = |(name, text): (&String, &String)| {
         let mut entry = broker_entry(name, layers);
@@ -146,7 +148,7 @@ pub fn describe_broker_defaults(layers: &ConfigLayers) -> Vec<ConfigEntry> {
     layers.cluster.iter().map(of_cluster).collect()
 }
 
-/// A group's configs, by name.
+/// Describes the configs of a group, sorted by name.
 pub fn describe_group(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEntry> {
     let is_shown =
         |key: &&Definition| key.visibility != Visibility::Internal || overrides.contains_key(key.name);
@@ -174,7 +176,7 @@ pub fn describe_group(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
     sorted(names).into_iter().filter_map(definition_of).map(describe).collect()
 }
 
-/// The configs of a client metrics subscription, by name.
+/// Describes the configs of a client metrics subscription, sorted by name.
 pub fn describe_client_metrics(overrides: &Values) -> Vec<ConfigEntry> {
     let names = client_metrics_definitions().iter().map(|definition| definition.name).collect();
     let definition_of = |name| client_metrics_definitions().get(name);
@@ -223,7 +225,7 @@ fn broker_entry(name: &str, layers: &ConfigLayers) -> ConfigEntry {
         let sources = layer_texts(layers).into_iter().filter(|(layer, _)| layer.contains_key(name));
         return unknown(name, sources.map(|(_, source)| source).collect(), true);
     };
-    // A key with a listener's prefix has no default of its own.
+    // A key with a listener prefix has no default.
     let is_prefixed = definition.name != name;
     let value = if is_prefixed {
         layers.text(name).map(str::to_owned)
@@ -234,7 +236,7 @@ fn broker_entry(name: &str, layers: &ConfigLayers) -> ConfigEntry {
     entry(definition, name, value, read_only, behind(name, layers, definition.is_sensitive()))
 }
 
-/// A key without definition is treated as a secret.
+/// Builds the entry for an unknown key, which is treated as sensitive.
 fn unknown(name: &str, sources: Vec<ConfigSource>, read_only: bool) -> ConfigEntry {
     let synonym = |source| ConfigSynonym { name: name.to_owned(), value: None, source };
     ConfigEntry {
@@ -256,7 +258,7 @@ fn layer_texts(layers: &ConfigLayers) -> [(&Values, ConfigSource); 3] {
     ]
 }
 
-/// The values behind a broker key.
+/// Returns the synonyms of a broker key, highest precedence first.
 fn behind(name: &str, layers: &ConfigLayers, sensitive: bool) -> Vec<ConfigSynonym> {
     let family = broker_synonyms(name);
     let mut found = Vec::new();
@@ -274,7 +276,7 @@ fn behind(name: &str, layers: &ConfigLayers, sensitive: bool) -> Vec<ConfigSynon
     for &key in &family {
         let definition = broker_definitions().get(key).filter(|d| d.visibility != Visibility::DynamicOnly);
         let Some(default) = definition.and_then(|d| d.default) else { continue };
-        // Kafka would have had to be given it.
+        // In Kafka, this value would have to be set in the static config.
         let is_own = definition.is_some_and(|d| d.kafka_default.is_some()) && !layers.given.contains_key(key);
         push(key, default, if is_own { ConfigSource::Given } else { ConfigSource::Default });
     }
@@ -290,7 +292,7 @@ mod tests {
         pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
-    /// The layers with which Kafka 4.4.0 gave the answers in `testdata/described.tsv`.
+    /// The layers for which Kafka 4.4.0 returned the responses in `testdata/described.tsv`.
     fn layers() -> ConfigLayers {
         let mut layers = ConfigLayers::new(values([
             ("process.roles", "broker,controller"),
@@ -369,7 +371,8 @@ mod tests {
             ("32:g", describe_group(&group, &layers)),
             ("16:c", describe_client_metrics(&metrics)),
         ];
-        // Where Klamm's default is another than Kafka's, or the key is Klamm's, Kafka's answer says nothing.
+        // Kafka's response is no reference for keys that are specific to Klamm or have a different default in
+        // Klamm.
         let is_ours = |name: &str| {
             broker_definitions()
                 .get(name)
@@ -394,10 +397,10 @@ mod tests {
     }
 
     #[test]
-    fn defaults_that_are_not_kafkas_count_as_given() {
+    fn defaults_that_differ_from_kafka_are_reported_as_static() {
         let source = |layers: &ConfigLayers, name: &str| {
             let entries = describe_broker(layers);
-            let entry = entries.into_iter().find(|entry| entry.name == name).expect("described");
+            let entry = entries.into_iter().find(|entry| entry.name == name).expect("the key is described");
             (entry.source, entry.synonyms.iter().map(|synonym| synonym.source).collect::<Vec<_>>())
         };
         let fresh = ConfigLayers::default();
@@ -413,7 +416,8 @@ mod tests {
     #[test]
     fn a_secret_is_never_shown() {
         let entries = describe_broker(&layers());
-        let entry = entries.iter().find(|entry| entry.name == "ssl.keystore.password").expect("described");
+        let entry =
+            entries.iter().find(|entry| entry.name == "ssl.keystore.password").expect("the key is described");
         assert!(entry.sensitive && entry.value.is_none());
         assert!(!format!("{entries:?}").contains("hunter2"));
     }

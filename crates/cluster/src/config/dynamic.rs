@@ -1,10 +1,12 @@
-//! Checks on dynamic configs of brokers, groups and client metrics subscriptions.
+//! Validation of dynamic configs for brokers, groups and client metrics subscriptions.
 //!
-//! Each takes all values that would be stored, since Kafka judges the result of a change and not the change.
+//! Each function takes the complete set of values that would be stored, because Kafka validates the result of
+//! a change rather than the change itself.
 //!
-//! Dynamic keys that Klamm reads at start only (listeners and everything of TLS and SASL) are refused with Kafka's
-//! words for keys that are not dynamic, rather than stored without effect. Those of Kerberos are stored: they have no
-//! effect on Kafka either unless a listener speaks GSSAPI, and clients use them as the dynamic key that harms nobody.
+//! Some keys are dynamic in Kafka but are read only at startup in Klamm: the listeners, and the TLS and SASL
+//! settings without a listener prefix. Instead of storing them without effect, Klamm rejects them with
+//! Kafka's message for non-dynamic keys. Kerberos keys are stored, because they have no effect in Kafka
+//! either unless a listener uses GSSAPI, and clients use them when they need a harmless dynamic key.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,7 +25,7 @@ use super::{
 };
 use crate::image::ConfigValues;
 
-/// Checks the dynamic configs of one broker, or of all brokers where `per_broker` is false.
+/// Validates the dynamic configs of one broker, or the cluster-wide ones if `per_broker` is false.
 pub fn validate_broker_configs(
     configs: &Values,
     per_broker: bool,
@@ -55,7 +57,7 @@ pub fn validate_broker_configs(
             && !name.starts_with("sasl.kerberos.")
             && name != CORDONED
             && !is_security_of_a_listener(name)
-// Who may alter configs does not get to say whose tokens count (S8).
+// Permission to alter configs must not allow a client to choose which OAuth tokens are trusted.
 || without_listener_prefix(name).is_some_and(|key| key.starts_with("sasl.oauthbearer."))
     };
     fail_on(keys_where(&is_refused), ConfigError::NotDynamic)?;
@@ -68,16 +70,17 @@ pub fn validate_broker_configs(
     validate_group_bounds(&next)
 }
 
-/// Log directories that take no new replicas (KIP-1066).
+/// The key that lists the log directories that accept no new replicas (KIP-1066).
 const CORDONED: &str = "cordoned.log.dirs";
 
-/// Whether `name` is a key of TLS or SASL for one listener, which counts for it before the plain one.
+/// Returns whether `name` is a TLS or SASL key with a listener prefix. For that listener, it takes precedence
+/// over the unprefixed key.
 #[must_use]
 pub fn is_security_of_a_listener(name: &str) -> bool {
     without_listener_prefix(name).is_some_and(|key| key.starts_with("ssl.") || key.starts_with("sasl."))
 }
 
-/// Only what is a log directory can be cordoned.
+/// Checks that every cordoned path is a log directory.
 fn validate_cordons(layers: &ConfigLayers) -> Result<(), ConfigError> {
     let list = |name: &str| match layers.value(name) {
         Some(ConfigValue::List(items)) => Some(items),
@@ -89,7 +92,7 @@ fn validate_cordons(layers: &ConfigLayers) -> Result<(), ConfigError> {
     if cordoned.is_empty() { Ok(()) } else { Err(ConfigError::UnknownCordons(cordoned.join(", "))) }
 }
 
-/// At most double and at least half of the threads at once, as Kafka has it.
+/// Checks that a single change at most doubles or halves the number of cleaner threads, as Kafka requires.
 fn validate_cleaner_threads(now: &ConfigLayers, next: &ConfigLayers) -> Result<(), ConfigError> {
     let threads = |layers: &ConfigLayers| layers.integer("log.cleaner.threads");
     let (Some(now), Some(next)) = (threads(now), threads(next)) else { return Ok(()) };
@@ -110,7 +113,7 @@ fn validate_cleaner_threads(now: &ConfigLayers, next: &ConfigLayers) -> Result<(
     Ok(())
 }
 
-/// Kafka's bounds on times whose keys come in several units.
+/// Checks Kafka's bounds on the log time settings that can be specified in several units.
 pub fn validate_log_times(layers: &ConfigLayers) -> Result<(), ConfigError> {
     let time = |topic_key: &str| {
         let definition = topic_definitions().get(topic_key)?;
@@ -130,7 +133,7 @@ pub fn validate_log_times(layers: &ConfigLayers) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Checks a group's configs, within the bounds that the broker's configs set.
+/// Validates the configs of a group, including the bounds set by the broker's configs.
 pub fn validate_group_configs(configs: &Values, layers: &ConfigLayers) -> Result<(), ConfigError> {
     const LEAST: &str = "greater than or equal to";
     const MOST: &str = "less than or equal to";
@@ -176,7 +179,7 @@ pub fn validate_group_configs(configs: &Values, layers: &ConfigLayers) -> Result
     Ok(())
 }
 
-/// Checks the names that a group's configs hold: of its assignor, of clients' tags and of a topic.
+/// Validates the names in a group's configs: the assignor, the client tags and the dead-letter topic.
 fn validate_group_names(configs: &Values) -> Result<(), ConfigError> {
     const ASSIGNOR: &str = "streams.assignor.name";
     const TAGS: &str = "streams.rack.aware.assignment.tags";
@@ -198,8 +201,8 @@ fn validate_group_names(configs: &Values) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// What a group's own configs say under a key with a number, within the bounds that the broker's configs set by now;
-/// `None` if they say nothing.
+/// Returns the group's override of the integer config `name`, clamped to the broker's current bounds, or
+/// `None` if the group does not override it.
 pub fn group_number(configs: &ConfigValues, name: &str, layers: &ConfigLayers) -> Option<i64> {
     let definition = group_definitions().get(name)?;
     let own = parse_value(definition, configs.get(name)?).ok()?.as_integer()?;
@@ -210,7 +213,8 @@ pub fn group_number(configs: &ConfigValues, name: &str, layers: &ConfigLayers) -
     Some(limit(min).map_or(own, |min| own.max(min)))
 }
 
-/// A group's key, and the broker's keys for its smallest and largest value (empty: none).
+/// Each entry holds a group-level key and the broker keys for its minimum and maximum. An empty string means
+/// that there is no such bound.
 const GROUP_BOUNDS: [(&str, &str, &str); 15] = {
     macro_rules! bounds {
         ($kind:literal, $key:literal) => {
@@ -240,12 +244,12 @@ const GROUP_BOUNDS: [(&str, &str, &str); 15] = {
     ]
 };
 
-/// Checks the configs of a client metrics subscription.
+/// Validates the configs of a client metrics subscription.
 pub fn validate_client_metrics_configs(configs: &Values) -> Result<(), ConfigError> {
     Subscription::of(configs.iter().map(|(name, text)| (name.as_str(), text.as_str()))).map(drop)
 }
 
-/// Key and trust stores: dynamic only with a listener's prefix.
+/// Returns whether `name` is a keystore or truststore setting, which is dynamic only with a listener prefix.
 fn is_listener_security(name: &str) -> bool {
     let is_store = ["ssl.keystore.", "ssl.truststore."].iter().any(|prefix| name.starts_with(prefix));
     broker_definitions().get(name).is_some_and(|definition| {
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn broker_configs_are_judged_as_kafka_does() {
+    fn broker_config_validation_matches_kafka() {
         for per_broker in [true, false] {
             for (name, value, expected) in [
                 ("log.retention.ms", "-5", "ok"),
@@ -337,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_read_at_start_only_are_refused() {
+    fn keys_read_only_at_startup_are_rejected() {
         assert_eq!(
             broker(&[("listeners", "x")], true),
             "Cannot update these configs dynamically: [listeners]"
@@ -349,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_kerberos_are_stored_for_one_broker() {
+    fn kerberos_keys_are_accepted_per_broker_only() {
         assert_eq!(broker(&[("sasl.kerberos.min.time.before.relogin", "58000")], true), "ok");
         assert_eq!(
             broker(&[("sasl.kerberos.min.time.before.relogin", "58000")], false),
@@ -359,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_groups_number_stays_within_the_brokers_bounds() {
+    fn group_override_is_clamped_to_broker_bounds() {
         let own = |text: &str| ConfigValues::unit("consumer.session.timeout.ms".into(), text.into());
         let number = |configs: &ConfigValues| {
             let layers = ConfigLayers::new(values(&[("group.consumer.max.session.timeout.ms", "50000")]));
@@ -373,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn group_configs_are_judged_as_kafka_does() {
+    fn group_config_validation_matches_kafka() {
         for (name, value, expected) in [
             ("consumer.session.timeout.ms", "45000", "ok"),
             (
@@ -423,7 +427,7 @@ mod tests {
         let layers = ConfigLayers::new(values(&[("group.consumer.max.heartbeat.interval.ms", "50000")]));
         assert_eq!(
             validate_group_configs(&values(&[("consumer.heartbeat.interval.ms", "45000")]), &layers)
-                .expect_err("refused")
+                .expect_err("the config is invalid")
                 .to_string(),
             "consumer.session.timeout.ms must be greater than consumer.heartbeat.interval.ms"
         );
@@ -435,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn client_metrics_configs_are_judged_as_kafka_does() {
+    fn client_metrics_config_validation_matches_kafka() {
         for (name, value, expected) in [
             (
                 "interval.ms",

@@ -1,38 +1,38 @@
-//! Why configs are refused, in Kafka's words and with Kafka's error codes.
+//! Config validation errors, with Kafka's messages and error codes.
 
 use super::scope::ConfigScope;
 use klamm_protocol::error_code::ErrorCode;
 
-/// Why configs were refused; its text is what Kafka answers.
+/// The reason that a config was rejected. The messages match Kafka's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// The value is not of the type or fails its check.
+    /// The value has the wrong type or violates the key's constraint.
     #[error("Invalid value {value} for configuration {name}: {problem}")]
     InvalidValue {
         /// The key.
         name: String,
-        /// The value, hidden where it is secret.
+        /// The value, redacted if it is a secret.
         value: String,
-        /// What is wrong with it.
+        /// The reason that the value is invalid.
         problem: String,
     },
-    /// A list that must name something is empty.
+    /// A list that requires at least one item is empty.
     #[error("Configuration '{name}' must not be empty. Valid values include: {allowed}")]
     EmptyList {
         /// The key.
         name: &'static str,
-        /// What it may hold.
+        /// A description of the allowed items.
         allowed: String,
     },
     /// A list has an empty item.
     #[error("Configuration '{0}' values must not be empty.")]
     EmptyItem(&'static str),
-    /// A list of addresses that is not one.
+    /// A list of addresses is malformed.
     #[error("Invalid configuration value for {name}. Each entry should be in the form `{form}`.")]
     Malformed {
         /// The key.
         name: &'static str,
-        /// The form of an entry.
+        /// The expected form of an entry.
         form: &'static str,
     },
     /// No such topic config.
@@ -44,7 +44,7 @@ pub enum ConfigError {
     /// No such client metrics config.
     #[error("Unknown client metrics configuration: {0}")]
     UnknownClientMetricsConfig(String),
-    /// `min.compaction.lag.ms` above `max.compaction.lag.ms`.
+    /// `min.compaction.lag.ms` exceeds `max.compaction.lag.ms`.
     #[error(
         "conflict topic config setting min.compaction.lag.ms ({min_ms}) > max.compaction.lag.ms ({max_ms})"
     )]
@@ -54,55 +54,55 @@ pub enum ConfigError {
         /// The maximum.
         max_ms: i64,
     },
-    /// Tiered storage is off.
+    /// Tiered storage is disabled.
     #[error(
         "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log storage."
     )]
     TieredStorageDisabled,
-    /// A config of groups outside the bound that another key sets.
+    /// A group config violates a bound set by another key.
     #[error("{name} must be {relation} {bound}")]
     OutsideBound {
-        /// The key; a group's own, or the broker's.
+        /// The group-level or broker-level key that violates the bound.
         name: &'static str,
         /// `greater than or equal to`, `less than or equal to`, `greater than`, `less than`.
         relation: &'static str,
         /// The key that sets the bound.
         bound: &'static str,
     },
-    /// A name that a group's config cannot hold.
+    /// A group config contains an invalid name.
     #[error("{0}")]
     GroupName(String),
-    /// A client metrics interval outside Kafka's bounds.
+    /// A client metrics interval is outside Kafka's bounds.
     #[error("Invalid value {0} for interval.ms, interval must be between 100 and 3600000 (1 hour)")]
     MetricsInterval(i64),
-    /// A client metrics match that is not `parameter=pattern`.
+    /// A client metrics match is not of the form `parameter=pattern`.
     #[error("Illegal client matching pattern: {0}")]
     MatchPattern(String),
-    /// Keys that are read at start only.
+    /// These keys are read only at startup.
     #[error("Cannot update these configs dynamically: [{}]", .0.join(", "))]
     NotDynamic(Vec<String>),
-    /// Security keys without their listener's prefix.
+    /// These security keys require a listener prefix.
     #[error(
         "These security configs can be dynamically updated only per-listener using the listener prefix: [{}]",
         .0.join(", ")
     )]
     NeedsListenerPrefix(Vec<String>),
-    /// Keys that cannot be set for all brokers at once.
+    /// These keys cannot be set cluster-wide.
     #[error("Cannot update these configs at default cluster level, broker id must be specified: [{}]", .0.join(", "))]
     PerBrokerOnly(Vec<String>),
-    /// A broker value that its own check lets through and the broker refuses.
+    /// A broker value satisfies its key's constraint but fails an additional requirement of the broker.
     #[error("requirement failed: {0}")]
     Requirement(&'static str),
-    /// `cordoned.log.dirs` names what is no log directory.
+    /// `cordoned.log.dirs` contains paths that are not log directories.
     #[error(
         "requirement failed: All entries in cordoned.log.dirs must be present in log.dirs or log.dir. Missing entries : \
          {0}"
     )]
     UnknownCordons(String),
-    /// `log.cleaner.threads` changed too far at once.
+    /// `log.cleaner.threads` changed by too much in one step.
     #[error("{0}")]
     CleanerThreads(String),
-    /// APPEND or SUBTRACT on something that is no list.
+    /// APPEND or SUBTRACT was applied to a key that is not a list.
     #[error("Can't {op} to key {name} because its type is not LIST.")]
     NotAList {
         /// The operation.
@@ -110,16 +110,17 @@ pub enum ConfigError {
         /// The key.
         name: String,
     },
-    /// A change without the value that it needs.
+    /// A change lacks its required value.
     #[error("Null value not supported for : {}", .0.join(", "))]
     NullValue(Vec<String>),
-    /// One key changed twice in a request.
+    /// A request changes the same key twice.
     #[error("Error due to duplicate config keys")]
     DuplicateKeys,
 }
 
 impl ConfigError {
-    /// What Kafka answers when configs of `scope` are altered, or a topic is created, with this mistake.
+    /// Returns the error code that Kafka uses for this error when configs of `scope` are altered or a topic
+    /// is created.
     pub fn error_code(&self, scope: ConfigScope) -> ErrorCode {
         match self {
             Self::NullValue(_) | Self::DuplicateKeys => ErrorCode::InvalidRequest,

@@ -1,13 +1,13 @@
-//! Kafka's configuration: what keys there are, which values they take, and which of the layers wins.
+//! Kafka's configuration model: the known keys, their valid values, and the precedence of config sources.
 //!
-//! A value may come from a topic's override, from the dynamic configs of one broker or of all, from what the operator
-//! gave at start, or from the default; [`ConfigLayers`] holds the broker's part of that, [`TopicConfig`] is the typed
-//! result for a topic, and the `describe_*` functions answer DescribeConfigs. Messages are Kafka's, since clients show
-//! and compare them.
+//! A value can come from a topic override, the dynamic config of one broker, the cluster-wide dynamic config,
+//! the static config supplied at startup, or the default. [`ConfigLayers`] holds the broker-level sources,
+//! [`TopicConfig`] is the typed effective config of a topic, and the `describe_*` functions build
+//! DescribeConfigs responses. Error messages match Kafka's, because clients display and compare them.
 //!
-//! Reading files and environments is the broker's business, and so is acting on a value; nothing here does I/O.
+//! This module does no I/O. The broker reads files and environment variables, and it applies the values.
 //!
-//! Invariant: computing effective values never fails. Validation stands where values enter.
+//! Invariant: computing an effective value never fails, because values are validated when they are set.
 
 mod alter;
 mod definition;
