@@ -1,4 +1,4 @@
-//! A result that a core gives once and that any number of callers wait for.
+//! A value that a state machine sets once and that any number of callers can await.
 
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
@@ -16,8 +16,9 @@ impl<T> Default for Promise<T> {
 }
 
 impl<T> Promise<T> {
+    /// Sets the value and wakes all waiters. Panics if the value is already set.
     pub(crate) fn keep(&self, value: T) {
-        assert!(self.value.set(value).is_ok(), "a result is given once");
+        assert!(self.value.set(value).is_ok(), "a promise must be fulfilled only once");
         let wakers = std::mem::take(&mut *lock(&self.wakers));
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -41,7 +42,8 @@ impl<T> Promise<T> {
     }
 }
 
-/// A partitioner of the user's that panics does so before anything has changed, so the state behind the lock is whole.
+/// Locks `mutex` and ignores poisoning. A user-supplied partitioner can panic under the lock, but it runs
+/// before any state changes, so the protected state stays consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! The sender by transcripts, and against a plain broker that loses, refuses and forgets.
+//! Tests of the sender: transcripts of its requests, and a property test against a simple model broker that
+//! loses responses, rejects batches and remembers only the most recent ones.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -26,14 +27,15 @@ use crate::record::EncodedRecord;
 struct Rig {
     sender: Sender,
     now: MonoMs,
-    /// The last identity that was given.
+    /// The most recent producer id and epoch that the mock coordinator assigned.
     given: InitProducerIdResponse,
     wire: VecDeque<(Ticket, ProduceRequest)>,
-    /// A record's number is its index here, and its timestamp.
+    /// The deliveries of all appended records. A record is identified by its index here, which is also its
+    /// timestamp.
     deliveries: Vec<Delivery>,
 }
 
-/// Partition, header and numbers of each batch.
+/// Returns the partition, the header and the record numbers of each batch in `request`.
 fn batches(request: &ProduceRequest) -> impl Iterator<Item = (i32, BatchHeader, Vec<i64>)> {
     request.topic_data[0].partition_data.iter().map(|it| {
         let bytes = it.records.as_ref().unwrap().as_inline().filter(|bytes| check_crc(bytes)).unwrap();
@@ -73,7 +75,8 @@ impl Rig {
         self.sender.append(&record, || self.now).map(|delivery| self.deliveries.push(delivery))
     }
 
-    /// Gives what leaves then: records, `@`, producer id, epoch and sequence.
+    /// Advances the clock by `ms` and describes each batch that is sent as
+    /// `[records]@producer_id.epoch.sequence`.
     fn pass(&mut self, ms: u64) -> String {
         let before = self.wire.len();
         self.now.0 += ms;
@@ -117,7 +120,8 @@ impl Rig {
         );
     }
 
-    /// Each step is some answers, and what leaves within the second after them.
+    /// Checks a transcript. Each step lists the error codes to respond with, and the batches that must be
+    /// sent in the following second.
     #[track_caller]
     fn follows(&mut self, transcript: &[(&[Code], &str)]) {
         for (codes, expected) in transcript {
@@ -131,7 +135,7 @@ const OK: Code = Code::None;
 const OUT_OF_ORDER: Code = Code::OutOfOrderSequenceNumber;
 
 #[test]
-fn five_go_at_a_time_but_the_first_and_the_retried_alone() {
+fn five_batches_are_in_flight_but_the_first_and_retries_are_sent_alone() {
     let mut rig = Rig::new("batch.size=1");
     (0..9).for_each(|_| rig.append(0).unwrap());
     rig.follows(&[
@@ -149,7 +153,7 @@ fn five_go_at_a_time_but_the_first_and_the_retried_alone() {
 }
 
 #[test]
-fn halves_keep_their_sequences_and_the_last_epoch_brings_a_new_id() {
+fn split_batches_keep_their_sequences_and_epoch_overflow_gets_a_new_producer_id() {
     let mut rig = Rig::new("retries=1");
     rig.given.producer_epoch = i16::MAX;
     (0..4).for_each(|_| rig.append(0).unwrap());
@@ -162,7 +166,7 @@ fn halves_keep_their_sequences_and_the_last_epoch_brings_a_new_id() {
 }
 
 #[test]
-fn a_batch_that_expires_under_way_keeps_its_memory_and_holds_the_next_back() {
+fn a_batch_that_expires_in_flight_keeps_its_memory_and_blocks_the_next_batch() {
     let mut rig = Rig::new("");
     rig.append(0).unwrap();
     assert_eq!([rig.pass(5), rig.pass(120_000)], ["[0]@0.0.0", ""]);
@@ -175,14 +179,14 @@ fn a_batch_that_expires_under_way_keeps_its_memory_and_holds_the_next_back() {
 }
 
 #[test]
-fn partitions_take_turns_where_a_request_has_room_for_one() {
+fn partitions_take_turns_when_a_request_fits_only_one_batch() {
     let mut rig = Rig::new("acks=1 batch.size=1 max.request.size=150");
     [0, 0, 0, 1, 2].into_iter().for_each(|partition| rig.append(partition).unwrap());
     assert_eq!(rig.pass(0).replace("@-1.-1.-1", ""), "[0] [3] [4] [1] [2]");
 }
 
 #[test]
-fn records_without_a_key_stay_for_a_batch_and_prefer_short_queues() {
+fn keyless_records_stick_to_a_partition_for_a_batch_and_prefer_short_queues() {
     let mut rig = Rig::new("batch.size=500");
     (0..330).for_each(|_| rig.append(None).unwrap());
     let stays: Vec<_> = rig
@@ -199,7 +203,7 @@ fn records_without_a_key_stay_for_a_batch_and_prefer_short_queues() {
 }
 
 #[test]
-fn keys_hash_as_in_java_and_an_empty_key_is_a_key_but_not_to_librdkafka() {
+fn keys_hash_as_in_java_and_librdkafka_treats_an_empty_key_as_absent() {
     assert_eq!(
         ["", "a", "ab", "abc", "abcd", "Grüße", "order-123456789"].map(|key| murmur2(key.as_bytes())),
         [275646681, 584102524, 316155434, 479470107, 823834100, 1190824359, 2091877499,]
@@ -213,7 +217,7 @@ fn keys_hash_as_in_java_and_an_empty_key_is_a_key_but_not_to_librdkafka() {
 }
 
 #[test]
-fn idempotence_gives_way_only_where_it_is_the_default() {
+fn conflicting_settings_disable_idempotence_only_if_it_is_not_set_explicitly() {
     let of = |text| Settings::of(&Values::of(Role::Producer, text).unwrap()).map(|it| it.is_idempotent).ok();
     assert_eq!(
         ["", "acks=1", "acks=1 enable.idempotence=true", "retries=0 transactional.id=x", "max.in.flight=6"]
@@ -223,7 +227,7 @@ fn idempotence_gives_way_only_where_it_is_the_default() {
     assert_eq!(of("delivery.timeout.ms=1000 request.timeout.ms=1000"), None);
 }
 
-/// One partition of a broker, which remembers the last five batches.
+/// A model of one partition on a broker. It detects duplicates among the last five batches.
 #[derive(Default)]
 struct Log {
     numbers: Vec<i64>,
@@ -251,7 +255,7 @@ impl Log {
 
 proptest! {
     #[test]
-    fn each_record_is_settled_once_in_order_and_within_the_memory(steps in prop::collection::vec(0..16, 0..300), batch_bytes in 1..260) {
+    fn each_record_completes_once_in_order_and_within_the_memory_limit(steps in prop::collection::vec(0..16, 0..300), batch_bytes in 1..260) {
         let mut rig = Rig::new(&format!("batch.size={batch_bytes} buffer.memory=2048 delivery.timeout.ms=1500"));
         let mut logs = [Log::default(), Log::default()];
         for step in steps.into_iter().chain([8, 15].repeat(60)) {

@@ -1,7 +1,12 @@
-//! The producer's id and epoch, and the course of a transaction in version 1 and in version 2 (KIP-890).
+//! Manages the producer id and epoch, and drives a transaction in transaction protocol version 1 or version 2
+//! (KIP-890).
 //!
-//! **Invariants:** one request at a time; EndTxn leaves only when every batch is answered; only a coordinator's yes is a
-//! commit, and no timeout turns a commit that was asked for into an abort.
+//! **Invariants:**
+//!
+//! - At most one request is in flight.
+//! - EndTxn is sent only after every batch has received a response.
+//! - A transaction counts as committed only when the coordinator confirms it.
+//! - A timeout never turns a requested commit into an abort.
 
 use std::sync::Arc;
 
@@ -24,7 +29,8 @@ use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
 use crate::partition::{Partitions, TopicPartition, numbers_by_topic};
 
-/// The markers of the transaction before are still being written; that takes less than a backoff.
+/// The delay before a retry after `CONCURRENT_TRANSACTIONS`. That error means that the markers of the
+/// previous transaction are still being written, which takes less time than the regular backoff.
 pub(crate) const CONCURRENT_RETRY_MS: u64 = 20;
 
 pub(crate) type Verdict = Arc<Promise<Result<(), Error>>>;
@@ -43,7 +49,7 @@ pub(crate) struct Transactions {
     timeout_ms: i32,
     pub(crate) identity: Identity,
     pub(crate) is_v2: bool,
-    /// Kept when there is an identity and no transaction.
+    /// Fulfilled when the producer has an id and epoch and no transaction is open.
     pub(crate) ready: Verdict,
     pub(crate) failed: Option<Error>,
     pub(crate) last_error: Option<Error>,
@@ -53,11 +59,12 @@ pub(crate) struct Transactions {
     backoff: Backoff,
 }
 
-/// Whether a new epoch is asked for before the next transaction.
+/// Whether to request a new epoch before the next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Renewal {
     No,
-    /// A request is unanswered, and in version 1 it could still arrive in the next transaction (KAFKA-17754).
+    /// A request got no response. In version 1 it could still reach the broker during the next transaction
+    /// (KAFKA-17754).
     Wise,
     Needed,
 }
@@ -68,7 +75,7 @@ struct Open {
     to_add: Partitions,
     offsets: Option<TxnOffsetCommitRequest>,
     has_group: bool,
-    /// The coordinator may know of it.
+    /// Whether the coordinator may know about this transaction.
     has_begun: bool,
     lost: Option<Error>,
     is_ending: bool,
@@ -92,17 +99,20 @@ impl Transactions {
         }
     }
 
-    /// After [`Transactions::ready`].
+    /// Begins a transaction. Call this only after [`TransactionManager::ready`] is fulfilled.
     pub(crate) fn begin(&mut self) -> Result<(), Error> {
         self.failed.clone().map_or(Ok(()), Err)?;
-        (self.open, self.ready) = (Some(Open::default()), Verdict::default());
+        self.open = Some(Open::default());
+        self.ready = Verdict::default();
         Ok(())
     }
 
-    /// Commits, unless it is lost. The verdict is `Ok` for a commit, [`Error::TransactionLost`] once it is aborted.
+    /// Ends the transaction: commits it, or aborts it if it has failed. The promise resolves to `Ok` after a
+    /// commit, and to [`Error::TransactionLost`] after an abort.
     pub(crate) fn end(&mut self, offsets: Option<TxnOffsetCommitRequest>) -> Verdict {
         let Some(open) = &mut self.open else { return self.ready.clone() };
-        (open.is_ending, open.offsets) = (true, offsets.filter(|offsets| !offsets.topics.is_empty()));
+        open.is_ending = true;
+        open.offsets = offsets.filter(|offsets| !offsets.topics.is_empty());
         open.verdict.clone()
     }
 
@@ -110,17 +120,19 @@ impl Transactions {
         self.open.is_some()
     }
 
-    /// Why no record is taken or sent.
+    /// Returns the error, if any, that prevents records from being accepted or sent.
     pub(crate) fn obstacle(&self) -> Option<&Error> {
         self.failed.as_ref().or_else(|| self.open.as_ref()?.lost.as_ref())
     }
 
+    /// Marks the open transaction as failed, so that it can only be aborted.
     pub(crate) fn lose(&mut self, cause: Error) {
         if let Some(open) = &mut self.open {
             open.lost.get_or_insert_with(|| Error::TransactionLost(Box::new(cause)));
         }
     }
 
+    /// Fails the producer permanently, and wakes the callers that wait for the transaction or for readiness.
     pub(crate) fn fail(&mut self, cause: Error) {
         let error = self.failed.get_or_insert(Error::Failed(Box::new(cause)));
         let verdicts = self.open.take().map(|open| open.verdict).into_iter().chain([self.ready.clone()]);
@@ -133,7 +145,8 @@ impl Transactions {
         self.renewal = Renewal::Needed;
     }
 
-    /// Whether batches for `partition` may leave; if not, that is seen to.
+    /// Returns whether batches for `partition` may be sent. If the partition must first be added to the
+    /// transaction, this queues it for the next AddPartitionsToTxn request.
     pub(crate) fn admits(&mut self, partition: &TopicPartition) -> bool {
         let Some(open) = &mut self.open else { return self.id.is_none() && self.renewal == Renewal::No };
         open.has_begun |= self.is_v2;
@@ -144,7 +157,8 @@ impl Transactions {
         is_added
     }
 
-    /// `is_drained`: no batch is left, and no request for one is unanswered.
+    /// Returns the next request to send, if any. `is_drained` means that no batch is queued and no Produce
+    /// request is in flight.
     pub(crate) fn poll(&mut self, timer: &mut Timer, is_drained: bool) -> Option<Request> {
         if self.is_busy || self.failed.is_some() || !timer.is_due(self.backoff.until) {
             return None;
@@ -167,7 +181,8 @@ impl Transactions {
                 self.ready.get().is_none().then(|| self.ready.keep(Ok(())));
                 return None;
             }
-            let (transactional_id, transaction_timeout_ms) = (self.id.clone(), self.timeout_ms);
+            let transactional_id = self.id.clone();
+            let transaction_timeout_ms = self.timeout_ms;
             return Some(Request::Init(InitProducerIdRequest {
                 transactional_id,
                 transaction_timeout_ms,
@@ -176,7 +191,8 @@ impl Transactions {
                 ..Default::default()
             }));
         };
-        let (transactional_id, committed) = (self.id.clone()?, open.lost.is_none());
+        let transactional_id = self.id.clone()?;
+        let committed = open.lost.is_none();
         let request = match &open.offsets {
             _ if committed && !open.to_add.is_empty() => Request::AddPartitions(AddPartitionsToTxnRequest {
                 v3_and_below_transactional_id: transactional_id,
@@ -210,12 +226,14 @@ impl Transactions {
         Some(request)
     }
 
-    /// With whether the coordinator has version 2.
+    /// Handles an InitProducerId response. The flag tells whether the coordinator supports transaction
+    /// protocol version 2.
     pub(crate) fn handle_init(&mut self, now: MonoMs, answer: Result<(InitProducerIdResponse, bool), Error>) {
         match self.judge(now, answer.and_then(|answer| self.check(answer.0.error_code).map(|()| answer))) {
             Some(Ok((answer, is_v2))) => {
                 self.identity = Identity { id: answer.producer_id, epoch: answer.producer_epoch };
-                (self.is_v2, self.renewal) = (is_v2, Renewal::No);
+                self.is_v2 = is_v2;
+                self.renewal = Renewal::No;
             }
             Some(Err(Error::Unsupported { .. })) if self.renewal == Renewal::Wise => {
                 self.renewal = Renewal::No
@@ -263,7 +281,7 @@ impl Transactions {
                 .try_for_each(|it| self.check(it.error_code))
         });
         let done = done.map_err(|error| match error.wire_code() {
-            // To ask again would be with the same generation.
+            // These errors are not retried, because a retry would carry the same generation.
             Code::RebalanceInProgress
             | Code::StaleMemberEpoch
             | Code::IllegalGeneration
@@ -277,20 +295,20 @@ impl Transactions {
     }
 
     pub(crate) fn handle_end(&mut self, now: MonoMs, answer: Result<EndTxnResponse, Error>) {
-        let verdict =
+        let result =
             self.judge(now, answer.and_then(|answer| self.check(answer.error_code).map(|()| answer)));
-        let (Some(verdict), Some(open)) = (verdict, &self.open) else { return };
-        match verdict {
+        let (Some(result), Some(open)) = (result, &self.open) else { return };
+        match result {
             Ok(answer) => {
                 if answer.producer_id >= 0 {
-                    (self.identity, self.renewal) =
-                        (Identity { id: answer.producer_id, epoch: answer.producer_epoch }, Renewal::No);
+                    self.identity = Identity { id: answer.producer_id, epoch: answer.producer_epoch };
+                    self.renewal = Renewal::No;
                 }
                 self.finish();
             }
             Err(error) => match (error.wire_code(), open.lost.is_some()) {
                 (Code::TransactionAbortable, false) => self.lose(error),
-                // Nothing was ever confirmed, and indeed the coordinator has nothing to abort.
+                // The coordinator never confirmed any part of this transaction, so it has nothing to abort.
                 (Code::InvalidTxnState, true) if !self.is_v2 && open.added.is_empty() && !open.has_group => {
                     self.finish()
                 }
@@ -302,7 +320,7 @@ impl Transactions {
     fn handle_step<T>(&mut self, now: MonoMs, answer: Result<T, Error>, apply: impl FnOnce(&mut Open, T)) {
         match (self.judge(now, answer), &mut self.open) {
             (Some(Ok(answer)), Some(open)) => apply(open, answer),
-            // The abort finds out whether the producer is fenced too.
+            // The abort will reveal whether the producer is also fenced.
             (Some(Err(error)), _) => self.lose(error.root().clone()),
             _ => {}
         }
@@ -314,15 +332,16 @@ impl Transactions {
             Code::ProducerFenced | Code::InvalidProducerEpoch | Code::InvalidTxnState
         );
         let why = is_fenced.then_some(
-            "another producer has taken this id, or the transaction took longer than transaction.timeout.ms",
+            "another producer is using this transactional.id, or the transaction took longer than \
+             transaction.timeout.ms",
         );
         Error::check(code, self.id.as_deref().unwrap_or("the producer"), why)
     }
 
-    /// `None` if the request is to be sent again.
+    /// Completes the request in flight. Returns `None` if it must be retried, and otherwise its result.
     fn judge<T>(&mut self, now: MonoMs, answer: Result<T, Error>) -> Option<Result<T, Error>> {
         self.is_busy = false;
-        // A refused login may succeed later, so it must not end the producer.
+        // Authentication that failed may succeed later, so the failure must not be fatal to the producer.
         let may_pass = |error: &&Error| error.is_retriable() || matches!(error, Error::NotLetIn { .. });
         self.last_error = answer.as_ref().err().filter(may_pass).cloned();
         if let Some(error) = &self.last_error {

@@ -1,4 +1,4 @@
-//! What a member says of its records, until a leader has answered; and the commits that wait for that.
+//! Acknowledgements that the leader has not yet confirmed, and the commits that wait for them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -9,28 +9,30 @@ use crate::core::consumer::commits::Done;
 use crate::error::Error;
 use crate::partition::TopicPartition;
 
-/// What becomes of a record of a share group.
+/// The outcome of processing a record from a share group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acknowledge {
-    /// It is done, and never comes again.
+    /// The record was processed and is never delivered again.
     Accept = 1,
-    /// It comes again, to any member, unless its attempts are spent.
+    /// The record is delivered again, to any member, unless it has reached the delivery count limit.
     Release = 2,
-    /// It cannot be done: it never comes again, and goes to the group's dead-letter topic if there is one.
+    /// The record cannot be processed. It is never delivered again, and it goes to the group's dead-letter
+    /// topic if there is one.
     Reject = 3,
-    /// It takes longer: its lock begins anew, and it is still to be acknowledged.
+    /// Processing needs more time. The record's acquisition lock is restarted, and the record must still be
+    /// acknowledged.
     Renew = 4,
 }
 
-/// The type for an offset that was acquired and has no record.
+/// The acknowledgement type for an acquired offset that has no record.
 pub(super) const GAP: i8 = 0;
 
-/// For one request.
+/// The acknowledgements for one request.
 pub(super) struct Said {
-    /// First offset, last offset and type, in the order in which they were said.
+    /// The first offset, last offset and type of each batch, in the order of acknowledgement.
     pub(super) batches: BTreeMap<TopicPartition, Vec<(i64, i64, i8)>>,
     pub(super) since: MonoMs,
-    /// The numbers of the commits that answer for them.
+    /// The numbers of the commits that report the result of these acknowledgements.
     pub(super) commits: RangeInclusive<u64>,
 }
 
@@ -47,14 +49,14 @@ impl Said {
         }
     }
 
-    /// Of the offsets of one partition.
+    /// Returns the number of acknowledged offsets in one partition.
     pub(super) fn count(&self, at: &TopicPartition) -> u64 {
         self.batches[at]
             .iter()
             .fold(0, |sum, (first, last, _)| sum.saturating_add(last.abs_diff(*first)).saturating_add(1))
     }
 
-    /// As a broker wants them: rising, each offset once.
+    /// Sorts and merges the batches as the broker requires: in ascending order, with each offset once.
     pub(super) fn sort(&mut self) {
         for batches in self.batches.values_mut() {
             batches.sort_unstable();
@@ -72,14 +74,15 @@ fn push_joined(batches: &mut Vec<(i64, i64, i8)>, (first, last, kind): (i64, i64
     }
 }
 
-/// Commits are numbered; each answers for what was said since the one before.
+/// The pending commits. Commits are numbered, and each reports the result of the acknowledgements made since
+/// the previous one.
 #[derive(Default)]
 pub(super) struct Commits {
-    /// Of the one that is not asked for yet.
+    /// The number of the next commit, which the application has not requested yet.
     pub(super) next: u64,
     waiting: VecDeque<(u64, Done)>,
     failures: BTreeMap<u64, Error>,
-    /// Acknowledgements of single offsets that a leader has taken.
+    /// The number of offsets whose acknowledgement a leader has confirmed.
     pub(super) taken_count: u64,
     pub(super) failed_count: u64,
 }
@@ -92,11 +95,11 @@ impl Commits {
         done
     }
 
-    /// What was `said` of one partition has not counted.
+    /// Records that the acknowledgements for one partition have failed.
     pub(super) fn fail(&mut self, said: &Said, at: &TopicPartition, error: &Error) {
         self.failed_count += said.count(at);
         if said.commits.contains(&self.next) {
-            tracing::warn!("records of {at} were not acknowledged, and may come again: {error}");
+            tracing::warn!("failed to acknowledge records of {at}, so they may be delivered again: {error}");
         }
         said.commits
             .clone()
@@ -107,12 +110,14 @@ impl Commits {
         self.failures.entry(self.next).or_insert(error);
     }
 
-    /// What has failed so far was logged, and is no commit's business.
+    /// Discards the failure recorded for the next commit. It has been logged, and no commit needs to report
+    /// it.
     pub(super) fn forget_failures(&mut self) {
         self.failures.remove(&self.next);
     }
 
-    /// Ends those below `open`, the first for which anything is unanswered.
+    /// Completes all commits before `first_pending`, which is the first commit that still waits for a
+    /// response.
     pub(super) fn finish(&mut self, open: u64) {
         while let Some((number, done)) = self.waiting.pop_front_if(|(number, _)| *number < open) {
             done.keep(self.failures.remove(&number).map_or(Ok(()), Err));
@@ -128,15 +133,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn batches_rise_and_say_of_each_offset_what_was_said(
-            said in prop::collection::btree_map(0..60_i64, 0..4_i8, 1..60).prop_map(Vec::from_iter).prop_shuffle()
+        fn sorted_batches_ascend_and_keep_the_type_of_each_offset(
+            acks in prop::collection::btree_map(0..60_i64, 0..4_i8, 1..60).prop_map(Vec::from_iter).prop_shuffle()
         ) {
-            let (mut all, at) = (Said::new(MonoMs(0), 0), TopicPartition::new("t", 0));
-            said.iter().for_each(|(offset, kind)| all.push(0, &at, (*offset, *offset, *kind)));
+            let mut all = Said::new(MonoMs(0), 0);
+            let at = TopicPartition::new("t", 0);
+            acks.iter().for_each(|(offset, kind)| all.push(0, &at, (*offset, *offset, *kind)));
             all.sort();
             let batches = &all.batches[&at];
-            let told = batches.iter().flat_map(|(first, last, kind)| (*first..=*last).map(move |it| (it, *kind)));
-            prop_assert_eq!(Vec::from_iter(told), Vec::from_iter(BTreeMap::from_iter(said)));
+            let expanded = batches.iter().flat_map(|(first, last, kind)| (*first..=*last).map(move |it| (it, *kind)));
+            prop_assert_eq!(Vec::from_iter(expanded), Vec::from_iter(BTreeMap::from_iter(acks)));
             prop_assert!(batches.windows(2).all(|two| two[0].1 + 1 < two[1].0 || two[0].2 != two[1].2));
         }
     }

@@ -1,9 +1,10 @@
-//! What one ShareFetch has brought, and how it becomes records: whole batches come, and only what was acquired is the member's.
+//! Decodes one ShareFetch response into records. The broker returns whole batches, but only the acquired
+//! offsets belong to this member.
 //!
-//! This runs on the task that polls, outside the consumer's lock.
+//! Decoding runs on the task that polls, outside the consumer's lock.
 //!
-//! **Invariant:** each acquired offset becomes a record, or is named in `unread`. Only one that whole batches pass over is
-//! called a gap, for a gap never comes again.
+//! **Invariant:** each acquired offset either becomes a record or is listed in `unread`. An offset is
+//! acknowledged as a gap only if intact batches skip it, because a gap is never delivered again.
 
 use bytes::Bytes;
 use klamm_protocol::messages::share_fetch::AcquiredRecords;
@@ -24,20 +25,20 @@ pub(crate) struct Delivery {
 #[derive(Clone, Copy)]
 pub(super) struct Source {
     pub(super) node: i32,
-    /// Which of the sessions with it.
+    /// The number of the session with that broker.
     pub(super) session: u64,
 }
 
 pub(crate) struct Unpacked {
     pub(super) source: Source,
     pub(super) records: RunList,
-    /// First offset, last offset, and what to say of them.
+    /// The acquired offsets that produced no record: first offset, last offset and acknowledgement type.
     pub(super) unread: Vec<(TopicPartition, (i64, i64, i8))>,
     pub(super) errors: Vec<Error>,
 }
 
 impl Delivery {
-    /// How many offsets it has locks for.
+    /// Returns the number of acquired offsets.
     pub(super) fn acquired_count(&self) -> u64 {
         let ranges = self.parts.iter().flat_map(|(_, _, acquired)| acquired);
         ranges
@@ -58,7 +59,7 @@ impl Delivery {
             for AcquiredRecords { first_offset, last_offset, delivery_count } in acquired {
                 let end = last_offset.saturating_add(1);
                 next.offset = next.offset.max(first_offset);
-                // The first offset that is neither a record nor named yet.
+                // The first offset that is neither returned as a record nor listed in `unread` yet.
                 let mut open = next.offset;
                 let mut pass = |open: &mut i64, to: i64, kind| {
                     all.unread.extend((*open < to).then(|| (at.clone(), (*open, to - 1, kind))));
@@ -90,13 +91,14 @@ impl Delivery {
     }
 }
 
-/// Another member may be able to read them, and the group's limit of attempts ends it if none is.
+/// Turns a corruption error into one which says that the records are released. Another member may be able to
+/// read them. If none can, the group's delivery count limit ends the redeliveries.
 fn given_back(error: Error) -> Error {
     match error {
         Error::Corrupt { partition, offset, reason, .. } => Error::Record {
             partition,
             offset,
-            reason: format!("{reason}; the records from there on are released"),
+            reason: format!("{reason}; the records from this offset onwards were released"),
         },
         other => other,
     }
@@ -109,7 +111,8 @@ mod tests {
     use super::*;
     use crate::config::{Role, Values};
 
-    /// Batches of three records at these offsets; what is handed out with its count, and what is not with its type.
+    /// Unpacks batches of three records that start at `bases`. Describes each returned record as
+    /// `{offset}x{delivery_count}`, and each unread range as `{first}-{last}:{type}`.
     fn unpacked(bases: &[i64], acquired: &[(i64, i64, i16)], damage: fn(&mut Vec<u8>)) -> String {
         let mut bytes = Vec::new();
         for base in bases {
@@ -136,12 +139,12 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_acquired_is_handed_out() {
+    fn only_acquired_records_are_returned() {
         assert_eq!(unpacked(&[0, 3], &[(2, 4, 1), (0, 0, 3)], |_| {}), "0x3 2x1 3x1 4x1");
     }
 
     #[test]
-    fn offsets_between_batches_are_gaps_and_those_behind_the_last_are_given_back() {
+    fn offsets_between_batches_are_gaps_and_offsets_after_the_last_batch_are_released() {
         assert_eq!(unpacked(&[2, 7], &[(0, 5, 1), (6, 7, 2)], |_| {}), "2x1 3x1 4x1 7x2 0-1:0 5-5:0 6-6:0");
         assert_eq!(
             unpacked(&[0], &[(2, i64::MAX, 1), (3, 9, 1)], |_| {}),
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_batch_is_given_back_and_never_a_gap() {
+    fn a_corrupt_batch_is_released_and_never_acknowledged_as_a_gap() {
         let damage = |bytes: &mut Vec<u8>| *bytes.last_mut().unwrap() ^= 1;
         assert_eq!(unpacked(&[0, 3], &[(1, 3, 1), (5, 5, 1)], damage), "1x1 2x1 3-3:2 5-5:2 error");
     }

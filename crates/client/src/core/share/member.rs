@@ -1,4 +1,5 @@
-//! Which partitions a share consumer fetches from. They are shared, so an assignment counts at once and nothing is revoked.
+//! Share group membership, which determines the partitions that the consumer fetches from. Partitions are
+//! shared between members, so an assignment takes effect immediately and nothing is revoked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,11 +24,11 @@ pub(super) struct Member {
     pub(super) id: WireStr,
     pub(super) topics: BTreeSet<Arc<str>>,
     pub(super) assignment: Vec<TopicPartitions>,
-    /// `None` outside the group.
+    /// The member epoch, or `None` if the consumer is not in the group.
     epoch: Option<i32>,
-    /// The coordinator has the topics, and its last answer has arrived.
+    /// Whether the coordinator knows the subscription and its latest response has arrived.
     is_in_step: bool,
-    /// The epoch of the heartbeat that is under way.
+    /// The member epoch of the heartbeat that is in flight.
     asked: Option<i32>,
     beats_at: MonoMs,
     backoff: Backoff,
@@ -49,7 +50,8 @@ impl Member {
     }
 
     pub(super) fn subscribe(&mut self, topics: BTreeSet<Arc<str>>) {
-        (self.topics, self.is_in_step) = (topics, false);
+        self.topics = topics;
+        self.is_in_step = false;
     }
 
     pub(super) fn is_in_group(&self) -> bool {
@@ -62,19 +64,21 @@ impl Member {
 
     pub(super) fn join(&mut self) {
         if !self.is_active() {
-            (self.epoch, self.is_in_step) = (Some(JOINING), false);
+            self.epoch = Some(JOINING);
+            self.is_in_step = false;
         }
     }
 
     pub(super) fn leave(&mut self) {
         if self.is_active() {
-            (self.epoch, self.is_in_step) = (Some(LEAVING), false);
+            self.epoch = Some(LEAVING);
+            self.is_in_step = false;
             self.assignment.clear();
             self.backoff.reset();
         }
     }
 
-    /// The heartbeat that leaves the group, regardless of backoff and of a heartbeat in flight.
+    /// Returns the heartbeat that leaves the group, ignoring the backoff and any heartbeat in flight.
     pub(super) fn leave_request(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
         self.leave();
         self.asked = None;
@@ -88,7 +92,8 @@ impl Member {
         if !timer.is_due(if self.is_in_step { self.beats_at } else { self.backoff.until }) {
             return None;
         }
-        // Who names the topics is told the assignment, also one that was in an answer which got lost.
+        // A heartbeat that lists the topics makes the coordinator send the assignment again, which recovers
+        // an assignment whose response was lost.
         let names_topics = !std::mem::replace(&mut self.is_in_step, true) && member_epoch != LEAVING;
         self.asked = Some(member_epoch);
         Some(ShareGroupHeartbeatRequest {
@@ -100,7 +105,7 @@ impl Member {
         })
     }
 
-    /// Gives back what will not pass by itself.
+    /// Handles a heartbeat response. Returns the error if a retry will not resolve it.
     pub(super) fn handle_answer(
         &mut self,
         now: MonoMs,

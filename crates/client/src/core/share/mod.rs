@@ -1,5 +1,10 @@
-//! The share consumer (KIP-932): `member` knows which partitions to fetch from, a `session` with each leader has the records
-//! that are locked for it and what is said of them, a `delivery` becomes records; `state` puts them in order.
+//! The share consumer's state machine (KIP-932).
+//!
+//! - `member` tracks group membership and the partitions to fetch from.
+//! - `session` holds the share session with one leader: the acquired records and their pending
+//!   acknowledgements.
+//! - `delivery` decodes a fetch response into records.
+//! - `state` coordinates these parts.
 
 pub(crate) mod acknowledgements;
 pub(crate) mod delivery;

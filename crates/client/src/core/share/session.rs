@@ -1,7 +1,12 @@
-//! A share session with one leader: the records that it has locked for this member, what is said of them, and the requests.
+//! A share session with one leader: the records acquired by this member, their acknowledgements, and the
+//! requests that carry them.
 //!
-//! **Invariants:** one request is under way at a time; nothing is said of a record whose lock has ended by the own clock, and
-//! renewals travel alone, since a leader takes all that a request says of a partition or nothing.
+//! **Invariants:**
+//!
+//! - At most one request is in flight.
+//! - A record is never acknowledged after its lock has expired according to the local clock.
+//! - Renewals are sent in a separate request, because a leader applies either all or none of a request's
+//!   acknowledgements for a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +25,7 @@ use crate::partition::{Partitions, TopicPartition, by_topic};
 
 const OPENING: i32 = 0;
 const CLOSING: i32 = -1;
-/// Acknowledgements wait so long for the next fetch, which takes them along for nothing.
+/// How long acknowledgements wait for the next fetch, which can carry them without an extra request.
 const LINGER_MS: u64 = 10;
 
 #[derive(Debug)]
@@ -30,25 +35,25 @@ pub(crate) enum Request {
 }
 
 pub(super) struct Session {
-    /// Of the next request.
+    /// The session epoch of the next request.
     epoch: i32,
-    /// How many came before it.
+    /// The number of earlier sessions with this leader.
     pub(super) number: u64,
     partitions: BTreeSet<(Uuid, i32)>,
     ids: BTreeMap<Arc<str>, Uuid>,
     held: BTreeMap<TopicPartition, BTreeMap<i64, Lock>>,
-    /// Records that were acquired and are not handed out yet. They belong to one response, since no fetch is sent while any
-    /// response is buffered.
+    /// Records that are acquired but not yet returned to the application. They belong to one response,
+    /// because no fetch is sent while any response is buffered.
     buffered: BTreeMap<TopicPartition, Buffered>,
-    /// Records that were held are not any more, and nothing was said of them.
+    /// Whether the application has lost records that it held before it acknowledged them.
     has_lost: bool,
-    /// No lock ends, or is to be renewed, before.
+    /// The earliest time at which a lock can expire or need renewal.
     looks_at: MonoMs,
     pub(super) lock_ms: u64,
     settled: Option<Said>,
     renewed: Option<Said>,
     pub(super) asked: Option<Asked>,
-    /// Of fetches alone.
+    /// The backoff for fetches. It does not delay acknowledgements.
     pub(super) backoff: Backoff,
 }
 
@@ -67,7 +72,7 @@ struct Buffered {
 #[derive(Clone, Copy)]
 struct Lock {
     ends_at: MonoMs,
-    /// Until when it is renewed without being asked for.
+    /// The time until which the lock is renewed automatically.
     renews_until: MonoMs,
     is_renewing: bool,
 }
@@ -103,13 +108,13 @@ impl Session {
         self.ids.iter().find(|(_, own)| **own == id).map(|(name, _)| name)
     }
 
-    /// The first commit that waits for an answer of this leader.
+    /// Returns the number of the first commit that waits for a response from this leader.
     pub(super) fn open_commit(&self) -> Option<u64> {
         let asked = self.asked.iter().flat_map(|asked| &asked.said);
         asked.chain(&self.settled).chain(&self.renewed).map(|said| *said.commits.start()).min()
     }
 
-    /// Starts the lock of records that have just arrived.
+    /// Buffers records that have just arrived and starts their lock timer.
     pub(super) fn buffer(
         &mut self,
         now: MonoMs,
@@ -122,12 +127,12 @@ impl Session {
         self.looks_at = MonoMs(0);
     }
 
-    /// Whether the buffered records of a partition are still locked for this member.
+    /// Returns whether the buffered records of a partition are still locked for this member.
     pub(super) fn is_buffered(&self, now: MonoMs, at: &TopicPartition) -> bool {
         self.buffered.get(at).is_some_and(|buffered| now < buffered.lock.ends_at)
     }
 
-    /// Moves buffered records to those that the application holds. They keep their lock.
+    /// Marks buffered records as held by the application. They keep their lock.
     pub(super) fn hold(
         &mut self,
         at: &TopicPartition,
@@ -143,7 +148,8 @@ impl Session {
         self.buffered.clear();
     }
 
-    /// False if the record is not held here.
+    /// Queues the acknowledgement of one record. Returns `false` if this session does not hold the record or
+    /// its lock has expired.
     pub(super) fn acknowledge(
         &mut self,
         now: MonoMs,
@@ -162,7 +168,8 @@ impl Session {
         true
     }
 
-    /// All that is held. False if anything was lost since the last time, or is too late.
+    /// Accepts all held records. Returns `false` if a lock has expired or any record was lost since the
+    /// previous call.
     pub(super) fn accept_all(&mut self, now: MonoMs, commit: u64) -> bool {
         for (at, held) in std::mem::take(&mut self.held) {
             for (offset, lock) in held {
@@ -180,12 +187,15 @@ impl Session {
         said.get_or_insert_with(|| Said::new(now, commit)).push(commit, at, batch);
     }
 
-    /// Forgets the locks that have ended, and tells how many; renews those that are to be, when half of their time is over.
+    /// Drops expired locks and returns their number. Also renews each lock that is eligible for automatic
+    /// renewal once half of its duration has passed.
     pub(super) fn keep_locks(&mut self, timer: &mut Timer, commit: u64) -> usize {
         if !timer.is_due(self.looks_at) {
             return 0;
         }
-        let (mut next, mut ended_count, mut due) = (Timer::at(timer.now), 0, Vec::new());
+        let mut next = Timer::at(timer.now);
+        let mut ended_count = 0;
+        let mut due = Vec::new();
         let half_lock_ms = self.lock_ms / 2;
         let half_over = |lock: &Lock| MonoMs(lock.ends_at.0.saturating_sub(half_lock_ms));
         for (at, Buffered { ranges, lock }) in &mut self.buffered {
@@ -212,13 +222,14 @@ impl Session {
         ended_count
     }
 
-    /// Whether a fetch of these partitions can go, with all that is said: naming one makes it part of the session.
+    /// Returns whether a fetch for `wanted` can be sent with all pending acknowledgements. They must all be
+    /// for partitions in `wanted`, because listing a partition in a fetch adds it to the session.
     pub(super) fn can_fetch(&self, wanted: &Partitions) -> bool {
         let mut said = self.settled.iter().flat_map(|said| said.batches.keys());
         self.asked.is_none() && self.renewed.is_none() && said.all(|at| wanted.contains(at))
     }
 
-    /// `request` has all that does not depend on the session.
+    /// Builds the next fetch. `request` supplies the fields that do not depend on the session.
     pub(super) fn fetch(
         &mut self,
         now: MonoMs,
@@ -229,7 +240,7 @@ impl Session {
         use share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, ForgottenTopic};
         for at in wanted {
             let id = id_of(&at.topic);
-            // Offsets of a deleted topic mean nothing in its namesake.
+            // Offsets of a deleted topic do not apply to a new topic with the same name.
             if self.ids.insert(at.topic.clone(), id).is_some_and(|before| before != id) {
                 self.held.retain(|other, _| other.topic != at.topic);
                 self.settled.iter_mut().for_each(|it| it.batches.retain(|other, _| other.topic != at.topic));
@@ -260,7 +271,8 @@ impl Session {
         })
     }
 
-    /// For what is said and has found no fetch, or for the session's end, which releases the rest.
+    /// Returns a ShareAcknowledge request for acknowledgements that no fetch has carried, or to close the
+    /// session. Closing the session releases the remaining records.
     pub(super) fn poll_acknowledge(
         &mut self,
         timer: &mut Timer,
@@ -319,14 +331,16 @@ impl Session {
         batches
     }
 
-    /// The leader has taken the request, and says this of the acknowledgements of each partition.
+    /// Handles a response without a top-level error. `results` has the acknowledgement error code and message
+    /// of each partition.
     pub(super) fn handle_answer(
         &mut self,
         lock_ms: i32,
         commits: &mut Commits,
         verdicts: &BTreeMap<(Uuid, i32), (i16, Option<&str>)>,
     ) {
-        let Asked { said, sent_at, .. } = self.asked.take().expect("one answer for a request");
+        let Asked { said, sent_at, .. } =
+            self.asked.take().expect("a response must belong to a request in flight");
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         if lock_ms > 0 {
             self.lock_ms = lock_ms.unsigned_abs().into();
@@ -336,8 +350,8 @@ impl Session {
             let verdict =
                 verdicts.get(&(self.ids[&at.topic], at.partition)).ok_or_else(|| Error::left_out(at));
             if let Err(error) = verdict.and_then(|(code, message)| Error::check(*code, at, *message)) {
-                // A group may forbid renewals. The client renews buffered records on its own, so that refusal
-                // is not reported to the application.
+                // A group may forbid renewals. The client renews buffered records automatically, so that
+                // error is not reported to the application.
                 let is_unasked = self.buffered.get(at).is_some_and(|it| it.lock.is_renewing)
                     && batches.iter().all(|batch| batch.2 == Acknowledge::Renew as i8);
                 if !is_unasked {
@@ -351,14 +365,16 @@ impl Session {
                 let buffered =
                     self.buffered.get_mut(at).map(|it| &mut it.lock).filter(|lock| lock.is_renewing);
                 for lock in held.map(|(_, lock)| lock).chain(buffered) {
-                    (lock.ends_at, lock.is_renewing) = (sent_at.plus_ms(self.lock_ms), false);
+                    lock.ends_at = sent_at.plus_ms(self.lock_ms);
+                    lock.is_renewing = false;
                 }
                 self.looks_at = MonoMs(0);
             }
         }
     }
 
-    /// The session is gone, or may be: the leader gives its records to others.
+    /// Resets a session that is lost or may be lost, and fails its acknowledgements. The leader delivers its
+    /// records to other members.
     pub(super) fn lose(&mut self, commits: &mut Commits, error: &Error) {
         let asked = self.asked.take().and_then(|asked| asked.said);
         for said in asked.iter().chain(&self.settled).chain(&self.renewed) {

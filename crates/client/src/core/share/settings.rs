@@ -1,4 +1,4 @@
-//! A share consumer's properties.
+//! The settings of a share consumer.
 
 use klamm_protocol::wire::WireStr;
 
@@ -6,25 +6,26 @@ use crate::config::Values;
 use crate::core::consumer;
 use crate::error::Error;
 
-/// What Java's share consumer refuses too, each with what decides in its place.
+/// The properties that do not apply to a share consumer, each with advice on what to do instead. The Java
+/// share consumer rejects them too.
 const FOREIGN: [(&str, &str); 9] = [
-    ("auto.offset.reset", "set share.auto.offset.reset of the group"),
-    ("isolation.level", "set share.isolation.level of the group"),
-    ("session.timeout.ms", "set share.session.timeout.ms of the group"),
-    ("heartbeat.interval.ms", "set share.heartbeat.interval.ms of the group"),
-    ("enable.auto.commit", "see share.acknowledgement.mode"),
-    ("group.instance.id", "leave it out"),
-    ("group.protocol", "leave it out"),
-    ("group.remote.assignor", "leave it out"),
-    ("partition.assignment.strategy", "leave it out"),
+    ("auto.offset.reset", "set share.auto.offset.reset on the group instead"),
+    ("isolation.level", "set share.isolation.level on the group instead"),
+    ("session.timeout.ms", "set share.session.timeout.ms on the group instead"),
+    ("heartbeat.interval.ms", "set share.heartbeat.interval.ms on the group instead"),
+    ("enable.auto.commit", "use share.acknowledgement.mode instead"),
+    ("group.instance.id", "remove it"),
+    ("group.protocol", "remove it"),
+    ("group.remote.assignor", "remove it"),
+    ("partition.assignment.strategy", "remove it"),
 ];
 
 pub(crate) struct Settings {
     pub(crate) group_id: WireStr,
-    /// What it has in common with any consumer.
+    /// The settings that are shared with the regular consumer.
     pub(crate) consumer: consumer::Settings,
     pub(crate) is_implicit: bool,
-    /// `share.acquire.mode` is `record_limit`.
+    /// Whether `share.acquire.mode` is `record_limit`.
     pub(crate) is_strict: bool,
     pub(crate) renews: bool,
 }
@@ -32,10 +33,10 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn of(values: &Values) -> Result<Self, Error> {
         if let Some((key, mend)) = FOREIGN.iter().find(|(key, _)| values.is_given(key)) {
-            return Err(values.error(key, format!("has no meaning in a share group; {mend}")));
+            return Err(values.error(key, format!("does not apply to a share group; {mend}")));
         }
         let consumer = consumer::Settings::of(values)?;
-        let missing = || values.error("group.id", "a share consumer needs one");
+        let missing = || values.error("group.id", "is required for a share consumer");
         Ok(Self {
             group_id: consumer.group_id.clone().ok_or_else(missing)?,
             consumer,
