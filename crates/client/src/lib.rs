@@ -1,4 +1,4 @@
-//! A client for Apache Kafka, from 2.1 on, and for Klamm.
+//! A client for Klamm and for Apache Kafka 2.1 and later.
 //!
 #![doc = include_str!("../README.md")]
 #![deny(missing_docs, missing_debug_implementations)]

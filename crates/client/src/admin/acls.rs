@@ -1,4 +1,4 @@
-//! Rights.
+//! Access control lists (ACLs).
 
 use klamm_protocol::messages::{create_acls, delete_acls, describe_acls};
 
@@ -8,7 +8,9 @@ use crate::error::Error;
 use crate::partition::text;
 
 coded! {
-    /// What a right is for. The one cluster is named `kafka-cluster`.
+    /// The type of resource that an ACL applies to.
+    ///
+    /// There is only one `Cluster` resource, and its name is `kafka-cluster`.
     ResourceType {
         Topic = 2 "TOPIC", Group = 3 "GROUP", Cluster = 4 "CLUSTER", TransactionalId = 5 "TRANSACTIONAL_ID",
         DelegationToken = 6 "DELEGATION_TOKEN", User = 7 "USER",
@@ -16,12 +18,14 @@ coded! {
 }
 
 coded! {
-    /// How a name is meant. `Match` is for filters: all patterns that cover the name.
+    /// How the resource name of an ACL is matched.
+    ///
+    /// `Match` is valid only in filters, where it selects every pattern that covers the name.
     PatternType { Match = 2 "MATCH", Literal = 3 "LITERAL", Prefixed = 4 "PREFIXED", }
 }
 
 coded! {
-    /// What may be done.
+    /// An operation that an ACL allows or denies.
     Operation {
         All = 2 "ALL", Read = 3 "READ", Write = 4 "WRITE", Create = 5 "CREATE", Delete = 6 "DELETE", Alter = 7 "ALTER",
         Describe = 8 "DESCRIBE", ClusterAction = 9 "CLUSTER_ACTION", DescribeConfigs = 10 "DESCRIBE_CONFIGS",
@@ -31,29 +35,29 @@ coded! {
 }
 
 coded! {
-    /// A denial beats every grant.
+    /// Whether an ACL allows or denies its operation. A matching `Deny` overrides every `Allow`.
     Permission { Deny = 2 "DENY", Allow = 3 "ALLOW", }
 }
 
-/// The code of "any" in a filter, in all four.
+/// The code that means "any" in a filter. It is the same for all four enums above.
 const ANY: i8 = 1;
 
-/// One grant or denial.
+/// An access control entry, which allows or denies a principal one operation on a resource.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Acl {
-    /// What it is for.
+    /// The type of the resource.
     pub resource_type: ResourceType,
-    /// A name, a prefix, or `*`.
+    /// The name of the resource, a name prefix, or `*` for all resources of the type.
     pub name: String,
-    /// Which of them.
+    /// Whether `name` is a literal name or a prefix.
     pub pattern_type: PatternType,
-    /// `User:alice`, `User:*`.
+    /// The principal, such as `User:alice`, or `User:*` for all users.
     pub principal: String,
-    /// An address, or `*`.
+    /// The address that the principal connects from, or `*` for any address.
     pub host: String,
-    /// What it is about.
+    /// The operation that is allowed or denied.
     pub operation: Operation,
-    /// Yes or no.
+    /// Whether the operation is allowed or denied.
     pub permission: Permission,
 }
 
@@ -67,9 +71,11 @@ impl std::fmt::Display for Acl {
     }
 }
 
-/// Picks ACLs by the fields of [`Acl`]; `None` is any.
+/// A filter that selects ACLs by the fields of [`Acl`].
+///
+/// A field that is `None` matches any value, so the default filter selects all ACLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "the fields of Acl")]
+#[allow(missing_docs, reason = "the fields are documented on Acl")]
 pub struct AclFilter {
     pub resource_type: Option<ResourceType>,
     pub name: Option<String>,
@@ -80,7 +86,7 @@ pub struct AclFilter {
     pub permission: Option<Permission>,
 }
 
-/// Just that one.
+/// Creates a filter that selects exactly this ACL.
 impl From<Acl> for AclFilter {
     fn from(it: Acl) -> Self {
         Self {
@@ -95,7 +101,7 @@ impl From<Acl> for AclFilter {
     }
 }
 
-// Two APIs have the same fields in types of their own.
+// `DescribeAcls` and `DeleteAcls` use different types with the same fields.
 macro_rules! filter {
     ($type:ident, $it:expr) => {
         $type {
@@ -125,7 +131,7 @@ macro_rules! acl {
 }
 
 impl Admin {
-    /// The ACLs that a filter picks, sorted.
+    /// Returns the ACLs that match `filter`, sorted.
     pub async fn describe_acls(&self, filter: &AclFilter) -> Result<Vec<Acl>, Error> {
         self.describe_acls_boxed(filter).await
     }
@@ -146,7 +152,7 @@ impl Admin {
         })
     }
 
-    /// Adds ACLs; one that is there already is no error.
+    /// Creates ACLs. Creating an ACL that already exists is not an error.
     pub async fn create_acls(&self, acls: impl IntoIterator<Item = Acl>) -> Result<Each<Acl, ()>, Error> {
         self.create_acls_boxed(acls.into_iter().collect()).await
     }
@@ -180,7 +186,7 @@ impl Admin {
         })
     }
 
-    /// Deletes what the filters pick, and gives that.
+    /// Deletes the ACLs that match the filters, and returns the deleted ACLs for each filter.
     pub async fn delete_acls(
         &self,
         filters: impl IntoIterator<Item = AclFilter>,

@@ -1,4 +1,5 @@
-//! One partition by single requests, for those who keep their own place in it and build their own batches.
+//! Single fetch and produce requests to one partition, for callers that track their own position and build
+//! their own batches.
 
 use bytes::Bytes;
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -13,12 +14,14 @@ use crate::error::Error;
 use crate::partition::{TopicPartition, text};
 use crate::records::{Records, RunList};
 
-/// A larger batch comes whole all the same.
+/// The size limit of one fetch. The broker still returns a larger batch in full.
 const FETCH_BYTES: i32 = 1 << 20;
 
 impl Admin {
-    /// The records of some whole batches from `offset` on, without waiting for any, and the offset behind them.
-    /// Outside semver.
+    /// Reads some complete batches, starting at `offset`, and returns their records and the offset that
+    /// follows them.
+    ///
+    /// The call does not wait for new records to arrive. This method is not covered by semver.
     pub async fn read_batches(&self, at: &TopicPartition, offset: i64) -> Result<(Records, i64), Error> {
         self.read_batches_boxed(at, offset).await
     }
@@ -44,7 +47,7 @@ impl Admin {
             };
             let fetching = self.one(Route::Leader(at.clone()), request, |mut answer| {
                 Error::check(answer.error_code, at, None)?;
-                // A broker that throttles answers with no partition.
+                // A throttling broker responds without any partition.
                 let data =
                     answer.responses.pop().and_then(|mut topic| topic.partitions.pop()).unwrap_or_default();
                 Error::check(data.error_code, at, None).map(|()| data)
@@ -54,8 +57,9 @@ impl Admin {
                 data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
             let mut chunk =
                 Chunk::new(at.clone(), (0, 0), bytes, data.aborted_transactions.unwrap_or_default());
-            let (mut next, mut records, mut scratch) =
-                (Mark { offset, epoch: -1 }, RunList::default(), Scratch::new());
+            let mut next = Mark { offset, epoch: -1 };
+            let mut records = RunList::default();
+            let mut scratch = Scratch::new();
             while !chunk.is_done() {
                 if let Some(run) = chunk.read(&mut next, i64::MAX, usize::MAX, &settings, &mut scratch)? {
                     records.push(run);
@@ -65,8 +69,10 @@ impl Admin {
         })
     }
 
-    /// Produces one batch as it is, with acks=all. It may be sent several times, so it should have a producer id.
-    /// Outside semver.
+    /// Produces one encoded batch unchanged, with `acks=all`.
+    ///
+    /// A retry may send the batch more than once, so it should carry a producer ID. This method is not
+    /// covered by semver.
     pub async fn append_batch(&self, at: &TopicPartition, batch: Bytes) -> Result<(), Error> {
         self.append_batch_boxed(at, batch).await
     }

@@ -1,4 +1,4 @@
-//! The cluster as a whole: brokers, versions, features, the quorum of controllers.
+//! Cluster-wide information: brokers, API versions, features and the controller quorum.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -12,41 +12,41 @@ use super::{Admin, Call, DryRun, Each, known};
 use crate::core::api::greeting;
 use crate::error::Error;
 
-/// A cluster.
+/// A cluster's ID and brokers, as returned by [`Admin::describe_cluster`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClusterDescription {
-    /// Its id.
+    /// The cluster ID.
     pub cluster_id: String,
-    /// Those that live, by id.
+    /// The live brokers, sorted by ID.
     pub brokers: Vec<Broker>,
 }
 
-/// A broker.
+/// A broker and the address at which clients reach it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Broker {
-    /// Its `node.id`.
+    /// The broker's `node.id`.
     pub id: i32,
-    /// As it is advertised.
+    /// The advertised host.
     pub host: String,
-    /// As it is advertised.
+    /// The advertised port.
     pub port: i32,
-    /// Its `broker.rack`.
+    /// The broker's `broker.rack`, if it has one.
     pub rack: Option<String>,
 }
 
-/// One API, as a broker and this client have it.
+/// The versions of one API that a broker and this client support.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ApiVersion {
-    /// Its number.
+    /// The API key.
     pub key: i16,
-    /// Kafka's name, or `UNKNOWN`.
+    /// Kafka's name for the API, or `UNKNOWN`.
     pub name: &'static str,
-    /// The broker's versions.
+    /// The versions that the broker supports, or `None` if it does not serve the API.
     pub served: Option<RangeInclusive<i16>>,
-    /// Those that this client can write and read.
+    /// The versions that this client can encode and decode, or `None` if it does not know the API.
     pub known: Option<RangeInclusive<i16>>,
 }
 
@@ -54,9 +54,9 @@ pub struct ApiVersion {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Features {
-    /// By name.
+    /// The features, by name.
     pub features: BTreeMap<String, Feature>,
-    /// Of the metadata that they are from.
+    /// The epoch of the metadata that the feature levels come from.
     pub epoch: Option<i64>,
 }
 
@@ -64,36 +64,36 @@ pub struct Features {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Feature {
-    /// The levels that the broker which was asked has.
+    /// The levels that the responding broker supports.
     pub supported: RangeInclusive<i16>,
-    /// The cluster's; 0 is off.
+    /// The cluster's finalized level. Level 0 means that the feature is disabled.
     pub level: i16,
 }
 
-/// Which way a feature's level may go.
+/// The direction in which [`Admin::update_features`] may change a feature's level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upgrade {
-    /// Up only.
+    /// Allows only an upgrade.
     Up = 1,
-    /// Down, if no metadata is lost.
+    /// Allows a downgrade that loses no metadata.
     SafeDown = 2,
-    /// Down, whatever is lost.
+    /// Allows a downgrade even if it loses metadata.
     UnsafeDown = 3,
 }
 
-/// The controllers, and who follows their log.
+/// The state of the controller quorum and of the nodes that replicate its metadata log.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Quorum {
-    /// The one that leads.
+    /// The node ID of the quorum leader.
     pub leader_id: i32,
-    /// Its epoch.
+    /// The current leader epoch.
     pub leader_epoch: i32,
-    /// How far the log is committed.
+    /// The offset up to which the metadata log is committed.
     pub high_watermark: i64,
-    /// The controllers.
+    /// The controllers that vote in the quorum.
     pub voters: Vec<QuorumReplica>,
-    /// The others.
+    /// The nodes that replicate the log but do not vote.
     pub observers: Vec<QuorumReplica>,
 }
 
@@ -101,24 +101,24 @@ pub struct Quorum {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct QuorumReplica {
-    /// Its `node.id`.
+    /// The node's `node.id`.
     pub id: i32,
-    /// As Kafka's tools print it; all `A` in a static quorum.
+    /// The directory ID, as Kafka's tools print it. In a static quorum it consists only of `A`s.
     pub directory_id: String,
-    /// How much of the log it has.
+    /// The end offset of the node's copy of the log.
     pub log_end_offset: i64,
-    /// In milliseconds since 1970.
+    /// When the node last fetched from the leader, in milliseconds since the Unix epoch.
     pub last_fetch_ms: Option<i64>,
-    /// In milliseconds since 1970.
+    /// When the node was last caught up with the leader, in milliseconds since the Unix epoch.
     pub last_caught_up_ms: Option<i64>,
-    /// `CONTROLLER://host:port`.
+    /// The node's listeners, each in the form `CONTROLLER://host:port`.
     pub endpoints: Vec<String>,
 }
 
 type Levels = BTreeMap<String, (i16, Upgrade)>;
 
 impl Admin {
-    /// Its id and its brokers.
+    /// Returns the cluster's ID and its live brokers.
     pub async fn describe_cluster(&self) -> Result<ClusterDescription, Error> {
         self.describe_cluster_boxed().await
     }
@@ -148,7 +148,10 @@ impl Admin {
         })
     }
 
-    /// For each broker all APIs that it serves or that brokers can, by number.
+    /// Returns the API versions of each broker, keyed by broker ID.
+    ///
+    /// A broker's list is sorted by API key. It contains the APIs that the broker serves, and also the broker
+    /// APIs that it does not serve.
     pub async fn api_versions(&self) -> Result<Each<i32, Vec<ApiVersion>>, Error> {
         self.api_versions_boxed().await
     }
@@ -179,7 +182,7 @@ impl Admin {
         })
     }
 
-    /// The features and their levels.
+    /// Returns the cluster's features and their levels.
     pub async fn describe_features(&self) -> Result<Features, Error> {
         self.describe_features_boxed().await
     }
@@ -215,7 +218,10 @@ impl Admin {
         })
     }
 
-    /// Sets levels; since Kafka 4.0 all or none.
+    /// Sets the levels of features.
+    ///
+    /// `levels` maps a feature's name to its new level and the direction in which the level may change. Kafka
+    /// 4.0 and later apply either all of the updates or none.
     pub async fn update_features(&self, levels: Levels) -> Result<(), Error> {
         self.level(levels, false).await
     }
@@ -225,9 +231,9 @@ impl Admin {
             use update_features::*;
             let feature_updates = levels
                 .into_iter()
-                .map(|(name, (level, way))| FeatureUpdateKey {
+                .map(|(name, (new_level, way))| FeatureUpdateKey {
                     feature: name.into(),
-                    max_version_level: level,
+                    max_version_level: new_level,
                     upgrade_type: way as i8,
                     ..Default::default()
                 })
@@ -246,7 +252,7 @@ impl Admin {
         })
     }
 
-    /// The quorum, as its leader sees it.
+    /// Returns the state of the controller quorum, as its leader sees it.
     pub async fn describe_quorum(&self) -> Result<Quorum, Error> {
         self.describe_quorum_boxed().await
     }
@@ -283,8 +289,8 @@ impl Admin {
                         .map(|it| format!("{}://{}:{}", it.name, it.host, it.port))
                         .collect(),
                 };
-                let [voters, observers] =
-                    [&own.current_voters, &own.observers].map(|all| all.iter().map(replica).collect());
+                let voters = own.current_voters.iter().map(replica).collect();
+                let observers = own.observers.iter().map(replica).collect();
                 let quorum = Quorum {
                     leader_id: own.leader_id,
                     leader_epoch: own.leader_epoch,
@@ -298,7 +304,7 @@ impl Admin {
         })
     }
 
-    /// Forgets a broker that is gone for good.
+    /// Removes the registration of a broker that has been shut down permanently.
     pub async fn unregister_broker(&self, broker_id: i32) -> Result<(), Error> {
         self.unregister_broker_boxed(broker_id).await
     }
@@ -318,7 +324,7 @@ impl Admin {
 }
 
 impl DryRun<'_> {
-    /// As [`Admin::update_features`].
+    /// Validates a call to [`Admin::update_features`] without applying it.
     pub async fn update_features(self, levels: Levels) -> Result<(), Error> {
         self.0.level(levels, true).await
     }

@@ -1,4 +1,4 @@
-//! The settings of topics, brokers, loggers, groups and subscriptions to client metrics.
+//! The configuration of topics, brokers, loggers, groups and client metrics subscriptions.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use crate::error::Error;
 use crate::partition::text;
 
 coded! {
-    /// What has settings.
+    /// A type of resource that has configuration.
     ConfigKind { Topic = 2 "TOPIC", Broker = 4 "BROKER", BrokerLogger = 8 "BROKER_LOGGER", ClientMetrics = 16 "CLIENT_METRICS", Group = 32 "GROUP", }
 }
 
 coded! {
-    /// Where a value comes from.
+    /// The source of a configuration value.
     ConfigSource {
         Topic = 1 "DYNAMIC_TOPIC_CONFIG",
         Broker = 2 "DYNAMIC_BROKER_CONFIG",
@@ -29,22 +29,26 @@ coded! {
     }
 }
 
-/// One thing that has settings.
+/// A resource that has configuration, such as one topic or one broker.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigResource {
-    /// Of which kind.
+    /// The type of the resource.
     pub kind: ConfigKind,
-    /// Its name; of a broker its id, or empty for the default of all brokers.
+    /// The name of the resource.
+    ///
+    /// For a broker, this is its ID, or an empty string for the default that applies to all brokers.
     pub name: String,
 }
 
 impl ConfigResource {
-    /// That one.
+    /// Creates a resource from its type and name.
     pub fn new(kind: ConfigKind, name: impl ToString) -> Self {
         Self { kind, name: name.to_string() }
     }
 
-    /// The source of the values that were set on this very thing.
+    /// Returns the source that a value has when it was set directly on this resource.
+    ///
+    /// Compare it with [`ConfigEntry::source`] to distinguish overrides from inherited values.
     #[must_use]
     pub fn own_source(&self) -> ConfigSource {
         match self.kind {
@@ -79,36 +83,36 @@ impl std::fmt::Display for ConfigResource {
     }
 }
 
-/// One setting.
+/// The value and origin of one configuration key.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConfigEntry {
-    /// `None` where it has none, or is a secret.
+    /// The value, or `None` if the key has no value or is sensitive.
     pub value: Option<String>,
-    /// Where it comes from.
+    /// The source of the value.
     pub source: ConfigSource,
-    /// Whether it is a secret.
+    /// Whether the value is a secret, such as a password.
     pub is_sensitive: bool,
-    /// Whether it takes a restart to change it.
+    /// Whether changing the value requires a restart.
     pub is_read_only: bool,
-    /// Source, key and value of all that it could come from, the strongest first.
+    /// The source, key and value of every setting that the value could come from, highest precedence first.
     pub synonyms: Vec<(ConfigSource, String, Option<String>)>,
 }
 
-/// A change of one setting.
+/// A change to one configuration key, for [`Admin::alter_configs`].
 #[derive(Clone)]
 pub enum ConfigChange {
-    /// To that value.
+    /// Sets the key to this value.
     Set(String),
-    /// Back to its default.
+    /// Resets the key to its default.
     Delete,
-    /// Adds to a list.
+    /// Adds this value to a list.
     Append(String),
-    /// Takes from a list.
+    /// Removes this value from a list.
     Subtract(String),
 }
 
-/// Leaves out the value, which may be a password.
+/// Omits the value, which may be a password.
 impl std::fmt::Debug for ConfigChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
@@ -123,7 +127,7 @@ impl std::fmt::Debug for ConfigChange {
 type Changes = BTreeMap<ConfigResource, BTreeMap<String, ConfigChange>>;
 
 impl Admin {
-    /// All settings of these, by key.
+    /// Returns the complete configuration of each resource, by key.
     pub async fn describe_configs(
         &self,
         resources: impl IntoIterator<Item = ConfigResource>,
@@ -131,7 +135,9 @@ impl Admin {
         self.describe_config_keys(resources.into_iter().collect(), &[]).await
     }
 
-    /// The same for some keys, without their synonyms; with no key, for all.
+    /// Returns the given configuration keys of each resource, without their synonyms.
+    ///
+    /// If `keys` is empty, this is the same as [`Admin::describe_configs`].
     pub async fn describe_config_keys(
         &self,
         resources: Vec<ConfigResource>,
@@ -191,7 +197,9 @@ impl Admin {
         })
     }
 
-    /// Changes these keys and leaves the others; for each resource all or nothing.
+    /// Changes the given keys of each resource, and leaves all other keys unchanged.
+    ///
+    /// The changes to one resource are atomic: either all of them are applied or none.
     pub async fn alter_configs(&self, changes: Changes) -> Result<Each<ConfigResource, ()>, Error> {
         self.configure(changes, false).await
     }
@@ -235,7 +243,10 @@ impl Admin {
         })
     }
 
-    /// All of one kind: topics, brokers, or those groups and subscriptions that have settings.
+    /// Lists the resources of one type.
+    ///
+    /// For topics and brokers, this returns all of them. For groups and client metrics subscriptions, it
+    /// returns those that have configuration.
     pub async fn list_config_resources(&self, kind: ConfigKind) -> Result<Vec<ConfigResource>, Error> {
         self.list_config_resources_boxed(kind).await
     }
@@ -269,7 +280,7 @@ impl Admin {
 }
 
 impl DryRun<'_> {
-    /// As [`Admin::alter_configs`].
+    /// Validates a call to [`Admin::alter_configs`] without applying it.
     pub async fn alter_configs(self, changes: Changes) -> Result<Each<ConfigResource, ()>, Error> {
         self.0.configure(changes, true).await
     }

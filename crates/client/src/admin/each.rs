@@ -1,4 +1,4 @@
-//! Results by item.
+//! The per-item results of an admin call.
 
 use std::collections::{BTreeMap, btree_map};
 
@@ -6,29 +6,50 @@ use klamm_protocol::ordered::{CollectOrdered, TryCollectOrdered};
 
 use crate::error::Error;
 
-/// A result for each item that was asked about, as a map; half of a batch may be refused.
+/// The results of an admin call, with one entry for each requested item.
+///
+/// A broker may accept some items of a request and reject others, so a call that returns `Ok` can still
+/// contain failures. Use [`Each::all`] if every item must succeed, or [`Each::one`] if you requested a single
+/// item. To handle failures individually, iterate over the results or use them as a [`BTreeMap`].
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Admin, Error};
+///
+/// async fn delete_groups(admin: &Admin) -> Result<(), Error> {
+///     for (group, result) in admin.delete_groups(["readers", "writers"]).await? {
+///         if let Err(error) = result {
+///             eprintln!("could not delete {group}: {error}");
+///         }
+///     }
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone, Debug)]
-#[must_use = "single items may have failed: look at them, or call `all`"]
+#[must_use = "individual items may have failed: inspect them, or call `all`"]
 pub struct Each<K, T>(pub BTreeMap<K, Result<T, Error>>);
 
 impl<K: Ord, T> Each<K, T> {
-    /// The values, if none has failed.
+    /// Returns the values of all items.
     ///
     /// # Errors
-    /// That of the first item that has.
+    ///
+    /// Returns the error of the first item that failed, in key order.
     pub fn all(self) -> Result<BTreeMap<K, T>, Error> {
         self.into_iter().map(|(key, result)| Ok((key, result?))).try_collect_ordered()
     }
 
-    /// The value of a call for one item.
+    /// Returns the value of a call that requested a single item.
     ///
     /// # Errors
-    /// Its own.
+    ///
+    /// Returns the item's error if it failed, and [`Error::Invalid`] if no item was requested.
     pub fn one(self) -> Result<T, Error> {
-        self.all()?.into_values().next().ok_or_else(|| Error::Invalid("nothing was asked for".to_owned()))
+        self.all()?.into_values().next().ok_or_else(|| Error::Invalid("no item was requested".to_owned()))
     }
 
-    /// The values of those that have not failed.
+    /// Returns the values of the items that succeeded, and discards the errors.
     #[must_use]
     pub fn successes(self) -> BTreeMap<K, T> {
         self.into_iter().filter_map(|(key, result)| Some((key, result.ok()?))).collect_ordered()

@@ -1,4 +1,4 @@
-//! A look into many partitions by one fetch, without a consumer and its reading ahead.
+//! Reads from many partitions with a single fetch, without a consumer and its prefetching.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,24 +15,32 @@ use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic};
 use crate::records::{Records, RunList};
 
-/// Of one turn of the iterator.
+/// The maximum number of records in one item of the iterator.
 const RECORDS_MAX: usize = 500;
 
-/// What [`Admin::fetch`] has brought of one partition. Its batches are checked and unpacked while it is iterated.
+/// The data that [`Admin::fetch`] returned for one partition.
+///
+/// This is an iterator over [`Records`]. It validates and decompresses the batches as it advances.
 pub struct Fetched {
     chunk: Option<Chunk>,
     settings: Arc<Settings>,
     wanted: Range<i64>,
     next: Mark,
-    /// High watermark, or last stable offset.
+    /// The high watermark, or the last stable offset when reading committed records only.
     readable_end: i64,
-    /// The first of an answer gets a whole batch however large, if there is any.
+    /// Whether this is the first partition of its request. If that partition has any data, the broker returns
+    /// a complete batch for it, however large.
     is_first: bool,
 }
 
 impl Admin {
-    /// Of each partition the beginning of a range of offsets, in about so many bytes. At least one partition of each broker
-    /// gets further; for the rest, ask again from [`Fetched::next_offset`].
+    /// Fetches the beginning of an offset range from each partition.
+    ///
+    /// `wanted` maps each partition to a range of offsets and an approximate size limit in bytes. If
+    /// `reads_committed` is true, the fetch uses the `read_committed` isolation level.
+    ///
+    /// One call may not cover a whole range, but at least one partition on each broker makes progress. To
+    /// read the rest, call this method again, starting at [`Fetched::next_offset`].
     pub async fn fetch(
         &self,
         wanted: BTreeMap<TopicPartition, (Range<i64>, i32)>,
@@ -125,7 +133,8 @@ impl std::fmt::Debug for Fetched {
 }
 
 impl Fetched {
-    /// Behind what was iterated; the end of the range if nothing in it is left to read.
+    /// Returns the offset that follows the records iterated so far, or the end of the requested range if
+    /// nothing in it is left to read.
     #[must_use]
     pub fn next_offset(&self) -> i64 {
         let is_empty = self.is_first
@@ -135,7 +144,10 @@ impl Fetched {
     }
 }
 
-/// Never an empty `Records`. A batch that cannot be read ends it, with the next offset behind that batch.
+/// Never yields an empty `Records`.
+///
+/// If a batch cannot be read, the iterator yields the error and ends. [`Fetched::next_offset`] then returns
+/// the offset after that batch.
 impl Iterator for Fetched {
     type Item = Result<Records, Error>;
 

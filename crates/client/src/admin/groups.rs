@@ -19,33 +19,33 @@ use crate::driver::cluster::KeyType;
 use crate::error::Error;
 use crate::partition::{Offsets, Partitions, TopicPartition, by_topic, of_topic, text};
 
-/// A group in a list.
+/// A summary of one group, as returned by [`Admin::list_groups`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GroupListing {
-    /// Its name.
+    /// The group ID.
     pub group_id: String,
-    /// `classic`, `consumer`, `share` or `streams`.
+    /// The type of the group: `classic`, `consumer`, `share` or `streams`.
     pub group_type: String,
-    /// `consumer`, `connect`; empty for a group that only keeps offsets.
+    /// The protocol type, such as `consumer` or `connect`. It is empty for a group that only stores offsets.
     pub protocol_type: String,
-    /// `Stable`, `Empty` and so on; empty before Kafka 2.6.
+    /// The state, such as `Stable` or `Empty`. Brokers older than Kafka 2.6 leave it empty.
     pub state: String,
 }
 
-/// A group of any type.
+/// The state and members of a group of any type, as returned by [`Admin::describe_groups`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GroupDescription {
-    /// `classic`, `consumer`, `share` or `streams`.
+    /// The type of the group: `classic`, `consumer`, `share` or `streams`.
     pub group_type: String,
-    /// `Stable`, `Empty` and so on.
+    /// The state, such as `Stable` or `Empty`.
     pub state: String,
-    /// What shares the partitions out.
+    /// The name of the assignor that distributes partitions among the members.
     pub assignor: String,
-    /// The group's epoch and that of its target assignment; a classic group has none.
+    /// The group epoch and the target assignment epoch, or `None` for a classic group.
     pub epochs: Option<(i32, i32)>,
-    /// All of them.
+    /// The members of the group.
     pub members: Vec<GroupMember>,
 }
 
@@ -53,29 +53,33 @@ pub struct GroupDescription {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GroupMember {
-    /// Its id in the group.
+    /// The member ID.
     pub member_id: String,
-    /// Its `group.instance.id`.
+    /// The member's `group.instance.id`, if it is a static member.
     pub instance_id: Option<String>,
-    /// Its `client.id`.
+    /// The member's `client.id`.
     pub client_id: String,
-    /// As the broker writes it: `/10.0.0.7`.
+    /// The member's host as the broker formats it, such as `/10.0.0.7`.
     pub host: String,
-    /// What it has; in a streams group what its active tasks read.
+    /// The partitions that are assigned to the member. In a streams group, these are the partitions that its
+    /// active tasks read.
     pub assignment: Partitions,
-    /// What it is to have, in a group of KIP-848 or a streams group.
+    /// The member's target assignment. Only KIP-848 consumer groups and streams groups have one.
     pub target: Option<Partitions>,
-    /// Its epoch, unless the group is a classic one.
+    /// The member epoch, or `None` in a classic group.
     pub epoch: Option<i32>,
-    /// Whether it speaks the classic protocol, which it may in either type of group.
+    /// Whether the member uses the classic protocol. Such members can also belong to a group that is not
+    /// classic.
     pub is_classic: bool,
 }
 
-/// Of a larger one a broker sends the beginning or nothing, unless it is the answer's first.
+/// The per-partition fetch size of [`Admin::record_times`]. The broker truncates or omits a larger batch,
+/// unless it is the first batch in the response.
 const USUAL_BATCH_BYTES: i32 = 20 << 10;
 
 impl Admin {
-    /// All groups that the caller may see, by the broker that coordinates them.
+    /// Lists all groups that the caller is authorized to see, keyed by the ID of the broker that coordinates
+    /// them.
     pub async fn list_groups(&self) -> Result<Each<i32, Vec<GroupListing>>, Error> {
         self.list_groups_boxed().await
     }
@@ -100,7 +104,7 @@ impl Admin {
         })
     }
 
-    /// The broker that coordinates a group, whether or not it exists.
+    /// Returns the broker that coordinates a group. The group does not have to exist.
     pub async fn group_coordinator(&self, group_id: &str) -> Result<Broker, Error> {
         self.coordinator(KeyType::Group, group_id).await
     }
@@ -126,7 +130,7 @@ impl Admin {
         })
     }
 
-    /// These groups with their members.
+    /// Returns the state and members of each group, whatever its type.
     pub async fn describe_groups(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
@@ -176,7 +180,9 @@ impl Admin {
         })
     }
 
-    /// Each type of group has an API of its own, to which the others do not exist.
+    /// Describes the groups that have not been found yet, using the API for another group type.
+    ///
+    /// Each group type has its own describe API, which reports groups of other types as not found.
     async fn describe_absent<R: Ask>(
         &self,
         all: &mut Each<String, GroupDescription>,
@@ -198,7 +204,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Deletes groups that have no members, with their offsets.
+    /// Deletes groups and their committed offsets. A group can only be deleted if it has no members.
     pub async fn delete_groups(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
@@ -229,7 +235,7 @@ impl Admin {
         })
     }
 
-    /// What these groups have committed.
+    /// Returns the committed offsets of each group.
     pub async fn group_offsets(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
@@ -262,7 +268,7 @@ impl Admin {
         })
     }
 
-    /// Commits for a group that has no members.
+    /// Commits offsets on behalf of a group. The group must have no members.
     pub async fn alter_group_offsets(
         &self,
         group_id: &str,
@@ -303,7 +309,9 @@ impl Admin {
         })
     }
 
-    /// Forgets offsets of topics that no member of the group subscribes to.
+    /// Deletes a group's committed offsets for the given partitions.
+    ///
+    /// An offset can only be deleted if no member of the group subscribes to its topic.
     pub async fn delete_group_offsets(
         &self,
         group_id: &str,
@@ -343,8 +351,12 @@ impl Admin {
         })
     }
 
-    /// For each offset the time of the first record from there on, by one small fetch; `None` where only markers of
-    /// transactions are left. Now minus that is a group's lag in time. It needs the right to read.
+    /// Returns, for each partition and offset, the timestamp of the first record at or after that offset.
+    ///
+    /// The timestamp is `None` if only transaction markers remain. For a group's committed offset, the
+    /// current time minus this timestamp is the group's time lag.
+    ///
+    /// Each lookup is a small fetch, so the caller needs the `Read` permission on the topic.
     pub async fn record_times(
         &self,
         places: Vec<(TopicPartition, i64)>,
@@ -361,7 +373,7 @@ impl Admin {
                 places.into_iter().map(|place| (place.clone(), place.1)).collect_ordered();
             let mut times = BTreeMap::new();
             while !open.is_empty() {
-                // A request names a partition once.
+                // A request can name each partition only once.
                 let round: BTreeMap<_, _> =
                     open.iter().map(|(place, from)| (place.0.clone(), (place.1, *from))).collect_ordered();
                 let wanted = round
@@ -407,7 +419,7 @@ fn classic(group: describe_groups::DescribedGroup) -> (String, Result<GroupDescr
         epochs: None,
         members: members.collect(),
     };
-    // Before Kafka 4.0 a group that is not there is called dead.
+    // Brokers older than Kafka 4.0 report a group that does not exist as `Dead`.
     let code = if group.error_code == 0 && described.state == "Dead" {
         Code::GroupIdNotFound.code()
     } else {

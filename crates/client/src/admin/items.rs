@@ -12,7 +12,7 @@ use super::Each;
 use crate::core::promise::lock;
 use crate::error::Error;
 
-/// What one response says about its items. An error applies to all of them.
+/// The per-item results in one response. An outer error applies to all items of the request.
 pub(super) type Told<K, T> = Result<Vec<(K, Result<T, Error>)>, Error>;
 
 pub(super) struct Items<K, T> {

@@ -1,4 +1,7 @@
-//! Administration: one call is one request to each broker that it concerns, and has a result for each item.
+//! The admin client, which manages topics, groups, configuration, ACLs and the cluster itself.
+//!
+//! Start with [`Admin`]. A call sends one request to each broker that it concerns. A call that takes several
+//! items returns an [`Each`], which holds a separate result for every item.
 //!
 //! The body of an `async fn` is compiled again in every crate that awaits it. Each public method therefore only converts
 //! its arguments and awaits a private, non-generic function that returns a boxed future, which is compiled once, here.
@@ -48,20 +51,45 @@ use crate::error::Error;
 /// The boxed future behind a public method.
 type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// Looks at a cluster and changes it. Clones share their connections.
+/// A client that inspects and changes a cluster.
 ///
-/// What can pass is tried again within `default.api.timeout.ms`. A call fails as a whole when no broker has answered it,
-/// or none serves its API; what a broker says about single items is in [`Each`].
+/// `Admin` is cheap to clone, and clones share their connections.
+///
+/// # Retries and errors
+///
+/// Every call retries transient errors until `default.api.timeout.ms` has passed.
+///
+/// A call that takes several items can fail in two ways. It returns `Err` if no broker responded, or if no
+/// broker supports the API. Otherwise it returns an [`Each`], in which individual items may still have
+/// failed. Call [`Each::all`] to treat any failed item as an error.
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Admin, Error, NewTopic};
+///
+/// async fn create_orders(address: &str) -> Result<(), Error> {
+///     let admin = Admin::connect(address).await?;
+///     let results = admin.create_topics([NewTopic::new("orders").partitions(3)]).await?;
+///     results.all()?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Admin {
     cluster: Arc<Cluster>,
 }
 
 impl Admin {
-    /// Asks a broker for metadata.
+    /// Connects to a cluster and fetches its metadata.
+    ///
+    /// `to` is an address, a set of [`Properties`](crate::Properties), or a reference to another client. See
+    /// [`Bootstrap`].
     ///
     /// # Errors
-    /// A wrong property; no broker answers, or none lets the client in.
+    ///
+    /// Fails if a property is invalid, if no broker responds, or if the TLS handshake or authentication
+    /// fails.
     pub async fn connect(to: impl Into<Bootstrap>) -> Result<Self, Error> {
         let to = to.into();
         let values = to.values(Role::Any)?;
@@ -72,14 +100,16 @@ impl Admin {
         Self { cluster }
     }
 
-    /// Calls that the broker only checks, and does not carry out.
+    /// Returns a handle whose calls the broker validates but does not carry out.
     #[must_use]
     pub fn dry_run(&self) -> DryRun<'_> {
         DryRun(self)
     }
 }
 
-/// The calls of [`Admin`] that a broker can check without carrying them out.
+/// The calls of [`Admin`] that a broker can validate without carrying them out.
+///
+/// Created by [`Admin::dry_run`].
 #[derive(Clone, Copy, Debug)]
 pub struct DryRun<'a>(&'a Admin);
 
@@ -89,20 +119,20 @@ impl From<&Admin> for Bootstrap {
     }
 }
 
-/// An enum for a code of the protocol, with Kafka's names.
+/// Defines an enum for a protocol code, which is displayed and parsed with Kafka's names.
 macro_rules! coded {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $code:literal $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum $name {
-            /// One that this client does not know.
+            /// A code that this client does not know.
             Unknown = 0,
             $(#[doc = concat!("Kafka's `", $text, "`.")] $variant = $code,)*
         }
 
         impl $name {
-            /// All that are known.
+            /// All variants except `Unknown`.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             pub(super) fn of(code: i8) -> Self {
@@ -116,7 +146,7 @@ macro_rules! coded {
             }
         }
 
-        /// In any case of letters, with or without `_` and `-`.
+        /// Parses Kafka's name, ignoring case, `_` and `-`.
         impl std::str::FromStr for $name {
             type Err = Error;
 
@@ -134,7 +164,7 @@ fn owned(names: impl IntoIterator<Item: AsRef<str>>) -> Vec<String> {
     names.into_iter().map(|name| name.as_ref().to_owned()).collect()
 }
 
-/// The protocol writes "none" as a negative number.
+/// Converts a negative number, which the protocol uses for "none", to `None`.
 fn known<T: PartialOrd + Default>(number: T) -> Option<T> {
     Some(number).filter(|number| *number >= T::default())
 }

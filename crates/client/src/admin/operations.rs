@@ -1,4 +1,4 @@
-//! What the caller may do, as the broker's authorizer sees it (KIP-430).
+//! The operations that the broker's authorizer allows the caller to perform (KIP-430).
 
 use klamm_protocol::messages::metadata::MetadataRequest;
 
@@ -7,7 +7,10 @@ use super::{Admin, Call, Each, Operation, owned};
 use crate::error::Error;
 
 impl Admin {
-    /// With each of these topics, whether it exists or not. Of one that the caller may not describe, nothing is told.
+    /// Returns the operations that the caller is authorized to perform on each topic.
+    ///
+    /// The topics do not have to exist. The list is empty for a topic that the caller is not authorized to
+    /// describe.
     pub async fn topic_operations(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
@@ -41,7 +44,9 @@ impl Admin {
         })
     }
 
-    /// With the cluster. To a caller who may not describe it, nothing is told.
+    /// Returns the operations that the caller is authorized to perform on the cluster.
+    ///
+    /// The list is empty if the caller is not authorized to describe the cluster.
     pub async fn cluster_operations(&self) -> Result<Vec<Operation>, Error> {
         self.cluster_operations_boxed().await
     }
