@@ -1,7 +1,7 @@
-//! The bookkeeping of the segment that grows: index entries, largest timestamp, when to roll.
+//! Bookkeeping for the active segment: its index entries, its largest timestamp and when to roll it.
 //!
-//! It owns what only the appender knows; what readers need of it goes into the published
-//! [`Segment`]. The index files are behind the lists in memory until they are written.
+//! [`ActiveSegment`] owns the state that only the appender uses. The parts that readers need go into the
+//! published [`Segment`]. The index files lag behind the in-memory indexes until they are written.
 
 use std::io;
 use std::path::Path;
@@ -22,13 +22,13 @@ use crate::segment::{
 
 pub(crate) struct ActiveSegment {
     pub segment: Arc<Segment>,
-    /// Whole batches in the file, published or about to be.
+    /// The size in bytes of the complete batches in the file, which are published or about to be.
     pub size: u32,
     pub shape: SegmentShape,
     pub prefill: Prefill,
     bytes_since_entry: u32,
     largest: TimeEntry,
-    /// Entries in memory, and how many of them the files have.
+    /// The number of index entries in memory. The `_written` fields count how many of them are in the files.
     offset_entries: usize,
     time_entries: usize,
     last_time_entry: i64,
@@ -36,15 +36,15 @@ pub(crate) struct ActiveSegment {
     time_entries_written: usize,
 }
 
-/// What rolling is decided by; `plan` moves a copy of it forward.
+/// The state that determines when a segment rolls. `plan` advances a copy of it batch by batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentShape {
     pub base_offset: Offset,
     pub size: u32,
-    /// The first batch's largest timestamp, from which `segment.ms` counts.
+    /// The largest timestamp of the first batch. `segment.ms` is measured from it.
     pub first_timestamp: Option<i64>,
     pub created: WallMs,
-    /// True once an index file has no room for another entry.
+    /// Whether one of the index files has no capacity for another entry.
     pub is_index_full: bool,
 }
 
@@ -53,7 +53,7 @@ impl SegmentShape {
         Self { base_offset, size: 0, first_timestamp: None, created, is_index_full: false }
     }
 
-    /// True if a batch must go to a new segment.
+    /// Returns whether a batch must go into a new segment.
     pub(crate) fn must_roll(
         &self,
         config: &LogConfig,
@@ -82,7 +82,7 @@ impl SegmentShape {
 }
 
 impl ActiveSegment {
-    /// An empty segment at `base`, with its file.
+    /// Creates an empty segment with base offset `base`, including its log file.
     pub(crate) fn create(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -91,8 +91,8 @@ impl ActiveSegment {
     ) -> Result<Self, LogError> {
         let path = files::segment_file(dir, base, LOG);
         let file = disk.open(&path, OpenMode::Create).map_err(LogError::io("create", &path))?;
-        // A roll that failed half way may have left the file.
-        file.set_len(0).map_err(LogError::io("empty", &path))?;
+        // A roll that failed halfway may have left this file behind.
+        file.set_len(0).map_err(LogError::io("truncate", &path))?;
         let file = Arc::new(SegmentFile::growing(Arc::clone(disk), path, file, 0));
         let indexes = (OffsetIndex::in_memory(&[]), TimeIndex::in_memory(&[]));
         let segment = Segment::active(disk, dir, file, base, 0, indexes, -1);
@@ -102,7 +102,8 @@ impl ActiveSegment {
         Ok(active)
     }
 
-    /// Around a segment whose indexes are in memory, both as their files have them.
+    /// Wraps a segment whose two indexes are in memory. `are_indexes_written` says whether the index files
+    /// already contain all of their entries.
     pub(crate) fn new(segment: Arc<Segment>, created: WallMs, written: bool) -> Self {
         let offset_entries = segment.offset_index.entries_from(0).len();
         let times = segment.time_index.entries_from(0);
@@ -122,25 +123,27 @@ impl ActiveSegment {
         }
     }
 
-    /// Where the entry that is written next begins.
+    /// Returns the largest timestamp in the segment, or -1 if there is none.
     pub(crate) fn max_timestamp(&self) -> i64 {
         self.largest.timestamp
     }
 
-    /// Takes note of a batch at `entry.position`: largest timestamp and index entries.
+    /// Records a batch that was appended at `entry.position`, updating the size, the largest timestamp and
+    /// the indexes.
     pub(crate) fn add(&mut self, config: &LogConfig, entry: &Entry) {
         self.note(config, entry);
         self.shape.add(entry.size_bytes, entry.max_timestamp);
         self.size = entry.end();
     }
 
-    /// Bytes up to here stay in the file although no batch can be read there.
+    /// Keeps the bytes up to `position` in the file, even though they contain no readable batch.
     pub(crate) fn keep_up_to(&mut self, position: u32) {
         self.size = position;
         self.shape.size = position;
     }
 
-    /// The same for a batch that the file had before and whose size is counted.
+    /// Updates the largest timestamp and the indexes for a batch that is already in the file and counted in
+    /// its size.
     pub(crate) fn note(&mut self, config: &LogConfig, entry: &Entry) {
         let relative_offset = self.relative(entry.last_offset);
         if entry.max_timestamp > self.largest.timestamp {
@@ -158,22 +161,23 @@ impl ActiveSegment {
             room(self.offset_entries, OFFSET_ENTRY_BYTES) || room(self.time_entries, TIME_ENTRY_BYTES);
     }
 
-    /// True if enough entries wait for it to be worth a write.
+    /// Returns whether at least `count` offset index entries are unwritten, which makes a write worthwhile.
     pub(crate) fn has_many_unwritten(&self, count: usize) -> bool {
         self.offset_entries - self.offset_entries_written >= count
     }
 
-    /// Brings the index files up to what is in memory.
+    /// Writes the in-memory index entries that the index files do not have yet.
     pub(crate) fn write_indexes(&mut self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         self.write_indexes_as(disk, dir, "")
     }
 
-    /// The last word of a segment that will not grow: its largest timestamp must be in the index.
+    /// Completes the indexes of a segment that will no longer grow. The time index must end with the
+    /// segment's largest timestamp.
     pub(crate) fn finish(&mut self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         self.finish_as(disk, dir, "")
     }
 
-    /// The same for index files whose names end in `mark`.
+    /// Like [`Self::finish`], but for index files whose names end in `marker_suffix`.
     pub(crate) fn finish_as(&mut self, disk: &dyn Disk, dir: &Path, mark: &str) -> io::Result<()> {
         self.push_time_entry();
         self.write_indexes_as(disk, dir, mark)
@@ -200,6 +204,6 @@ impl ActiveSegment {
 
     fn relative(&self, offset: Offset) -> u32 {
         u32::try_from(offset.0 - self.shape.base_offset.0)
-            .expect("a segment is rolled before offsets exceed it")
+            .expect("a segment rolls before its relative offsets overflow")
     }
 }

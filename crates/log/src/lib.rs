@@ -1,17 +1,18 @@
 //! A partition's log on disk, in Kafka's file formats.
 //!
-//! [`Log`] is the one writer: [`Log::plan`] decides an append without I/O, [`Log::write`]
-//! does it with one vectored write. Everyone else reads the published [`PartitionView`].
-//! [`directory`] knows the log directory around the partitions, [`disk`] is the only way to
-//! files. Synchronous: no runtime, no clock (time is an argument), no randomness, no
-//! logging (what was found is returned).
+//! [`Log`] is the only writer. [`Log::plan`] prepares an append without I/O, and [`Log::write`] performs it
+//! with one vectored write. All other code reads the published [`PartitionView`]. The [`directory`] module
+//! manages the log directory that contains the partitions, and all file access goes through [`disk`].
 //!
-//! Way in: `log` (the writer), `plan` and `write` (an append), `read` (reading),
-//! `start` (opening, recovery), `producer` (idempotence and transactions), `cleaner` (compaction).
+//! The crate is synchronous. It uses no runtime, no clock (the time is an argument) and no randomness. It
+//! does not log either: it returns its findings to the caller.
 //!
-//! **Invariant:** the power may go at any I/O step of any change to a log, and of the start behind it: nothing that
-//! was acknowledged is lost, and nothing that was aborted counts (`sim/tests/every_step.rs`,
-//! `sim/tests/power_cuts.rs`).
+//! Start reading at `log` (the writer), `plan` and `write` (appending), `read` (reading), `start` (opening
+//! and recovery), `producer` (idempotence and transactions) and `cleaner` (compaction).
+//!
+//! **Invariant:** power may fail at any I/O step of any change to a log, or of the recovery that follows. No
+//! acknowledged record is lost, and no aborted record is treated as committed (see `sim/tests/every_step.rs`
+//! and `sim/tests/power_cuts.rs`).
 
 pub mod cleaner;
 pub mod directory;

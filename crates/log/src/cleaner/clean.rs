@@ -1,8 +1,10 @@
-//! One cleaning of one log, in steps: map the dirty keys, then rewrite group after group.
+//! One cleaning pass over one log, done in steps. It first builds the key map from the dirty section and then
+//! rewrites the segments group by group.
 //!
-//! A step reads or writes about one buffer and returns, so that its caller can throttle, stop, or do something else.
-//! It runs beside appends: it reads closed segments, durable before they are touched, and writes `.cleaned` files. A
-//! finished group is handed out to be swapped in the log's turn.
+//! Each step reads or writes about one buffer and then returns, so that the caller can throttle, stop or do
+//! other work. Cleaning runs concurrently with appends: it reads closed segments, which are flushed first,
+//! and writes `.cleaned` files. A finished group is returned to the caller, which swaps it in while it has
+//! exclusive access to the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -29,58 +31,59 @@ use crate::producer::end_marker;
 use crate::read::{Held, PartitionView};
 use crate::segment::{Entry, Segment, WalkError};
 
-/// What a cleaning goes by.
+/// The settings for one cleaning.
 #[derive(Clone, Debug)]
 pub struct CleanSettings {
-    /// Memory for the key map: `log.cleaner.dedupe.buffer.size` divided by the threads.
+    /// The memory for the key map: `log.cleaner.dedupe.buffer.size` divided by the number of cleaner threads.
     pub map_bytes: u64,
     /// `log.cleaner.io.buffer.load.factor`.
     pub load_factor: f64,
-    /// What is read and written at once.
+    /// The number of bytes that are read or written at a time.
     pub buffer_bytes: usize,
     /// `delete.retention.ms`.
     pub delete_retention_ms: i64,
-    /// The time, from which delete horizons count.
+    /// The current time, from which delete horizons are computed.
     pub now: WallMs,
-    /// Random: the key of the keys' hash.
+    /// A random key for the function that hashes record keys.
     pub hash_key: u128,
 }
 
-/// What a cleaning did so far.
+/// Statistics about the progress of a cleaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct CleanStats {
-    /// Bytes read to map keys.
+    /// The number of bytes read to build the key map.
     pub mapped_bytes: u64,
-    /// Keys in the map.
+    /// The number of keys in the map.
     pub key_count: u64,
-    /// How much of the map's slots is used, from 0 to 1.
+    /// The fraction of the map's slots that is in use, from 0 to 1.
     pub map_utilization: f64,
-    /// Bytes read to be filtered.
+    /// The number of bytes read for filtering.
     pub read_bytes: u64,
-    /// Bytes that stayed.
+    /// The number of bytes retained.
     pub written_bytes: u64,
-    /// Records read to be filtered.
+    /// The number of records read for filtering.
     pub read_records: u64,
-    /// Records that stayed.
+    /// The number of records retained.
     pub kept_records: u64,
 }
 
-/// What a step came to.
+/// The outcome of one cleaning step.
 pub enum Step {
-    /// There is more to do; so many bytes were read and written.
+    /// There is more work to do.
     Working {
-        /// For the throttle.
+        /// The number of bytes that this step read and wrote, for throttling.
         io_bytes: u64,
     },
-    /// A group waits to be swapped: go on with [`Cleaning::step`] when that is done.
+    /// A group is ready to be swapped in. Call [`Cleaning::step`] again after the swap.
     Swap(CleanedGroup),
-    /// Everything below this offset is clean.
+    /// The cleaning is complete. Everything below this offset is clean.
     Done(Offset),
-    /// Retention or a truncation took what was to be cleaned: to be abandoned.
+    /// Retention or truncation removed segments that were being cleaned. The caller must abandon the
+    /// cleaning.
     Overtaken,
 }
 
-/// A cleaning under way.
+/// A cleaning in progress.
 pub struct Cleaning {
     place: Place,
     settings: CleanSettings,
@@ -90,7 +93,7 @@ pub struct Cleaning {
     segments: Vec<Arc<Segment>>,
     producers: BTreeMap<ProducerId, LastOfProducer>,
     high_watermark: Offset,
-    /// Where the log ended when this began: what it goes by lies below.
+    /// The log end offset when the cleaning began. Its decisions depend only on records below this offset.
     log_end: Offset,
     map: KeyMap,
     phase: Phase,
@@ -114,7 +117,7 @@ struct Groups {
 }
 
 impl Log {
-    /// Begins a cleaning of `range`. Does no I/O.
+    /// Begins cleaning `range`. This does no I/O.
     pub fn begin_cleaning(
         &self,
         range: CleanableRange,
@@ -150,10 +153,10 @@ impl Log {
 }
 
 impl Cleaning {
-    /// Does the next piece of work. May block.
+    /// Performs the next step. This may block on I/O.
     ///
     /// # Errors
-    /// What cannot be read or written; then nothing more can be done but
+    /// Returns an error if a file cannot be read or written. After that, the only valid call is
     /// [`Cleaning::abandon`].
     pub fn step(&mut self) -> Result<Step, LogError> {
         let step = match &mut self.phase {
@@ -162,7 +165,7 @@ impl Cleaning {
             Phase::Groups(_) => self.rewrite(),
         };
         match step {
-            // Files of segments that left the view go while this reads them.
+            // The files of a segment that has left the view can be deleted while the cleaner is reading them.
             Err(_) if self.is_overtaken() => Ok(Step::Overtaken),
             step => step,
         }
@@ -180,19 +183,20 @@ impl Cleaning {
         }
     }
 
-    /// What was done so far.
+    /// Returns the statistics so far.
     #[must_use]
     pub fn stats(&self) -> CleanStats {
         CleanStats { key_count: self.map.key_count(), map_utilization: self.map.utilization(), ..self.stats }
     }
 
-    /// Transaction indexes that lacked aborted transactions and were made anew.
+    /// Returns the transaction indexes that were missing aborted transactions and have been rebuilt.
     #[must_use]
     pub fn repaired(&self) -> &[PathBuf] {
         &self.repaired
     }
 
-    /// Removes what was begun. The log is as it was, but for groups that were swapped.
+    /// Deletes the files of the unfinished group. The log is unchanged, except for groups that were already
+    /// swapped in.
     pub fn abandon(self) -> Result<(), LogError> {
         match self.phase {
             Phase::Groups(groups) => groups.rewrite.map_or(Ok(()), |rewrite| rewrite.discard()),
@@ -202,18 +206,20 @@ impl Cleaning {
 
     fn begin(&mut self) -> Result<Step, LogError> {
         let Place { disk, dir, .. } = &self.place;
-        // What an earlier cleaning could not remove.
+        // Delete any files that an earlier cleaning failed to delete.
         let entries = disk.list_dir(dir).map_err(LogError::io("list", dir))?;
         for entry in entries.iter().filter(|entry| entry.name.ends_with(CLEANED)) {
             remove_if_there(&**disk, &dir.join(&entry.name))?;
         }
-        // The new segments are durable from the start; so is all that says what may go from the old
-        // ones: a producer's later batch, the end of a transaction. And nothing between can be missing.
+        // The new segments are durable from the start. Everything that justifies removing a record from the
+        // old ones, such as a producer's later batch or the end of a transaction, must therefore be durable
+        // too, with no gap in between.
         let flushed = self.view.limits().flushed;
         if flushed.offset < self.log_end || flushed.segment_base < self.range.first_uncleanable {
             self.view.begin_flush().run()?;
         }
-        // A list that lacks an aborted transaction would make its records the last of their keys.
+        // If a transaction index lacked an aborted transaction, its records could be taken for the last
+        // records of their keys.
         let first_dirty = self.segments.partition_point(|s| s.base_offset() <= self.range.first_dirty);
         for segment in &self.segments[first_dirty.saturating_sub(1)..] {
             let all = 0..segment.size_bytes();
@@ -226,8 +232,8 @@ impl Cleaning {
         Ok(Step::Working { io_bytes: 0 })
     }
 
-    /// Aborted transactions with a marker at or behind `from`. Those of later segments too:
-    /// a transaction may end there.
+    /// Collects the aborted transactions whose marker is at or after `from`. This includes later segments,
+    /// because a transaction may end in one of them.
     fn transactions(&self, from: Offset) -> Result<Transactions, LogError> {
         let mut aborted = Vec::new();
         for segment in self.view.load().1.iter() {
@@ -242,7 +248,7 @@ impl Cleaning {
 
     fn map(&mut self) -> Result<Step, LogError> {
         let Phase::Map { segment: index, position, transactions } = &mut self.phase else {
-            unreachable!("called in this phase")
+            unreachable!("only called in the map phase")
         };
         let Some(segment) = self.segments.get(*index).cloned() else {
             return self.begin_groups();
@@ -257,7 +263,8 @@ impl Cleaning {
         let mut is_full = false;
         let began = *position;
         if began < limit {
-            let (map, rewriter) = (&mut self.map, &mut self.rewriter);
+            let map = &mut self.map;
+            let rewriter = &mut self.rewriter;
             let file = segment.reader(Patience::Waits).map_err(LogError::io("open", path))?;
             let read = self.reader.read(&file, began, limit, |entry, bytes| {
                 let is_mapped = map_batch(map, rewriter, transactions, first_dirty, entry, bytes)?;
@@ -295,7 +302,7 @@ impl Cleaning {
                 match disk.metadata(&path) {
                     Ok(metadata) => Ok(metadata.len_bytes),
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
-                    Err(error) => Err(LogError::io("look at", &path)(error)),
+                    Err(error) => Err(LogError::io("stat", &path)(error)),
                 }
             };
             sizes.push(Size {
@@ -305,7 +312,8 @@ impl Cleaning {
                 time_index_bytes: index_bytes(TIME_INDEX)?,
             });
         }
-        let (bytes, index_bytes) = (u64::from(config.segment_bytes), u64::from(config.segment_index_bytes));
+        let bytes = u64::from(config.segment_bytes);
+        let index_bytes = u64::from(config.segment_index_bytes);
         let groups = group(&sizes, bytes, index_bytes, self.range.first_uncleanable);
         let left = groups.into_iter().map(|range| self.segments[range].to_vec()).collect();
         let transactions = self.transactions(Offset(0))?;
@@ -317,7 +325,7 @@ impl Cleaning {
 
     fn rewrite(&mut self) -> Result<Step, LogError> {
         let end = self.end();
-        let Phase::Groups(groups) = &mut self.phase else { unreachable!("called in this phase") };
+        let Phase::Groups(groups) = &mut self.phase else { unreachable!("only called in the groups phase") };
         let Groups { left, rewrite, transactions, last_offsets } = &mut **groups;
         let Some(current) = rewrite else {
             let Some(sources) = left.pop_front() else { return Ok(Step::Done(end)) };
@@ -350,7 +358,7 @@ impl Cleaning {
     }
 }
 
-/// Notes the keys of a batch; false if the map has no room for all of them.
+/// Adds the keys of a batch to the map. Returns `false` if they do not all fit.
 fn map_batch(
     map: &mut KeyMap,
     rewriter: &mut BatchRewriter,
@@ -359,7 +367,7 @@ fn map_batch(
     entry: &Entry,
     bytes: &[u8],
 ) -> Result<bool, WalkError> {
-    // Entries of older formats are kept, and so need no last offset.
+    // Entries in older message formats are always retained, so their keys are not mapped.
     let Some(header) = &entry.header else { return Ok(true) };
     if header.attributes.is_control() {
         let marker = end_marker(header, &bytes::Bytes::copy_from_slice(bytes));

@@ -1,11 +1,14 @@
-//! What stays of a batch. No I/O.
+//! Decides which records of a batch are retained. This module does no I/O.
 //!
-//! A record below the key map's end stays if it is its key's last, has a key, and is no
-//! tombstone whose delete horizon has passed. Records of aborted transactions go. A batch
-//! in which a tombstone stays, or a marker whose transaction is gone, gets its delete
-//! horizon (KIP-534). A batch that must be there although all its records go stays empty:
-//! a living producer's last one, for its sequence number, and the last one below the high
-//! watermark, for its offset.
+//! A record below the end of the key map is retained if it has a key, is the last record of that key, and is
+//! not a tombstone whose delete horizon has passed. Records of aborted transactions are removed.
+//!
+//! A batch gets a delete horizon (KIP-534) if it retains a tombstone, or if it is a marker whose transaction
+//! has no records left.
+//!
+//! Two kinds of batch are retained as empty batches when all their records are removed: the last batch of an
+//! active producer, to preserve its sequence number, and the last batch below the high watermark, to preserve
+//! its offset.
 
 use std::collections::BTreeMap;
 
@@ -23,20 +26,21 @@ use super::transactions::{Marked, Transactions};
 use crate::producer::{ProducerState, end_marker};
 use crate::segment::AbortedTransaction;
 
-/// What one batch may expand to. Kafka has no limit; it is what a produce request may expand to.
+/// The maximum decompressed size of one batch. Kafka has no limit here. This is the same limit that applies
+/// to a produce request.
 pub(super) const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;
 
-/// Where a living producer's state lies in the log.
+/// The location in the log of an active producer's state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastOfProducer {
-    /// The last offset of its last batch; `None` if only a marker is left.
+    /// The last offset of the producer's last batch, or `None` if only a marker remains.
     last_offset: Option<Offset>,
     epoch: ProducerEpoch,
 }
 
 pub(super) struct Filter<'a> {
     pub map: &'a KeyMap,
-    /// What the map knows, by offset.
+    /// The contents of the key map, indexed by offset.
     pub last_offsets: &'a LastOffsets,
     pub producers: &'a BTreeMap<ProducerId, LastOfProducer>,
     pub high_watermark: Offset,
@@ -44,14 +48,14 @@ pub(super) struct Filter<'a> {
     pub delete_retention_ms: i64,
 }
 
-/// What becomes of a batch.
+/// What the cleaner does with a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It stays as it is.
+    /// The batch is retained unchanged.
     Same,
-    /// It was written anew.
+    /// The batch was rewritten.
     Rewritten,
-    /// It goes.
+    /// The batch is removed.
     Gone,
 }
 
@@ -59,12 +63,12 @@ pub(super) enum Fate {
 pub(super) struct Filtered {
     pub fate: Fate,
     pub kept_count: u32,
-    /// Of an aborted transaction that has batches left, at its marker.
+    /// Set if the batch is the marker of an aborted transaction that still has batches in the log.
     pub aborted: Option<AbortedTransaction>,
 }
 
-/// Where each living producer's state lies. A batch that the watermark has not reached may be
-/// truncated yet: the one before it counts.
+/// Returns the location of each active producer's state. A batch at or above the high watermark may still be
+/// truncated, so the last batch below the high watermark is used.
 pub(super) fn last_of_producers(
     state: &ProducerState,
     high_watermark: Offset,
@@ -78,7 +82,7 @@ pub(super) fn last_of_producers(
 }
 
 impl Filter<'_> {
-    /// Judges a batch; what is written anew is appended to `out`.
+    /// Filters one batch. If the batch is rewritten, the new bytes are appended to `out`.
     pub(super) fn filter(
         &self,
         header: &BatchHeader,
@@ -95,7 +99,7 @@ impl Filter<'_> {
         } else {
             Marked { is_done: transactions.on_batch(header), aborted: None }
         };
-        // A marker waits for its horizon; aborted records go at once.
+        // A marker is retained until its delete horizon. Aborted records are removed immediately.
         let are_records_done =
             marked.is_done && (!is_control || horizon.is_some_and(|horizon| horizon <= self.now_ms));
         let must_stay = self.must_stay(header);
@@ -105,10 +109,10 @@ impl Filter<'_> {
         }
         let mut found = Selection::default();
         let offsets = header.base_offset..=header.last_offset();
-        // Where every record has a later one of its key, none need be looked at.
+        // If every record is superseded by a later one with the same key, none of them needs to be read.
         let may_stay = is_control || !self.last_offsets.has_none_of(&offsets);
         if !are_records_done && may_stay {
-            // Compressed ones would be expanded twice.
+            // Only prefetch for uncompressed batches, because a compressed batch would be decompressed twice.
             let is_plain = header.attributes.compression() == Ok(Codec::None);
             if !is_control && is_plain && !self.last_offsets.has_all(&offsets) {
                 let records = RecordIter::new(header, &batch[BATCH_HEADER_BYTES..]);
@@ -146,7 +150,7 @@ impl Filter<'_> {
         let is_last_of_producer = header.has_producer_id()
             && self.producers.get(&header.producer_id).is_some_and(|last| match last.last_offset {
                 Some(offset) => header.last_offset() == offset,
-                // Its epoch must not be forgotten.
+                // The marker is retained to preserve the producer's epoch.
                 None => header.attributes.is_control() && header.producer_epoch == last.epoch,
             });
         is_last_of_producer || header.next_offset() == self.high_watermark
@@ -169,7 +173,7 @@ mod tests {
     }
 
     impl World {
-        /// Keys with their last offsets; everything below 100 is judged.
+        /// Takes keys with their last offsets. The map covers every offset below 100.
         fn new(keys: &[(&[u8], i64)]) -> Self {
             let mut map = KeyMap::new(10_000, 0.9, &(Offset(0)..Offset(100)), 1);
             for (key, offset) in keys {
@@ -180,7 +184,7 @@ mod tests {
             Self { map, producers: BTreeMap::new(), transactions, now_ms: NOW_MS }
         }
 
-        /// By key alone: what these tests ask about was not mapped.
+        /// Filters by key lookup only, because the batches in these tests were not mapped.
         fn filter(&mut self, batch: &[u8]) -> (Filtered, Vec<u8>) {
             let mut transactions = self.transactions.clone();
             let nothing = LastOffsets::new(Offset(0), Offset(0), 0);
@@ -233,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_record_of_a_key_stays_and_what_the_map_does_not_cover() {
+    fn retains_the_last_record_of_each_key_and_records_outside_the_map() {
         let mut world = World::new(&[(b"a", 11), (b"b", 50)]);
         let v: Option<&[u8]> = Some(b"v");
         let at = |offset| BatchBuilder::new().base_offset(Offset(offset));
@@ -241,16 +245,20 @@ mod tests {
         assert_eq!((filtered.fate, filtered.kept_count), (Fate::Rewritten, 2));
         assert_eq!(offsets(&kept), [11, 13]);
         assert_eq!(BatchHeader::parse(&kept).unwrap().last_offset(), Offset(13));
-        assert_eq!(world.filter(&batch(at(20), &[(b"a", v)])).0.fate, Fate::Same, "later than the map knows");
+        assert_eq!(
+            world.filter(&batch(at(20), &[(b"a", v)])).0.fate,
+            Fate::Same,
+            "newer than the offset in the map"
+        );
         assert_eq!(world.filter(&batch(at(5), &[(b"a", v)])).0.fate, Fate::Gone);
-        assert_eq!(world.filter(&batch(at(100), &[(b"b", v)])).0.fate, Fate::Same, "behind the map");
+        assert_eq!(world.filter(&batch(at(100), &[(b"b", v)])).0.fate, Fate::Same, "past the end of the map");
         let mut keyless = at(12);
         keyless.push(1, None, v, &[]);
         assert_eq!(world.filter(&keyless.build()).0.fate, Fate::Gone);
     }
 
     #[test]
-    fn by_offset_and_by_key_the_same_stays() {
+    fn filtering_by_offset_and_by_key_give_the_same_result() {
         let mut world = World::new(&[]);
         let key = |n: i64| [n as u8];
         let mut batches = Vec::new();
@@ -277,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn tombstones_get_a_horizon_and_go_when_it_has_passed() {
+    fn tombstones_get_a_delete_horizon_and_are_removed_after_it() {
         let mut world = World::new(&[]);
         let first = batch(BatchBuilder::new(), &[(b"a", None), (b"b", Some(b"v"))]);
         let (filtered, kept) = world.filter(&first);
@@ -288,11 +296,11 @@ mod tests {
         world.now_ms += 1;
         let (filtered, kept) = world.filter(&kept);
         assert_eq!((filtered.fate, offsets(&kept)), (Fate::Rewritten, vec![1]));
-        assert_eq!(horizon(&kept), Some(NOW_MS + RETENTION_MS), "it stays with the batch");
+        assert_eq!(horizon(&kept), Some(NOW_MS + RETENTION_MS), "the batch keeps its delete horizon");
     }
 
     #[test]
-    fn a_living_producers_last_batch_stays_empty() {
+    fn last_batch_of_an_active_producer_is_retained_empty() {
         let mut world = World::new(&[(b"a", 50)]);
         let last = LastOfProducer { last_offset: Some(Offset(1)), epoch: ProducerEpoch(0) };
         world.producers.insert(ProducerId(4), last);
@@ -305,14 +313,18 @@ mod tests {
         let header = BatchHeader::parse(&kept).unwrap();
         assert_eq!((header.record_count, header.last_sequence()), (0, 10));
         assert_eq!(world.filter(&kept).0.fate, Fate::Same);
-        assert_eq!(world.filter(&batch(of(4, 2), &[(b"a", v)])).0.fate, Fate::Gone, "not its last");
-        assert_eq!(world.filter(&batch(of(5, 0), &[(b"a", v)])).0.fate, Fate::Gone, "nobody knows it");
+        assert_eq!(
+            world.filter(&batch(of(4, 2), &[(b"a", v)])).0.fate,
+            Fate::Gone,
+            "not the producer's last batch"
+        );
+        assert_eq!(world.filter(&batch(of(5, 0), &[(b"a", v)])).0.fate, Fate::Gone, "unknown producer");
         world.producers.clear();
         assert_eq!(world.filter(&kept).0.fate, Fate::Gone, "expired");
     }
 
     #[test]
-    fn a_marker_waits_for_its_records_and_then_for_its_horizon() {
+    fn marker_is_retained_until_its_records_are_removed_and_its_horizon_passes() {
         let mut world = World::new(&[]);
         let producer = (ProducerId(4), ProducerEpoch(0));
         let data = BatchBuilder::new().producer(producer.0, producer.1, 0).transactional();
@@ -320,7 +332,7 @@ mod tests {
             .base_offset(Offset(1))
             .build();
         world.filter(&batch(data, &[(b"a", Some(b"v"))]));
-        assert_eq!(world.filter(&commit).0.fate, Fate::Same, "its record is there");
+        assert_eq!(world.filter(&commit).0.fate, Fate::Same, "the transaction's record is still in the log");
         let (filtered, waiting) = world.filter(&commit);
         assert_eq!((filtered.fate, horizon(&waiting)), (Fate::Rewritten, Some(NOW_MS + RETENTION_MS)));
         let header = BatchHeader::parse(&waiting).unwrap();
@@ -329,7 +341,7 @@ mod tests {
         assert_eq!(world.filter(&waiting).0.fate, Fate::Same);
         world.now_ms += RETENTION_MS;
         assert_eq!(world.filter(&waiting).0.fate, Fate::Gone);
-        // The only trace of a living producer keeps its epoch.
+        // If the marker is all that remains of an active producer, it is retained to preserve the epoch.
         let last = LastOfProducer { last_offset: None, epoch: ProducerEpoch(0) };
         world.producers.insert(producer.0, last);
         let (filtered, kept) = world.filter(&waiting);

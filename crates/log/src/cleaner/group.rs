@@ -1,14 +1,14 @@
-//! Which neighbouring segments become one. Pure.
+//! Groups adjacent segments that are merged into one. This module does no I/O.
 //!
-//! As Kafka: as many as fit `segment.bytes` with their batches and `segment.index.bytes`
-//! with each index as they are now, and whose offsets span at most 2^31 - 1. Empty segments
-//! fit anywhere.
+//! As in Kafka, a group takes as many segments as fit, by their current sizes, into `segment.bytes` for the
+//! batches and into `segment.index.bytes` for each index. The offsets of a group span at most 2^31 - 1, but
+//! empty segments are exempt from that limit.
 
 use std::ops::Range;
 
 use klamm_protocol::ids::Offset;
 
-/// What grouping goes by.
+/// The sizes of a segment that determine its grouping.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Size {
     pub base: Offset,
@@ -17,12 +17,14 @@ pub(super) struct Size {
     pub time_index_bytes: u64,
 }
 
-/// The groups, as ranges of `sizes`; `end` is the first offset behind all of them.
+/// Returns the groups as index ranges into `sizes`. `end` is the first offset after the last segment.
 pub(super) fn group(sizes: &[Size], segment_bytes: u64, index_bytes: u64, end: Offset) -> Vec<Range<usize>> {
     let mut groups: Vec<Range<usize>> = Vec::new();
-    let (mut log, mut index, mut times) = (0, 0, 0);
+    let mut log = 0;
+    let mut index = 0;
+    let mut times = 0;
     for (at, size) in sizes.iter().enumerate() {
-        // The last offset is known without a look into the segment only as a bound.
+        // Without reading the segment, only an upper bound of its last offset is known.
         let last = sizes.get(at + 1).map_or(end, |next| next.base).0 - 1;
         let fits = groups.last().is_some_and(|group| {
             log + size.log_bytes <= segment_bytes
@@ -31,7 +33,7 @@ pub(super) fn group(sizes: &[Size], segment_bytes: u64, index_bytes: u64, end: O
                 && (size.log_bytes == 0 || last - sizes[group.start].base.0 <= i64::from(i32::MAX))
         });
         if fits {
-            groups.last_mut().expect("it fits one").end = at + 1;
+            groups.last_mut().expect("`fits` implies that there is a group").end = at + 1;
         } else {
             groups.push(at..at + 1);
             (log, index, times) = (0, 0, 0);
@@ -57,7 +59,11 @@ mod tests {
         assert_eq!(group(&sizes, 100, 100, Offset(60)), [0..2, 2..4, 4..5, 5..6]);
         assert_eq!(group(&sizes, 1000, 24, Offset(60)), [0..2, 2..4, 4..6], "time indexes fill first");
         let alone = group(&sizes[..1], 10, 1, Offset(60));
-        assert_eq!(alone.as_slice(), std::slice::from_ref(&(0..1)), "whatever its size");
+        assert_eq!(
+            alone.as_slice(),
+            std::slice::from_ref(&(0..1)),
+            "an oversized segment forms its own group"
+        );
         assert!(group(&[], 10, 10, Offset(0)).is_empty());
     }
 
@@ -67,9 +73,13 @@ mod tests {
         let sizes = [size(0, 1), size(10, 1), size(far + 1, 1)];
         assert_eq!(group(&sizes, 100, 100, Offset(far + 2)), [0..2, 2..3]);
         let sizes = [size(0, 1), size(10, 1), size(far + 2, 1)];
-        assert_eq!(group(&sizes, 100, 100, Offset(far + 3)), [0..1, 1..3], "a bound, not the offset");
+        assert_eq!(
+            group(&sizes, 100, 100, Offset(far + 3)),
+            [0..1, 1..3],
+            "grouping uses the upper bound, not the actual last offset"
+        );
         let sizes = [size(0, 1), size(10, 0), size(far + 2, 0)];
         let all = group(&sizes, 100, 100, Offset(far + 3));
-        assert_eq!(all.as_slice(), std::slice::from_ref(&(0..3)), "empty ones need no index");
+        assert_eq!(all.as_slice(), std::slice::from_ref(&(0..3)), "empty segments need no index entries");
     }
 }

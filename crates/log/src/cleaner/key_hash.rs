@@ -1,9 +1,9 @@
-//! A key's identity in 128 bits: SipHash-2-4 with a key of its own for each cleaning.
+//! Identifies a record key by a 128-bit SipHash-2-4 hash. Each cleaning uses a different hash key.
 //!
-//! Two keys of one hash would lose a record. Over a billion keys that has a chance of about
-//! 2^-69, and nobody who does not know the hash's key can make it happen.
+//! A collision between two record keys would lose a record. With a billion keys, the probability of that is
+//! about 2^-69, and an attacker cannot cause a collision without knowing the hash key.
 
-/// The hash's key: 128 random bits.
+/// The hash function, keyed with 128 random bits.
 #[derive(Clone, Copy)]
 pub(super) struct KeyHash {
     first: u64,
@@ -50,7 +50,7 @@ impl KeyHash {
         Self { first: key as u64, second: (key >> 64) as u64 }
     }
 
-    /// The two halves of the hash.
+    /// Returns the hash of `bytes` as two 64-bit halves.
     #[inline]
     pub(super) fn of(&self, bytes: &[u8]) -> [u64; 2] {
         let mut state = State([
@@ -61,7 +61,7 @@ impl KeyHash {
         ]);
         let mut words = bytes.chunks_exact(8);
         for word in &mut words {
-            state.add(u64::from_le_bytes(word.try_into().expect("eight bytes")));
+            state.add(u64::from_le_bytes(word.try_into().expect("each chunk has eight bytes")));
         }
         let mut last = [0; 8];
         last[..words.remainder().len()].copy_from_slice(words.remainder());
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn the_hash_is_siphash_2_4_128() {
-        // The first vectors of the reference implementation.
+        // These are the first test vectors of the reference implementation.
         let hash = KeyHash::new(u128::from_le_bytes(std::array::from_fn(|n| n as u8)));
         let of = |bytes: &[u8]| -> Vec<u8> { hash.of(bytes).iter().flat_map(|h| h.to_le_bytes()).collect() };
         assert_eq!(

@@ -1,15 +1,15 @@
-//! The last offset of each key in the dirty part of a log, in 20 bytes a slot.
+//! Maps each key in the dirty section of a log to its last offset, using 20 bytes per slot.
 //!
-//! Once all is noted, [`KeyMap::last_offsets`] turns it round: most records are judged by their
-//! offset alone, and their keys need not be looked for again.
+//! Once the map is built, [`KeyMap::last_offsets`] inverts it. Most records can then be filtered by their
+//! offset alone, without another key lookup.
 //!
-//! A slot is a 128-bit hash of the key and a 32-bit offset counted from the dirty part's
-//! first (Kafka: 16-byte MD5 and 8-byte offset). Open addressing with linear probing, slots
-//! ordered by their distance from home (Robin Hood), so that a search ends early at a load
-//! of 0.9 too. Memory is touched as keys come.
+//! A slot holds a 128-bit hash of the key and a 32-bit offset relative to the start of the dirty section.
+//! (Kafka uses a 16-byte MD5 hash and an 8-byte offset.) The table uses open addressing with linear probing
+//! and Robin Hood ordering, so a lookup ends early even at a load factor of 0.9. Memory is only touched as
+//! keys are inserted.
 //!
-//! **Invariant:** the map covers every record from `first` to [`KeyMap::latest`]; a record
-//! behind that is not judged by it.
+//! **Invariant:** the map covers every record from `first` to [`KeyMap::latest`]. It is not used to filter
+//! later records.
 
 use std::ops::Range;
 
@@ -18,18 +18,19 @@ use klamm_protocol::ids::Offset;
 use super::key_hash::KeyHash;
 use super::last_offsets::LastOffsets;
 
-/// What one slot takes.
+/// The size of one slot.
 pub(super) const SLOT_BYTES: usize = 20;
-/// Of the memory that a slot stands for this is kept for [`LastOffsets`]: eight offsets a slot.
+/// The memory that is set aside per slot for [`LastOffsets`]. One byte covers eight offsets.
 const OFFSETS_BYTES: usize = 1;
-/// Fewer slots could not hold one key below the load factor.
+/// The minimum number of slots. A smaller map could not hold even one key within the load factor.
 const SLOTS_MIN: usize = 16;
 
-/// So many slots are asked for before the first one is awaited: more than a core has misses under way.
-/// In a large map each is a miss of the caches; one after the other they are half of a cleaning.
+/// The number of slots that are prefetched together, which is more than the number of cache misses that a
+/// core can have in flight. In a large map every lookup is a cache miss, and taking the misses one at a time
+/// accounts for half of the cleaning time.
 const WARM_KEYS: usize = 32;
 
-/// Hash and offset; an offset of 0 is a free slot.
+/// Four words of hash, followed by the relative offset plus one. A last word of 0 marks a free slot.
 type Slot = [u32; SLOT_BYTES / 4];
 
 pub(super) struct KeyMap {
@@ -42,11 +43,11 @@ pub(super) struct KeyMap {
 }
 
 impl KeyMap {
-    /// For the offsets in `dirty`, within `bytes_max` and with at most `load_factor` of the
-    /// slots in use.
+    /// Creates a map for the offsets in `dirty` that uses at most `bytes_max` bytes and fills at most
+    /// `load_factor` of its slots.
     pub(super) fn new(bytes_max: u64, load_factor: f64, dirty: &Range<Offset>, hash_key: u128) -> Self {
         let load_factor = if load_factor > 0.0 && load_factor < 1.0 { load_factor } else { 0.9 };
-        // There are no more keys than offsets.
+        // There cannot be more keys than offsets.
         let offsets = usize::try_from(dirty.end.0.saturating_sub(dirty.start.0)).unwrap_or(0);
         let wanted = (offsets as f64 / load_factor) as usize + SLOTS_MIN;
         let affordable = usize::try_from(bytes_max).unwrap_or(usize::MAX) / (SLOT_BYTES + OFFSETS_BYTES);
@@ -61,7 +62,7 @@ impl KeyMap {
         }
     }
 
-    /// Touches the slots where `keys` will be looked for, many at a time.
+    /// Prefetches the slots in which `keys` will be looked up, many at a time.
     pub(super) fn warm<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
         let mut hashes = [0; WARM_KEYS];
         loop {
@@ -80,15 +81,15 @@ impl KeyMap {
     fn touch(&self, hashes: impl Iterator<Item = u64>) {
         let seen = hashes.fold(0, |seen, hash| {
             let slot = &self.slots[self.home(hash)];
-            // The ends may lie in two lines of the cache.
+            // A slot may span two cache lines, so read both ends.
             seen ^ slot[0] ^ slot[4]
         });
-        // Not to be optimised away: the reading is the purpose.
+        // The loads exist only to fill the cache, so they must not be optimised away.
         std::hint::black_box(seen);
     }
 
-    /// Notes records, in their order, and that they are covered. False if there is no room: then
-    /// the first that was not noted is the first that is not covered.
+    /// Inserts records in order and marks their offsets as covered. Returns `false` if the map is full. In
+    /// that case the map's coverage ends just before the first record that was not inserted.
     pub(super) fn put_all<'k>(
         &mut self,
         mut records: impl Iterator<Item = (Option<&'k [u8]>, Offset)>,
@@ -116,7 +117,7 @@ impl KeyMap {
         }
     }
 
-    /// Which of the offsets that the map covers are the last of their key.
+    /// Returns the set of covered offsets that are the last offset of their key.
     pub(super) fn last_offsets(&self) -> LastOffsets {
         let offsets_max = self.slots.len() * OFFSETS_BYTES * 8;
         let mut last = LastOffsets::new(self.first, Offset(self.latest.0 + 1), offsets_max);
@@ -126,7 +127,8 @@ impl KeyMap {
         last
     }
 
-    /// Notes the record at `offset`. False if there is no room: then nothing changed.
+    /// Inserts the record at `offset`. Returns `false`, and leaves the map unchanged, if the record does not
+    /// fit.
     fn put_hashed(&mut self, hash: [u64; 2], offset: Offset) -> bool {
         let Some(relative) = u32::try_from(offset.0 - self.first.0).ok().and_then(|r| r.checked_add(1))
         else {
@@ -152,7 +154,7 @@ impl KeyMap {
             }
             let found_distance = self.distance(&found, at);
             if found_distance < distance {
-                // Not in the map: who is nearer to home moves on.
+                // The key is not in the map. Displace the entry that is closer to its home slot.
                 if is_mine && self.count == self.count_max {
                     return false;
                 }
@@ -166,7 +168,7 @@ impl KeyMap {
         }
     }
 
-    /// The last offset of a key that the map has.
+    /// Returns the last offset of `key`, if the key is in the map.
     pub(super) fn get(&self, key: &[u8]) -> Option<Offset> {
         let hash = self.hash.of(key);
         let wanted = to_slot(hash, 0);
@@ -185,22 +187,22 @@ impl KeyMap {
         }
     }
 
-    /// The last offset that the map covers; below the dirty part while it covers none.
+    /// Returns the last offset that the map covers. If it covers none, this is just below the dirty section.
     pub(super) fn latest(&self) -> Offset {
         self.latest
     }
 
-    /// Everything up to `offset` has been noted.
+    /// Records that all offsets up to and including `offset` have been mapped.
     pub(super) fn cover(&mut self, offset: Offset) {
         self.latest = self.latest.max(offset);
     }
 
-    /// How full it is, of what it may hold.
+    /// Returns the fraction of the slots that is in use.
     pub(super) fn utilization(&self) -> f64 {
         self.count as f64 / self.slots.len() as f64
     }
 
-    /// Keys in it.
+    /// Returns the number of keys in the map.
     pub(super) fn key_count(&self) -> u64 {
         self.count as u64
     }
@@ -246,8 +248,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(60))]
         #[test]
-        fn it_is_a_map(keys in proptest::collection::vec(0u16..400, 0..900)) {
-            // Room for fewer keys than may come, and for all of them.
+        fn behaves_like_a_btree_map(keys in proptest::collection::vec(0u16..400, 0..900)) {
+            // The first size is too small for all possible keys, and the second holds all of them.
             for bytes in [100 * 21, 1000 * 21] {
                 let mut map = map(bytes, 2000);
                 let mut model = BTreeMap::new();
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn of_records_that_come_together_those_that_find_room_are_covered() {
+    fn put_all_covers_only_the_records_that_fit() {
         let mut map = KeyMap::new(0, 0.9, &(Offset(100)..Offset(2000)), 7);
         let keys: Vec<[u8; 1]> = (0..40).map(|n| [n]).collect();
         let records = |key_of: fn(usize) -> Option<usize>| {
@@ -284,16 +286,16 @@ mod tests {
             (0..40).map(move |n| (key_of(n).map(|at| &keys[at][..]), Offset(100 + n as i64)))
         };
         assert!(!map.put_all(records(|n| (n != 3).then_some(n))));
-        assert_eq!((map.key_count(), map.latest()), (14, Offset(114)), "one has no key");
+        assert_eq!((map.key_count(), map.latest()), (14, Offset(114)), "one record has no key");
         assert_eq!(map.last_offsets().is_last(Offset(103)), Some(false));
         assert!(map.put_all(records(|n| Some(n % 3)).skip(15)));
         assert_eq!(map.latest(), Offset(139));
         assert!(map.put(&keys[0], Offset(101)));
-        assert_eq!(map.get(&keys[0]), Some(Offset(139)), "an earlier one changes nothing");
+        assert_eq!(map.get(&keys[0]), Some(Offset(139)), "an earlier offset does not replace a later one");
     }
 
     #[test]
-    fn it_takes_no_more_than_it_may_and_no_more_than_it_needs() {
+    fn size_is_bounded_by_the_memory_limit_and_the_offset_range() {
         assert_eq!(map(21_000, i64::from(u32::MAX)).slots.len(), 1000);
         assert!(map(1 << 30, 100 + 90).slots.len() <= 100 + SLOTS_MIN);
         assert_eq!(map(0, 1000).slots.len(), SLOTS_MIN);
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_that_do_not_fit_are_refused() {
+    fn rejects_offsets_that_overflow_a_slot() {
         let mut map = map(20_000, i64::MAX);
         assert!(map.put(b"a", Offset(100)));
         assert!(map.put(b"a", Offset(100 + i64::from(u32::MAX) - 1)));

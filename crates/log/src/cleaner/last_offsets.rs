@@ -1,8 +1,9 @@
-//! Which offsets of the part that was mapped are the last of their key: one bit each.
+//! A bitmap of the mapped offsets that marks those that are the last offset of their key.
 //!
-//! It fits a core's own cache where the key map is a miss for each record, and says of a batch that
-//! all of it goes before a record is read. Where a log has very many records of each key it ends
-//! early; what lies behind its end is for the key map to say.
+//! The bitmap fits in a core's private cache, whereas the key map causes a cache miss for every record. It
+//! can also show that a whole batch is obsolete before any record is read. If a log has very many records per
+//! key, the bitmap covers only the first part of the mapped range, and later offsets are looked up in the key
+//! map.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -16,40 +17,44 @@ pub(super) struct LastOffsets {
 }
 
 impl LastOffsets {
-    /// For the offsets from `first` to before `end`, but for at most `offsets_max`; none is a last one yet.
+    /// Creates an empty bitmap for the offsets in `first..end`, limited to the first `offsets_max` of them.
     pub(super) fn new(first: Offset, end: Offset, offsets_max: usize) -> Self {
         let count = usize::try_from(end.0 - first.0).unwrap_or(0).min(offsets_max);
         let words = vec![0; count.div_ceil(WORD_BITS as usize)];
         Self { offsets: first..Offset(first.0 + count as i64), words }
     }
 
-    /// Marks the last record of a key, counted from the first offset. What lies behind the end is left out.
+    /// Marks an offset, given relative to the first offset, as the last of its key. Offsets past the end of
+    /// the bitmap are ignored.
     pub(super) fn insert(&mut self, relative: u64) {
         if let Some(word) = self.words.get_mut((relative / WORD_BITS) as usize) {
             *word |= 1 << (relative % WORD_BITS);
         }
     }
 
-    /// True if it says of every one of these offsets whether it is the last of its key.
+    /// Returns whether the bitmap covers all of `offsets`.
     pub(super) fn has_all(&self, offsets: &RangeInclusive<Offset>) -> bool {
         self.offsets.contains(offsets.start()) && self.offsets.contains(offsets.end())
     }
 
-    /// Whether the record at `offset` is the last of its key; `None` where this does not know.
+    /// Returns whether the record at `offset` is the last of its key, or `None` if the bitmap does not cover
+    /// it.
     #[inline]
     pub(super) fn is_last(&self, offset: Offset) -> Option<bool> {
         let relative = self.offsets.contains(&offset).then(|| (offset.0 - self.offsets.start.0) as u64)?;
         Some(self.words[(relative / WORD_BITS) as usize] >> (relative % WORD_BITS) & 1 == 1)
     }
 
-    /// True if none of these offsets, all of which it has, is a last one.
+    /// Returns whether the bitmap covers all of `offsets` and none of them is the last of its key.
     pub(super) fn has_none_of(&self, offsets: &RangeInclusive<Offset>) -> bool {
         if !self.has_all(offsets) {
             return false;
         }
         let relative = |offset: &Offset| (offset.0 - self.offsets.start.0) as u64;
-        let (first, last) = (relative(offsets.start()), relative(offsets.end()));
-        let (from, to) = ((first / WORD_BITS) as usize, (last / WORD_BITS) as usize);
+        let first = relative(offsets.start());
+        let last = relative(offsets.end());
+        let from = (first / WORD_BITS) as usize;
+        let to = (last / WORD_BITS) as usize;
         (from..=to).all(|at| {
             let mut word = self.words[at];
             if at == from {
@@ -72,7 +77,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(60))]
         #[test]
-        fn it_is_a_set_with_an_end(
+        fn behaves_like_a_bounded_set(
             inserted in proptest::collection::btree_set(0i64..300, 0..20),
             end in 100i64..400,
             offsets_max in 0usize..400,

@@ -1,16 +1,27 @@
-//! Compaction: of the records below a safe offset, the last one of each key stays (KIP-58,
-//! KIP-534), as Kafka's cleaner does it.
+//! Log compaction, as in Kafka's cleaner (KIP-58, KIP-534). Among the records below a safe offset, only the
+//! last record of each key is retained.
 //!
-//! `range` decides what of a log may be cleaned, `key_map` knows the last offset of each key, `last_offsets` the same
-//! by offset, `transactions` what was aborted, `filter` what stays of a batch, `group` which segments become one: all
-//! pure. [`Cleaning`] goes through a log in steps beside its appends, `rewrite` writes `.cleaned` files, `swap` puts
-//! them in the place of what they replace: the only call on [`crate::Log`], in its turn.
+//! These modules contain the pure logic:
 //!
-//! What it deliberately does not do: choose a log, wait, throttle, touch the active segment.
+//! - `range` decides which part of a log can be cleaned.
+//! - `key_map` holds the last offset of each key.
+//! - `last_offsets` holds the same information, indexed by offset.
+//! - `transactions` tracks which transactions were aborted.
+//! - `filter` decides which records of a batch are retained.
+//! - `group` decides which segments are merged into one.
 //!
-//! **Invariants** (`log/tests/cleaner.rs`): offsets never change; a batch's bytes change only where a record of it
-//! goes or it gets a delete horizon; entries of magic 0 and 1 stay as they are; bytes whose CRC is wrong are never
-//! written again: they end the cleaning.
+//! [`Cleaning`] works through a log in steps, concurrently with appends. `rewrite` writes the `.cleaned`
+//! files, and `swap` replaces the old segments with them. The swap is the only step that needs exclusive
+//! access to the [`crate::Log`].
+//!
+//! This module deliberately does not choose which log to clean, wait, throttle or touch the active segment.
+//!
+//! **Invariants** (see `log/tests/cleaner.rs`):
+//!
+//! - Offsets never change.
+//! - The bytes of a batch change only if one of its records is removed or if it gets a delete horizon.
+//! - Entries with magic 0 or 1 are left unchanged.
+//! - Bytes that fail their CRC check are never rewritten. They stop the cleaning.
 
 mod clean;
 mod filter;

@@ -1,9 +1,9 @@
-//! What of a log may be cleaned now, and how much it needs it.
+//! Determines which part of a log can be cleaned and how urgently.
 //!
-//! As Kafka: everything below the active segment, the last stable offset and the first
-//! segment younger than `min.compaction.lag.ms`, in whole segments. The part behind the
-//! checkpoint is dirty; its share of the bytes decides, or its age against
-//! `max.compaction.lag.ms`.
+//! As in Kafka, the cleanable range consists of the whole segments below the active segment, the last stable
+//! offset and the first segment that is younger than `min.compaction.lag.ms`. The part after the cleaner
+//! checkpoint is dirty. A log is due for cleaning based on the dirty share of its bytes, or on the age of the
+//! dirty part compared with `max.compaction.lag.ms`.
 
 use std::ops::Range;
 
@@ -14,48 +14,48 @@ use crate::disk::Patience;
 use crate::error::ReadError;
 use crate::read::PartitionView;
 
-/// The lags of a topic, and the time.
+/// A topic's compaction lag settings, together with the current time.
 #[derive(Clone, Copy, Debug)]
 pub struct Lags {
     /// `min.compaction.lag.ms`.
     pub min_ms: i64,
     /// `max.compaction.lag.ms`.
     pub max_ms: i64,
-    /// The time.
+    /// The current time.
     pub now: WallMs,
 }
 
-/// The part of a log that may be cleaned.
+/// The part of a log that can be cleaned.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CleanableRange {
-    /// Everything below was cleaned before.
+    /// The first dirty offset. Everything below it has already been cleaned.
     pub first_dirty: Offset,
-    /// Where cleaning must end: a segment's base.
+    /// The offset at which cleaning must stop. This is the base offset of a segment.
     pub first_uncleanable: Offset,
-    /// Bytes in segments that were cleaned before.
+    /// The total size of the segments that have already been cleaned.
     pub clean_bytes: u64,
-    /// Bytes in segments with something to clean.
+    /// The total size of the dirty segments that can be cleaned.
     pub cleanable_bytes: u64,
-    /// By how much `max.compaction.lag.ms` is exceeded.
+    /// The time by which `max.compaction.lag.ms` is exceeded.
     pub overdue_ms: i64,
-    /// True if the checkpoint did not fit the log, which is taken as wholly dirty.
+    /// Whether the checkpoint was outside the log. If so, the whole log is treated as dirty.
     pub is_checkpoint_invalid: bool,
 }
 
-/// What is known of a segment; the timestamps only where somebody asks for them.
+/// A summary of a segment. The timestamps are only read if a lag setting needs them, and are -1 otherwise.
 #[derive(Clone, Copy, Debug)]
 struct Facts {
     base: Offset,
     size_bytes: u64,
-    /// The largest timestamp, or when the file was last written if no record has one.
+    /// The largest timestamp, or the file's modification time if no record has a timestamp.
     newest: i64,
-    /// The first batch's.
+    /// The largest timestamp of the first batch.
     oldest: i64,
 }
 
 impl CleanableRange {
-    /// Looks at a log that was cleaned up to `checkpoint`. Reads a few bytes of dirty
-    /// segments where a lag is set.
+    /// Computes the cleanable range of a log that has been cleaned up to `checkpoint`. If a lag is
+    /// configured, this reads a few bytes from each dirty segment.
     pub fn of(view: &PartitionView, checkpoint: Option<Offset>, lags: &Lags) -> Result<Self, ReadError> {
         let (limits, segments) = view.load();
         let range = limits.log_start..limits.end.offset;
@@ -88,7 +88,7 @@ impl CleanableRange {
         Ok(Self { is_checkpoint_invalid, ..decided })
     }
 
-    /// The dirty share of the bytes, from 0 to 1.
+    /// Returns the dirty share of the bytes, from 0 to 1.
     #[must_use]
     pub fn dirty_ratio(&self) -> f64 {
         match self.clean_bytes + self.cleanable_bytes {
@@ -97,7 +97,7 @@ impl CleanableRange {
         }
     }
 
-    /// True if it should be cleaned, where `min.cleanable.dirty.ratio` is `ratio_min`.
+    /// Returns whether the log should be cleaned. `ratio_min` is `min.cleanable.dirty.ratio`.
     #[must_use]
     pub fn is_due(&self, ratio_min: f64) -> bool {
         self.cleanable_bytes > 0 && (self.overdue_ms > 0 || self.dirty_ratio() > ratio_min)
@@ -108,7 +108,8 @@ impl CleanableRange {
     }
 }
 
-/// The checkpoint, or the log's start where it does not lie in the log.
+/// Returns the checkpoint, or the log start offset if there is none within the log. The flag is set if the
+/// checkpoint is outside the log.
 fn first_dirty(checkpoint: Option<Offset>, log: &Range<Offset>) -> (Offset, bool) {
     match checkpoint {
         Some(offset) if offset >= log.start && offset <= log.end => (offset, false),
@@ -131,7 +132,7 @@ fn decide(
     };
     let young = closed.iter().enumerate().find(is_young).map(|(_, facts)| facts.base);
     let bound = active.min(last_stable).min(young.unwrap_or(active));
-    // Whole segments only: the one that the bound lies in stays as it is.
+    // Only whole segments are cleaned, so the segment that contains the bound is left alone.
     let bases = || closed.iter().map(|facts| facts.base).chain([active]);
     let first_uncleanable = bases().rev().find(|base| *base <= bound).unwrap_or(bound);
     let mut range = CleanableRange {
@@ -181,19 +182,19 @@ mod tests {
         assert_eq!((range.first_uncleanable.0, range.cleanable_bytes, range.clean_bytes), (200, 20, 10));
         assert!((range.dirty_ratio() - 2.0 / 3.0).abs() < 1e-9);
         assert!(range.is_due(0.5) && !range.is_due(0.7));
-        // A map that was full ends within a segment, which is dirty still.
+        // If the key map filled up in the middle of a segment, that segment is still dirty.
         let range = decided(300, 300, 150, NO_LAGS);
         assert_eq!((range.clean_bytes, range.cleanable_bytes), (10, 60));
         let range = decided(300, 300, 300, NO_LAGS);
         assert_eq!((range.clean_bytes, range.cleanable_bytes), (70, 0));
         assert!(!range.is_due(0.0));
-        assert!(!decided(300, 50, 0, NO_LAGS).is_due(0.0), "nothing below an open transaction");
+        assert!(!decided(300, 50, 0, NO_LAGS).is_due(0.0), "no whole segment is below the open transaction");
     }
 
     #[test]
-    fn young_segments_wait_and_old_ones_hurry() {
+    fn min_lag_excludes_young_segments_and_max_lag_makes_old_ones_due() {
         let range = decided(300, 300, 0, Lags { min_ms: 75, ..NO_LAGS });
-        assert_eq!(range.first_uncleanable.0, 100, "a record of time 30 is younger than 100 - 75");
+        assert_eq!(range.first_uncleanable.0, 100, "a record with timestamp 30 is newer than 100 - 75");
         let range = decided(300, 300, 0, Lags { min_ms: 70, ..NO_LAGS });
         assert_eq!(range.first_uncleanable.0, 300);
         let range = decided(300, 300, 100, Lags { max_ms: 80, ..NO_LAGS });
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_outside_the_log_is_no_checkpoint() {
+    fn checkpoint_outside_the_log_is_ignored() {
         let log = Offset(10)..Offset(20);
         assert_eq!(first_dirty(None, &log), (Offset(10), false));
         assert_eq!(first_dirty(Some(Offset(20)), &log), (Offset(20), false));
