@@ -1,40 +1,43 @@
-//! What `klamm serve` says once it serves: where everything is, and what to type next.
+//! The banner that `klamm serve` prints once it is ready: its addresses and directories, and commands to try.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
 use klamm_broker::config::Durability;
 
-/// The facts of the banner.
+/// The information that the banner shows.
 pub struct Banner<'a> {
     pub cluster_id: &'a str,
     pub node_id: i32,
-    /// Name of the listener and the address that it is bound to.
+    /// The name and bound address of each listener.
     pub listeners: &'a [(String, SocketAddr)],
     pub http: Option<String>,
-    /// Where the console and the lag monitor answer, or why they do not.
+    /// The URLs of the console and the lag monitor, or the reason why each is unavailable.
     pub console: Vec<(&'static str, String)>,
-    /// The same of the schema registry.
+    /// The URL of the schema registry, or the reason why it is unavailable.
     pub registry: &'a str,
     pub log_dirs: &'a [String],
     pub durability: Durability,
     pub start_ms: u128,
-    /// What to try where a client without settings is not let in: the name of each line, and its text.
+    /// Replaces the default example commands when a client needs extra settings to connect. Each entry is the
+    /// label and the text of one line.
     pub hints: Option<Vec<(&'static str, String)>>,
 }
 
-/// This program as it was called, which is how the next command finds it.
+/// Returns the name that this program was invoked with, so that printed commands can be pasted into the same
+/// shell.
 pub fn program() -> String {
     std::env::args_os().next().map_or("klamm".to_owned(), |name| quoted(&name.to_string_lossy()))
 }
 
-/// As one word for a shell.
+/// Quotes `text`, if necessary, so that a shell reads it as one word.
 pub fn quoted(text: &str) -> String {
     let is_plain = text.chars().all(|it| it.is_alphanumeric() || "/._-:".contains(it));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// A record in and out; `to` are the options that lead to the broker.
+/// Returns example commands that produce and consume one record. `connect_options` holds the options for
+/// connecting to the broker.
 pub fn first_commands(to: &str) -> Vec<(&'static str, String)> {
     let klamm = program();
     vec![
@@ -44,7 +47,7 @@ pub fn first_commands(to: &str) -> Vec<(&'static str, String)> {
 }
 
 impl Banner<'_> {
-    /// The text, with a line break at its end.
+    /// Returns the banner text, ending with a newline.
     pub fn render(&self) -> String {
         let mut text = String::new();
         let mut line = |name: &str, what: &str| {
@@ -64,14 +67,15 @@ impl Banner<'_> {
         line(
             "durability",
             match self.durability {
-                Durability::Flushed => "flushed: what acks=all acknowledged survives a power cut",
+                Durability::Flushed => "flushed: records acknowledged with acks=all survive a power loss",
                 Durability::PageCache => {
-                    "page_cache: acks=all survives a killed process, not a power cut; metadata is flushed"
+                    "page_cache: acks=all survives a process crash but not a power loss; metadata is \
+                     flushed"
                 }
             },
         );
         if cfg!(debug_assertions) {
-            line("build", "unoptimised: do not measure it; build with --release for that");
+            line("build", "unoptimised: build with --release before measuring performance");
         }
         if let Some(hints) = &self.hints {
             hints.iter().for_each(|(name, text)| line(name, text));
@@ -85,7 +89,7 @@ impl Banner<'_> {
             first_commands(&to).iter().for_each(|(name, text)| line(name, text));
         }
         format!(
-            "klamm {} serves cluster {} as node {}, after {} ms\n{text}",
+            "klamm {} serves cluster {} as node {}, started in {} ms\n{text}",
             env!("CARGO_PKG_VERSION"),
             self.cluster_id,
             self.node_id,
@@ -99,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_banner_names_every_address() {
+    fn banner_lists_every_address() {
         let listeners = [("PLAINTEXT".to_owned(), "127.0.0.1:9092".parse().unwrap())];
         let banner = Banner {
             cluster_id: "kLaMmPeErKaFkA0000000A",
@@ -127,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_one_word_for_a_shell() {
+    fn paths_are_quoted_as_one_shell_word() {
         assert_eq!(["./a-b", "it's here"].map(quoted), ["./a-b", r"'it'\''s here'"]);
     }
 }

@@ -1,4 +1,5 @@
-//! A node's settings from file, environment and options; and `klamm config check`, which says what a start would.
+//! Loads a node's configuration from a file, the environment and command-line options. Also implements
+//! `klamm config check`, which reports the errors and warnings that startup would report.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -10,22 +11,24 @@ use klamm_broker::config::{self, Loaded, Sources};
 
 use crate::host_name;
 
-/// What `klamm config` does.
+/// The subcommands of `klamm config`.
 #[derive(Subcommand)]
 pub enum ConfigCommand {
     #[command(flatten)]
     OfCluster(Box<klamm_commands::ConfigCommand>),
-    /// Say what a start would say of the settings and their stores; no port is opened, no data read, nothing written.
+    /// Validate a configuration and the key stores that it names, without opening ports, reading data or
+    /// writing files.
     Check {
-        /// Kafka's server.properties.
+        /// The server.properties file to validate.
         file: PathBuf,
-        /// Set one property, over the environment (KAFKA_*) and the file; may be repeated.
+        /// Set a property, overriding the environment (KAFKA_*) and the file. May be repeated.
         #[arg(long = "set", value_name = "KEY=VALUE")]
         set: Vec<String>,
     },
 }
 
-/// Fails where a start would; warnings change nothing.
+/// Runs `klamm config`. The `check` subcommand fails whenever startup would fail. Warnings do not affect the
+/// exit code.
 pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     let (file, set) = match command {
         ConfigCommand::OfCluster(command) => return Ok(command.run()),
@@ -37,18 +40,18 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     klamm_broker::check_security(&config)?.into_iter().for_each(warn);
     crate::console::Planned::of(&config)?;
     crate::visitors::Visitors::of(&config)?;
-    println!("{}: nothing in it would stop a start", file.display());
+    println!("{}: the configuration is valid", file.display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// The text of the file that `option` names, however it was saved.
+/// Reads the file given with `option` and decodes it, whichever text encoding it was saved in.
 pub fn read(option: &str, path: &Path) -> anyhow::Result<String> {
     Ok(config::decode_text(
         &std::fs::read(path).with_context(|| format!("cannot read {option} {}", path.display()))?,
     ))
 }
 
-/// With this process's environment.
+/// Collects the configuration sources: `file`, this process's environment and the `--set` overrides.
 pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
     let file =
         file.map(|path| anyhow::Ok((path.display().to_string(), read("--config", path)?))).transpose()?;
@@ -58,17 +61,19 @@ pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
     Ok(Sources { file, environment, set: set.to_vec(), read_file: Some(read_provided) })
 }
 
-/// Reads to the end, since a pipe has no length. The limit is for a device such as `/dev/zero`.
+/// Reads a file for a config provider. It reads until EOF because a pipe has no length. The size limit guards
+/// against devices such as `/dev/zero`.
 fn read_provided(path: &Path) -> std::io::Result<Vec<u8>> {
     const BYTES_MAX: u64 = 8 << 20;
     let mut bytes = Vec::new();
     match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
         ..=BYTES_MAX => Ok(bytes),
-        _ => Err(std::io::Error::other(format!("it is larger than {BYTES_MAX} bytes"))),
+        _ => Err(std::io::Error::other(format!("the file is larger than {BYTES_MAX} bytes"))),
     }
 }
 
-/// Only who listens on every interface and does not say as whom needs this machine's name, which may take a while.
+/// Loads the configuration. Looking up the host name can be slow, and it is only needed by a node that
+/// listens on all interfaces without an advertised host, so it is tried only if loading without it fails.
 pub fn load(sources: &Sources) -> anyhow::Result<Loaded> {
     Ok(config::load(sources, None).or_else(|_| config::load(sources, host_name::canonical().as_deref()))?)
 }

@@ -1,5 +1,5 @@
-//! `klamm console`, and the same within `klamm serve`.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real runtimes")]
+//! `klamm console`, and the console that is embedded in `klamm serve`.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -20,52 +20,55 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::http_port::HttpPort;
 use crate::visitors::through;
 
-/// In the first log directory; a plain file, which Kafka leaves alone.
+/// The lag monitor's state file in the first log directory. It is a regular file, so Kafka ignores it.
 const STATE_FILE: &str = "klamm-lag-state";
 const LISTENER: &str = "klamm.http.listener";
 
 /// Options of `klamm console`.
 #[derive(Args)]
 pub struct ConsoleArgs {
-    /// A cluster to watch, under the name `local` (klamm.cluster.name).
+    /// Address of a cluster to monitor. The cluster is named `local` unless klamm.cluster.name is set.
     #[arg(short, long, value_name = "HOST:PORT")]
     bootstrap_server: Option<String>,
-    /// Its client.properties.
+    /// A client.properties file for connecting to that cluster.
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
-    /// Its schema registry, by which messages are decoded (schema.registry.url).
+    /// URL of that cluster's schema registry, used to decode messages (schema.registry.url).
     #[arg(long, value_name = "URL", conflicts_with = "contexts")]
     schema_registry: Option<String>,
-    /// A cluster to watch, under the name of its context; may be repeated.
+    /// Monitor the cluster of a saved context, under the context's name. May be repeated.
     #[arg(long = "context", value_name = "NAME")]
     contexts: Vec<String>,
-    /// Read klamm.http.listener, klamm.lag.*, klamm.clusters and the console's other keys from FILE.
+    /// Read klamm.http.listener, klamm.lag.*, klamm.clusters and the other console settings from FILE.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set one of them, such as klamm.lag.notify.url=URL; may be repeated.
+    /// Set a console setting, such as klamm.lag.notify.url=URL. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Keep the groups' habits and the open incidents here, over restarts.
+    /// Store the groups' learned behaviour and the open incidents in FILE, so that they survive restarts.
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
 }
 
-/// Watches until a signal says otherwise.
+/// Runs the console until the process receives SIGTERM or SIGINT.
 pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
     crate::logging::init(crate::logging::LogFormat::Text)?;
     let (settings, rules, listener) = args.settings()?;
     let names = settings.clusters().collect::<Vec<_>>().join(", ");
-    anyhow::ensure!(!names.is_empty(), "say what to watch: --bootstrap-server, --context, or klamm.clusters");
+    anyhow::ensure!(
+        !names.is_empty(),
+        "no cluster to monitor; pass --bootstrap-server or --context, or set klamm.clusters"
+    );
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let wanted = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
-            .with_context(|| format!("{LISTENER}: write HOST:PORT"))?;
+            .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
         let mut port = HttpPort::at(wanted, listener.is_none(), &rules).await?;
         let console = Console::start(settings, None, Some(port.port()), args.state)?;
         port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
-        // Nobody may be reading; it goes on all the same.
-        let _ = writeln!(io::stdout(), "klamm {} watches {names}", env!("CARGO_PKG_VERSION"));
+        // Standard output may be closed. The console keeps running regardless.
+        let _ = writeln!(io::stdout(), "klamm {} is monitoring {names}", env!("CARGO_PKG_VERSION"));
         for (name, text) in where_it_is(&console, &port.port()) {
             let _ = writeln!(io::stdout(), "  {name:<11}{text}");
         }
@@ -75,7 +78,7 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
     })
 }
 
-/// For the banner.
+/// Returns the banner lines for the console and the lag monitor.
 pub fn where_it_is(console: &Console, port: &Port) -> [(&'static str, String); 2] {
     [
         ("console", console.closed().map_or(format!("{}/", port.url()), str::to_owned)),
@@ -93,7 +96,7 @@ impl ConsoleArgs {
             .map(|(key, value)| (key.to_owned(), value.trim().to_owned()))
             .collect();
         for text in &self.set {
-            let (key, value) = text.split_once('=').context("--set wants KEY=VALUE")?;
+            let (key, value) = text.split_once('=').context("--set expects KEY=VALUE")?;
             given.insert(key.trim().to_owned(), value.to_owned());
         }
         let listener = given.remove(LISTENER);
@@ -120,7 +123,7 @@ impl ConsoleArgs {
     }
 }
 
-/// The console of a broker, before that runs.
+/// The validated settings of a broker's embedded console, prepared before the broker starts.
 pub struct Planned {
     settings: Settings,
     has_authorizer: bool,
@@ -128,7 +131,7 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Fails for a wrong key, so before anything is started.
+    /// Validates the console settings, so that an invalid key is reported before anything starts.
     pub fn of(config: &BrokerConfig) -> Result<Self> {
         let settings = Settings::of(&config.layers.given).map_err(|why| anyhow!(why))?;
         Ok(Self {
@@ -138,7 +141,7 @@ impl Planned {
         })
     }
 
-    /// On the broker's runtime.
+    /// Starts the console. Must be called on the broker's runtime.
     pub fn start(
         self,
         running: &BrokerServer,
@@ -146,7 +149,8 @@ impl Planned {
         door: Door,
         registry: Option<Router>,
     ) -> Result<Console> {
-        let (of_monitor, of_broker) = (running.monitor_door(), tokio::runtime::Handle::current());
+        let of_monitor = running.monitor_door();
+        let of_broker = tokio::runtime::Handle::current();
         let bootstrap =
             Box::new(|| through(of_broker, move |name, port| of_monitor.clone().open(name, port)));
         let status = running.status();

@@ -1,5 +1,5 @@
-//! `klamm debug bundle`, and the route of the HTTP port that it reads.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real runtimes")]
+//! `klamm debug bundle`, and the HTTP route from which it downloads the support bundle.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
 
 use std::fs::File;
 use std::io::Write as _;
@@ -25,46 +25,50 @@ const ROUTE: &str = "/debug/bundle";
 const BUNDLE_BYTES_MAX: usize = 256 << 20;
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What `klamm debug` does.
+/// The subcommands of `klamm debug`.
 #[derive(Subcommand)]
 pub enum DebugCommand {
-    /// Write a node's settings, metadata, files' names, metrics and last log lines into one text file, without secrets.
+    /// Write a node's settings, metadata, file names, metrics and recent log lines to one text file, without
+    /// secrets.
     Bundle(BundleArgs),
 }
 
 /// Options of `klamm debug bundle`.
 #[derive(Args)]
 pub struct BundleArgs {
-    /// The broker's HTTP port.
+    /// URL of the broker's HTTP port.
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     url: String,
-    /// A client.properties with a user who may alter the cluster, and the authority of an https:// port.
+    /// A client.properties file with a user that has the Alter permission on the cluster and, for https://,
+    /// the CA to trust.
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
-    /// Log in by the OAUTHBEARER token in FILE instead.
+    /// Authenticate with the OAUTHBEARER token in FILE instead.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Ask nobody, and read the files of a stopped broker or of a controller; there are no metrics and no log then.
+    /// Read the files of a stopped broker or of a controller instead of connecting. The bundle then has no
+    /// metrics or log lines.
     #[arg(long, conflicts_with_all = ["url", "command_config", "token_file"])]
     offline: bool,
-    /// That node's server.properties.
+    /// The node's server.properties file.
     #[arg(long, value_name = "FILE", requires = "offline")]
     config: Option<PathBuf>,
-    /// One of its properties, as for `klamm serve`; may be repeated.
+    /// Set a property of the node, as for `klamm serve`. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", requires = "offline")]
     set: Vec<String>,
-    /// Where to write it; - is standard output.
+    /// The output file, or - for standard output.
     #[arg(short, long, value_name = "FILE", default_value = "klamm-bundle.txt")]
     output: PathBuf,
 }
 
-/// Writes a bundle, or nothing.
+/// Writes a support bundle. If the bundle cannot be collected, no file is written.
 pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
     let text = if args.offline {
         let config = configuration::load(&configuration::sources(args.config.as_deref(), &args.set)?)?.config;
         anyhow::ensure!(
             config.metadata_log_dir.is_dir(),
-            "there is no {}; give --config or --set log.dirs=DIR as at the start",
+            "directory {} does not exist; pass the --config or --set log.dirs=DIR that the node was \
+             started with",
             config.metadata_log_dir.display()
         );
         klamm_broker::debug_bundle_of_files(&config)
@@ -75,10 +79,8 @@ pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
         std::io::stdout().write_all(text.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let (name, file) = (
-        args.output.display(),
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&args.output),
-    );
+    let name = args.output.display();
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&args.output);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
         .with_context(|| format!("cannot write {name}"))?;
     println!(
@@ -86,7 +88,10 @@ pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
         text.len().div_ceil(1024),
         text.lines().last().unwrap_or_default()
     );
-    println!("It has no records, passwords or keys. It names topics, groups, users and hosts.");
+    println!(
+        "The bundle contains no records, passwords or keys. It does contain the names of topics, groups, \
+         users and hosts."
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -99,20 +104,21 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
     };
     let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
     let request = klamm_gate::get(&url, &properties, credential.as_ref(), BUNDLE_BYTES_MAX);
-    let advice = "no broker answers; --url names another HTTP port, --offline reads a stopped one's files";
+    let advice = "no broker is responding; use --url for a different HTTP port, or --offline to read the files of \
+         a stopped broker";
     let (status, text) = match tokio::time::timeout(PATIENCE, request).await.context(advice)? {
         Err(error @ Error::Network { .. }) => return Err(error).context(advice),
         outcome => outcome.context("--url")?,
     };
     match status {
         200 if text.starts_with("== node") => Ok(text),
-        401 => bail!("{:.200}; see --url, --command-config and --token-file", text.trim()),
-        403 | 503 => bail!("{}; --offline reads its files", text.trim()),
-        _ => bail!("status {status} and no bundle: {advice}"),
+        401 => bail!("{:.200}; check --url, --command-config and --token-file", text.trim()),
+        403 | 503 => bail!("{}; use --offline to read the node's files instead", text.trim()),
+        _ => bail!("the response (HTTP status {status}) is not a support bundle: {advice}"),
     }
 }
 
-/// The route, for the users behind `door`.
+/// Returns the support bundle route. Requests are authenticated by `authenticator`.
 pub fn router(running: &BrokerServer, port: Port, door: Door) -> Router {
     let broker = running.status();
     let one_at_a_time = Arc::new(tokio::sync::Mutex::new(()));
@@ -133,7 +139,8 @@ pub fn router(running: &BrokerServer, port: Port, door: Door) -> Router {
     Router::new().route(ROUTE, get(answer))
 }
 
-/// The log tells of everybody, so it takes the right by which one could have all others (O6).
+/// Checks that the caller may download a bundle. The log contains information about all users, so this
+/// requires Alter on the cluster, the permission with which a user could grant itself all others.
 async fn admit(
     port: &Port,
     door: &Door,
@@ -142,10 +149,11 @@ async fn admit(
 ) -> Result<(), (StatusCode, String)> {
     let closed = |why: &str| Err((StatusCode::FORBIDDEN, why.to_owned()));
     if !port.is_own_host(headers) || !port.is_own_origin(headers) {
-        return closed("this port is not known by that name; see klamm.http.hosts");
+        return closed("the request's host or origin is not allowed on this port; see klamm.http.hosts");
     } else if !door.needs_login() && (!port.address.ip().is_loopback() || door.wants().certificate) {
         return closed(
-            "closed to who cannot log in; klamm.http.login.listener must name a listener with SASL",
+            "support bundles require authentication; set klamm.http.login.listener to a listener that \
+             uses SASL",
         );
     } else if let Admission::Closed(why) = port.admission(door) {
         return closed(why);
@@ -159,5 +167,5 @@ async fn admit(
         visitor.admin.cluster_operations().await.map_err(|error| refused(Refusal::Unreachable(error)))?;
     let is_allowed = operations.contains(&Operation::Alter);
     tracing::info!(target: "klamm::audit", user = visitor.name, host = %ip, is_allowed, "support bundle");
-    if is_allowed { Ok(()) } else { closed("a bundle needs the right to Alter the cluster") }
+    if is_allowed { Ok(()) } else { closed("a support bundle requires the Alter permission on the cluster") }
 }

@@ -1,7 +1,9 @@
-//! `klamm serve --dev-cluster 3`: a cluster for trying out, a process for each node, with data beside each other.
+//! `klamm serve --dev-cluster 3`: a local development cluster with one process per node. The nodes' data
+//! directories share one parent directory.
 //!
-//! A node that ends comes back after a while, so that people can kill one and watch. One Ctrl-C ends all.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: it starts processes")]
+//! A node that exits is restarted after a delay, so that users can kill one and watch the failover. Ctrl-C
+//! stops all nodes.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and starts real processes")]
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -25,7 +27,7 @@ const HOST: &str = "127.0.0.1";
 const LISTENERS: &str = "listeners";
 const HTTP_LISTENER: &str = "klamm.http.listener";
 const REGISTRY_LISTENER: &str = "klamm.registry.listener";
-/// Settings that differ between the nodes, and that the cluster chooses itself.
+/// Settings that differ between nodes. The dev cluster sets them itself.
 const CHOSEN_KEYS: [&str; 8] = [
     "advertised.listeners",
     "broker.id",
@@ -36,53 +38,53 @@ const CHOSEN_KEYS: [&str; 8] = [
     "node.id",
     "process.roles",
 ];
-/// Where clients and browsers look first.
+/// The conventional ports, which clients and browsers try first.
 const FIRST_PORT: u16 = 9092;
 const FIRST_HTTP_PORT: u16 = 8080;
 const FIRST_REGISTRY_PORT: u16 = 8081;
-/// Long enough to see the others take over.
+/// The delay before a node is restarted. It is long enough to watch the other nodes take over.
 const RETURN_SECONDS: u64 = 10;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What all nodes are started with.
+/// Options that apply to every node.
 pub struct Options {
-    /// Further properties.
+    /// Additional properties, as `KEY=VALUE`.
     pub set: Vec<String>,
     pub cluster_id: Option<String>,
     pub log: LogFormat,
 }
 
-/// A node, and how it is started.
+/// The ports and the data directory of one node.
 struct Node {
     number: usize,
     port: u16,
-    /// `None` where it is turned off.
+    /// `None` if the HTTP port is disabled.
     http_port: Option<u16>,
     registry_port: Option<u16>,
     controller_port: u16,
     data: PathBuf,
 }
 
-/// The first node's port of one kind.
+/// How to choose the first node's port for one kind of listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FirstPort {
     Off,
-    /// The next free one.
+    /// The first free port at or above this one.
     From(u16),
-    /// The user has asked for it; 0 is any.
+    /// The port that the user configured. 0 means any free port.
     Exactly(u16),
 }
 
-/// Refuses settings that the nodes would not get.
+/// Rejects settings that the dev cluster cannot pass on to its nodes.
 pub fn check(given: &BTreeMap<String, Given>) -> anyhow::Result<()> {
     for (key, Given { value, origin }) in given {
-        let advice = "remove it, or start the nodes one by one as docs/cluster.md shows";
+        let advice = "remove it, or start the nodes individually as described in docs/cluster.md";
         if CHOSEN_KEYS.contains(&key.as_str()) {
-            bail!("{origin}: {key}: --dev-cluster chooses this for each node; {advice}");
+            bail!("{origin}: {key}: --dev-cluster sets this for each node; {advice}");
         }
         if ["log.dirs", "log.dir"].contains(&key.as_str()) && value.contains(',') {
-            bail!("{origin}: {key}: --dev-cluster takes one directory; {advice}");
+            bail!("{origin}: {key}: --dev-cluster supports only one directory; {advice}");
         }
         if [LISTENERS, HTTP_LISTENER, REGISTRY_LISTENER].contains(&key.as_str()) {
             first_port(key, value).with_context(|| format!("{origin}: {key}"))?;
@@ -101,13 +103,13 @@ fn first_port(key: &str, value: &str) -> anyhow::Result<FirstPort> {
             Ok(FirstPort::Exactly(port))
         }
         _ => bail!(
-            "--dev-cluster takes only {scheme}{HOST}:PORT here; for anything else start the nodes one by one as \
-             docs/cluster.md shows"
+            "--dev-cluster supports only {scheme}{HOST}:PORT here; for other listeners, start the \
+             nodes individually as described in docs/cluster.md"
         ),
     }
 }
 
-/// Runs `count` nodes until a signal says otherwise. The settings have passed [`check`].
+/// Runs `count` nodes until the process receives SIGTERM or SIGINT. The settings must have passed [`check`].
 pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Result<ExitCode> {
     let wanted = |key: &str, default: u16| match config.layers.given.get(key) {
         Some(value) => first_port(key, value),
@@ -130,9 +132,10 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
     })
 }
 
-/// `first_ports` are those for clients, for HTTP and for the registry.
+/// Assigns ports and a data directory to each node. `first_ports` holds the client, HTTP and registry ports,
+/// in that order.
 fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Result<Vec<Node>> {
-    // A port stays bound until all are chosen, so none is chosen twice.
+    // Each port stays bound until all are chosen, so that none is chosen twice.
     let mut bound = Vec::new();
     let mut take = |first: FirstPort| {
         let listener = match first {
@@ -142,7 +145,7 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
             }
             FirstPort::From(port) => (port..u16::MAX)
                 .find_map(|port| TcpListener::bind((HOST, port)).ok())
-                .context("no port is free")?,
+                .context("no free port is available")?,
         };
         let port = listener.local_addr()?.port();
         bound.push(listener);
@@ -154,7 +157,7 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
             ports.push(take(first)?);
         }
     }
-    // The first node gets all its ports before the second gets any, so that it has the usual ones.
+    // The first node gets all of its ports before the second gets any, so that it has the conventional ones.
     for wanted_count in [1, count] {
         for (ports, first) in ports.iter_mut().zip(first_ports) {
             while ports.len() < wanted_count {
@@ -170,14 +173,15 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
             port: client_ports[index],
             http_port: http_ports[index],
             registry_port: registry_ports[index],
-            controller_port: take(FirstPort::From(client_ports[count - 1]))?.expect("it is not off"),
+            controller_port: take(FirstPort::From(client_ports[count - 1]))?
+                .expect("`FirstPort::From` always yields a port"),
             data: data.join(format!("node-{}", index + 1)),
         })
     };
     (0..count).map(node).collect()
 }
 
-/// The cluster that a directory belongs to.
+/// Returns the cluster ID stored in a data directory, if there is one.
 fn known_id(data: &Path) -> Option<String> {
     let text = std::fs::read_to_string(data.join("meta.properties")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("cluster.id=")).map(|id| id.trim().to_owned())
@@ -192,11 +196,11 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
         running.push(start(node, nodes, options, cluster_id)?);
     }
     for (node, child) in nodes.iter().zip(&mut running) {
-        wait_until_it_serves(child).await.with_context(|| format!("node {} does not start", node.number))?;
+        wait_until_it_serves(child).await.with_context(|| format!("node {} failed to start", node.number))?;
     }
     let pids = running.iter().map(|child| child.id().unwrap_or(0));
     let text = banner(nodes, pids, cluster_id, started.elapsed());
-    // Nobody may be reading; the cluster serves all the same.
+    // Standard output may be closed. The cluster keeps running regardless.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
     loop {
@@ -208,7 +212,8 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
         let Some((index, how)) = ended else { break };
         let number = nodes[index].number;
         println!(
-            "node {number} has ended ({how}); the others go on, and it comes back in {RETURN_SECONDS} s"
+            "node {number} exited ({how}); the other nodes keep running, and it will restart in \
+             {RETURN_SECONDS} s"
         );
         tokio::select! { biased;
             _ = terminate.recv() => break,
@@ -217,9 +222,9 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
         }
         running[index] = start(&nodes[index], nodes, options, cluster_id)?;
         wait_until_it_serves(&mut running[index]).await?;
-        println!("node {number} is back, as process {}", running[index].id().unwrap_or(0));
+        println!("node {number} restarted as process {}", running[index].id().unwrap_or(0));
     }
-    // A terminal has told them already; a second word does no harm.
+    // On Ctrl-C, the terminal has already signalled the nodes. A second signal is harmless.
     for child in &running {
         let pid = child.id().and_then(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?));
         if let Some(pid) = pid {
@@ -249,10 +254,11 @@ fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> an
         format!("{HTTP_LISTENER}={}", address(node.http_port)),
         format!("{REGISTRY_LISTENER}={}", address(node.registry_port)),
     ];
-    let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
-    let log = options.log.to_possible_value().expect("no format is hidden");
+    let mut command =
+        Command::new(std::env::current_exe().context("cannot find the path of this executable")?);
+    let log = options.log.to_possible_value().expect("no log format is hidden from clap");
     command.args(["serve", "--cluster-id", cluster_id, "--log", log.get_name()]);
-    // Topics that clients create by using them outlive a node, too.
+    // With these defaults, auto-created topics also survive the loss of a node.
     let defaults = ["default.replication.factor=3", "min.insync.replicas=2"].map(str::to_owned);
     let key_of = |property: &str| property.split('=').next().unwrap_or_default().trim().to_owned();
     let in_environment: Vec<_> =
@@ -267,11 +273,13 @@ fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> an
     command.spawn().context("cannot start a node")
 }
 
-/// Reads on afterwards: a node whose output nobody takes would wait.
+/// Waits for the first line of the node's banner. The rest of its output is drained in the background,
+/// because the node would block on a full pipe.
 async fn wait_until_it_serves(child: &mut Child) -> anyhow::Result<()> {
-    let mut lines = BufReader::new(child.stdout.take().context("its output is piped")?).lines();
+    let mut lines =
+        BufReader::new(child.stdout.take().context("the node's standard output is not piped")?).lines();
     let first = lines.next_line().await?;
-    anyhow::ensure!(first.is_some(), "it has ended; see above");
+    anyhow::ensure!(first.is_some(), "the process exited; see its output above");
     tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
     Ok(())
 }
@@ -291,7 +299,7 @@ async fn first_end(running: &mut [Child]) -> (usize, String) {
 
 fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, took: Duration) -> String {
     let mut text = format!(
-        "klamm {}: a cluster of {} nodes for trying out, {cluster_id}, after {} ms\n",
+        "klamm {}: development cluster of {} nodes, ID {cluster_id}, started in {} ms\n",
         env!("CARGO_PKG_VERSION"),
         nodes.len(),
         took.as_millis()
@@ -309,8 +317,9 @@ fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, too
     }
     let all: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
     let _ = writeln!(text, "  try      {} cluster describe -b {}", crate::banner::program(), all.join(","));
-    let _ = writeln!(text, "           kill -9 one of the processes: the others go on, and it comes back");
-    let _ = writeln!(text, "  Ctrl-C ends all of them; the data stays");
+    let _ =
+        writeln!(text, "           kill -9 one of the processes: the others keep running, and it restarts");
+    let _ = writeln!(text, "  Ctrl-C stops all nodes and keeps their data");
     text
 }
 
@@ -325,12 +334,12 @@ mod tests {
             .iter()
             .flat_map(|it| [Some(it.port), it.http_port, it.registry_port, Some(it.controller_port)]);
         assert_eq!(ports.flatten().collect::<std::collections::BTreeSet<_>>().len(), 12);
-        assert!(nodes[0].registry_port < nodes[1].http_port, "the first node chooses first");
+        assert!(nodes[0].registry_port < nodes[1].http_port, "the first node gets its ports first");
         assert_eq!(nodes[2].data, Path::new("data/node-3"));
     }
 
     #[test]
-    fn a_port_that_was_asked_for_is_used_or_named() {
+    fn configured_port_is_used_or_reported_as_unavailable() {
         let taken = TcpListener::bind((HOST, 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
         let first_ports = [FirstPort::Exactly(port), FirstPort::Off, FirstPort::Off];
@@ -342,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_would_be_dropped_is_refused() {
+    fn settings_that_would_be_ignored_are_rejected() {
         let checked = |property: &str| {
             let sources =
                 klamm_broker::config::Sources { set: vec![property.to_owned()], ..Default::default() };

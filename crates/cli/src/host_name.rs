@@ -1,32 +1,32 @@
-//! The name under which others find this machine.
+//! Looks up the host name under which other machines can reach this one.
 #![allow(
     clippy::disallowed_methods,
-    reason = "outside the simulated world: a name server answers when it likes"
+    reason = "this code is never simulated, and a DNS lookup needs a real thread and timeout"
 )]
 
 use std::net::ToSocketAddrs as _;
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// A name server that does not answer must not hold up the start.
+/// The DNS lookup timeout. An unresponsive name server must not delay startup.
 const LOOKUP_MS_MAX: u64 = 1_000;
 
-/// The canonical name, with its domain, as Java finds it; or else the bare one.
+/// Returns the fully qualified host name, resolved as Java does. Falls back to the unqualified name.
 pub fn canonical() -> Option<String> {
     let bare = rustix::system::uname().nodename().to_str().ok()?.to_owned();
     let (told, found) = mpsc::channel();
     let name = bare.clone();
     std::thread::spawn(move || {
-        // Who asked may have gone on without.
+        // The caller may have timed out already.
         let _ = told.send(look_up(&name));
     });
     let found = found.recv_timeout(Duration::from_millis(LOOKUP_MS_MAX)).ok().flatten();
     Some(found.unwrap_or(bare))
 }
 
-/// The name of the address of a name.
+/// Resolves `name` to an address, and then resolves that address back to a name.
 fn look_up(name: &str) -> Option<String> {
     let address = (name, 0).to_socket_addrs().ok()?.next()?.ip();
-    // Of an address without a name the address itself comes back.
+    // The reverse lookup returns the address itself if the address has no name.
     dns_lookup::lookup_addr(&address).ok().filter(|found| found.parse::<std::net::IpAddr>().is_err())
 }

@@ -1,8 +1,10 @@
-//! The connections of one HTTP port, and which of them is closed when the port runs out of slots or memory.
+//! Tracks the connections of one HTTP port, and chooses which to evict when the port runs out of connection
+//! slots or memory.
 //!
-//! A new connection is always accepted, so that probes get through. The one that is closed belongs to the address that holds
-//! the most. Among that address's connections, old ones are closed before recent ones, which have had no time to send a
-//! request; then idle ones before busy ones; and then the one that has been inactive the longest.
+//! A new connection is always accepted, so that health probes get through. The evicted connection belongs to
+//! the IP address that holds the most slots or memory. Among that address's connections, old ones are evicted
+//! before recent ones, which have had no time to send a request. Next, idle ones are evicted before busy
+//! ones. Finally, the one that has been inactive the longest is chosen.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use axum::body::Bytes;
 use tokio::sync::Notify;
 
-/// Responses that wait for their readers, on one port. A single larger response is still sent.
+/// The limit on response bytes that are waiting to be sent on one port. A single larger response is still
+/// sent.
 const UNSENT_BYTES_MAX: usize = 128 << 20;
 
 /// All connections of a port.
@@ -21,7 +24,7 @@ pub struct Connections {
     table: Mutex<Table>,
 }
 
-/// One of them; it counts until it is dropped.
+/// One connection. It counts towards the port's limit until it is dropped.
 pub struct Connection {
     connections: Arc<Connections>,
     id: u64,
@@ -30,7 +33,7 @@ pub struct Connection {
 
 #[derive(Default)]
 struct Table {
-    /// Counts events, to order activity.
+    /// A logical clock that orders connection activity.
     clock: u64,
     last_id: u64,
     entries: BTreeMap<u64, Entry>,
@@ -44,10 +47,10 @@ struct Entry {
     eviction: Arc<Notify>,
 }
 
-/// A request under way, until this is dropped.
+/// Marks a connection as busy with a request until it is dropped.
 pub struct Busy(Arc<Connection>);
 
-/// Part of a response, which counts until it has been sent.
+/// A chunk of a response. It counts towards `UNSENT_BYTES_MAX` until it has been sent.
 struct Unsent {
     bytes: Bytes,
     connection: Arc<Connection>,
@@ -81,7 +84,7 @@ impl Connections {
 }
 
 impl Connection {
-    /// Returns when the connection must be closed.
+    /// Completes when the connection has been evicted and must be closed.
     pub async fn evicted(&self) {
         self.eviction.notified().await;
     }
@@ -102,7 +105,7 @@ impl Connection {
 }
 
 impl Busy {
-    /// The same bytes of its response, counted for as long as they exist.
+    /// Wraps a chunk of this request's response so that it counts as unsent until it is dropped.
     pub fn count_unsent(&self, bytes: Bytes) -> Bytes {
         let connection = self.0.clone();
         let mut table = connection.connections.lock();
@@ -144,7 +147,8 @@ impl Table {
         self.clock
     }
 
-    /// Evicts connections other than `spared` until those that are left weigh at most `total_max`.
+    /// Evicts connections other than `spared` until the total weight of the remaining ones is at most
+    /// `total_max`.
     fn evict_down_to(&mut self, total_max: usize, spared: u64, weight: fn(&Entry) -> usize) {
         while self.entries.values().map(weight).sum::<usize>() > total_max {
             let mut by_address = BTreeMap::<IpAddr, usize>::new();
@@ -178,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_idle_connection_of_the_largest_address_makes_way() {
+    fn evicts_the_longest_idle_connection_of_the_address_with_the_most() {
         let connections = Connections::new(4);
         let open = [1, 2, 2, 2].map(|host| add(&connections, host));
         drop(open[1].begin_request());
@@ -188,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_connections_go_before_busy_ones_and_a_new_one_gets_time_to_speak() {
+    fn evicts_idle_connections_before_busy_ones_and_spares_new_ones() {
         let connections = Connections::new(8);
         let open = [1; 8].map(|host| add(&connections, host));
         let _busy = [0, 1, 2, 4, 5, 6, 7].map(|index| open[index].begin_request());
@@ -198,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn unread_responses_are_bounded_and_those_that_were_sent_do_not_count() {
+    fn unsent_bytes_are_bounded_and_sent_responses_do_not_count() {
         let connections = Connections::new(10);
         let third = Bytes::from(vec![0; UNSENT_BYTES_MAX / 3]);
         let open = [1, 2, 2, 2, 2, 3].map(|host| add(&connections, host));

@@ -1,8 +1,12 @@
-//! The HTTP port: taken before the broker starts, opened once it serves or waits for other nodes.
+//! The HTTP port. It is bound before the broker starts, and begins listening once the broker is serving or is
+//! waiting for other nodes.
 //!
-//! A peer that says nothing, or reads nothing, keeps its connection for a limited time, or until another needs the
-//! slot ([`crate::http_connections`]).
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real sockets and timers")]
+//! A peer that sends or reads nothing keeps its connection only for a limited time, or until another peer
+//! needs the slot (see [`crate::http_connections`]).
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this code is never simulated and needs real sockets and timers"
+)]
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -28,63 +32,67 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::http_connections::{Busy, Connection, Connections};
 
-/// For monitors, probes and a browser or two. A search that goes on has an offset for each partition in its address.
+/// The default limits, sized for monitoring systems, probes and a few browsers. The request head can be large
+/// because the URL that continues a message search holds an offset for each partition.
 const LIMITS: Limits = Limits { connections_max: 1024, head_bytes_max: 96 << 10 };
-/// A response up to this size is not counted among those that wait for their readers.
+/// Responses up to this size do not count towards the limit on unsent bytes.
 const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
-/// From a connection's beginning, or its last answer, until the next request is there.
+/// The time allowed for a request to arrive, measured from the start of the connection or from its last
+/// response.
 const REQUEST_SECONDS_MAX: u64 = 60;
-/// A connection is asked to end after so long, and ends soon after: a monitor makes another one.
+/// After this time, a connection is shut down gracefully, and closed soon afterwards. Monitoring systems
+/// reconnect.
 const CONNECTION_SECONDS_MAX: u64 = 600;
 const FAREWELL_SECONDS_MAX: u64 = 10;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 1024;
-/// The pause after a failed accept, for want of file descriptors for example: they come back when others end.
+/// The pause after a failed accept. A typical cause is a lack of file descriptors, which become available
+/// again as other connections close.
 const ACCEPT_RETRY_MS: u64 = 100;
 
-/// The limits in which ports differ.
+/// The limits that can differ between ports.
 #[derive(Clone, Copy)]
 pub struct Limits {
-    /// A further connection makes the longest idle one close.
+    /// A connection beyond this limit evicts the longest idle one.
     pub connections_max: usize,
-    /// Of a request's line and headers.
+    /// The maximum size of the request line and headers.
     pub head_bytes_max: usize,
 }
 
-/// The address, taken.
+/// A bound HTTP port.
 pub struct HttpPort {
-    /// While nobody can connect.
+    /// The bound socket, until it starts listening.
     socket: Option<TcpSocket>,
     address: SocketAddr,
     rules: Rules,
     routes: watch::Sender<Router>,
     wanted: HostPort,
-    /// Another port will do.
+    /// Whether the address is the default one, in which case any free port may be used instead.
     is_default: bool,
-    /// They count from the first `serve`.
+    /// Changes take effect only if they are made before the first call to `serve`.
     pub limits: Limits,
 }
 
 impl HttpPort {
-    /// Takes the address that the configuration names, if it names one.
+    /// Binds the configured HTTP address. Returns `None` if the HTTP port is disabled.
     ///
     /// # Errors
-    /// It is not to be had; the text says what to do.
+    /// Fails if the address cannot be bound. The error message says what to do.
     pub async fn take(config: &BrokerConfig, rules: &Rules) -> anyhow::Result<Option<Self>> {
         let Some(wanted) = config.http_listener.clone() else { return Ok(None) };
         Self::at(wanted, config.is_http_listener_default, rules).await.map(Some)
     }
 
-    /// Its address with its rules.
+    /// Returns the port's address and access rules.
     pub fn port(&self) -> Port {
         Port { address: self.address, rules: self.rules.clone() }
     }
 
-    /// The same for an address; one that `is_default` gives way to a free port.
+    /// Binds the given address. If `is_default` is set and the port is in use, binds a free port instead.
     pub async fn at(wanted: HostPort, is_default: bool, rules: &Rules) -> anyhow::Result<Self> {
         let mut socket = bind(&wanted.host, wanted.port).await;
         if is_default && socket.as_ref().is_err_and(is_taken) {
-            // Half the world has something on 8080; the banner says where this is.
+            // Port 8080 is often in use. The banner shows which port was chosen.
             socket = bind(&wanted.host, 0).await;
         }
         let socket = socket.with_context(|| hint(&wanted))?;
@@ -100,10 +108,10 @@ impl HttpPort {
         })
     }
 
-    /// Serves these routes to new connections, as long as the process lives; returns the address.
+    /// Serves `router` to new connections for the rest of the process's life, and returns the address.
     ///
     /// # Errors
-    /// Somebody else listens there by now.
+    /// Fails if another process has started listening on the address since it was bound.
     pub async fn serve(&mut self, router: Router) -> anyhow::Result<SocketAddr> {
         drop(self.routes.send_replace(router));
         let Some(socket) = self.socket.take() else { return Ok(self.address) };
@@ -139,14 +147,14 @@ async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: R
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept an HTTP connection; trying again");
+                tracing::warn!(%error, "cannot accept an HTTP connection; retrying");
                 tokio::time::sleep(Duration::from_millis(ACCEPT_RETRY_MS)).await;
             }
         }
     }
 }
 
-/// What serving one connection needs.
+/// The state needed to serve one connection.
 struct Client {
     peer: Peer,
     router: Router,
@@ -168,7 +176,8 @@ impl Client {
     }
 }
 
-/// Every route's response passes here, so that large ones count until they have been sent.
+/// Makes a large response count towards the limit on unsent bytes until it has been sent. The responses of
+/// all routes pass through this function.
 fn counted(response: Response, request: Busy) -> Response {
     let is_small = response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES);
     if is_small || response.extensions().get::<klamm_gate::HoldsSlot>().is_some() {
@@ -194,7 +203,7 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_secs(REQUEST_SECONDS_MAX));
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    // A peer that breaks off is nobody's business.
+    // Connection errors, such as a peer that disconnects, are not worth reporting.
     let lifetime = Duration::from_secs(CONNECTION_SECONDS_MAX);
     if tokio::time::timeout(lifetime, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
@@ -222,6 +231,7 @@ fn is_taken(error: &std::io::Error) -> bool {
 
 fn hint(address: &HostPort) -> String {
     format!(
-        "cannot listen on http://{address}; use another port by --set klamm.http.listener=HOST:PORT, or none with an empty value"
+        "cannot listen on http://{address}; choose another port with --set \
+         klamm.http.listener=HOST:PORT, or set an empty value to disable it"
     )
 }

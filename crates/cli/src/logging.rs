@@ -1,4 +1,5 @@
-//! Where log lines go: to standard error by `KLAMM_LOG`, and from INFO on into memory, for a support bundle.
+//! Sets up logging. Log lines go to standard error, filtered by `KLAMM_LOG`. Lines at INFO and above are also
+//! kept in memory for support bundles.
 
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal as _};
@@ -17,27 +18,32 @@ const LINES_MAX: usize = 10_000;
 const RING_BYTES_MAX: usize = 2 << 20;
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// The audit's lines have the second, so that a client which is refused all day pushes no warning out.
+/// The in-memory log buffers. Audit lines go to the second one, so that a client that is denied all day
+/// cannot push warnings out of the first.
 static RINGS: [Ring; 2] = [const { Ring(Mutex::new((VecDeque::new(), 0))) }; 2];
 
 #[derive(Clone, Copy, ValueEnum)]
 pub enum LogFormat {
-    /// One line an event, for people.
+    /// One human-readable line per event.
     Text,
-    /// One JSON object an event, for machines.
+    /// One JSON object per event.
     Json,
 }
 
-/// Once, before anything is logged.
+/// Installs the global subscriber. Call this once, before anything is logged.
 pub fn init(format: LogFormat) -> anyhow::Result<()> {
     let wanted = match std::env::var("KLAMM_LOG") {
         Err(std::env::VarError::NotPresent) => "warn".to_owned(),
         given => given.context("KLAMM_LOG")?,
     };
     let filter = EnvFilter::builder().parse(loggers::directives(&wanted)).with_context(|| {
-        format!("KLAMM_LOG: \"{wanted}\" is not allowed; allowed: a level, or levels by module, such as warn,klamm_broker=debug")
+        format!(
+            "KLAMM_LOG: invalid value \"{wanted}\"; expected a level, or levels by module, such as \
+             warn,klamm_broker=debug"
+        )
     })?;
-    // Colours are for people: a file or a journal would keep them as control characters. NO_COLOR counts as ever.
+    // Colours are used only on a terminal, because a file or the systemd journal would store them as control
+    // characters. `NO_COLOR` is respected.
     let is_colourful =
         io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
 
@@ -47,7 +53,8 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
         LogFormat::Json => printing.json().boxed(),
     };
     let (filter, handle) = reload::Layer::new(filter);
-    // The console and the registry are clients, whose routine connections would push warnings out.
+    // The console and the registry use the client library, whose routine connection messages would push
+    // warnings out of the buffer.
     let kept_levels =
         Targets::new().with_default(LevelFilter::INFO).with_target("klamm_client", LevelFilter::WARN);
     let keeping = fmt::layer().with_ansi(false).with_writer(Rings).with_filter(kept_levels);
@@ -59,7 +66,7 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The last lines, by their time.
+/// Returns the buffered log lines, sorted by time.
 pub fn kept() -> Vec<String> {
     let mut lines: Vec<_> = RINGS
         .iter()
@@ -69,10 +76,10 @@ pub fn kept() -> Vec<String> {
     lines
 }
 
-/// Lines, and their bytes.
+/// A ring buffer of log lines, with their total size in bytes.
 struct Ring(Mutex<(VecDeque<String>, usize)>);
 
-/// Each event comes in one write.
+/// The subscriber passes each event in a single `write` call.
 impl io::Write for &Ring {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let line = String::from_utf8_lossy(&event[..event.len().min(LINE_BYTES_MAX)]).trim_end().to_owned();

@@ -1,4 +1,5 @@
-//! The `klamm` binary: noun, then verb. One file a command; this one only dispatches.
+//! The `klamm` binary. Commands have the form noun, then verb. Each command has its own module, and this file
+//! only dispatches to them.
 
 mod banner;
 mod configuration;
@@ -34,44 +35,45 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start a broker. Without any option: one node, loopback only, data in ./klamm-data.
+    /// Start a broker. By default it is a single node that listens on loopback and stores its data in
+    /// ./klamm-data.
     Serve(serve::ServeArgs),
     #[command(flatten)]
     Client(Box<klamm_commands::Command>),
-    /// Read and change the settings of topics, brokers and groups; check a server.properties.
+    /// Read and change the configuration of topics, brokers and groups, or validate a server.properties file.
     #[command(subcommand)]
     Config(configuration::ConfigCommand),
-    /// The web console and the lag monitor for any Kafka, without a broker of ours.
+    /// Run the web console and the lag monitor for any Kafka cluster, without starting a broker.
     Console(console::ConsoleArgs),
-    /// Serve the schema registry for any Kafka, without a broker of ours.
+    /// Run the schema registry for any Kafka cluster, without starting a broker.
     Registry(registry::RegistryArgs),
     /// Repair the controller quorum of a stopped cluster.
     #[command(subcommand)]
     Quorum(quorum::QuorumCommand),
-    /// Collect what somebody needs who is asked for help.
+    /// Collect diagnostics for a support request.
     #[command(subcommand)]
     Debug(debug::DebugCommand),
-    /// Make links in a directory by which this binary is kafka-topics.sh and Kafka's other tools.
+    /// Create symlinks in a directory that run this binary as kafka-topics.sh and Kafka's other tools.
     Links { directory: PathBuf },
-    /// Print the script that completes these commands: source <(klamm completion bash)
+    /// Print a shell completion script, for example: source <(klamm completion bash)
     Completion { shell: clap_complete::Shell },
     /// Write the man pages into a directory.
     Man { directory: PathBuf },
 }
 
 const AFTER_HELP: &str = "\
-Start with:
+Get started:
   klamm serve
-then, in another terminal:
+Then, in another terminal:
   echo hello | klamm produce greetings
-  klamm consume greetings --from-beginning     follows the topic; --exit ends at its end
-  klamm group list                             who lags
+  klamm consume greetings --from-beginning     follow the topic; add --exit to stop at the end
+  klamm group list                             show consumer groups and their lag
 
-These work with any Kafka: -b HOST:PORT, or --command-config client.properties.
-Exit codes: 0 done, 1 refused or failed, 2 wrong use, 3 nobody reached or not let in, 4 done in part.";
+The client commands work with any Kafka cluster: pass -b HOST:PORT or --command-config client.properties.
+Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 cannot connect or authenticate, 4 partial success.";
 
-/// People also write `klamm -v -b HOST topic list`. These options belong to the subcommands, so they are
-/// moved after the first subcommand name.
+/// Supports options before the subcommand, as in `klamm -v -b HOST topic list`. These options belong to the
+/// subcommands, so they are moved after the first subcommand name.
 fn with_leading_options_moved(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut end = 1;
     loop {

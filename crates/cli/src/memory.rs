@@ -1,34 +1,34 @@
-//! How the C library's allocator keeps memory. The only file of this crate with a system call of its own.
+//! Tunes the C library's allocator. This is the only file in this crate that calls the C library directly.
 //!
-//! glibc gives up to eight times as many threads as there are CPUs an arena each, and what
-//! was freed in one is of no use to the others. Threads that flush come and go, and large requests
-//! pass through all of them. Twice the CPUs is enough: after a mixed load 26 to 46 MiB
-//! were resident instead of 88 to 98 (two CPUs), at the same CPU time.
+//! By default, glibc creates up to eight arenas per CPU, and memory freed in one arena cannot be reused by
+//! the others. Flush threads come and go, and large requests pass through all of them. Two arenas per CPU are
+//! enough: after a mixed load on two CPUs, 26 to 46 MiB were resident instead of 88 to 98 MiB, with the same
+//! CPU time.
 
 #![allow(unsafe_code)]
 
-/// Before the first thread starts.
+/// Limits the number of malloc arenas. Must be called before the first thread is spawned.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(crate) fn limit_arenas() {
-    /// `M_ARENA_MAX` of `malloc.h`.
+    /// `M_ARENA_MAX` from `malloc.h`.
     const ARENA_MAX: i32 = -8;
-    /// With two the same load took about a tenth more CPU.
+    /// With only two arenas, the same load used about 10% more CPU.
     const ARENAS_MIN: i32 = 4;
-    // SAFETY: as `malloc.h` declares it.
+    // SAFETY: the signature matches the declaration in `malloc.h`.
     unsafe extern "C" {
         fn mallopt(parameter: i32, value: i32) -> i32;
     }
-    // Whoever set it in the environment knows better.
+    // An explicit setting in the environment takes precedence.
     if std::env::var_os("MALLOC_ARENA_MAX").is_some() {
         return;
     }
     let cpus = std::thread::available_parallelism().map_or(2, usize::from);
     let arenas = i32::try_from(2 * cpus).unwrap_or(i32::MAX).max(ARENAS_MIN);
-    // SAFETY: glibc's function with glibc's types; no other thread runs yet. If it refuses, all
-    // stays as it was.
+    // SAFETY: this calls a glibc function with the types it expects, and no other thread is running yet. If
+    // the call fails, the allocator is left unchanged.
     let _ = unsafe { mallopt(ARENA_MAX, arenas) };
 }
 
-/// Other C libraries have no arenas.
+/// Does nothing, because other C libraries have no arenas.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn limit_arenas() {}

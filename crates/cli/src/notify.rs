@@ -1,13 +1,15 @@
-//! Tells systemd that the broker serves, and that it stops: `sd_notify(3)` of a unit with `Type=notify`.
+//! Notifies systemd when the broker is ready and when it is stopping. This implements `sd_notify(3)` for
+//! units with `Type=notify`.
 //!
-//! Whoever starts a service that way names a datagram socket in `NOTIFY_SOCKET`. Without it nothing happens.
+//! The service manager passes the address of a datagram socket in `NOTIFY_SOCKET`. If that variable is not
+//! set, nothing is sent.
 
-/// What there is to tell.
+/// The service state to report.
 #[derive(Clone, Copy, Debug)]
 pub enum State {
-    /// Clients are served.
+    /// The broker is serving clients.
     Ready,
-    /// What is under way is answered, then the process ends.
+    /// The broker is finishing in-flight requests and will then exit.
     Stopping,
 }
 
@@ -20,11 +22,11 @@ impl State {
     }
 }
 
-/// Tells it, if somebody asked for it.
+/// Reports `state` to systemd if `NOTIFY_SOCKET` is set.
 pub fn tell(state: State) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else { return };
     if let Err(error) = send(&socket, state.message()) {
-        tracing::warn!(?socket, %error, "cannot tell systemd: {state:?}");
+        tracing::warn!(?socket, %error, "cannot notify systemd of state {state:?}");
     }
 }
 
@@ -40,7 +42,7 @@ fn send(socket: &std::ffi::OsStr, message: &[u8]) -> std::io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(message, &address).map(drop)
 }
 
-/// There is no systemd elsewhere.
+/// Does nothing, because systemd exists only on Linux.
 #[cfg(not(target_os = "linux"))]
 fn send(_socket: &std::ffi::OsStr, _message: &[u8]) -> std::io::Result<()> {
     Ok(())
@@ -52,9 +54,9 @@ mod tests {
     use std::os::linux::net::SocketAddrExt as _;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-    /// A socket in the file system is tried by the test of the packages.
+    /// The packaging test covers sockets in the file system.
     #[test]
-    fn an_abstract_socket_is_told() {
+    fn notifies_an_abstract_socket() {
         let name = format!("klamm-notify-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         send(format!("@{name}").as_ref(), State::Ready.message()).unwrap();
@@ -64,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_is_gone_is_an_error() {
+    fn missing_socket_is_an_error() {
         assert!(send("/nowhere/at/all".as_ref(), State::Stopping.message()).is_err());
     }
 }

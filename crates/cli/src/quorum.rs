@@ -1,5 +1,5 @@
 //! `klamm quorum recover`: shows the plan, asks for confirmation, and applies it.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: a real runtime")]
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 
 use crate::configuration;
 
-/// What `klamm quorum` does.
+/// The subcommands of `klamm quorum`.
 #[derive(Subcommand)]
 pub enum QuorumCommand {
     /// Rebuild the quorum from one surviving copy of the metadata, after a majority of the controllers have lost their disks.
@@ -19,13 +19,14 @@ pub enum QuorumCommand {
 }
 
 const RECOVER_HELP: &str = "\
-Stop every node first. Run this on one controller only, as the user that runs the node. It shows what it found, asks before
-it changes anything, and keeps a copy of what it replaces. Afterwards it says in which order to start the nodes.
+Stop every node first. Run this command on one controller only, as the user that runs the node. It shows what it found, asks
+for confirmation before it changes anything, and backs up the files that it replaces. Afterwards it prints the order in which
+to start the nodes.
 
-While a majority of the controllers still has its disks, do not use this command: start the others with empty directories.";
+Do not use this command if a majority of the controllers still have their disks. Start the others with empty directories.";
 
 const NEXT_STEPS: &str = "\
-The quorum is rebuilt. Next:
+The quorum has been rebuilt. Next steps:
   1. Start this node, and then the others that have kept their disks.
   2. If partitions have no leader, run `klamm cluster elect --unclean`.
   3. Only then start the nodes with empty disks. Otherwise step 2 may elect an empty replica.";
@@ -33,16 +34,17 @@ The quorum is rebuilt. Next:
 /// Options of `klamm quorum recover`.
 #[derive(Args)]
 pub struct RecoverArgs {
-    /// The server.properties of the controller that becomes the first voter.
+    /// The server.properties file of the controller that becomes the first voter.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set one property, as for `klamm serve`; may be repeated.
+    /// Set a property, as for `klamm serve`. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Take the metadata from DIR, a copy of any node's directory with meta.properties and __cluster_metadata-0.
+    /// Read the metadata from DIR, a copy of any node's directory that contains meta.properties and
+    /// __cluster_metadata-0.
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Show what would be done, and change nothing.
+    /// Show the plan without changing anything.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
     /// Do not ask for confirmation.
@@ -66,7 +68,7 @@ pub fn run(QuorumCommand::Recover(args): QuorumCommand) -> Result<ExitCode> {
         let mut line = String::new();
         std::io::stdin().read_line(&mut line).context("cannot read the confirmation")?;
         if !line.trim().eq_ignore_ascii_case("yes") {
-            bail!("not confirmed, so nothing was changed; --yes skips the question");
+            bail!("not confirmed, so nothing was changed; use --yes to skip the prompt");
         }
     }
     recovery.apply()?;
