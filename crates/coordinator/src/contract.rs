@@ -1,27 +1,30 @@
-//! How a coordinator is driven: decide, append, apply, commit, answer.
+//! The interface between a coordinator and its host: decide, append, apply, commit, reply.
 //!
-//! One machine owns one partition of an internal topic. Its host hands in commands, fired timers and
-//! new metadata images; the machine fills an [`Outcome`]: records, which the host appends as one
-//! batch and hands to [`Coordinator::apply`] at once; answers and effects, which leave once everything
-//! that was appended so far is committed; and timers.
+//! Each state machine owns one partition of an internal topic. Its host passes it commands, expired timers
+//! and new metadata images, and the state machine fills in an [`Outcome`] with:
+//! - records, which the host appends as one batch and immediately passes to [`Coordinator::apply`];
+//! - replies and effects, which are released once everything appended so far is committed;
+//! - timer changes.
 //!
-//! Two kinds of state:
-//! - *Durable*: what the records say. Only [`Coordinator::apply`] and
-//!   [`Coordinator::end_transaction`] change it, on a live partition and on replay alike; and
-//!   [`Coordinator::go_on_without`] where a replay has gaps.
-//! - *Soft*: who waits for an answer, deadlines, a rebalance under way. Decisions change it; a
-//!   reload forgets it.
+//! There are two kinds of state:
+//! - *Durable* state is derived from the records. Only [`Coordinator::apply`] and
+//!   [`Coordinator::end_transaction`] change it, both on a live partition and during replay. The exception is
+//!   [`Coordinator::handle_replay_gap`], which runs when a replay has gaps.
+//! - *Soft* state covers pending replies, deadlines and a rebalance in progress. Decisions change it, and a
+//!   reload discards it.
 //!
 //! **Invariants:**
-//! - `apply` is total: it takes every record that decodes, in any order a log may have them.
-//! - Replaying the partition from its start gives the same durable state as having lived through it
-//!   (`coordinator/tests`: all transcripts and simulations crash and reload).
-//! - A failed append or a lost leadership drops the machine and loads a new one: there is no undo. What the
-//!   log refuses at once has not happened, though: nothing was applied, so what is durable is as it was, and a
-//!   machine that can set right the rest goes on ([`Coordinator::refused`], `coordinator/tests/refusals.rs`): that of
-//!   groups does, that of transactions is dropped.
-//! - Every [`ReplyKey`] is answered at most once. What a lost machine owes, its host answers.
-//! - An effect may be lost with its machine, and is then asked for again by [`Coordinator::loaded`].
+//! - `apply` is total: it accepts every record that decodes, in any order in which a log may contain them.
+//! - Replaying the partition from its start produces the same durable state as the live state machine had.
+//!   All transcripts and simulations in `coordinator/tests` crash and reload to check this.
+//! - There is no undo. After a failed append or a loss of leadership, the host drops the state machine and
+//!   loads a new one. If the log rejects an append up front, however, nothing was applied and the durable
+//!   state is unchanged, so a state machine that can repair its soft state keeps running
+//!   ([`Coordinator::on_append_rejected`], `coordinator/tests/refusals.rs`). The group coordinator does this;
+//!   the transaction coordinator is dropped.
+//! - Every [`ReplyKey`] gets at most one reply. When a state machine is dropped, the host responds to its
+//!   pending requests.
+//! - An effect can be lost when its state machine is dropped. [`Coordinator::loaded`] then requests it again.
 
 use std::sync::Arc;
 
@@ -33,23 +36,25 @@ use crate::record::Codec;
 
 /// A state machine over the records of one partition.
 pub trait Coordinator: Sized + Send + 'static {
-    /// What it is asked.
+    /// The commands that the state machine handles.
     type Command: Send;
-    /// What it answers.
+    /// The replies to those commands.
     type Reply: Send;
-    /// What it writes and reads.
+    /// The records that the state machine writes and replays.
     type Record: Codec + Send;
-    /// Names a timer.
+    /// Identifies a timer.
     type Timer: Ord + Clone + Send;
-    /// What it wants done outside its own partition; [`std::convert::Infallible`] if there is nothing.
+    /// Work that the host performs outside this partition, or [`std::convert::Infallible`] if there is none.
     type Effect: Send;
-    /// What its configuration says; may change between two calls.
+    /// The configuration, which may change between any two calls.
     type Settings: Send + Sync;
 
-    /// It goes on when the log refuses what it decided ([`Coordinator::refused`]); else it is dropped then.
+    /// Whether the state machine keeps running when the log rejects its records (see
+    /// [`Coordinator::on_append_rejected`]). If this is `false`, the host drops it.
     const OUTLIVES_REFUSALS: bool = false;
 
-    /// Decides on a command. `key` names whoever waits: its answer is in this outcome or in a later one.
+    /// Handles a command. `key` identifies the waiting caller, whose reply goes into this outcome or a later
+    /// one.
     fn decide(
         &mut self,
         cx: &Ctx<'_, Self::Settings>,
@@ -58,25 +63,30 @@ pub trait Coordinator: Sized + Send + 'static {
         out: &mut Outcome<Self>,
     );
 
-    /// A timer has fired. It is not set any more.
+    /// Handles an expired timer, which is no longer scheduled.
     fn expire(&mut self, cx: &Ctx<'_, Self::Settings>, timer: Self::Timer, out: &mut Outcome<Self>);
 
-    /// The metadata has changed: to the image of `cx`, by `delta`.
+    /// Handles a metadata change. `cx` holds the new image, and `delta` describes what changed.
     fn follow_image(&mut self, cx: &Ctx<'_, Self::Settings>, delta: &MetadataDelta, out: &mut Outcome<Self>);
 
-    /// Behind a replay that had to leave out what lies at `offset`: forgets what must not be acted upon without it.
-    /// `about` has tombstones of it, if it is known what it was about. Gives the names of what was under way there and
-    /// is forgotten.
+    /// Called after a replay that had to skip the data at `offset`. Discards any state that is unsafe to act
+    /// on without that data.
+    ///
+    /// `tombstones` holds tombstones for the skipped records, if their keys are known. Returns the ids of the
+    /// operations that were in progress at that offset and have been discarded.
     fn go_on_without(&mut self, _offset: Offset, _about: Option<&[Self::Record]>) -> Vec<Arc<str>> {
         Vec::new()
     }
 
-    /// The partition was replayed to its end: sets the timers that a live partition would have.
+    /// Called once the partition has been replayed to its end. Sets the timers that a live partition would
+    /// have.
     fn loaded(&mut self, cx: &Ctx<'_, Self::Settings>, out: &mut Outcome<Self>);
 
-    /// The log has taken none of these records, which may be the last of an outcome that is divisible; what was to
-    /// be answered beside them is told as an error. Sets right what rests on them, and writes nothing. Only of a
-    /// machine that goes on then.
+    /// Called when the log has accepted none of `records`, which may be the tail of a divisible outcome. The
+    /// replies that accompanied them are sent as errors.
+    ///
+    /// Repairs the soft state that depends on these records, and must not write any. It is only called on a
+    /// state machine that survives a rejected append.
     fn refused(
         &mut self,
         _cx: &Ctx<'_, Self::Settings>,
@@ -85,62 +95,64 @@ pub trait Coordinator: Sized + Send + 'static {
     ) {
     }
 
-    /// Takes one record of the log into the durable state.
+    /// Applies one log record to the durable state.
     fn apply(&mut self, at: At, record: &Self::Record);
 
-    /// A transaction's marker is in the log: what its records said counts, or never did.
+    /// Applies a transaction marker: the transaction's records either take effect or are discarded.
     fn end_transaction(&mut self, producer: ProducerId, is_committed: bool);
 }
 
-/// Where a record lies.
+/// The position of a record in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
-    /// Its offset.
+    /// The record's offset.
     pub offset: Offset,
-    /// The producer whose open transaction it belongs to.
+    /// The producer whose open transaction contains the record, if any.
     pub transaction: Option<ProducerId>,
 }
 
-/// What a decision may look at beside the machine's own state.
+/// The inputs that a decision may use in addition to the state machine's own state.
 pub struct Ctx<'a, S> {
     /// Monotonic time, for deadlines.
     pub mono: MonoMs,
-    /// Wall-clock time, for timestamps that are written. How long ago one was says [`Ctx::ms_since`].
+    /// Wall-clock time, for timestamps that are written to the log. Use [`Ctx::ms_since`] to get the age of
+    /// such a timestamp.
     pub wall: WallMs,
-    /// What the wall's clock would show if nobody had set it since the host started.
+    /// The time that the wall clock would show if it had not been adjusted since the host started.
     pub unset_wall: WallMs,
-    /// The epoch in which the machine's partition is led.
+    /// The current leader epoch of the state machine's partition.
     pub leader_epoch: LeaderEpoch,
     /// The cluster's metadata.
     pub image: &'a MetadataImage,
     /// The configuration.
     pub settings: &'a S,
-    /// What its topic takes in one batch; a bigger one is refused if the machine outlives that.
+    /// The largest batch that the internal topic accepts. A larger batch is rejected if the state machine
+    /// survives rejected appends.
     pub batch_bytes_max: usize,
-    /// 128 random bits a call, from the host's seeded generator.
+    /// Returns 128 random bits per call, from the host's seeded generator.
     pub random: &'a dyn Fn() -> u128,
 }
 
 impl<S> Ctx<'_, S> {
-    /// How long ago `then` was (ms), as [`Clocks::ms_since`] has it.
+    /// Returns the milliseconds elapsed since `then`, as computed by [`Clocks::ms_since`].
     #[must_use]
     pub fn ms_since(&self, then: i64) -> Option<i64> {
         Clocks { wall: self.wall, unset_wall: self.unset_wall }.ms_since(then)
     }
 }
 
-/// What follows from a command, a timer or an image.
+/// The result of handling a command, a timer or a metadata update.
 pub struct Outcome<C: Coordinator> {
-    /// Appended as one batch, in this order, unless `is_divisible`.
+    /// The records to append, in order. They form one batch unless `is_divisible` is set.
     pub records: Vec<C::Record>,
-    /// The records mean something one by one: the host may append them as several batches.
+    /// Whether each record is valid on its own, so that the host may split them into several batches.
     pub is_divisible: bool,
-    /// The records belong to this producer's transaction.
+    /// The producer whose transaction the records belong to, if any.
     pub transaction: Option<(ProducerId, ProducerEpoch)>,
-    /// Answers, of this command and of earlier ones; they leave once everything appended so far,
-    /// the records of this outcome included, is committed.
+    /// Replies to this command and to earlier ones. They are sent once everything appended so far, including
+    /// the records of this outcome, is committed.
     pub replies: Vec<(ReplyKey, C::Reply)>,
-    /// Done at the same moment as the answers leave, and before later ones.
+    /// Effects, which the host starts when it sends these replies, and before it sends any later ones.
     pub effects: Vec<C::Effect>,
     /// Timers to set or cancel.
     pub timers: Vec<TimerOp<C::Timer>>,
@@ -160,7 +172,7 @@ impl<C: Coordinator> Default for Outcome<C> {
 }
 
 impl<C: Coordinator> Outcome<C> {
-    /// Answers `key`.
+    /// Adds the reply for `key`.
     pub fn reply(&mut self, key: ReplyKey, reply: C::Reply) {
         self.replies.push((key, reply));
     }
@@ -170,30 +182,30 @@ impl<C: Coordinator> Outcome<C> {
         self.records.push(record);
     }
 
-    /// The timer fires at `at`, and not at the time it had before.
+    /// Schedules the timer to fire at `at`, replacing any previous deadline.
     pub fn set_timer(&mut self, timer: C::Timer, at: MonoMs) {
         self.timers.push(TimerOp::Set(timer, at));
     }
 
-    /// The timer does not fire.
+    /// Cancels the timer.
     pub fn cancel_timer(&mut self, timer: C::Timer) {
         self.timers.push(TimerOp::Cancel(timer));
     }
 }
 
-/// Names a parked reply.
+/// Identifies a request that is waiting for its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyKey(pub u64);
 
-/// What becomes of a timer.
+/// A change to a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimerOp<T> {
-    /// Fires at the time, replacing an earlier deadline of the same timer.
+    /// Schedules the timer, replacing any previous deadline.
     Set(T, MonoMs),
-    /// Does not fire.
+    /// Cancels the timer.
     Cancel(T),
 }
 
-/// What a coordinator is asked, with the type of its answer.
+/// A command for a coordinator, paired with the type of its response.
 pub type Question<C, A> =
     klamm_cluster::question::Question<<C as Coordinator>::Command, <C as Coordinator>::Reply, A>;

@@ -1,12 +1,13 @@
-//! Coordinators: what groups, transactions and their kin remember, and how they decide.
+//! The state machines of the group, transaction and share coordinators.
 //!
-//! Every coordinator is a state machine over the records of one partition of an internal topic: see
-//! [`contract`]. What this crate deliberately does not do: it opens no file, knows no socket, looks
-//! at no clock and starts no task. The broker's coordinator host appends the records, waits for
-//! their commit, keeps the timers and loads a machine by replaying its partition.
+//! Every coordinator is a state machine over the records of one partition of an internal topic; see
+//! [`contract`]. This crate deliberately does no I/O: it opens no files or sockets, reads no clock and spawns
+//! no tasks. The broker's coordinator host appends the records, waits for them to commit, runs the timers,
+//! and loads a state machine by replaying its partition.
 //!
-//! **Invariant:** nothing that is kept holds a slice of a request ([`klamm_protocol::wire::WireStr`],
-//! `Bytes`): kept strings and bytes are copies of their own size.
+//! **Invariant:** long-lived state never holds a slice of a request buffer
+//! ([`klamm_protocol::wire::WireStr`], `Bytes`). Stored strings and bytes are copied into allocations of
+//! their own size.
 
 pub mod contract;
 pub mod group;

@@ -1,14 +1,19 @@
-//! Groups and their offsets: what one partition of `__consumer_offsets` says.
+//! The group coordinator: the groups and offsets stored in one partition of `__consumer_offsets`.
 //!
-//! A group is classic (the members' leader assigns; also Connect, schema registries and consumers
-//! that only commit), a consumer group (KIP-848: the coordinator assigns), a share group (KIP-932) or a
-//! streams group (KIP-1071). Offsets are kept beside the groups, because a group may be gone or
-//! have another kind while its offsets stay.
+//! There are four group types:
+//! - A classic group, in which the leader member computes the assignment. Connect, schema registries and
+//!   consumers that only commit offsets also use this type.
+//! - A consumer group (KIP-848), in which the coordinator computes the assignment.
+//! - A share group (KIP-932).
+//! - A streams group (KIP-1071).
 //!
-//! What it deliberately does not do: choose the partition of a group (the host hashes its id), look
-//! up topic ids (the handlers do), authorize.
+//! Offsets are stored separately from the groups, because a group can be removed or change its type while its
+//! offsets remain.
 //!
-//! Invariants: see [`crate::contract`]; and a group's members never outlive it.
+//! This module deliberately does not choose a group's partition (the host hashes the group id), look up topic
+//! ids (the handlers do that) or authorize requests.
+//!
+//! The invariants of [`crate::contract`] apply. In addition, members never outlive their group.
 
 pub mod assignor;
 pub mod classic;
@@ -67,19 +72,19 @@ use settings::GroupSettings;
 use share::{Admin, ShareGroup, ShareStateOutcome, ShareTimer, Ticket};
 use streams::{StreamsGroup, StreamsHeartbeat, StreamsTimer};
 
-/// What a group coordinator sees of the world.
+/// The context for the group coordinator's decisions.
 pub type GroupCtx<'a> = Ctx<'a, GroupSettings>;
-/// What follows from a command to a group coordinator.
+/// The outcome of a group coordinator's decision.
 pub type GroupOutcome = Outcome<GroupCoordinator>;
 
-/// Who sent a request.
+/// The client that sent a request.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Client {
-    /// Its client id; empty without one.
+    /// The client id, or an empty string if there is none.
     pub id: WireStr,
-    /// Its address as Java writes it: `/127.0.0.1`.
+    /// The client's address in Java's format, such as `/127.0.0.1`.
     pub host: WireStr,
-    /// Which topics its expressions find, where that is not all.
+    /// Restricts the topics that the client's regular expressions can match. `None` allows all topics.
     pub sight: Option<Sight>,
 }
 
@@ -89,13 +94,13 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// Whether somebody may describe the topic of a name.
+/// Checks whether a client is authorized to describe the topic with a given name.
 #[derive(Clone)]
 pub struct Sight(pub Arc<dyn Fn(&str) -> bool + Send + Sync>);
 
 impl std::fmt::Debug for Sight {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sight")
+        f.write_str("TopicAuthorizer")
     }
 }
 
@@ -107,183 +112,184 @@ impl PartialEq for Sight {
 
 impl Eq for Sight {}
 
-/// What a group coordinator is asked. All but the lists concern one group; the topics of offsets have
-/// their names, and ids where they are known.
+/// A command for the group coordinator. Every command except `ListGroups` concerns a single group. In offset
+/// requests, topics have names, and also ids where those are known.
 #[derive(Clone, Debug)]
 pub enum GroupCommand {
     /// JoinGroup.
     JoinGroup {
-        /// As it came.
+        /// The request as received.
         request: JoinGroupRequest,
-        /// Of the request.
+        /// The request's API version.
         version: i16,
-        /// Who sent it.
+        /// The client that sent the request.
         client: Client,
     },
     /// SyncGroup.
     SyncGroup(SyncGroupRequest),
     /// Heartbeat.
     Heartbeat(HeartbeatRequest),
-    /// LeaveGroup; before version 3 its one member is in the list, too.
+    /// LeaveGroup. Before version 3, the request's single member is also put in the member list.
     LeaveGroup(LeaveGroupRequest),
     /// ConsumerGroupHeartbeat.
     ConsumerGroupHeartbeat {
-        /// As it came.
+        /// The request as received.
         request: ConsumerGroupHeartbeatRequest,
-        /// Of the request.
+        /// The request's API version.
         version: i16,
-        /// Who sent it.
+        /// The client that sent the request.
         client: Client,
     },
     /// OffsetCommit.
     OffsetCommit {
-        /// With names of topics.
+        /// The request, with topic names filled in.
         request: OffsetCommitRequest,
-        /// Of the request.
+        /// The request's API version.
         version: i16,
     },
     /// TxnOffsetCommit.
     TxnOffsetCommit {
-        /// As it came.
+        /// The request as received.
         request: TxnOffsetCommitRequest,
-        /// Of the request.
+        /// The request's API version.
         version: i16,
     },
-    /// One group of OffsetFetch.
+    /// OffsetFetch for one group.
     OffsetFetch {
-        /// With names of topics; without topics all offsets of the group.
+        /// The group, with topic names filled in. If it has no topic list, all of the group's offsets are
+        /// returned.
         group: OffsetFetchRequestGroup,
-        /// Offsets that an open transaction may replace are refused.
+        /// Whether to return an error for offsets that an open transaction may replace.
         require_stable: bool,
     },
     /// OffsetDelete.
     OffsetDelete(OffsetDeleteRequest),
-    /// One group of DescribeGroups.
+    /// DescribeGroups for one group.
     DescribeGroup {
-        /// Its id.
+        /// The group id.
         group_id: WireStr,
-        /// Of the request.
+        /// The request's API version.
         version: i16,
     },
-    /// One group of ConsumerGroupDescribe.
+    /// ConsumerGroupDescribe for one group.
     ConsumerGroupDescribe(WireStr),
-    /// ShareGroupHeartbeat; the answer to who joins may take a second.
+    /// ShareGroupHeartbeat. The response to a joining member may be delayed by up to a second.
     ShareGroupHeartbeat {
-        /// As it came.
+        /// The request as received.
         request: ShareGroupHeartbeatRequest,
-        /// Who sent it.
+        /// The client that sent the request.
         client: Client,
     },
-    /// One group of ShareGroupDescribe.
+    /// ShareGroupDescribe for one group.
     ShareGroupDescribe(WireStr),
-    /// The partitions for which a share group has state; none if there is no such group.
+    /// Lists the partitions for which a share group has state. The list is empty if the group does not exist.
     ShareGroupPartitions(WireStr),
-    /// AlterShareGroupOffsets; answered once the state has changed.
+    /// AlterShareGroupOffsets. The reply is sent once the share state has changed.
     AlterShareGroupOffsets(AlterShareGroupOffsetsRequest),
-    /// DeleteShareGroupOffsets; answered once the state is gone.
+    /// DeleteShareGroupOffsets. The reply is sent once the share state has been deleted.
     DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest),
-    /// What came of an effect.
+    /// Reports the result of a [`GroupEffect`].
     ShareStateChanged(ShareStateOutcome),
     /// StreamsGroupHeartbeat.
     StreamsGroupHeartbeat {
-        /// As it came.
+        /// The request as received.
         request: Box<StreamsGroupHeartbeatRequest>,
-        /// Of the request.
+        /// The request's API version.
         version: i16,
-        /// Who sent it.
+        /// The client that sent the request.
         client: Client,
     },
-    /// One group of StreamsGroupDescribe.
+    /// StreamsGroupDescribe for one group.
     StreamsGroupDescribe(WireStr),
-    /// A streams group's missing topics could not be created.
+    /// Reports that a streams group's missing topics could not be created.
     StreamsTopicsRefused {
-        /// Its id.
+        /// The group id.
         group_id: WireStr,
-        /// What its members are told.
+        /// The reason to report to the group's members.
         reason: String,
     },
     /// ListGroups.
     ListGroups {
-        /// Only those in one of these states; all if empty. In lower case.
+        /// The states to list, in lower case. An empty filter matches all states.
         states: Vec<String>,
-        /// Only those of these types; all if empty. In lower case.
+        /// The group types to list, in lower case. An empty filter matches all types.
         types: Vec<String>,
     },
-    /// One group of DeleteGroups.
+    /// DeleteGroups for one group.
     DeleteGroup(WireStr),
 }
 
-/// What a group coordinator answers.
+/// The group coordinator's reply to a [`GroupCommand`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum GroupReply {
-    /// To [`GroupCommand::JoinGroup`].
+    /// The reply to [`GroupCommand::JoinGroup`].
     JoinGroup(JoinGroupResponse),
-    /// To [`GroupCommand::SyncGroup`].
+    /// The reply to [`GroupCommand::SyncGroup`].
     SyncGroup(SyncGroupResponse),
-    /// To [`GroupCommand::Heartbeat`].
+    /// The reply to [`GroupCommand::Heartbeat`].
     Heartbeat(HeartbeatResponse),
-    /// To [`GroupCommand::LeaveGroup`].
+    /// The reply to [`GroupCommand::LeaveGroup`].
     LeaveGroup(LeaveGroupResponse),
-    /// To [`GroupCommand::ConsumerGroupHeartbeat`].
+    /// The reply to [`GroupCommand::ConsumerGroupHeartbeat`].
     ConsumerGroupHeartbeat(ConsumerGroupHeartbeatResponse),
-    /// To [`GroupCommand::OffsetCommit`].
+    /// The reply to [`GroupCommand::OffsetCommit`].
     OffsetCommit(OffsetCommitResponse),
-    /// To [`GroupCommand::TxnOffsetCommit`].
+    /// The reply to [`GroupCommand::TxnOffsetCommit`].
     TxnOffsetCommit(TxnOffsetCommitResponse),
-    /// To [`GroupCommand::OffsetFetch`].
+    /// The reply to [`GroupCommand::OffsetFetch`].
     OffsetFetch(OffsetFetchResponseGroup),
-    /// To [`GroupCommand::OffsetDelete`].
+    /// The reply to [`GroupCommand::OffsetDelete`].
     OffsetDelete(OffsetDeleteResponse),
-    /// To [`GroupCommand::DescribeGroup`].
+    /// The reply to [`GroupCommand::DescribeGroup`].
     DescribeGroup(describe_groups::DescribedGroup),
-    /// To [`GroupCommand::ConsumerGroupDescribe`].
+    /// The reply to [`GroupCommand::ConsumerGroupDescribe`].
     ConsumerGroupDescribe(consumer_group_describe::DescribedGroup),
-    /// To [`GroupCommand::ShareGroupHeartbeat`].
+    /// The reply to [`GroupCommand::ShareGroupHeartbeat`].
     ShareGroupHeartbeat(ShareGroupHeartbeatResponse),
-    /// To [`GroupCommand::ShareGroupDescribe`].
+    /// The reply to [`GroupCommand::ShareGroupDescribe`].
     ShareGroupDescribe(share_group_describe::DescribedGroup),
-    /// To [`GroupCommand::ShareGroupPartitions`].
+    /// The reply to [`GroupCommand::ShareGroupPartitions`].
     ShareGroupPartitions(Assignment),
-    /// To [`GroupCommand::AlterShareGroupOffsets`].
+    /// The reply to [`GroupCommand::AlterShareGroupOffsets`].
     AlterShareGroupOffsets(AlterShareGroupOffsetsResponse),
-    /// To [`GroupCommand::DeleteShareGroupOffsets`].
+    /// The reply to [`GroupCommand::DeleteShareGroupOffsets`].
     DeleteShareGroupOffsets(DeleteShareGroupOffsetsResponse),
-    /// To [`GroupCommand::ShareStateChanged`].
+    /// The reply to [`GroupCommand::ShareStateChanged`].
     ShareStateChanged,
-    /// To [`GroupCommand::StreamsGroupHeartbeat`].
+    /// The reply to [`GroupCommand::StreamsGroupHeartbeat`].
     StreamsGroupHeartbeat(Box<StreamsHeartbeat>),
-    /// To [`GroupCommand::StreamsGroupDescribe`].
+    /// The reply to [`GroupCommand::StreamsGroupDescribe`].
     StreamsGroupDescribe(Box<streams_group_describe::DescribedGroup>),
-    /// To [`GroupCommand::StreamsTopicsRefused`].
+    /// The reply to [`GroupCommand::StreamsTopicCreationFailed`].
     StreamsTopicsRefused,
-    /// To [`GroupCommand::ListGroups`].
+    /// The reply to [`GroupCommand::ListGroups`].
     ListGroups(Vec<ListedGroup>),
-    /// To [`GroupCommand::DeleteGroup`].
+    /// The reply to [`GroupCommand::DeleteGroup`].
     DeleteGroup(DeletableGroupResult),
 }
 
-/// What a group coordinator wants done in `__share_group_state`. Who does it tells what came of it, by
-/// [`GroupCommand::ShareStateChanged`].
+/// A change to `__share_group_state` that the group coordinator requests. The task that performs it reports
+/// the result with [`GroupCommand::ShareStateChanged`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupEffect {
     /// InitializeShareGroupState.
     InitializeShareState {
-        /// Whose state.
+        /// The group whose state is initialized.
         group_id: Arc<str>,
-        /// For the outcome.
+        /// Identifies this effect when its result is reported.
         ticket: Ticket,
-        /// Higher than that of the group's last initialization.
+        /// The state epoch, which is higher than that of the group's previous initialization.
         state_epoch: i32,
-        /// By partition; -1 leaves it to `share.auto.offset.reset`.
+        /// The start offset of each partition. With -1, `share.auto.offset.reset` determines it.
         start_offsets: BTreeMap<(TopicId, i32), i64>,
     },
     /// DeleteShareGroupState.
     DeleteShareState {
-        /// Whose state.
+        /// The group whose state is deleted.
         group_id: Arc<str>,
-        /// For the outcome.
+        /// Identifies this effect when its result is reported.
         ticket: Ticket,
-        /// Some may have none.
+        /// The partitions to delete. Some of them may have no state.
         partitions: BTreeSet<(TopicId, i32)>,
     },
 }
@@ -291,32 +297,32 @@ pub enum GroupEffect {
 /// A timer of a group coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GroupTimer {
-    /// Offsets, and groups without any, are looked at.
+    /// The periodic check for expired offsets and for groups that have no offsets left.
     OffsetExpiration,
-    /// Of a classic group.
+    /// A timer of a classic group.
     Classic(Arc<str>, ClassicTimer),
-    /// Of a consumer group.
+    /// A timer of a consumer group.
     Consumer(Arc<str>, ConsumerTimer),
-    /// Of a share group.
+    /// A timer of a share group.
     Share(Arc<str>, ShareTimer),
-    /// Of a streams group.
+    /// A timer of a streams group.
     Streams(Arc<str>, StreamsTimer),
 }
 
-/// A group by its kind.
+/// A group of any type.
 #[derive(Debug)]
 pub enum Group {
-    /// Its members' leader assigns.
+    /// A group in which the leader member computes the assignment.
     Classic(Box<ClassicGroup>),
-    /// The coordinator assigns (KIP-848).
+    /// A group in which the coordinator computes the assignment (KIP-848).
     Consumer(Box<ConsumerGroup>),
-    /// Its members share partitions (KIP-932).
+    /// A group whose members share partitions (KIP-932).
     Share(Box<ShareGroup>),
-    /// The coordinator assigns the tasks of a Streams application (KIP-1071).
+    /// A group in which the coordinator assigns the tasks of a Streams application (KIP-1071).
     Streams(Box<StreamsGroup>),
 }
 
-/// The groups of one partition.
+/// The state machine for the groups in one partition of `__consumer_offsets`.
 #[derive(Debug, Default)]
 pub struct GroupCoordinator {
     groups: BTreeMap<Arc<str>, Group>,
@@ -468,7 +474,7 @@ impl Coordinator for GroupCoordinator {
                 group.owe_tombstones(&records);
             }
             match subject {
-                // Offsets have nothing beside their records, and what was to be deleted stays.
+                // Offsets have no soft state to repair, and anything that was to be deleted just remains.
                 Subject::Offset | Subject::Classic => {}
                 Subject::Consumer => {
                     let members: BTreeSet<_> =
@@ -520,7 +526,7 @@ impl Group {
             Self::Classic(group) => group.write_tombstones(id, out),
             Self::Consumer(group) => group.write_tombstones(id, out),
             Self::Streams(group) => group.write_tombstones(id, out),
-            // It goes only after its state.
+            // A share group is only deleted after its share state has been deleted.
             Self::Share(_) => {}
         }
     }
@@ -555,7 +561,7 @@ impl GroupCoordinator {
             .collect()
     }
 
-    /// Deletes a group without members, and its offsets.
+    /// Deletes an empty group and its offsets.
     fn delete(&mut self, id: &str, out: &mut GroupOutcome) -> DeletableGroupResult {
         let result = match self.groups.get(id) {
             None | Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
@@ -564,7 +570,7 @@ impl GroupCoordinator {
             Some(Group::Consumer(group)) => group.validate_delete(),
         };
         if result.is_ok() {
-            // A crash in between leaves a group with fewer offsets, to be deleted again.
+            // A crash between batches leaves the group with fewer offsets, and the deletion can be retried.
             out.is_divisible = true;
             self.offsets.write_tombstones(id, out);
             self.groups[id].write_tombstones(id, out);
@@ -586,7 +592,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_tombstone_of_another_kind_takes_no_group() {
+    fn late_tombstone_of_another_group_type_does_not_delete_the_group() {
         let mut machine = GroupCoordinator::default();
         let at = At { offset: Offset(0), transaction: None };
         let share = ShareGroupMetadataKey { group_id: "g".into() };

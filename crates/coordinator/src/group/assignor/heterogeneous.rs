@@ -1,16 +1,18 @@
 //! The uniform assignor for members with different subscriptions.
 //!
-//! Members keep what they had. What is free goes to the subscriber with the least, topics with the most
-//! partitions a subscriber first, because later topics can even out what earlier ones could not. Then
-//! partitions move, topic by topic, until no member could take one from another that has more than one
-//! more. At last, what turns out to have moved without need moves back.
+//! 1. Members keep their current partitions.
+//! 2. Each unassigned partition goes to the least loaded subscriber. Topics with the most partitions per
+//!    subscriber come first, because later topics can even out what earlier ones could not.
+//! 3. Partitions are moved, topic by topic, until no member could take one from a member that has at least
+//!    two more.
+//! 4. Partitions that turn out to have moved unnecessarily are moved back.
 //!
-//! It deliberately does not look for chains: with A and B subscribed to one topic and B and C to
-//! another, A 9, B 10 and C 11 is balanced. Kafka's assignor does not, either.
+//! The assignor deliberately does not look for chains of moves. If A and B subscribe to one topic and B and C
+//! to another, loads of 9, 10 and 11 count as balanced. Kafka's assignor behaves the same way.
 //!
 //! Invariants:
-//! - Every step either lowers the sum of the squares of all loads, or keeps it and lowers the number of
-//!   moved partitions. So it ends; [`WORK_MAX`] bounds when.
+//! - Every step either lowers the sum of the squared loads, or keeps that sum and lowers the number of moved
+//!   partitions. The algorithm therefore terminates, and [`WORK_MAX`] bounds its running time.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -21,16 +23,18 @@ use klamm_protocol::ids::TopicId;
 
 use super::{Assignment, GroupSpec, partition_id};
 
-/// How many subscribers and partitions are looked at while balancing: some tenths of a second at most.
-/// Usual groups need a few looks at each of them. Only long chains of large topics whose subscribers
-/// overlap need more; they stay less balanced than they could be until the next assignment goes on.
+/// The maximum number of subscribers and partitions visited while balancing, which takes a few tenths of a
+/// second.
+///
+/// Typical groups need a few visits to each. Only long chains of large topics with overlapping subscribers
+/// need more. Those stay less balanced than they could be until the next assignment continues the work.
 const WORK_MAX: usize = 20_000_000;
 
 pub(super) fn assign(group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
     assign_within(group, WORK_MAX)
 }
 
-/// The same with another bound.
+/// Like [`assign`], but with `work` as the limit instead of [`WORK_MAX`].
 pub(super) fn assign_within(group: &GroupSpec, mut work: usize) -> BTreeMap<Arc<str>, Assignment> {
     let mut draft = Draft::new(group);
     draft.hand_out();
@@ -44,25 +48,25 @@ pub(super) fn assign_within(group: &GroupSpec, mut work: usize) -> BTreeMap<Arc<
     draft.finish(group)
 }
 
-/// An assignment in the making. Members are indexes into the group's members, in their order.
+/// An assignment under construction. Members are identified by their index in the group's member order.
 struct Draft {
     topics: Vec<Topic>,
-    /// How many partitions each member has.
+    /// The number of partitions that each member has.
     loads: Vec<usize>,
 }
 
 struct Topic {
     id: TopicId,
-    /// Ascending.
+    /// In ascending order.
     subscribers: Vec<usize>,
     partitions: Vec<Partition>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Partition {
-    /// Who had it, if it may keep it.
+    /// The previous owner, if it is eligible to keep the partition.
     former: Option<usize>,
-    /// Who shall have it; `None` only until [`Draft::hand_out`].
+    /// The new owner. It is `None` only until [`AssignmentBuilder::assign_unowned`] has run.
     owner: Option<usize>,
 }
 
@@ -82,12 +86,13 @@ impl Draft {
         topics.retain(|topic| !topic.partitions.is_empty());
 
         let at: BTreeMap<TopicId, usize> =
-            topics.iter().enumerate().map(|(at, topic)| (topic.id, at)).collect();
+            topics.iter().enumerate().map(|(index, topic)| (topic.id, index)).collect();
         let mut loads = vec![0; group.members.len()];
         for (member, spec) in group.members.values().enumerate() {
             for (topic, partition) in group.retained(spec) {
                 let partition = &mut topics[at[&topic]].partitions[partition as usize];
-                // Two members never have one partition, but if a log says so, the first keeps it.
+                // Two members never own the same partition, but if the log says they do, the first one keeps
+                // it.
                 if partition.owner.is_none() {
                     *partition = Partition { former: Some(member), owner: Some(member) };
                     loads[member] += 1;
@@ -96,7 +101,7 @@ impl Draft {
         }
 
         topics.sort_by(|a, b| {
-            // Partitions by subscribers, both multiplied by both counts of subscribers.
+            // Compare partitions per subscriber, cross-multiplied to avoid division.
             let a_scaled = a.partitions.len() * b.subscribers.len();
             let b_scaled = b.partitions.len() * a.subscribers.len();
             b_scaled.cmp(&a_scaled).then(a.subscribers.len().cmp(&b.subscribers.len())).then(a.id.cmp(&b.id))
@@ -104,7 +109,7 @@ impl Draft {
         Self { topics, loads }
     }
 
-    /// Gives what nobody has to the subscribers with the least.
+    /// Assigns each unowned partition to its least loaded subscriber.
     fn hand_out(&mut self) {
         let Self { topics, loads } = self;
         for topic in topics {
@@ -116,7 +121,7 @@ impl Draft {
             let mut takers: BinaryHeap<Reverse<(usize, usize)>> =
                 topic.subscribers.iter().map(|member| Reverse((loads[*member], *member))).collect();
             for partition in free {
-                let mut least = takers.peek_mut().expect("a topic is here for its subscribers");
+                let mut least = takers.peek_mut().expect("every topic in the builder has a subscriber");
                 let Reverse((load, member)) = &mut *least;
                 *load += 1;
                 loads[*member] = *load;
@@ -125,7 +130,7 @@ impl Draft {
         }
     }
 
-    /// Balances topic after topic until none has anything to move, or `work` is used up.
+    /// Balances one topic after another until none has a partition to move or `work` is used up.
     fn balance(&mut self, work: &mut usize) {
         let mut balanced = 0;
         for at in (0..self.topics.len()).cycle() {
@@ -138,8 +143,8 @@ impl Draft {
         }
     }
 
-    /// Moves partitions of one topic from the subscribers with the most to those with the least, until
-    /// they differ by one at most. Whether any moved.
+    /// Moves partitions of one topic from the most loaded subscribers to the least loaded, until their loads
+    /// differ by at most one. Returns whether any partition moved.
     fn balance_topic(&mut self, at: usize) -> bool {
         let Self { topics, loads } = self;
         let Topic { subscribers, partitions, .. } = &mut topics[at];
@@ -150,10 +155,11 @@ impl Draft {
             return false;
         }
 
-        // By owner; those that the owner did not have before come last, and go first.
+        // Sort by owner. Partitions that the owner has just gained sort last, so they are given away first.
         let mut held: Vec<usize> = (0..partitions.len()).collect();
         held.sort_by_key(|index| (partitions[*index].owner, partitions[*index].has_moved()));
-        // Who gives stays above all that take, so each heap need only know its own side's changes.
+        // A donor's load stays above that of every receiver, so each heap only needs to track the changes on
+        // its own side.
         let mut givers: BinaryHeap<(usize, usize, &[usize])> = held
             .chunk_by(|a, b| partitions[*a].owner == partitions[*b].owner)
             .filter_map(|chunk| {
@@ -184,7 +190,8 @@ impl Draft {
         true
     }
 
-    /// Moves partitions back to former owners that have less than the owners. Whether any moved.
+    /// Moves partitions back to previous owners whose load is lower than the current owner's. Returns whether
+    /// any partition moved.
     fn move_back(&mut self) -> bool {
         let Self { topics, loads } = self;
         let mut has_moved = false;
@@ -200,8 +207,11 @@ impl Draft {
         has_moved
     }
 
-    /// A member that lost a partition and gained another takes back the one, and the other goes
-    /// straight to who had the one, if it may: all loads stay. Whether any moved.
+    /// Removes unnecessary moves without changing any load. Returns whether any partition moved.
+    ///
+    /// A member that lost one partition and gained another takes the lost one back. The gained partition goes
+    /// directly to the member that had received the lost one, provided that this member subscribes to its
+    /// topic.
     fn straighten(&mut self) -> bool {
         let topics = &mut self.topics;
         let mut lost: Vec<(usize, usize, usize)> = Vec::new();
@@ -223,7 +233,7 @@ impl Draft {
             let found = of_member.find_map(|((_, gained_at), indexes)| {
                 let Topic { subscribers, partitions, .. } = &topics[*gained_at];
                 subscribers.binary_search(&other).ok()?;
-                // Some may have gone on since.
+                // Some of these partitions may have moved again in the meantime.
                 indexes.retain(|index| partitions[*index].owner == Some(member));
                 Some((*gained_at, indexes.pop()?))
             });
@@ -243,7 +253,7 @@ impl Draft {
         let mut assignments = vec![Assignment::new(); self.loads.len()];
         for topic in &self.topics {
             for (index, partition) in topic.partitions.iter().enumerate() {
-                let owner = partition.owner.expect("everything was handed out");
+                let owner = partition.owner.expect("every partition has an owner");
                 assignments[owner].entry(topic.id).or_default().insert(partition_id(index));
             }
         }
@@ -252,7 +262,7 @@ impl Draft {
 }
 
 impl Partition {
-    /// Whether its owner did not have it before.
+    /// Returns whether the owner differs from the previous owner.
     fn has_moved(self) -> bool {
         self.owner != self.former
     }

@@ -1,9 +1,9 @@
 //! The uniform assignor for members that all subscribe to the same topics.
 //!
-//! With `P` partitions and `M` members everybody gets `P / M`, and `P % M` members one more. Members
-//! keep what they had up to that; those that had more than `P / M` come first for the one more, and then
-//! the last members by id. What is free goes to who lacks some, in order. No assignment with these
-//! sizes moves fewer partitions.
+//! With `P` partitions and `M` members, every member gets `P / M` partitions, and `P % M` members get one
+//! extra. Members keep their current partitions up to that quota. The extra partitions go first to members
+//! that had more than `P / M`, and then to the last members by id. Unassigned partitions go, in order, to the
+//! members that are below their quota. No assignment with these sizes moves fewer partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use klamm_protocol::ids::TopicId;
 
 use super::{Assignment, GroupSpec, partition_id};
 
-/// A member on the way to its new assignment.
+/// A member's new assignment while it is being built.
 struct Draft<'a> {
     id: &'a Arc<str>,
-    /// Indexes into all partitions.
+    /// Indexes into the list of all partitions.
     partitions: Vec<usize>,
     quota: usize,
 }
 
 pub(super) fn assign(group: &GroupSpec, subscribed: &BTreeSet<TopicId>) -> BTreeMap<Arc<str>, Assignment> {
-    // All partitions, and where each topic's first one lies among them.
+    // The list of all partitions, and the index at which each topic starts in it.
     let mut partitions: Vec<(TopicId, i32)> = Vec::new();
     let mut starts: BTreeMap<TopicId, usize> = BTreeMap::new();
     for topic in subscribed {
@@ -39,7 +39,7 @@ pub(super) fn assign(group: &GroupSpec, subscribed: &BTreeSet<TopicId>) -> BTree
         let kept: Vec<usize> = group
             .retained(member)
             .map(|(topic, partition)| starts[&topic] + partition as usize)
-            // Two members never have one partition, but if a log says so, the first keeps it.
+            // Two members never own the same partition, but if the log says they do, the first one keeps it.
             .filter(|index| is_free[*index])
             .take(limit)
             .collect();

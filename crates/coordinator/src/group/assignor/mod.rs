@@ -1,12 +1,13 @@
-//! The server's assignors of consumer groups (KIP-848): which member shall read which partition.
+//! The server-side assignors for consumer groups (KIP-848), which decide which member consumes which
+//! partition.
 //!
-//! An assignment is a function of the [`GroupSpec`] alone: equal groups give equal assignments. It
-//! deliberately does not know names of topics, epochs or records. Racks play no part, as in Kafka 4.3.
+//! An assignment is a pure function of the [`GroupSpec`]: equal groups get equal assignments. Assignors
+//! deliberately know nothing about topic names, epochs or records. Racks are ignored, as in Kafka 4.3.
 //!
-//! Invariants, whatever the members had before:
-//! - every member of the group is in the result; an entry of a topic is never empty;
-//! - every partition of a topic that somebody subscribes to has exactly one member, a subscriber;
-//! - partitions that do not exist (any more) are dropped.
+//! These invariants hold regardless of the previous assignment:
+//! - Every member of the group is in the result, and no topic entry is empty.
+//! - Every partition of a subscribed topic is assigned to exactly one member, which subscribes to that topic.
+//! - Partitions that do not exist, or no longer exist, are dropped.
 
 mod heterogeneous;
 mod homogeneous;
@@ -20,46 +21,47 @@ use klamm_protocol::ids::TopicId;
 /// Partitions by topic.
 pub type Assignment = BTreeMap<TopicId, BTreeSet<i32>>;
 
-/// What an assignor looks at.
+/// The input to an assignor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupSpec {
-    /// By member id.
+    /// The members, by member id.
     pub members: BTreeMap<Arc<str>, MemberSpec>,
-    /// Of every topic that exists; what is not in here has no partitions.
+    /// The partition count of every existing topic. A topic that is not in the map has no partitions.
     pub partition_counts: BTreeMap<TopicId, u32>,
 }
 
-/// A member as assignors see it.
+/// The assignor's view of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberSpec {
-    /// `group.instance.id` of a static member (KIP-345).
+    /// The `group.instance.id` of a static member (KIP-345).
     pub instance_id: Option<Arc<str>>,
-    /// Members that share one set cost next to nothing to compare.
+    /// The subscribed topics. Comparing members is almost free when they share the same `Arc`.
     pub subscribed: Arc<BTreeSet<TopicId>>,
-    /// Its target assignment until now.
+    /// The member's current target assignment.
     pub assigned: Assignment,
 }
 
-/// An assignor by the name that `group.consumer.assignors` and ConsumerGroupHeartbeat have for it.
+/// An assignor, as named in `group.consumer.assignors` and ConsumerGroupHeartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Assignor {
-    /// Balances the number of partitions, and then moves as few as it can.
+    /// Balances the partition counts first, and then moves as few partitions as possible.
     Uniform,
-    /// Cuts each topic into ranges, in an order of members that is the same for all topics.
+    /// Splits each topic into ranges, using the same member order for all topics.
     Range,
 }
 
 impl Assignor {
-    /// All of them, the default first.
+    /// All assignors, with the default first.
     pub const ALL: [Self; 2] = [Self::Uniform, Self::Range];
 
-    /// The one with this name.
+    /// Returns the assignor with this name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|assignor| assignor.name() == name)
     }
 
-    /// The one that `group.consumer.assignors` means: by its name, or by Kafka's class for it.
+    /// Parses an entry of `group.consumer.assignors`, which is either an assignor's name or its Kafka class
+    /// name.
     #[must_use]
     pub fn from_config(text: &str) -> Option<Self> {
         match text {
@@ -69,7 +71,7 @@ impl Assignor {
         }
     }
 
-    /// Its name.
+    /// Returns the assignor's name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -78,7 +80,7 @@ impl Assignor {
         }
     }
 
-    /// What every member shall have.
+    /// Computes the target assignment of every member.
     #[must_use]
     pub fn assign(self, group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
         match self {
@@ -92,15 +94,16 @@ impl Assignor {
 }
 
 impl GroupSpec {
-    /// What all members subscribe to, if it is the same.
+    /// Returns the subscription if all members have the same one.
     fn common_subscription(&self) -> Option<&BTreeSet<TopicId>> {
         let mut members = self.members.values();
         let first = &members.next()?.subscribed;
-        // Comparing two `Arc`s of an `Eq` looks at the pointers first.
+        // `Arc<T>` compares the pointers first when `T: Eq`.
         members.all(|member| member.subscribed == *first).then_some(first)
     }
 
-    /// The partitions that the member had and may keep: it subscribes to them and they exist.
+    /// Returns the member's current partitions that it may keep, because they exist and it subscribes to
+    /// their topic.
     fn retained<'a>(&'a self, member: &'a MemberSpec) -> impl Iterator<Item = (TopicId, u32)> + 'a {
         member.assigned.iter().filter(|(topic, _)| member.subscribed.contains(topic)).flat_map(
             |(topic, partitions)| {
@@ -112,15 +115,15 @@ impl GroupSpec {
         )
     }
 
-    /// How many partitions the topic has; none if it does not exist.
+    /// Returns the topic's partition count, or 0 if the topic does not exist.
     fn partition_count(&self, topic: TopicId) -> u32 {
         self.partition_counts.get(&topic).copied().unwrap_or(0)
     }
 }
 
-/// A partition's number as records and messages have it.
+/// Converts an index to the partition id type used in records and messages.
 fn partition_id(index: usize) -> i32 {
-    i32::try_from(index).expect("a topic has less than 2^31 partitions")
+    i32::try_from(index).expect("a topic has fewer than 2^31 partitions")
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Groups that live: members join, leave and change their minds, topics come, grow and go. After
-//! each step the assignment is held against naive models.
+//! Property tests on evolving groups: members join, leave and change their subscriptions, while topics are
+//! created, grow and are deleted. After each step, the assignment is checked against naive models.
 
 use klamm_protocol::ids::Uuid;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use super::*;
 
 const TOPICS: u128 = 6;
 
-/// A subscription: one bit a topic.
+/// A subscription, with one bit per topic.
 type Topics = u8;
 
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ enum Step {
         topic: u128,
         count: u32,
     },
-    /// What no coordinator writes, but a log might say.
+    /// Gives a member an arbitrary assignment, which no coordinator would write but a log might contain.
     Confuse(Index, Vec<(u128, i32)>),
 }
 
@@ -96,7 +96,7 @@ fn load(assignment: &Assignment) -> usize {
     assignment.values().map(BTreeSet::len).sum()
 }
 
-/// The first of the members that had the partition, and may have it.
+/// Returns the first member that had the partition and is eligible to keep it.
 fn former(group: &GroupSpec, topic: TopicId, partition: i32) -> Option<&Arc<str>> {
     let had = |member: &MemberSpec| {
         let had = member.assigned.get(&topic).is_some_and(|partitions| partitions.contains(&partition));
@@ -118,48 +118,62 @@ fn check_validity(group: &GroupSpec, assigned: &Assignments) {
     }
     let mut all: Vec<(TopicId, i32)> = assigned.values().flat_map(partitions).collect();
     all.sort_unstable();
-    assert_eq!(all, expected, "each partition once");
+    assert_eq!(all, expected, "each partition must be assigned exactly once");
     for (id, assignment) in assigned {
         assert!(assignment.keys().all(|topic| group.members[id].subscribed.contains(topic)));
     }
 }
 
-/// No member could take a partition from another that has more than one more.
+/// Checks that no member could take a partition from a member that has at least two more.
 fn check_balance(group: &GroupSpec, assigned: &Assignments) {
     for (rich, has) in assigned {
         for (poor, member) in &group.members {
             if has.keys().any(|topic| member.subscribed.contains(topic)) {
-                let (most, least) = (load(has), load(&assigned[poor]));
-                assert!(most <= least + 1, "{poor} has {least}, {rich} {most}: {assigned:?}");
+                let most = load(has);
+                let least = load(&assigned[poor]);
+                assert!(
+                    most <= least + 1,
+                    "{poor} has {least} partitions but {rich} has {most}: {assigned:?}"
+                );
             }
         }
     }
 }
 
-/// No partition is elsewhere without need: its former owner would have more than the owner then, and
-/// gained nothing that the owner could have had instead.
+/// Checks that no partition moved unnecessarily. For each moved partition, moving it back would leave the
+/// previous owner with more than the current owner, and the previous owner gained nothing that the current
+/// owner could have taken instead.
 fn check_stickiness(group: &GroupSpec, assigned: &Assignments) {
     for (owner, assignment) in assigned {
         for (topic, partition) in partitions(assignment) {
             let Some(former_owner) = former(group, topic, partition).filter(|former| *former != owner) else {
                 continue;
             };
-            let (here, there) = (load(assignment), load(&assigned[former_owner]));
-            assert!(there >= here, "{topic}:{partition} left {former_owner} ({there}) for {owner} ({here})");
+            let owner_load = load(assignment);
+            let former_load = load(&assigned[former_owner]);
+            assert!(
+                former_load >= owner_load,
+                "{topic}:{partition} moved from {former_owner} ({former_load}) to {owner} ({owner_load})"
+            );
             let gained = |&(topic, partition): &(TopicId, i32)| {
                 former(group, topic, partition) != Some(former_owner)
                     && group.members[owner].subscribed.contains(&topic)
             };
             let instead = partitions(&assigned[former_owner]).find(gained);
-            assert_eq!(instead, None, "{topic}:{partition} left {former_owner} for {owner}: {assigned:?}");
+            assert_eq!(
+                instead, None,
+                "{topic}:{partition} moved from {former_owner} to {owner}: {assigned:?}"
+            );
         }
     }
 }
 
-/// With one subscription for all: sizes differ by one at most, and no assignment with such sizes moves less.
+/// For a group with one common subscription, checks that sizes differ by at most one and that no assignment
+/// with such sizes moves fewer partitions.
 fn check_optimum(group: &GroupSpec, assigned: &Assignments) {
     let total: usize = assigned.values().map(load).sum();
-    let (least, extras) = (total / assigned.len(), total % assigned.len());
+    let least = total / assigned.len();
+    let extras = total % assigned.len();
     let had = |id: &Arc<str>| {
         let has_it = |&(topic, partition): &(TopicId, i32)| former(group, topic, partition) == Some(id);
         assigned.values().flat_map(partitions).filter(has_it).count()
@@ -174,7 +188,7 @@ fn check_optimum(group: &GroupSpec, assigned: &Assignments) {
     assert!(assigned.values().map(load).all(|load| load == least || load == least + 1));
 }
 
-/// Ranges by arithmetic.
+/// Checks the ranges against a direct calculation.
 fn check_ranges(group: &GroupSpec, assigned: &Assignments) {
     for (topic, count) in &group.partition_counts {
         let subscribers = group.members.iter().filter(|(_, member)| member.subscribed.contains(topic));
@@ -182,7 +196,8 @@ fn check_ranges(group: &GroupSpec, assigned: &Assignments) {
             subscribers.partition(|(_, member)| member.instance_id.is_some());
         ordered.sort_by_key(|(_, member)| member.instance_id.clone());
         ordered.extend(dynamic);
-        let (count, members) = (*count as usize, ordered.len());
+        let count = *count as usize;
+        let members = ordered.len();
         for (at, (id, _)) in ordered.into_iter().enumerate() {
             let start = at * (count / members) + at.min(count % members);
             let length = count / members + usize::from(at < count % members);
@@ -192,7 +207,7 @@ fn check_ranges(group: &GroupSpec, assigned: &Assignments) {
     }
 }
 
-/// Equal, but with nothing shared.
+/// Returns an equal group in which no subscription `Arc` is shared.
 fn unshared(group: &GroupSpec) -> GroupSpec {
     let mut copy = group.clone();
     for member in copy.members.values_mut() {
@@ -201,7 +216,7 @@ fn unshared(group: &GroupSpec) -> GroupSpec {
     copy
 }
 
-/// Assigns, checks, and takes the assignment over.
+/// Computes an assignment, checks it, and stores it as the group's current assignment.
 fn assign(group: &mut GroupSpec) {
     let ranges = Assignor::Range.assign(group);
     check_validity(group, &ranges);
@@ -213,7 +228,7 @@ fn assign(group: &mut GroupSpec) {
     check_stickiness(group, &assigned);
     if group.common_subscription().is_some() {
         check_optimum(group, &assigned);
-        // The other way must come to as good a balance; it may move one more in rare cases.
+        // The heterogeneous assignor must balance equally well. In rare cases it moves one more partition.
         let other = heterogeneous::assign(group);
         check_validity(group, &other);
         check_balance(group, &other);
@@ -227,7 +242,7 @@ fn assign(group: &mut GroupSpec) {
     for (id, member) in &mut group.members {
         member.assigned = assigned[id].clone();
     }
-    assert_eq!(Assignor::Uniform.assign(group), assigned, "nothing changed, nothing moves");
+    assert_eq!(Assignor::Uniform.assign(group), assigned, "no partition may move if the group is unchanged");
 }
 
 fn run(steps: &[Step]) {
@@ -253,12 +268,12 @@ proptest! {
     }
 
     #[test]
-    fn members_with_subscriptions_of_their_own(steps in prop::collection::vec(step(), 1..16)) {
+    fn members_with_different_subscriptions(steps in prop::collection::vec(step(), 1..16)) {
         run(&steps);
     }
 
     #[test]
-    fn members_whose_assignments_are_confused(steps in prop::collection::vec(confusion(), 1..16)) {
+    fn members_with_corrupt_assignments(steps in prop::collection::vec(confusion(), 1..16)) {
         run(&steps);
     }
 }

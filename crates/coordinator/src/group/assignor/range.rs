@@ -1,9 +1,9 @@
-//! The range assignor: each topic's partitions cut into as many ranges as it has subscribers.
+//! The range assignor, which splits each topic's partitions into one range per subscriber.
 //!
-//! Members get their ranges in one order for all topics: static members by instance id, then the
-//! others by member id. So topics with equally many partitions and the same subscribers are
-//! co-partitioned, and a static member that comes back under another member id gets what it had. What
-//! members had before plays no part.
+//! Members receive their ranges in the same order for all topics: static members by instance id, then the
+//! others by member id. As a result, topics with the same partition count and the same subscribers are
+//! co-partitioned, and a static member that rejoins with a new member id gets the same partitions. The
+//! previous assignment is ignored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,18 +12,19 @@ use klamm_protocol::ids::TopicId;
 
 use super::{Assignment, GroupSpec, MemberSpec, partition_id};
 
-/// The rest of a topic, while it is cut.
+/// The part of a topic that has not been assigned yet.
 #[derive(Default)]
 struct Rest {
-    /// Who has not had a range yet.
+    /// The number of subscribers that have not received a range yet.
     subscribers: usize,
-    /// The first partition that nobody has.
+    /// The first unassigned partition.
     next: usize,
     end: usize,
 }
 
 impl Rest {
-    /// Ranges differ by one partition at most; the longer ones come first.
+    /// Returns the next subscriber's range. Ranges differ by at most one partition, and the longer ones come
+    /// first.
     fn cut(&mut self) -> std::ops::Range<usize> {
         let length = (self.end - self.next).div_ceil(self.subscribers);
         self.subscribers -= 1;

@@ -1,5 +1,5 @@
-//! What each assignor does, on small groups that a reader can check. A member is written as its id,
-//! what it subscribes to, and what it has: `A [1 2] 1:0,1 2:0`.
+//! Tests of each assignor on groups small enough to check by hand. A member is written as its id, its
+//! subscription and its current assignment: `A [1 2] 1:0,1 2:0`.
 
 use klamm_protocol::ids::Uuid;
 
@@ -17,7 +17,8 @@ fn assignment(text: &str) -> Assignment {
     text.split_whitespace().map(entry).collect()
 }
 
-/// Counts are `1:3 2:3`; a static member is `A@instance [1 2] 1:0,1`.
+/// Builds a group. Partition counts are written as `1:3 2:3`, and a static member as
+/// `A@instance [1 2] 1:0,1`.
 fn group(counts: &str, members: &[&str]) -> GroupSpec {
     let partition_counts = counts
         .split_whitespace()
@@ -45,7 +46,7 @@ fn check(assignor: Assignor, group: &GroupSpec, expected: &[(&str, &str)]) {
 }
 
 #[test]
-fn names_are_those_of_the_configuration() {
+fn assignor_names_match_the_configuration() {
     for assignor in Assignor::ALL {
         assert_eq!(Assignor::from_name(assignor.name()), Some(assignor));
     }
@@ -72,13 +73,13 @@ mod range {
     }
 
     #[test]
-    fn each_topic_is_cut_among_its_own_subscribers() {
+    fn each_topic_is_split_among_its_own_subscribers() {
         let group = group("1:3 2:3 3:2", &["A [1 2]", "B [3]", "C [2 3]"]);
         check(Assignor::Range, &group, &[("A", "1:0,1,2 2:0,1"), ("B", "3:0"), ("C", "2:2 3:1")]);
     }
 
     #[test]
-    fn who_comes_after_the_last_partition_gets_none() {
+    fn members_beyond_the_partition_count_get_no_partition() {
         let group = group("1:2 2:3", &["A [1 2]", "B [1 2]", "C [1 2]"]);
         check(Assignor::Range, &group, &[("A", "1:0 2:0"), ("B", "1:1 2:1"), ("C", "2:2")]);
     }
@@ -90,7 +91,7 @@ mod range {
     }
 
     #[test]
-    fn what_members_had_plays_no_part() {
+    fn previous_assignment_is_ignored() {
         let group = group("1:4", &["A [1] 1:2,3", "B [1] 1:0,1"]);
         check(Assignor::Range, &group, &[("A", "1:0,1"), ("B", "1:2,3")]);
     }
@@ -112,7 +113,7 @@ mod uniform_homogeneous {
     }
 
     #[test]
-    fn who_has_too_many_gives_the_last_ones() {
+    fn member_over_quota_gives_up_its_last_partitions() {
         let group = group("1:3 2:3", &["A [1 2] 1:0,1 2:0,1", "B [1 2] 1:2 2:2"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,1 2:0"), ("B", "1:2 2:1,2")]);
     }
@@ -124,31 +125,31 @@ mod uniform_homogeneous {
     }
 
     #[test]
-    fn a_joining_member_gets_what_balance_needs() {
+    fn joining_member_gets_only_enough_partitions_for_balance() {
         let group = group("1:3 2:3", &["A [1 2] 1:0,2 2:0", "B [1 2] 1:1 2:1,2", "C [1 2]"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,2"), ("B", "1:1 2:1"), ("C", "2:0,2")]);
     }
 
     #[test]
-    fn a_leaving_members_partitions_are_all_that_moves() {
+    fn only_the_partitions_of_a_leaving_member_move() {
         let group = group("1:3 2:3", &["A [1 2] 1:0 2:0", "B [1 2] 1:1 2:1"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,2 2:0"), ("B", "1:1 2:1,2")]);
     }
 
     #[test]
-    fn who_had_one_more_keeps_it() {
+    fn member_with_an_extra_partition_keeps_it() {
         let group = group("1:5", &["A [1] 1:0,4", "B [1] 1:1", "C [1] 1:2,3"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,4"), ("B", "1:1"), ("C", "1:2,3")]);
     }
 
     #[test]
-    fn topics_that_nobody_wants_any_more_and_lost_partitions_are_dropped() {
+    fn unsubscribed_topics_and_nonexistent_partitions_are_dropped() {
         let group = group("1:2 2:2", &["A [2] 1:0 2:0,7", "B [2] 1:1 2:1"]);
         check(Assignor::Uniform, &group, &[("A", "2:0"), ("B", "2:1")]);
     }
 
     #[test]
-    fn of_two_owners_the_first_keeps_a_partition() {
+    fn first_of_two_owners_keeps_the_partition() {
         let group = group("1:4", &["A [1] 1:0,1", "B [1] 1:1,2"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,1"), ("B", "1:2,3")]);
     }
@@ -158,25 +159,25 @@ mod uniform_heterogeneous {
     use super::*;
 
     #[test]
-    fn members_without_a_choice_count() {
+    fn members_with_a_single_topic_count_towards_balance() {
         let group = group("1:3 2:2", &["A [1 2]", "B [1]"]);
         check(Assignor::Uniform, &group, &[("A", "1:2 2:0,1"), ("B", "1:0,1")]);
     }
 
     #[test]
-    fn a_topic_that_only_one_member_wants_is_all_its_own() {
+    fn sole_subscriber_gets_the_whole_topic() {
         let group = group("1:5 2:2", &["A [1]", "B [2]"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,1,2,3,4"), ("B", "2:0,1")]);
     }
 
     #[test]
-    fn what_a_member_does_not_subscribe_to_any_more_moves_and_nothing_else() {
+    fn only_partitions_of_unsubscribed_topics_move() {
         let group = group("1:2 2:3", &["A [1] 1:0 2:0", "B [1 2] 1:1 2:1,2"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,1"), ("B", "2:0,1,2")]);
     }
 
     #[test]
-    fn of_two_owners_the_first_keeps_a_partition() {
+    fn first_of_two_owners_keeps_the_partition() {
         let group = group("1:4 2:1", &["A [1] 1:0,1", "B [1] 1:1,2", "C [2]"]);
         check(Assignor::Uniform, &group, &[("A", "1:0,1"), ("B", "1:2,3"), ("C", "2:0")]);
     }
