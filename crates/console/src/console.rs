@@ -1,5 +1,7 @@
-//! Starts the monitors, the notifier and the saving of their state, on one thread that the pages share: a round over ten
-//! thousand partitions, or a search, must hold up no connection of a broker's.
+//! Runs the monitors, the notifier and the periodic saving of their state.
+//!
+//! They share one dedicated thread with the pages, so that a round over ten thousand partitions or a message
+//! search never delays a broker connection.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,32 +27,33 @@ use crate::site::{Cluster, Facts, Registry, RegistryLogin, Site};
 use crate::{routes, state};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
-/// For notices that are still to be sent at a stop.
+/// How long shutdown waits for queued notifications to be sent.
 const FAREWELL: Duration = Duration::from_secs(2);
 
 type Way = Box<dyn FnOnce() -> Bootstrap + Send>;
 
 /// The cluster of the broker that the console runs in.
 pub struct Own {
-    /// Makes the monitor's way to it; called on the console's runtime.
+    /// Creates the monitor's connection settings. It is called on the console's runtime.
     pub bootstrap: Way,
-    /// Each node watches; the one that leads the first partition of the offsets notifies.
+    /// The id of this node. Every node monitors lag, but only the leader of partition 0 of
+    /// `__consumer_offsets` sends notifications.
     pub node_id: i32,
-    /// For visitors.
+    /// Authenticates the console's users.
     pub door: Door,
-    /// Not all of them see the same.
+    /// Whether the cluster has an authorizer, in which case users may see different topics and groups.
     pub has_authorizer: bool,
-    /// The routes of its own schema registry, which counts unless another is configured.
+    /// The routes of the built-in schema registry, which is used unless another registry is configured.
     pub registry: Option<Router>,
-    /// What `/` says of the node.
+    /// The information about this node that the home page shows.
     pub facts: Facts,
 }
 
-/// A console that runs.
+/// A handle to a running console.
 pub struct Console {
     site: Option<Arc<Site>>,
     router: Router,
-    /// Dropped to stop it; and dropped by it when it has.
+    /// Dropping the sender stops the console. The receiver completes once the console has stopped.
     running: (oneshot::Sender<()>, oneshot::Receiver<()>),
 }
 
@@ -64,17 +67,20 @@ struct Watch {
 }
 
 impl Console {
-    /// `port` is where its routes will answer. Where nobody could learn what it finds, it watches nothing.
+    /// Starts the console. `port` is the port that will serve its routes.
+    ///
+    /// The monitors do not run if neither a route nor a webhook could report their results.
     ///
     /// # Errors
-    /// No thread can be started.
+    /// Fails if the console's thread cannot be started.
     pub fn start(
         mut settings: Settings,
         own: Option<Own>,
         port: Option<Port>,
         state_file: Option<PathBuf>,
     ) -> std::io::Result<Self> {
-        let (mut clusters, mut registries) = (BTreeMap::new(), std::mem::take(&mut settings.registries));
+        let mut clusters = BTreeMap::new();
+        let mut registries = std::mem::take(&mut settings.registries);
         let mut add = |name: &String, door, is_cut, routes: Option<Router>| {
             let lag = Published::new(ClusterLag { grain: settings.grain, ..Default::default() });
             let registry = registries
@@ -93,7 +99,8 @@ impl Console {
             })
             .unzip();
         let lags = clusters.iter().map(|(name, it)| (name.clone(), it.lag.clone())).collect_ordered();
-        let (watches, failed_notices) = (settings.grain.interval_ms > 0, Arc::<AtomicU64>::default());
+        let watches = settings.grain.interval_ms > 0;
+        let failed_notices = Arc::<AtomicU64>::default();
         let site = port.map(|port| {
             Arc::new(Site {
                 port,
@@ -113,7 +120,8 @@ impl Console {
             watches && notifier.is_some() || site.as_ref().is_some_and(|it| it.lag_closed().is_none());
         let watch =
             Watch { lags, failed_notices, settings, notifier, state_file, incidents_changed: Notify::new() };
-        let ((stop, stopping), (done, stopped)) = (oneshot::channel(), oneshot::channel::<()>());
+        let (stop, stopping) = oneshot::channel();
+        let (done, stopped) = oneshot::channel::<()>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let router =
             site.clone().map(|site| routes::router(site, runtime.handle().clone())).unwrap_or_default();
@@ -128,24 +136,25 @@ impl Console {
         Ok(Self { site, router, running: (stop, stopped) })
     }
 
-    /// The pages, `/v3`, `/burrow` and `/metrics/lag`. Each request must have its [`klamm_gate::Peer`].
+    /// Returns the routes for the pages, `/v3`, `/burrow` and `/metrics/lag`. Each request must carry a
+    /// [`klamm_gate::Peer`] extension.
     pub fn router(&self) -> Router {
         self.router.clone()
     }
 
-    /// Why the pages answer nobody, with the key to set.
+    /// If the pages are closed to all callers, returns the reason and the setting to change.
     #[must_use]
     pub fn closed(&self) -> Option<&'static str> {
         self.site.as_ref()?.closed()
     }
 
-    /// The same for the monitor's routes.
+    /// If the lag monitor's routes are closed to all callers, returns the reason and the setting to change.
     #[must_use]
     pub fn lag_closed(&self) -> Option<&'static str> {
         self.site.as_ref()?.lag_closed()
     }
 
-    /// Ends it, and saves its state.
+    /// Stops the console and saves its state.
     pub async fn stop(self) {
         let (stop, stopped) = self.running;
         drop(stop);
@@ -170,7 +179,8 @@ impl Watch {
                 .map(|(name, (to, _))| self.follow(name, to.clone(), None, &runtime))
                 .chain(own),
         );
-        let (notifier, failed) = (self.notifier.as_ref(), &self.failed_notices);
+        let notifier = self.notifier.as_ref();
+        let failed = &self.failed_notices;
         let saving = async {
             loop {
                 let _ = timeout(SAVE_INTERVAL, self.incidents_changed.notified()).await;

@@ -1,7 +1,8 @@
-//! The web console and the lag monitor: for the cluster of `klamm serve`, and for any other Kafka.
+//! The web console and the lag monitor, for the cluster of `klamm serve` or for any other Kafka cluster.
 //!
-//! A `monitor` for each cluster feeds the pure `lag`; `api` and `notifier` tell what that says. `web` has the pages, which ask
-//! and change a cluster as their visitor. All goes through `klamm-client`: nothing here reads a broker's insides.
+//! One `monitor` per cluster feeds its observations to `lag`, which does no I/O. `api` and `notifier` report
+//! the results. `web` serves the pages, which read and change a cluster with the permissions of the logged-in
+//! user. Everything goes through `klamm-client`; this crate never reads a broker's internal state.
 
 mod api;
 mod console;

@@ -1,16 +1,19 @@
-//! Which credentials were accepted or refused lately. Keys are keyed hashes, and time is an argument.
+//! A bounded record of recently accepted and rejected credentials.
+//!
+//! Entries are keyed by an HMAC of the credential, and the caller passes in the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A refused credential is refused again without asking the cluster, so a client with an old password costs nothing.
+/// How long a rejected credential is rejected again without contacting the cluster. This keeps a client with
+/// an outdated password from putting load on the brokers.
 const REFUSAL_REMEMBERED: Duration = Duration::from_secs(2);
-/// Of both kinds together.
+/// The limit on accepted and rejected entries combined.
 const ENTRIES_MAX: usize = 4_096;
 
-/// What happened when a credential was last tried.
+/// The outcome of the last authentication attempt with a credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Attempt {
     Accepted,
@@ -26,12 +29,13 @@ impl Attempts {
         (attempt == Attempt::Accepted || now < at + REFUSAL_REMEMBERED).then_some(attempt)
     }
 
-    /// When there is no room the oldest refusal goes first, so guessing pushes out no accepted credential.
+    /// Records an attempt. When the map is full, the oldest rejection is evicted first, so password guessing
+    /// cannot evict an accepted credential.
     pub(crate) fn note(&mut self, key: String, attempt: Attempt, now: Instant) {
         self.0.insert(key, (attempt, now));
         if self.0.len() > ENTRIES_MAX {
             let oldest = self.0.iter().min_by_key(|(_, (attempt, at))| (*attempt == Attempt::Accepted, *at));
-            let oldest = oldest.expect("it is full").0.clone();
+            let oldest = oldest.expect("the map is over its limit, so it is not empty").0.clone();
             self.0.remove(&oldest);
         }
     }
@@ -42,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_expire_and_never_push_out_an_accepted_credential() {
+    fn rejections_expire_and_never_evict_an_accepted_credential() {
         let mut attempts = Attempts::default();
         let start = Instant::now();
         let later = start + Duration::from_secs(1);

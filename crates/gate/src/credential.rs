@@ -1,4 +1,4 @@
-//! What a caller proves who they are with, and keyed hashes that stand in for secrets.
+//! The credentials of HTTP callers, and keyed hashes that are stored in place of secrets.
 
 use aws_lc_rs::hmac;
 use axum::http::{HeaderMap, header};
@@ -6,17 +6,17 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_client::Properties;
 use klamm_security::jaas;
 
-/// A secret: it has no `Debug`.
+/// A caller's password or token. It is a secret, so it does not implement `Debug`.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credential {
-    /// User and password, for SCRAM or PLAIN.
+    /// A user name and a password, for SCRAM or PLAIN.
     Password(String, String),
-    /// For OAUTHBEARER.
+    /// A bearer token, for OAUTHBEARER.
     Token(String),
 }
 
 impl Credential {
-    /// That of `Authorization: Basic` or `Bearer`.
+    /// Parses an `Authorization` header with the `Basic` or `Bearer` scheme.
     #[must_use]
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
@@ -25,13 +25,13 @@ impl Credential {
         }
         let bytes =
             BASE64_STANDARD.decode(rest.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
-        // Python's `requests` writes Latin-1.
+        // Fall back to Latin-1, which Python's `requests` sends.
         let text = String::from_utf8(bytes)
             .unwrap_or_else(|it| it.into_bytes().into_iter().map(char::from).collect());
         text.split_once(':').map(|(user, password)| Self::Password(user.to_owned(), password.to_owned()))
     }
 
-    /// The user and password of a client's properties, if they have both.
+    /// Returns the SASL user name and password from client properties, if both are set.
     #[must_use]
     pub fn of_client(properties: &Properties) -> Option<Self> {
         let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).ok()?;
@@ -42,7 +42,7 @@ impl Credential {
         Some(Self::Password(field("username")?, field("password")?))
     }
 
-    /// As the value of that header.
+    /// Returns the credential as the value of an `Authorization` header.
     #[must_use]
     pub fn authorization(&self) -> String {
         match self {
@@ -53,7 +53,8 @@ impl Credential {
         }
     }
 
-    /// Whom it names; that counts once a broker has accepted it.
+    /// Returns the user name that the credential claims. Trust it only after a broker has accepted the
+    /// credential.
     pub(crate) fn name(&self, subject_claim: &str) -> String {
         let subject = |token: &str| {
             let claims =
@@ -67,7 +68,7 @@ impl Credential {
     }
 }
 
-/// A key that is made anew for each process.
+/// Computes HMACs with a random key that lasts only as long as the process.
 pub struct Seal(hmac::Key);
 
 impl Default for Seal {
@@ -77,15 +78,18 @@ impl Default for Seal {
 }
 
 impl Seal {
-    /// 256 random bits, as text that fits a URL or a cookie.
+    /// Returns 256 random bits as text that is safe to use in a URL or a cookie.
     #[must_use]
     pub fn random() -> String {
         let mut bytes = [0; 32];
-        aws_lc_rs::rand::fill(&mut bytes).expect("the system gives random bytes");
+        aws_lc_rs::rand::fill(&mut bytes).expect("the system's random number generator is available");
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// What nobody can compute without the key, and nobody can turn back: comparing two tells nothing by its time.
+    /// Returns the HMAC of `parts`.
+    ///
+    /// The result cannot be computed without the key and cannot be reversed, so the time that it takes to
+    /// compare two results reveals nothing.
     #[must_use]
     pub fn of(&self, parts: &[&str]) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(hmac::sign(&self.0, format!("{parts:?}").as_bytes()))
@@ -97,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_names_its_user_by_the_clusters_claim() {
+    fn the_user_name_of_a_token_comes_from_the_configured_claim() {
         let token = Credential::Token(format!(
             "a.{}.c",
             BASE64_URL_SAFE_NO_PAD.encode(r#"{"sub":"3f2a","name":"ann"}"#)
@@ -106,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_has_any_letters_in_either_encoding() {
+    fn basic_credentials_are_decoded_as_utf8_or_latin1() {
         let expected = Some(Credential::Password("a".to_owned(), "ä: ".to_owned()));
         for bytes in ["a:ä: ".as_bytes(), b"a:\xe4: "] {
             let value = format!("basic {}", BASE64_STANDARD.encode(bytes)).parse().unwrap();

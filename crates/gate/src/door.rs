@@ -1,8 +1,12 @@
-//! Logs in to one cluster as whoever asks.
+//! Authenticates HTTP callers by connecting to a cluster with their credentials.
 //!
-//! **Invariants:** no part of a configured SASL login is left in a visitor's; an address tries one password at a time, and
-//! waits out the broker's pause for a wrong one even if it hangs up. A credential that was accepted from that address
-//! before is no guess and does not queue, so callers behind one proxy cannot hold up each other's renewals.
+//! # Invariants
+//!
+//! - A caller's connection never inherits any of the configured SASL properties.
+//! - An IP address can try only one password at a time. After a wrong password it waits for the broker's
+//!   failed-authentication delay, even if it disconnects.
+//! - A credential that was already accepted from an address is not a guess, so it skips that queue. Callers
+//!   that share a proxy therefore cannot delay each other's re-authentication.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,30 +22,31 @@ use crate::attempts::{Attempt, Attempts};
 use crate::credential::{Credential, Seal};
 use crate::slots::Slots;
 
-/// Then the login is made anew: an old password counts for so long at most.
+/// How long a successful authentication is cached. This is the longest that an old password keeps working.
 const REMEMBERED: Duration = Duration::from_secs(60);
-/// Each has a connection or a few.
+/// The limit on cached users. Each one holds one or a few connections.
 const VISITORS_MAX: usize = 256;
-/// Somebody waits for the answer.
+/// The timeout for calls to the cluster. It is short because an HTTP caller is waiting for the response.
 const CALL_MS_MAX: u64 = 5_000;
-/// Commands of every release recognize a Klamm port by this text before they send a credential, so it must not change.
+/// The text of a 401 response. The CLI of every release uses it to recognize a Klamm port before sending a
+/// credential, so it must not change.
 pub(crate) const LOGIN_CHALLENGE: &str = "log in as a user of the cluster";
 const OAUTHBEARER: &str = "OAUTHBEARER";
 
-/// What a cluster wants of its clients.
+/// The authentication that a cluster requires of its clients.
 #[derive(Clone, Debug, Default)]
 pub struct Wants {
-    /// Of SASL, in the order in which they are tried; none where nobody logs in.
+    /// The SASL mechanisms, in the order in which to try them. Empty if the cluster does not use SASL.
     pub mechanisms: Vec<String>,
-    /// A client certificate, which no caller can bring along.
+    /// Whether the cluster requires a client certificate, which an HTTP caller cannot supply.
     pub certificate: bool,
-    /// Passwords or tokens as they are, over a network.
+    /// Whether passwords or tokens would cross the network to the cluster unencrypted.
     pub cleartext: bool,
-    /// The claim of a token that names its user, if that is known; else `sub` is taken.
+    /// The token claim that holds the user name, if it is known. Defaults to `sub`.
     pub subject_claim: Option<String>,
 }
 
-/// The way into one cluster. Clones share what they remember.
+/// Authenticates HTTP callers against one cluster. Clones share the same cache.
 #[derive(Clone)]
 pub struct Door(Arc<Inner>);
 
@@ -51,30 +56,32 @@ struct Inner {
     seal: Seal,
     visitors: Mutex<BTreeMap<String, Arc<Visitor>>>,
     attempts: Mutex<Attempts>,
-    /// One login at a time for each credential, for each user name from an address, and for each address.
+    /// Limit authentication to one attempt at a time per credential, per user name and address, and per
+    /// address, in that order.
     turns: [Slots; 3],
 }
 
-/// Somebody whom the cluster has let in.
+/// A caller that the cluster has accepted.
 pub struct Visitor {
-    /// The user; `ANONYMOUS` without a login.
+    /// The user name, or `ANONYMOUS` if the cluster does not require authentication.
     pub name: String,
-    /// The name under which they share [`Slots`]: the user, or the address where nobody logs in.
+    /// The key under which this caller takes [`Slots`]: the user's principal, or the IP address if the
+    /// cluster does not require authentication.
     pub caller: String,
-    /// Acts as them. Other clients can be made from it.
+    /// An admin client that acts as this user. Other clients can be created from it.
     pub admin: Admin,
 }
 
-/// Why somebody is not let in.
+/// The reason why a caller could not be authenticated.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// A login is needed, and none was brought.
+    /// The cluster requires authentication, and the request has no credential.
     #[error("{LOGIN_CHALLENGE}")]
     Missing,
-    /// The cluster has refused it.
-    #[error("the user or the password is wrong")]
+    /// The cluster rejected the credential.
+    #[error("wrong user name or password")]
     Wrong,
-    /// The cluster has not said.
+    /// The cluster did not respond, so the credential could not be checked.
     #[error("the cluster cannot be reached: {0}")]
     Unreachable(Error),
 }
@@ -84,7 +91,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Door {
-    /// `way` gives all but the login, for a caller at that address; it is called on the caller's runtime.
+    /// Creates an authenticator.
+    ///
+    /// `bootstrap_for` returns every connection setting except the credential, for a caller at the given IP
+    /// address. It is called on the caller's runtime.
     pub fn new(wants: Wants, way: impl Fn(IpAddr) -> Bootstrap + Send + Sync + 'static) -> Self {
         Self(Arc::new(Inner {
             wants,
@@ -96,14 +106,16 @@ impl Door {
         }))
     }
 
-    /// To the cluster of a client's properties, with their addresses, TLS and mechanism.
+    /// Creates an authenticator that uses the addresses, TLS settings and SASL mechanism in a client's
+    /// properties.
     ///
     /// # Errors
-    /// A property is wrong.
+    /// Fails if a property is invalid.
     pub fn to(properties: &Properties) -> Result<Self, Error> {
         let properties = Bootstrap::from(properties).common()?;
         let get = |key| properties.get(key).unwrap_or_default();
-        let (protocol, mechanism) = (get("security.protocol"), get("sasl.mechanism").to_uppercase());
+        let protocol = get("security.protocol");
+        let mechanism = get("sasl.mechanism").to_uppercase();
         let is_local = get("bootstrap.servers").split(',').all(|address| names_loopback(address.trim()));
         let wants = Wants {
             certificate: protocol.ends_with("SSL")
@@ -120,30 +132,33 @@ impl Door {
         Ok(Self::new(wants, move |_| Bootstrap::from(&others)))
     }
 
-    /// What its cluster wants.
+    /// Returns the authentication that the cluster requires.
     #[must_use]
     pub fn wants(&self) -> &Wants {
         &self.0.wants
     }
 
-    /// Whether nobody comes in without a credential.
+    /// Returns whether callers must supply a credential.
     #[must_use]
     pub fn needs_login(&self) -> bool {
         !self.0.wants.mechanisms.is_empty()
     }
 
-    /// Whether that is a token rather than a password.
+    /// Returns whether the credential must be a token rather than a password.
     #[must_use]
     pub fn needs_token(&self) -> bool {
         self.0.wants.mechanisms == [OAUTHBEARER]
     }
 
-    /// Logs in, or remembers that it has. Where nobody logs in, a credential is passed over.
+    /// Authenticates a caller, or returns the cached outcome of a recent attempt. The credential is ignored
+    /// if the cluster does not require one.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// Returns an [`AuthError`] if the credential is missing or rejected, or if the cluster cannot be
+    /// reached.
     pub async fn enter(&self, credential: Option<&Credential>, ip: IpAddr) -> Result<Arc<Visitor>, Refusal> {
-        let (credential, address) = (credential.filter(|_| self.needs_login()), ip.to_string());
+        let credential = credential.filter(|_| self.needs_login());
+        let address = ip.to_string();
         let key = match credential {
             None if self.needs_login() => return Err(Refusal::Missing),
             None => address.clone(),
@@ -166,7 +181,8 @@ impl Door {
             turns.push(of_user.take(&self.0.seal.of(&[&address, &name])).await);
             turns.push(of_address.take(&address).await);
         }
-        let (this, credential) = (self.clone(), credential.cloned());
+        let this = self.clone();
+        let credential = credential.cloned();
         let entering = tokio::spawn(async move {
             let _turns = turns;
             let outcome = this.log_in(credential, ip).await;
@@ -198,7 +214,7 @@ impl Door {
                 .into_iter()
                 .fold((self.0.way)(ip), |to, key| to.set(key, CALL_MS_MAX))
                 .set("client.id", "klamm-http");
-            // These separate the fields of a login.
+            // These characters separate the fields of a SASL message.
             let is_word = |text: &str| !text.is_empty() && !text.contains(['\0', '\x01']);
             let mechanisms = self.0.wants.mechanisms.iter();
             let tries = match credential {
@@ -245,7 +261,7 @@ impl Door {
     }
 }
 
-/// The name or address in `HOST` or `HOST:PORT`.
+/// Returns the host name or IP address in `HOST` or `HOST:PORT`.
 pub(crate) fn without_port(host: &str) -> &str {
     host.rsplit_once(':')
         .filter(|_| !host.ends_with(']'))

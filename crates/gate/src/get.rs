@@ -1,6 +1,8 @@
-//! The client's side of a port: a GET that sends a credential only where it is asked for and safe.
+//! An HTTP client for Klamm's ports. It sends a credential only if the server requests one and the connection
+//! is private.
 //!
-//! Commands default to port 8080, where another program may listen. So the first request carries no credential.
+//! The CLI defaults to port 8080, where another program may be listening, so the first request never carries
+//! a credential.
 
 use klamm_client::wire::{Http, Tokio};
 use klamm_client::{Error, Properties};
@@ -8,10 +10,13 @@ use klamm_client::{Error, Properties};
 use crate::credential::Credential;
 use crate::door::{LOGIN_CHALLENGE, names_loopback};
 
-/// Returns the status and the body. `ssl` has the properties for an `https://` URL. The caller bounds the time.
+/// Sends a GET request and returns the status and the body of the response.
+///
+/// `ssl` holds the TLS properties for an `https://` URL. The caller must apply its own timeout.
 ///
 /// # Errors
-/// There is no response, or the server asks for a credential that would cross the network unencrypted.
+/// Fails if there is no response, or if the server requests a credential that would cross the network
+/// unencrypted.
 pub async fn get(
     url: &str,
     ssl: &Properties,
@@ -25,7 +30,8 @@ pub async fn get(
     if let Some(credential) = credential.filter(|_| is_challenge) {
         if !is_private(url) {
             return Err(Error::Invalid(
-                "the server asks for a login, which is not sent by http:// to another machine; use https://"
+                "the server requires authentication, but credentials are not sent to a remote host \
+                 over http://; use https://"
                     .to_owned(),
             ));
         }
@@ -62,7 +68,7 @@ mod tests {
 
     #[tokio::test]
     #[allow(clippy::disallowed_methods, reason = "a mock server on a real socket")]
-    async fn a_credential_goes_only_to_a_server_that_asks_as_klamm_does() {
+    async fn a_credential_is_sent_only_after_the_klamm_challenge() {
         for (status, text, expected) in [
             (200, "hello", &[false][..]),
             (401, "Unauthorized", &[false]),

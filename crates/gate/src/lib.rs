@@ -1,7 +1,8 @@
-//! Who is let in at an HTTP port, and as whom they reach a cluster.
+//! Authentication and access control for Klamm's HTTP ports.
 //!
-//! There are no users or rights here: a [`Door`] logs in to the cluster with what the caller has brought, and the brokers
-//! decide. A [`Port`] says whether that may be tried at its address at all.
+//! This crate stores no users or ACLs. An [`Authenticator`] connects to the cluster with the caller's
+//! credential, and the brokers decide whether to accept it. A [`Port`] decides whether callers may try that
+//! at its address at all.
 
 mod attempts;
 mod credential;

@@ -1,6 +1,7 @@
-//! What an address allows before anybody has logged in.
+//! Decides what an HTTP port allows before the caller is authenticated.
 //!
-//! **Invariant:** an upgrade opens nothing. Many listen on an outside address for `/metrics` alone.
+//! **Invariant:** upgrading Klamm never exposes anything new. Many deployments listen on an external address
+//! only to serve `/metrics`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,56 +13,58 @@ use klamm_security::rustls::ServerConfig;
 use crate::door::{Door, names_loopback, without_port};
 use crate::tls::Tls;
 
-/// The other end of a request's socket, as an extension of the request. No header is believed about that.
+/// A request extension with the IP address of the socket's peer. The address is never taken from a header.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer(pub IpAddr);
 
-/// `klamm.console.anonymous`: what is open to whoever reaches the port.
+/// The value of `klamm.console.anonymous`: what any caller that can reach the port may access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anonymous {
-    /// Nothing beyond loopback.
+    /// Nothing is accessible, except on a loopback address.
     #[default]
     None,
-    /// The names and the lag of all groups and topics, also of clusters with logins.
+    /// The names and lag of all groups and topics are readable, even for clusters that require
+    /// authentication.
     Lag,
-    /// That, and all that a cluster without logins shows; nothing can be changed, on loopback neither.
+    /// Like `Lag`, and everything in a cluster without authentication is readable. No changes are allowed,
+    /// even on a loopback address.
     Read,
-    /// That, with changes.
+    /// Like `Read`, but changes are allowed.
     Full,
 }
 
 /// The settings that all HTTP ports of a process share.
 #[derive(Clone, Default)]
 pub struct Rules {
-    /// See there.
+    /// The value of `klamm.console.anonymous`.
     pub anonymous: Anonymous,
     hosts: Vec<String>,
     allows_plaintext: bool,
     tls: Option<Arc<Tls>>,
 }
 
-/// An address with those rules.
+/// An HTTP listener's address and settings.
 #[derive(Clone)]
 pub struct Port {
-    /// Where it listens.
+    /// The address that the port listens on.
     pub address: SocketAddr,
-    /// How.
+    /// The settings that apply to the port.
     pub rules: Rules,
 }
 
-/// What can be done with one cluster at one port, as far as the cluster itself allows it.
+/// The access that a port gives to one cluster. The cluster's own ACLs apply in addition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Nothing; with the reason and the key to set.
+    /// No access. The text gives the reason and the setting to change.
     Closed(&'static str),
-    /// It can be looked at.
+    /// Callers may read the cluster but not change it.
     ReadOnly,
-    /// It can be changed too.
+    /// Callers may read and change the cluster.
     Full,
 }
 
 impl Rules {
-    /// All that it reads.
+    /// The configuration keys that these settings are read from.
     pub const KEYS: [&str; 6] = [
         "klamm.console.anonymous",
         "klamm.http.hosts",
@@ -71,10 +74,10 @@ impl Rules {
         "klamm.http.ssl.key.password",
     ];
 
-    /// Reads its keys among `given`, and opens the key store.
+    /// Reads the settings from `properties` and opens the key store.
     ///
     /// # Errors
-    /// The key, and what is wrong with it.
+    /// Returns a message that names the invalid key and says what is wrong with it.
     pub fn of(given: &BTreeMap<String, String>) -> Result<Self, String> {
         let [anonymous, hosts, plaintext, store, store_password, key_password] = Self::KEYS;
         let get = |key| given.get(key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
@@ -100,13 +103,14 @@ impl Rules {
         })
     }
 
-    /// Whether the port itself speaks TLS.
+    /// Returns whether the port itself serves TLS.
     #[must_use]
     pub fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
 
-    /// For the next connection, with a renewed certificate if there is one. May block.
+    /// Returns the TLS configuration for the next connection, and reloads the certificate if it has been
+    /// renewed. This may block.
     #[must_use]
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
         self.tls.as_ref().map(|tls| tls.in_force())
@@ -114,7 +118,8 @@ impl Rules {
 }
 
 impl Port {
-    /// `http://HOST:PORT`, for people: with the first of `klamm.http.hosts`.
+    /// Returns the URL to show to users, such as `http://HOST:PORT`. The host is the first entry of
+    /// `klamm.http.hosts`, if that is set.
     #[must_use]
     pub fn url(&self) -> String {
         let scheme = if self.rules.has_tls() { "https" } else { "http" };
@@ -125,38 +130,49 @@ impl Port {
         }
     }
 
-    /// For the cluster behind `door`.
+    /// Returns the access that this port gives to the cluster of `authenticator`.
     #[must_use]
     pub fn admission(&self, door: &Door) -> Admission {
-        let (is_loopback, rules) = (self.address.ip().is_loopback(), &self.rules);
+        let is_loopback = self.address.ip().is_loopback();
+        let rules = &self.rules;
         match rules.anonymous {
             Anonymous::None | Anonymous::Lag if door.wants().certificate => Admission::Closed(
-                "closed, as the cluster wants a client certificate, which no visitor can bring; klamm.console.anonymous=read or full lends all visitors the configured one, if there is any",
+                "closed because the cluster requires a client certificate, which HTTP callers cannot \
+                 supply; set klamm.console.anonymous=read or full to let all callers use the \
+                 configured certificate, if there is one",
             ),
             _ if door.wants().cleartext => Admission::Closed(
-                "closed, as passwords would go to the cluster as they are; reach it by SASL_SSL or with SCRAM",
+                "closed because passwords would be sent to the cluster unencrypted; connect to the \
+                 cluster with SASL_SSL or SCRAM",
             ),
             _ if door.needs_login() && (is_loopback || rules.has_tls() || rules.allows_plaintext) => {
                 Admission::Full
             }
             _ if door.needs_login() => Admission::Closed(
-                "closed, as passwords would come here as they are; set klamm.http.ssl.keystore.location, or behind a proxy with TLS klamm.http.allow.plaintext=true",
+                "closed because passwords would arrive at this port unencrypted; set \
+                 klamm.http.ssl.keystore.location, or klamm.http.allow.plaintext=true if a proxy \
+                 terminates TLS",
             ),
             Anonymous::Read => Admission::ReadOnly,
             Anonymous::None | Anonymous::Lag if !is_loopback => Admission::Closed(
-                "closed, as this port is not on loopback and nobody logs in; klamm.console.anonymous=read or full opens it to all",
+                "closed because this port is not on loopback and the cluster has no authentication; \
+                 set klamm.console.anonymous=read or full to open it to everyone",
             ),
             _ => Admission::Full,
         }
     }
 
-    /// Whether `Host` is a name of this port: any web page can have a browser ask it under a name that the page's owner
-    /// points here. An outside address takes all names unless some are configured.
+    /// Returns whether the `Host` header names this port.
+    ///
+    /// This prevents DNS rebinding, in which a web page makes a browser call this port under a name that the
+    /// page's owner resolves to it. A port on an external address accepts every name unless
+    /// `klamm.http.hosts` is set.
     #[must_use]
     pub fn is_own_host(&self, headers: &HeaderMap) -> bool {
-        let (host, hosts) =
-            (text(headers, header::HOST.as_str()).unwrap_or_default().to_lowercase(), &self.rules.hosts);
-        // A proxy that was put there for `/metrics` writes loopback's name for all the world.
+        let host = text(headers, header::HOST.as_str()).unwrap_or_default().to_lowercase();
+        let hosts = &self.rules.hosts;
+        // A proxy that was set up to expose `/metrics` sends a loopback `Host` on behalf of every remote
+        // caller.
         if hosts.is_empty()
             && self.address.ip().is_loopback()
             && ["forwarded", "x-forwarded-for", "x-real-ip"].iter().any(|name| headers.contains_key(*name))
@@ -169,7 +185,8 @@ impl Port {
             || !self.address.ip().is_loopback() && (hosts.is_empty() || name.parse::<IpAddr>().is_ok())
     }
 
-    /// False for what a browser sends on behalf of another site, or another port of this machine.
+    /// Returns `false` for a request that a browser sends on behalf of another site, or of another port on
+    /// this machine.
     #[must_use]
     pub fn is_own_origin(&self, headers: &HeaderMap) -> bool {
         let is_own = |(_, origin): (&str, &str)| {
@@ -204,22 +221,20 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_open_that_was_not_asked_for() {
-        let (scram, plain) = (
-            "security.protocol=sasl_plaintext\nsasl.mechanisms=SCRAM-SHA-256",
-            "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN",
-        );
+    fn access_is_closed_unless_it_is_safe_or_configured() {
+        let scram = "security.protocol=sasl_plaintext\nsasl.mechanisms=SCRAM-SHA-256";
+        let plain = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN";
         for (ip, setting, cluster, expected) in [
             ("::1", "", "", "Full"),
             ("::1", "console.anonymous=read", "", "ReadOnly"),
             ("::1", "", scram, "Full"),
-            ("::1", "", plain, "go to the cluster"),
+            ("::1", "", plain, "sent to the cluster"),
             ("::1", "", "security.protocol=SSL\nssl.key.pem=x", "certificate"),
             ("0.0.0.0", "", "", "not on loopback"),
             ("0.0.0.0", "console.anonymous=lag", "", "not on loopback"),
             ("0.0.0.0", "http.allow.plaintext=true", "", "not on loopback"),
             ("0.0.0.0", "console.anonymous=full", "", "Full"),
-            ("0.0.0.0", "console.anonymous=full", scram, "come here"),
+            ("0.0.0.0", "console.anonymous=full", scram, "arrive at this port"),
             ("0.0.0.0", "http.allow.plaintext=true", scram, "Full"),
         ] {
             let door =
@@ -233,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_must_be_named() {
+    fn proxied_requests_on_loopback_require_configured_hosts() {
         let headers = [("host", "localhost"), ("x-forwarded-for", "10.0.0.1")]
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .into_iter()
@@ -245,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn other_sites_and_other_ports_are_foreign() {
+    fn requests_from_other_sites_or_ports_are_rejected() {
         for (headers, is_own) in [
             ("host=localhost:80", true),
             ("host=[::1]:80 origin=http://[::1]:80 sec-fetch-site=same-origin", true),

@@ -1,11 +1,13 @@
-//! A limited number of slots, of which no single caller can take all.
+//! A concurrency limit that no single caller can exhaust.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A caller queues for its own allowance first, so its backlog never stands in front of another caller.
+/// A semaphore with an additional limit per caller.
+///
+/// A caller waits for its own allowance first, so its backlog is never queued ahead of another caller.
 #[derive(Debug)]
 pub struct Slots {
     all: Arc<Semaphore>,
@@ -13,33 +15,35 @@ pub struct Slots {
     by_caller: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
-/// One of the [`Slots`], until it is dropped.
+/// A permit from [`Slots`]. Dropping it releases the slot.
 #[derive(Debug)]
 pub struct Slot {
     _of_all: OwnedSemaphorePermit,
     _of_caller: OwnedSemaphorePermit,
 }
 
-/// An extension of an HTTP response whose body holds a [`Slot`] until it has been sent. The slots limit such responses,
-/// so they do not count against the port's budget for unsent responses.
+/// A response extension that marks a body as holding a [`Slot`] until it has been sent.
+///
+/// The slots already limit these responses, so they do not count against the port's budget for unsent
+/// responses.
 #[derive(Debug, Clone, Copy)]
 pub struct HoldsSlot;
 
 impl Slots {
-    /// `count` slots, of which one caller holds at most `per_caller_max`.
+    /// Creates `count` slots, of which one caller may hold at most `per_caller_max`.
     #[must_use]
     pub fn new(count: usize, per_caller_max: usize) -> Self {
         Self { all: Arc::new(Semaphore::new(count)), per_caller_max, by_caller: Mutex::default() }
     }
 
-    /// Waits for a slot.
+    /// Waits until a slot is available to `caller`, and takes it.
     pub async fn take(&self, caller: &str) -> Slot {
-        let of_caller = self.allowance(caller).acquire_owned().await.expect("it is never closed");
-        let of_all = self.all.clone().acquire_owned().await.expect("it is never closed");
+        let of_caller = self.allowance(caller).acquire_owned().await.expect("the semaphore is never closed");
+        let of_all = self.all.clone().acquire_owned().await.expect("the semaphore is never closed");
         Slot { _of_all: of_all, _of_caller: of_caller }
     }
 
-    /// A slot, if one is free now.
+    /// Takes a slot if one is available to `caller` immediately.
     #[must_use]
     pub fn try_take(&self, caller: &str) -> Option<Slot> {
         let of_caller = self.allowance(caller).try_acquire_owned().ok()?;
@@ -63,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_caller_leaves_slots_for_the_next() {
+    fn one_caller_cannot_take_every_slot() {
         let slots = Slots::new(3, 2);
         let taken = ["bob", "bob", "bob", "ann", "cy"].map(|caller| slots.try_take(caller));
         assert_eq!(taken.each_ref().map(Option::is_some), [true, true, false, true, false]);

@@ -1,4 +1,6 @@
-//! The certificate of an HTTP port. Its file is read again when it has changed; after a fault the old one stays.
+//! The TLS certificate of an HTTP port.
+//!
+//! The key store is reloaded when its file changes. If reloading fails, the old certificate stays in use.
 
 use std::io::Read as _;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +15,8 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 
 pub(crate) struct Tls {
     source: Source,
-    /// With the time and length of the file that was tried last.
+    /// The current configuration, with the modification time and length of the file at the last attempt to
+    /// load it.
     last: Mutex<(Stamp, Arc<ServerConfig>)>,
 }
 
@@ -37,13 +40,17 @@ impl Tls {
     }
 
     pub(crate) fn in_force(&self) -> Arc<ServerConfig> {
-        let (mut last, stamp) =
-            (self.last.lock().unwrap_or_else(PoisonError::into_inner), self.source.stamp());
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let stamp = self.source.stamp();
         if std::mem::replace(&mut last.0, stamp) != stamp {
             match self.source.read() {
                 Ok(config) => last.1 = config,
                 Err(why) => {
-                    tracing::error!("{}: {why}; the HTTP port keeps its certificate", self.source.path)
+                    tracing::error!(
+                        "cannot reload the key store {}: {why}; the HTTP port keeps using its current \
+                         certificate",
+                        self.source.path
+                    )
                 }
             }
         }
@@ -57,7 +64,8 @@ impl Source {
     }
 
     fn read(&self) -> Result<Arc<ServerConfig>, Box<dyn std::error::Error>> {
-        let (mut bytes, password) = (Vec::new(), self.store_password.as_deref());
+        let mut bytes = Vec::new();
+        let password = self.store_password.as_deref();
         std::fs::File::open(&self.path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
         let store = Store::read(&bytes, password, self.key_password.as_deref().or(password).or(Some("")))?;
         let identity = Identity::of(&store, WallMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64))?;

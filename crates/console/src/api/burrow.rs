@@ -1,4 +1,7 @@
-//! Burrow's `/v3`, with what it lacks in further fields: seconds, reasons, and what could not be seen.
+//! Burrow's `/v3` HTTP API.
+//!
+//! The responses have extra fields that Burrow lacks: lag in seconds, the reason for each status, and the
+//! data that the monitor could not fetch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use super::{Lags, unescaped};
 use crate::lag::cluster::{ClusterLag, Group};
 use crate::lag::pair::{Pair, Reason, SLOTS, Slot, Status};
 
-/// The message and the fields of an answer, or the message of a 404.
+/// The message and the fields of a successful response, or the message of a 404 response.
 type Found = Result<(&'static str, Value), &'static str>;
 
 pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
@@ -33,11 +36,12 @@ pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
     };
     let mut body = json!({"error": true, "message": "invalid request type", "result": {}});
     if let Some(found) = found {
-        let (is_error, (message, fields)) =
-            (found.is_err(), found.unwrap_or_else(|message| (message, json!({}))));
+        let is_error = found.is_err();
+        let (message, fields) = found.unwrap_or_else(|message| (message, json!({})));
         body = fields;
-        (body["error"], body["message"], body["request"]) =
-            (is_error.into(), message.into(), json!({"url": path, "host": host}));
+        body["error"] = is_error.into();
+        body["message"] = message.into();
+        body["request"] = json!({"url": path, "host": host});
         if let Some(lag) = lag {
             body["missing"] = lag
                 .missing
@@ -55,7 +59,8 @@ pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
 }
 
 fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<Found> {
-    let (known, group) = (lag.ok_or("cluster not found"), |name| lag?.group(name));
+    let known = lag.ok_or("cluster not found");
+    let group = |name| lag?.group(name);
     Some(match *path {
         ["topic"] => {
             known.map(|lag| ("topic list returned", json!({"topics": Vec::from_iter(lag.topics.keys())})))
@@ -94,11 +99,13 @@ fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<
     })
 }
 
-/// Lists by partition, so those without a commit have their place too.
+/// Returns the commit windows of each topic. The lists are indexed by partition, so a partition without a
+/// commit gets a placeholder.
 fn windows(group: &Group) -> BTreeMap<&str, Vec<Value>> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     for ((topic, index), pair) in &group.pairs {
-        let (all, owner) = (topics.entry(&**topic).or_default(), pair.owner.clone().unwrap_or_default());
+        let all = topics.entry(&**topic).or_default();
+        let owner = pair.owner.clone().unwrap_or_default();
         all.resize(
             *index as usize,
             json!({"offsets": vec![(); SLOTS], "owner": "", "client_id": "", "current-lag": 0}),
@@ -122,12 +129,13 @@ pub(crate) fn status(cluster: &str, name: &str, group: Option<&Group>, shows_all
         "maxlag": pairs().max_by_key(|(_, pair)| pair.verdict.lag).map(partition),
         "totallag": group.map_or(0, Group::lag),
         "lag_seconds": seconds(group.and_then(Group::age_ms)),
-        "reason": group.map_or("the group is not there".to_owned(), Group::words),
+        "reason": group.map_or("the group does not exist".to_owned(), Group::words),
     })
 }
 
 fn partition(((topic, index), pair): (&(Arc<str>, i32), &Pair)) -> Value {
-    let (owner, verdict) = (pair.owner.clone().unwrap_or_default(), pair.verdict);
+    let owner = pair.owner.clone().unwrap_or_default();
+    let verdict = pair.verdict;
     json!({
         "topic": topic,
         "partition": index,

@@ -1,6 +1,8 @@
-//! `/metrics/lag`, under the names of kafka-lag-exporter, kafka_exporter and Burrow, written in pieces.
+//! `/metrics/lag`, with the metric names of kafka-lag-exporter, kafka_exporter and Burrow. The response is
+//! streamed in chunks.
 //!
-//! What is unknown, or has not been seen for three rounds, is absent: never NaN, -1 or 0.
+//! A value that is unknown, or that has not been observed for three rounds, is omitted. It is never reported
+//! as NaN, -1 or 0.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -17,16 +19,17 @@ use crate::lag::ends::Ends;
 use crate::lag::pair::{Pair, Status};
 use crate::words;
 
-/// With more pairs in a cluster, its series by group and partition are left out.
+/// If a cluster has more (group, partition) pairs than this, the series for individual pairs are omitted.
 const PAIRS_MAX: usize = 50_000;
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The label of a group in each of the three dialects.
+/// The name of the group label in kafka-lag-exporter, kafka_exporter and Burrow, respectively.
 const LAG_EXPORTER: &str = "group";
 const EXPORTER: &str = "consumergroup";
 const BURROW: &str = "consumer_group";
 
-/// What a family has a series for. Values of names that end in `_seconds` are given in milliseconds.
+/// What a metric family has one series for, and how to get the value. For names that end in `_seconds`, the
+/// functions return milliseconds.
 #[derive(Clone, Copy)]
 enum Of {
     Pairs(&'static str, fn(&Pair) -> Option<i64>),
@@ -104,7 +107,8 @@ pub(super) fn answer(clusters: Lags, failed_notices: u64, query: &str) -> Respon
         .collect::<Vec<_>>()
         .join(",");
 
-    let (failed, (pieces, mut written)) = ("klamm_lag_notices_failed_total", mpsc::channel(1));
+    let failed = "klamm_lag_notices_failed_total";
+    let (pieces, mut written) = mpsc::channel(1);
     let text = format!("# TYPE {failed} counter\n{failed} {failed_notices}\n");
     tokio::spawn(Writer { text, name: "", head: String::new(), pieces }.write_all(clusters, names));
     let body = Body::from_stream(futures_util::stream::poll_fn(move |context| {
@@ -118,7 +122,8 @@ fn omitted(lag: &ClusterLag) -> usize {
     if pairs > PAIRS_MAX { pairs * FAMILIES.iter().filter(|it| matches!(it.1, Pairs(..))).count() } else { 0 }
 }
 
-/// The reason without its numbers, which would make a new series of each round.
+/// Writes a series for each unhealthy group. The reason label leaves out the numbers, which would create a
+/// new series in every round.
 fn trouble(lag: &ClusterLag, out: &mut Writer) {
     for (name, group) in lag.shown_groups().filter(|(_, group)| group.status() > Status::Ok) {
         out.sample(&[("group", &words::label(name)), ("reason", &group.gist())], Some(group.status() as i64));
@@ -128,13 +133,13 @@ fn trouble(lag: &ClusterLag, out: &mut Writer) {
 struct Writer {
     text: String,
     name: &'static str,
-    /// What each series of the family begins with, in this cluster.
+    /// The start of each line for the current family and cluster.
     head: String,
     pieces: mpsc::Sender<String>,
 }
 
 impl Writer {
-    /// `None` when nobody reads any more.
+    /// Writes the selected families. Returns `None` if the client has stopped reading.
     async fn write_all(mut self, clusters: Lags, names: String) -> Option<()> {
         for (name, of) in
             FAMILIES.iter().filter(|(name, _)| names.split(',').any(|prefix| name.starts_with(prefix)))
@@ -146,7 +151,8 @@ impl Writer {
                 } else {
                     String::new()
                 };
-                (self.name, self.head) = (name, format!("{name}{{cluster_name=\"{cluster}\"{of_burrow}"));
+                self.name = name;
+                self.head = format!("{name}{{cluster_name=\"{cluster}\"{of_burrow}");
                 if name.starts_with("klamm") || lag.round_ms.is_some() && !lag.missing.contains_key("cluster")
                 {
                     self.write_family(*of, lag).await?;
@@ -222,7 +228,8 @@ impl Writer {
     }
 
     fn sample(&mut self, labels: &[(&str, &dyn Display)], value: Option<i64>) {
-        let (Some(value), text) = (value, &mut self.text) else { return };
+        let Some(value) = value else { return };
+        let text = &mut self.text;
         text.push_str(&self.head);
         for (name, label) in labels {
             text.extend([",", name, "=\""]);

@@ -1,4 +1,6 @@
-//! The monitor's routes. Unless they are open to all, each caller is told of what their own rights show them.
+//! The HTTP routes of the lag monitor.
+//!
+//! Unless lag is public, each caller sees only the topics and groups that their ACLs allow.
 
 pub(crate) mod burrow;
 mod metrics;
@@ -43,12 +45,18 @@ pub(crate) async fn answer(site: &Site, request: &Parts, ip: IpAddr) -> Response
 async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Refused> {
     site.lag_closed().map_or(Ok(()), |why| Err((StatusCode::FORBIDDEN, why.to_owned())))?;
     let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let (query, credential) = (request.uri.query().unwrap_or_default(), Credential::of(&request.headers));
+    let query = request.uri.query().unwrap_or_default();
+    let credential = Credential::of(&request.headers);
     let of = async |name: Option<&str>| {
         let wanted: Vec<_> = site.clusters.iter().filter(|it| name.is_none_or(|name| name == it.0)).collect();
-        // A password is never tried on a cluster that it may not be meant for.
+        // Never send a password to a cluster that it may not be meant for.
         if !site.is_lag_public() && wanted.iter().filter(|it| it.1.door.needs_login()).count() > 1 {
-            return Err((StatusCode::BAD_REQUEST, "several clusters have logins: ask for each by ?cluster=NAME, or set klamm.console.anonymous=lag".to_owned()));
+            return Err((
+                StatusCode::BAD_REQUEST,
+                "several clusters require authentication; select one with ?cluster=NAME, or set \
+                 klamm.console.anonymous=lag"
+                    .to_owned(),
+            ));
         }
         let mut lags = Lags::new();
         for (name, cluster) in wanted {
@@ -64,13 +72,13 @@ async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Ref
         "/burrow/admin/ready" => (StatusCode::SERVICE_UNAVAILABLE, "STARTING").into_response(),
         "/metrics/lag" => match of(Input::of(query, &[]).text("cluster")).await? {
             none if none.is_empty() => {
-                return Err((StatusCode::NOT_FOUND, "no cluster has that name".to_owned()));
+                return Err((StatusCode::NOT_FOUND, "there is no cluster with that name".to_owned()));
             }
             lags => metrics::answer(lags, site.failed_notices.load(Relaxed), query),
         },
         path => match path.trim_end_matches('/').split('/').nth(3) {
             Some(name) => burrow::answer(&of(Some(&unescaped(name))).await?, path, host),
-            // Names and ids alone.
+            // This route reveals only cluster names and ids.
             None => burrow::answer(
                 &site.clusters.iter().map(|(name, it)| (name.clone(), it.lag.get())).collect_ordered(),
                 path,
@@ -86,7 +94,8 @@ async fn seen(
     credential: Option<&Credential>,
     ip: IpAddr,
 ) -> Result<Arc<ClusterLag>, Refused> {
-    let (lag, or_else) = (cluster.lag.get(), "klamm.console.anonymous=lag opens the lag alone to all");
+    let lag = cluster.lag.get();
+    let or_else = "set klamm.console.anonymous=lag to make only the lag public";
     match site.closed_for(cluster) {
         _ if site.is_lag_public() => return Ok(lag),
         Some(why) => return Err((StatusCode::FORBIDDEN, format!("{why}; {or_else}"))),

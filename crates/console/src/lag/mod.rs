@@ -1,5 +1,7 @@
-//! What is known of a cluster's groups, and what it means. Pure: times are arguments, in milliseconds of a clock that
-//! begins at the time of day and never jumps.
+//! The lag model: what is known about a cluster's groups, and the status that follows from it.
+//!
+//! This module does no I/O. Times are passed in as milliseconds on a monotonic clock that starts at the
+//! wall-clock time.
 
 pub(crate) mod cluster;
 pub(crate) mod ends;
