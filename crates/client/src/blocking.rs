@@ -1,4 +1,7 @@
-//! For programs without `async`: any call of any client, waited for on the caller's thread.
+//! A blocking interface for programs that do not use `async`.
+//!
+//! Import the [`Wait`] trait, and write `.wait()` wherever async code would write `.await`. This works for
+//! every call of every client, and blocks the calling thread until the call completes.
 //!
 //! ```no_run
 //! use klamm_client::blocking::Wait;
@@ -9,7 +12,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The tasks of clients that were connected this way share one thread, which begins with the first call.
+//! All clients that are connected in this way run their background tasks on one shared thread, which starts
+//! with the first call.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -22,17 +26,23 @@ static RUNTIME: LazyLock<tokio::runtime::Runtime> = LazyLock::new(|| {
         .thread_name("klamm-client")
         .enable_all()
         .build()
-        .expect("a thread can be started")
+        .expect("failed to start the runtime of the blocking client")
 });
 
-/// In place of `.await`. Both methods panic inside an async task, which they would block.
+/// Blocking replacements for `.await`, implemented for every future.
+///
+/// # Panics
+///
+/// Both methods panic if they are called from an async task, because they would block it.
 pub trait Wait: Future + Sized {
-    /// Until it is done.
+    /// Blocks until the future completes, and returns its output.
     fn wait(self) -> Self::Output {
         RUNTIME.block_on(self)
     }
 
-    /// `None` if it is not done within `limit`: `consumer.poll().wait_for(limit)`.
+    /// Blocks until the future completes, or drops it and returns `None` once `limit` has passed.
+    ///
+    /// For example, `consumer.poll().wait_for(limit)` polls with a timeout.
     fn wait_for(self, limit: Duration) -> Option<Self::Output> {
         RUNTIME.block_on(async {
             let runtime: &dyn Runtime = &Tokio::current();

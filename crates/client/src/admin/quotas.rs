@@ -1,4 +1,4 @@
-//! Quotas of users, clients and addresses (KIP-546).
+//! Client quotas for users, client IDs and IP addresses (KIP-546).
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,10 @@ use super::{Admin, Call, DryRun, Each};
 use crate::error::Error;
 use crate::partition::text;
 
-/// Whom a quota is for: for `user`, `client-id` or `ip` a name, or `None` for the default of that type.
+/// The entity that a quota applies to.
+///
+/// The map's keys are entity types: `user`, `client-id` or `ip`. Each value is a name, or `None` for the
+/// default entity of that type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QuotaEntity(pub BTreeMap<String, Option<String>>);
 
@@ -35,7 +38,10 @@ impl std::fmt::Display for QuotaEntity {
 type Changes = BTreeMap<QuotaEntity, BTreeMap<String, Option<f64>>>;
 
 impl Admin {
-    /// The quotas of all entities that have the parts of `filter`, such as `producer_byte_rate`.
+    /// Returns the quotas of every entity that contains all parts of `filter`.
+    ///
+    /// Each entity's quotas are keyed by name, such as `producer_byte_rate`. An empty filter matches all
+    /// entities.
     pub async fn describe_quotas(
         &self,
         filter: &QuotaEntity,
@@ -77,7 +83,7 @@ impl Admin {
         })
     }
 
-    /// Sets quotas, and removes those that are `None`.
+    /// Changes the quotas of each entity. A value of `Some` sets a quota, and `None` removes it.
     pub async fn alter_quotas(&self, changes: Changes) -> Result<Each<QuotaEntity, ()>, Error> {
         self.limit(changes, false).await
     }
@@ -134,7 +140,7 @@ impl Admin {
 }
 
 impl DryRun<'_> {
-    /// As [`Admin::alter_quotas`].
+    /// Validates a call to [`Admin::alter_quotas`] without applying it.
     pub async fn alter_quotas(self, changes: Changes) -> Result<Each<QuotaEntity, ()>, Error> {
         self.0.limit(changes, true).await
     }

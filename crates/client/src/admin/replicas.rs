@@ -1,4 +1,4 @@
-//! Where partitions lie and who leads them: log directories, elections, reassignments.
+//! Replica placement and leadership: log directories, leader elections and reassignments.
 
 use std::collections::BTreeMap;
 
@@ -17,44 +17,44 @@ use crate::partition::{Partitions, TopicPartition, by_topic, numbers_by_topic, t
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LogDir {
-    /// Its path.
+    /// The path of the directory.
     pub path: String,
-    /// Why it is offline.
+    /// The error that explains why the directory is offline, or `None` if it is online.
     pub error: Option<Error>,
-    /// Of its file system.
+    /// The size of the file system that holds the directory, if the broker reports it.
     pub total_bytes: Option<i64>,
-    /// What is free of that.
+    /// The free space on that file system, if the broker reports it.
     pub usable_bytes: Option<i64>,
-    /// What lies in it.
+    /// The replicas that are stored in the directory.
     pub replicas: BTreeMap<TopicPartition, ReplicaSize>,
 }
 
-/// One copy of a partition.
+/// The size and lag of one replica in a log directory.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ReplicaSize {
-    /// Of its segments.
+    /// The total size of the replica's segments.
     pub size_bytes: i64,
-    /// How far it is behind.
+    /// The number of offsets by which the replica lags.
     pub offset_lag: i64,
-    /// Whether it is the goal of a move between directories.
+    /// Whether this is a future replica, that is, the destination of a move between directories.
     pub is_future: bool,
 }
 
-/// A partition that is moving.
+/// A partition reassignment that is in progress.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Reassignment {
-    /// The brokers that have it meanwhile.
+    /// The brokers that hold a replica while the reassignment is in progress.
     pub replicas: Vec<i32>,
-    /// Those that come.
+    /// The brokers that are being added.
     pub adding: Vec<i32>,
-    /// Those that go.
+    /// The brokers that are being removed.
     pub removing: Vec<i32>,
 }
 
 impl Admin {
-    /// The directories of each broker.
+    /// Returns the log directories of each broker, keyed by broker ID.
     pub async fn describe_log_dirs(&self) -> Result<Each<i32, Vec<LogDir>>, Error> {
         self.describe_log_dirs_boxed().await
     }
@@ -96,7 +96,7 @@ impl Admin {
         })
     }
 
-    /// Moves a broker's copies into one of its directories.
+    /// Moves a broker's replicas of the given partitions to its log directory `path`.
     pub async fn move_to_log_dir(
         &self,
         broker_id: i32,
@@ -131,7 +131,10 @@ impl Admin {
         })
     }
 
-    /// Lets the preferred replica lead; or, unclean, any that lives where none in sync does, which loses records.
+    /// Triggers a leader election for each partition.
+    ///
+    /// If `is_unclean` is false, the preferred replica becomes the leader. If it is true, a partition without
+    /// a live in-sync replica elects any live replica, which can lose records.
     pub async fn elect_leaders(
         &self,
         partitions: Partitions,
@@ -176,7 +179,10 @@ impl Admin {
         })
     }
 
-    /// Begins to move partitions to these brokers; `None` takes a move back.
+    /// Starts reassigning each partition to the given brokers.
+    ///
+    /// A value of `None` cancels the partition's current reassignment. Use [`Admin::list_reassignments`] to
+    /// follow the progress.
     pub async fn reassign(
         &self,
         replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
@@ -226,7 +232,7 @@ impl Admin {
         })
     }
 
-    /// The moves that are under way.
+    /// Returns the reassignments that are in progress.
     pub async fn list_reassignments(&self) -> Result<BTreeMap<TopicPartition, Reassignment>, Error> {
         self.list_reassignments_boxed().await
     }

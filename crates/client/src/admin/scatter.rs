@@ -1,4 +1,7 @@
-//! The one loop of all calls: find whom each item concerns, ask them side by side, ask again for what can pass.
+//! The request loop that all admin calls share.
+//!
+//! The loop looks up the broker for each item, sends the requests to those brokers concurrently, and retries
+//! the items that failed with a transient error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -19,10 +22,10 @@ use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 use crate::partition::{TopicPartition, text};
 
-/// Whom an item concerns.
+/// The broker that must handle an item.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Route {
-    /// Under KRaft each broker passes on what is for the controller.
+    /// Any broker. With KRaft, every broker forwards the requests that are meant for the controller.
     Any,
     Broker(i32),
     Leader(TopicPartition),
@@ -35,7 +38,7 @@ impl Route {
     }
 }
 
-/// Asks one broker about the items with these indexes, and gives the errors among them.
+/// Sends one broker a request for the items with these indexes, and returns the error, if any, of each item.
 type Attempt<'a> = dyn Fn(Target, Vec<usize>) -> BoxFuture<'a, Vec<Option<Error>>> + Sync + 'a;
 
 impl Admin {
@@ -47,7 +50,10 @@ impl Admin {
         self.cluster.values.text("isolation.level") == "read_committed"
     }
 
-    /// `build` and `read` get the items of one broker, sorted.
+    /// Runs a call that has a separate result for each key.
+    ///
+    /// `route` picks the broker for a key. `build` creates the request for one broker and `read` decodes its
+    /// response; both receive that broker's keys in sorted order.
     pub(super) async fn each<K: Ord + Clone + Send + Sync, T: Send, R: Ask>(
         &self,
         keys: Vec<K>,
@@ -60,7 +66,8 @@ impl Admin {
         let attempt = |target, indexes: Vec<usize>| -> BoxFuture<'_, _> {
             let keys = items.keys_at(&indexes);
             let response = self.cluster.ask(target, Lane::Other, build(&keys));
-            let (items, read) = (&items, &read);
+            let items = &items;
+            let read = &read;
             Box::pin(async move {
                 let results = response.await.and_then(|response| read(&keys, response));
                 items.record(&indexes, results)
@@ -70,6 +77,7 @@ impl Admin {
         Ok(items.finish(failures))
     }
 
+    /// Sends a single request, with retries, and decodes its response with `read`.
     pub(super) async fn one<T: Send, R: Ask + Clone + Sync>(
         &self,
         route: Route,
@@ -79,7 +87,8 @@ impl Admin {
         let value = Mutex::new(None);
         let attempt = |target, _| -> BoxFuture<'_, _> {
             let response = self.cluster.ask(target, Lane::Other, request.clone());
-            let (value, read) = (&value, &read);
+            let value = &value;
+            let read = &read;
             Box::pin(
                 async move { vec![response.await.and_then(read).map(|it| *lock(value) = Some(it)).err()] },
             )
@@ -90,7 +99,7 @@ impl Admin {
         Ok(lock(&value).take().expect("an item without an error has a value"))
     }
 
-    /// Asks each broker that lives.
+    /// Sends the same request to every live broker.
     pub(super) async fn everywhere<T: Send, R: Ask + Clone + Sync>(
         &self,
         request: R,
@@ -106,14 +115,18 @@ impl Admin {
         .await
     }
 
+    /// Runs the request loop until `default.api.timeout.ms` passes, and returns the error of each failed item
+    /// by index.
+    ///
+    /// The call as a whole fails if every item failed without an error code from a broker.
     fn scatter<'a>(
         &'a self,
         routes: &'a [Route],
         attempt: &'a Attempt<'_>,
     ) -> BoxFuture<'a, Result<BTreeMap<usize, Error>, Error>> {
         Box::pin(async move {
-            let (runtime, limit_ms) =
-                (&self.cluster.runtime, self.cluster.values.number("default.api.timeout.ms"));
+            let runtime = &self.cluster.runtime;
+            let limit_ms = self.cluster.values.number("default.api.timeout.ms");
             let open = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
             runtime.until(runtime.mono().plus_ms(limit_ms), self.rounds(routes, attempt, &open)).await;
             let at_last = |last: Option<Error>| match last {
@@ -134,7 +147,9 @@ impl Admin {
         })
     }
 
-    /// `open` has the items without a value, each with its last error.
+    /// Sends rounds of requests until no item is left to retry.
+    ///
+    /// `pending` holds the items that have no value yet, each with its most recent error.
     async fn rounds(
         &self,
         routes: &[Route],
@@ -155,13 +170,11 @@ impl Admin {
                 Some((_, None)) => {}
                 Some(_) => self.cluster.runtime.sleep_until(backoff.fail(self.cluster.runtime.mono())).await,
             }
-            let (found, mut batches) = (
-                self.find(items.iter().map(|item| routes[item.0].clone()).collect_ordered()).await,
-                BTreeMap::<_, Vec<_>>::new(),
-            );
+            let found = self.find(items.iter().map(|item| routes[item.0].clone()).collect_ordered()).await;
+            let mut batches = BTreeMap::<_, Vec<_>>::new();
             for (index, last) in items {
                 let target = match &routes[index] {
-                    // With ZooKeeper one of the brokers is the controller.
+                    // In a ZooKeeper cluster, one of the brokers is the controller.
                     Route::Any if last == Some(Code::NotController) => {
                         self.cluster.hint(Hints { is_stale: true, ..Hints::default() });
                         Ok(Target::Broker(self.cluster.view().controller))
@@ -177,7 +190,7 @@ impl Admin {
             }
             let ask = |(target, indexes): (Target, Vec<usize>)| async move {
                 let mut errors = attempt(target.clone(), indexes.clone()).await;
-                // Old versions of some requests take one item only.
+                // Old versions of some requests accept only one item, so send the items one by one.
                 if let [Some(Error::Unsupported { .. }), _, ..] = errors[..] {
                     errors = join_all(
                         indexes.clone().into_iter().map(|index| attempt(target.clone(), vec![index])),
@@ -191,10 +204,11 @@ impl Admin {
         }
     }
 
-    /// Leaders and coordinators, as they are at this moment.
+    /// Looks up the current addresses of partition leaders and coordinators.
     async fn find(&self, routes: BTreeSet<Route>) -> BTreeMap<Route, Result<Address, Error>> {
-        let (mut partitions, mut keys, mut found) =
-            (Vec::new(), BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut partitions = Vec::new();
+        let mut keys = BTreeMap::<_, Vec<_>>::new();
+        let mut found = BTreeMap::new();
         for route in routes {
             match route {
                 Route::Leader(at) => partitions.push(at),
@@ -261,7 +275,10 @@ impl Admin {
     }
 }
 
-/// To an administrator a topic that is not there, or a disk that is broken, is an answer.
+/// Returns whether an admin call should retry after `error`.
+///
+/// Some errors that other clients retry, such as an unknown topic or a failed disk, are a final result for an
+/// administrator.
 fn can_pass(error: &Error) -> bool {
     error.is_retriable()
         && !matches!(
@@ -274,14 +291,14 @@ fn can_pass(error: &Error) -> bool {
         )
 }
 
-/// Creates no topic.
+/// Builds a metadata request for these topics that does not create them automatically.
 pub(super) fn metadata_of(topics: impl IntoIterator<Item: AsRef<str>>) -> MetadataRequest {
     let topics =
         topics.into_iter().map(|name| MetadataRequestTopic { name: Some(text(name)), ..Default::default() });
     MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
 }
 
-/// One item of an answer.
+/// Builds the result for one item of a response: `value` if `code` is 0, and otherwise the error.
 pub(super) fn item<K: std::fmt::Display, T>(
     key: K,
     code: i16,
@@ -292,7 +309,10 @@ pub(super) fn item<K: std::fmt::Display, T>(
     (key, result)
 }
 
-/// The items of an answer with partitions within topics: the topics, their two fields, then index, message and value of each.
+/// Collects the per-partition results of a response that nests partitions within topics.
+///
+/// The arguments are the list of topics, the fields of a topic that hold its name and its partitions, and
+/// then expressions for each partition's index, error message and value.
 macro_rules! partitions {
     ($topics:expr, $name:ident, $partitions:ident, |$it:ident| $index:expr, $message:expr, $value:expr) => {
         Ok($topics

@@ -1,4 +1,7 @@
-//! How far share groups have come. They commit no offset: each partition has a start, below which all is done.
+//! The offsets of share groups.
+//!
+//! A share group does not commit offsets. Instead, each partition has a start offset, below which all records
+//! are complete.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +15,19 @@ use super::{Admin, Call, Each, known, owned};
 use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic, text};
 
-/// How far a share group has come in one partition.
+/// The progress of a share group in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShareOffset {
-    /// The first that is not done; `None` until the group has begun there.
+    /// The first offset that is not yet complete, or `None` if the group has not started to read the
+    /// partition.
     pub start_offset: Option<i64>,
-    /// The offsets from there on that are not done, where the broker knows.
+    /// The number of offsets from `start_offset` on that are not yet complete, if the broker knows it.
     pub lag: Option<i64>,
 }
 
 impl Admin {
-    /// Of all partitions that these share groups have.
+    /// Returns the start offset and lag of every partition of each share group.
     pub async fn share_group_offsets(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
@@ -61,7 +65,9 @@ impl Admin {
         })
     }
 
-    /// Has a share group without members begin anew at these offsets; makes the group if it is not there.
+    /// Resets a share group to the given start offsets.
+    ///
+    /// The group must have no members. If it does not exist, it is created.
     pub async fn alter_share_group_offsets(
         &self,
         group_id: &str,
@@ -107,7 +113,7 @@ impl Admin {
         })
     }
 
-    /// Has a share group without members forget these topics.
+    /// Deletes a share group's offsets for the given topics. The group must have no members.
     pub async fn delete_share_group_offsets(
         &self,
         group_id: &str,

@@ -13,7 +13,20 @@ use super::{Admin, Call, DryRun, Each, known, owned};
 use crate::error::Error;
 use crate::partition::{Position, TopicPartition, by_topic, of_topic, text};
 
-/// A topic to create; what is not given is the broker's default.
+/// The specification of a topic, for [`Admin::create_topics`].
+///
+/// Anything that you do not set takes the broker's default.
+///
+/// # Examples
+///
+/// ```
+/// use klamm_client::NewTopic;
+///
+/// let topic = NewTopic::new("orders")
+///     .partitions(6)
+///     .replication_factor(3)
+///     .config("retention.ms", 86_400_000);
+/// ```
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct NewTopic {
@@ -25,96 +38,103 @@ pub struct NewTopic {
 }
 
 impl NewTopic {
-    /// With that name.
+    /// Creates the specification of a topic with this name and the broker's defaults.
     pub fn new(name: impl AsRef<str>) -> Self {
         Self { name: name.as_ref().to_owned(), ..Self::default() }
     }
 
-    /// How many partitions.
+    /// Sets the number of partitions. `None` selects the broker's default.
     pub fn partitions(self, count: impl Into<Option<i32>>) -> Self {
         Self { partitions: count.into(), ..self }
     }
 
-    /// How many copies of each.
+    /// Sets the number of replicas of each partition. `None` selects the broker's default.
     pub fn replication_factor(self, count: impl Into<Option<i16>>) -> Self {
         Self { replication_factor: count.into(), ..self }
     }
 
-    /// The brokers of each partition, the preferred leader first; in place of the two counts.
+    /// Assigns the replicas explicitly, as one list of broker IDs for each partition.
+    ///
+    /// The first broker of each list is the preferred leader. Use this method instead of
+    /// [`partitions`](Self::partitions) and [`replication_factor`](Self::replication_factor).
     pub fn replicas(self, replicas: Vec<Vec<i32>>) -> Self {
         Self { replicas, ..self }
     }
 
-    /// One of its settings, such as `retention.ms`.
+    /// Sets one topic configuration key, such as `retention.ms`.
     pub fn config(mut self, key: &str, value: impl ToString) -> Self {
         self.configs.insert(key.to_owned(), value.to_string());
         self
     }
 }
 
-/// More partitions for a topic.
+/// A request to add partitions to a topic, for [`Admin::create_partitions`].
 #[derive(Clone, Debug)]
 pub struct NewPartitions {
-    /// Its name.
+    /// The name of the topic.
     pub topic: String,
-    /// How many it is to have in all.
+    /// The total number of partitions that the topic should have, including the existing ones.
     pub count: i32,
-    /// The brokers of each new one; empty leaves them to the controller.
+    /// The broker IDs for each new partition. If this is empty, the controller chooses them.
     pub replicas: Vec<Vec<i32>>,
 }
 
-/// A topic as it is.
+/// A topic and the current state of its partitions.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TopicDescription {
-    /// Its name.
+    /// The name of the topic.
     pub name: String,
-    /// As Kafka's tools print it.
+    /// The topic ID, as Kafka's tools print it.
     pub id: String,
-    /// Whether brokers keep it for themselves.
+    /// Whether this is an internal topic of the brokers, such as `__consumer_offsets`.
     pub is_internal: bool,
-    /// By number.
+    /// The partitions, sorted by index.
     pub partitions: Vec<PartitionDescription>,
 }
 
 impl TopicDescription {
-    /// The names of its partitions.
+    /// Returns a [`TopicPartition`] for each partition of the topic.
     pub fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> + use<> {
         of_topic(&self.name, 0..self.partitions.len() as i32)
     }
 }
 
-/// A partition as it is.
+/// The current leader and replicas of a partition.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PartitionDescription {
-    /// Its number.
+    /// The index of the partition.
     pub partition: i32,
-    /// The broker that leads it.
+    /// The broker ID of the leader, or `None` if the partition has no leader.
     pub leader: Option<i32>,
-    /// All that have it, the preferred leader first.
+    /// The brokers that hold a replica, starting with the preferred leader.
     pub replicas: Vec<i32>,
-    /// Those that are in sync.
+    /// The in-sync replicas.
     pub isr: Vec<i32>,
 }
 
-/// An offset that was looked up.
+/// The result of an offset lookup, as returned by [`Admin::offsets_for_times`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FoundOffset {
     /// The offset.
     pub offset: i64,
-    /// The time of its record, if it was found by time.
+    /// The timestamp of the record at this offset, if the lookup was by timestamp.
     pub timestamp_ms: Option<i64>,
-    /// The leader epoch that it belongs to; for an end the leader's own.
+    /// The leader epoch of the offset. For the end of a partition, this is the leader's current epoch.
     pub leader_epoch: Option<i32>,
 }
 
-/// A broker learns of a new topic from the controller's log, a moment after the controller has answered.
+/// The delays between checks that a new topic is visible. A broker learns of the topic from the metadata log,
+/// shortly after the controller has responded.
 const VISIBLE_WITHIN_MS: [u64; 8] = [2, 4, 10, 30, 100, 200, 500, 1_000];
 
 impl Admin {
-    /// Creates topics, and gives their ids. The broker that was asked knows them afterwards.
+    /// Creates topics, and returns the ID of each.
+    ///
+    /// Before it returns, the call waits up to about two seconds for the new topics to appear in a broker's
+    /// metadata.
     pub async fn create_topics(
         &self,
         topics: impl IntoIterator<Item = NewTopic>,
@@ -196,7 +216,7 @@ impl Admin {
         })
     }
 
-    /// Deletes topics with all their records.
+    /// Deletes topics and all of their records.
     pub async fn delete_topics(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
@@ -234,7 +254,10 @@ impl Admin {
         })
     }
 
-    /// Adds partitions. Keys go to other partitions afterwards.
+    /// Adds partitions to existing topics.
+    ///
+    /// This changes the mapping from keys to partitions, so new records may go to a different partition than
+    /// earlier records with the same key.
     pub async fn create_partitions(
         &self,
         topics: impl IntoIterator<Item = NewPartitions>,
@@ -278,7 +301,7 @@ impl Admin {
         })
     }
 
-    /// All topics that the caller may see, internal ones too.
+    /// Returns all topics that the caller is authorized to see, including internal topics.
     pub async fn list_topics(&self) -> Result<BTreeMap<String, TopicDescription>, Error> {
         self.list_topics_boxed().await
     }
@@ -292,7 +315,8 @@ impl Admin {
         })
     }
 
-    /// These topics; none is created by it.
+    /// Returns the partitions, leaders and replicas of each topic. This call never creates a topic
+    /// automatically.
     pub async fn describe_topics(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
@@ -312,7 +336,9 @@ impl Admin {
         })
     }
 
-    /// For each partition of these topics the eligible leader replicas, and the last known ones (KIP-966).
+    /// Returns the eligible leader replicas (ELR, KIP-966) of every partition of these topics.
+    ///
+    /// Each value holds two lists of broker IDs: the eligible leader replicas, and then the last known ELR.
     pub async fn eligible_leaders(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
@@ -327,10 +353,11 @@ impl Admin {
         Box::pin(async move {
             use describe_topic_partitions::*;
             let topics = names.into_iter().map(|name| TopicRequest { name: text(name) }).collect();
-            let (mut request, mut all) =
-                (DescribeTopicPartitionsRequest { topics, ..Default::default() }, BTreeMap::new());
+            let mut request = DescribeTopicPartitionsRequest { topics, ..Default::default() };
+            let mut all = BTreeMap::new();
             loop {
-                let (answer, before) = (self.one(Route::Any, request.clone(), Ok).await?, all.len());
+                let answer = self.one(Route::Any, request.clone(), Ok).await?;
+                let before = all.len();
                 for topic in answer.topics {
                     let at = |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
                     all.extend(topic.partitions.into_iter().map(|it| {
@@ -349,7 +376,9 @@ impl Admin {
         })
     }
 
-    /// The offset of one place in each of these partitions.
+    /// Resolves a [`Position`] to an offset in each of the given partitions.
+    ///
+    /// A [`Position::Time`] that is later than every record resolves to the end of the partition.
     pub async fn offsets(
         &self,
         partitions: impl IntoIterator<Item = TopicPartition>,
@@ -386,8 +415,14 @@ impl Admin {
         })
     }
 
-    /// In each partition the first record of its time or later, if there is one. Times are milliseconds since 1970, or
-    /// the protocol's special ones: -1 the end, -2 the beginning, -3 the record with the highest time.
+    /// Returns, for each partition, the first record whose timestamp is at or after the given time.
+    ///
+    /// The result is `None` if there is no such record. Times are in milliseconds since the Unix epoch. The
+    /// protocol's special values are also accepted:
+    ///
+    /// - `-1` finds the end of the partition.
+    /// - `-2` finds the beginning of the partition.
+    /// - `-3` finds the record with the highest timestamp.
     pub async fn offsets_for_times(
         &self,
         times: BTreeMap<TopicPartition, i64>,
@@ -395,7 +430,10 @@ impl Admin {
         self.list_offsets(times, self.reads_committed()).await
     }
 
-    /// The last stable offsets: where each partition's first open transaction begins, or else its end.
+    /// Returns the last stable offset of each partition.
+    ///
+    /// This is the offset at which the partition's first open transaction begins, or the end of the partition
+    /// if no transaction is open.
     pub async fn stable_offsets(
         &self,
         partitions: Vec<TopicPartition>,
@@ -462,7 +500,9 @@ impl Admin {
         })
     }
 
-    /// Deletes the records before an offset, or with -1 all; gives where each partition begins then.
+    /// Deletes the records before the given offset in each partition, and returns the new log start offsets.
+    ///
+    /// An offset of `-1` deletes all records of the partition.
     pub async fn delete_records(
         &self,
         before: BTreeMap<TopicPartition, i64>,
@@ -506,7 +546,7 @@ impl Admin {
 }
 
 impl DryRun<'_> {
-    /// As [`Admin::create_topics`].
+    /// Validates a call to [`Admin::create_topics`] without creating the topics.
     pub async fn create_topics(
         self,
         topics: impl IntoIterator<Item = NewTopic>,
@@ -514,7 +554,7 @@ impl DryRun<'_> {
         self.0.create(topics.into_iter().collect(), true).await
     }
 
-    /// As [`Admin::create_partitions`].
+    /// Validates a call to [`Admin::create_partitions`] without adding the partitions.
     pub async fn create_partitions(
         self,
         topics: impl IntoIterator<Item = NewPartitions>,

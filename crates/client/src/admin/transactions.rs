@@ -1,4 +1,4 @@
-//! Transactions as their coordinators see them, and producers as partitions do (KIP-664).
+//! The state of transactions at their coordinators, and of producers in partitions (KIP-664).
 
 use std::collections::BTreeMap;
 
@@ -13,60 +13,62 @@ use crate::driver::cluster::KeyType;
 use crate::error::{Error, ErrorCode};
 use crate::partition::{Partitions, TopicPartition, numbers_by_topic, of_topic, text};
 
-/// A transactional id in a list.
+/// A summary of one transactional ID, as returned by [`Admin::list_transactions`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TransactionListing {
-    /// The id.
+    /// The transactional ID.
     pub transactional_id: String,
-    /// Of the producer that has it.
+    /// The ID of the producer that holds the transactional ID.
     pub producer_id: i64,
-    /// `Ongoing`, `CompleteCommit` and so on.
+    /// The state of the transaction, such as `Ongoing` or `CompleteCommit`.
     pub state: String,
 }
 
-/// The last transaction of an id.
+/// The most recent transaction of a transactional ID.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TransactionDescription {
-    /// `Ongoing`, `CompleteCommit` and so on.
+    /// The state of the transaction, such as `Ongoing` or `CompleteCommit`.
     pub state: String,
-    /// Of the producer that has it.
+    /// The ID of the producer that holds the transactional ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The epoch of that producer.
     pub producer_epoch: i16,
-    /// Its `transaction.timeout.ms`.
+    /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,
-    /// When it began, in milliseconds since 1970.
+    /// When the transaction began, in milliseconds since the Unix epoch.
     pub start_time_ms: Option<i64>,
-    /// Where it is open.
+    /// The partitions in which the transaction is open.
     pub partitions: Partitions,
 }
 
-/// What a partition remembers of a producer.
+/// The state that a partition keeps for one producer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProducerState {
-    /// Its id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub producer_epoch: i32,
-    /// Of its last record.
+    /// The sequence number of the producer's last record.
     pub last_sequence: i32,
-    /// Of its last record, in milliseconds since 1970.
+    /// The timestamp of the producer's last record, in milliseconds since the Unix epoch.
     pub last_timestamp_ms: i64,
-    /// Of the last marker, or -1.
+    /// The coordinator epoch of the last transaction marker, or -1 if there is none.
     pub coordinator_epoch: i32,
-    /// Where its open transaction begins.
+    /// The first offset of the producer's open transaction, if it has one.
     pub transaction_start_offset: Option<i64>,
 }
 
-/// A transaction that is open in a partition, and that no coordinator will end.
+/// A transaction that is open in a partition, but that no coordinator will ever complete.
+///
+/// Find these with [`Admin::hanging_transactions`], and end them with [`Admin::abort_transaction`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct HangingTransaction {
-    /// Where readers of committed records stand still.
+    /// The partition in which the transaction blocks `read_committed` consumers.
     pub partition: TopicPartition,
-    /// Whose it is.
+    /// The producer that started the transaction.
     pub producer: ProducerState,
 }
 
@@ -75,7 +77,8 @@ fn coordinator(id: &str) -> Route {
 }
 
 impl Admin {
-    /// All transactional ids that the caller may see, by the broker that coordinates them.
+    /// Lists all transactional IDs that the caller is authorized to see, keyed by the ID of the broker that
+    /// coordinates them.
     pub async fn list_transactions(&self) -> Result<Each<i32, Vec<TransactionListing>>, Error> {
         self.list_transactions_boxed().await
     }
@@ -98,12 +101,12 @@ impl Admin {
         })
     }
 
-    /// The broker that coordinates a transactional id, whether or not it exists.
+    /// Returns the broker that coordinates a transactional ID. The ID does not have to exist.
     pub async fn transaction_coordinator(&self, transactional_id: &str) -> Result<Broker, Error> {
         self.coordinator(KeyType::Transaction, transactional_id).await
     }
 
-    /// The last transactions of these ids.
+    /// Returns the most recent transaction of each transactional ID.
     pub async fn describe_transactions(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
@@ -146,7 +149,7 @@ impl Admin {
         })
     }
 
-    /// The producers that these partitions remember.
+    /// Returns the producer state that the leader of each partition holds.
     pub async fn describe_producers(
         &self,
         partitions: Partitions,
@@ -154,7 +157,9 @@ impl Admin {
         self.describe_producers_on(None, partitions).await
     }
 
-    /// The same as the replicas on one broker have it; `None` asks the leaders.
+    /// Returns the producer state that one broker's replica of each partition holds.
+    ///
+    /// If `broker_id` is `None`, this queries the leaders, like [`Admin::describe_producers`].
     pub async fn describe_producers_on(
         &self,
         broker_id: Option<i32>,
@@ -203,8 +208,13 @@ impl Admin {
         })
     }
 
-    /// Transactions in these partitions that have been silent for `age_ms` and that their coordinator does not know of.
-    /// It needs the right to describe all transactional ids: one that the caller cannot see looks like hanging.
+    /// Finds hanging transactions in the given partitions.
+    ///
+    /// A transaction counts as hanging if its producer has written nothing for `age_ms` and its coordinator
+    /// does not know about it.
+    ///
+    /// The caller must be authorized to describe all transactional IDs. Otherwise, a healthy transaction that
+    /// the caller cannot see is reported as hanging.
     pub async fn hanging_transactions(
         &self,
         partitions: Partitions,
@@ -219,7 +229,8 @@ impl Admin {
         age_ms: i64,
     ) -> Call<'_, Vec<HangingTransaction>> {
         Box::pin(async move {
-            let (before_ms, mut open) = (self.cluster.runtime.wall().0.saturating_sub(age_ms), Vec::new());
+            let before_ms = self.cluster.runtime.wall().0.saturating_sub(age_ms);
+            let mut open = Vec::new();
             for (partition, producers) in self.describe_producers(partitions).await?.all()? {
                 let old = producers
                     .into_iter()
@@ -248,7 +259,8 @@ impl Admin {
                     Err(error) => return Err(error),
                 }
             }
-            // What has ended meanwhile is unknown to its coordinator too.
+            // A transaction that has ended since the first lookup is also unknown to its coordinator, so
+            // check the producers again.
             let still = self
                 .describe_producers(open.iter().map(|it| it.partition.clone()).collect_ordered())
                 .await?
@@ -258,7 +270,10 @@ impl Admin {
         })
     }
 
-    /// Writes an abort marker past the coordinator. For a hanging transaction only: any other would be torn.
+    /// Aborts a transaction in one partition by writing an abort marker directly, bypassing the coordinator.
+    ///
+    /// Use this only for a transaction that [`Admin::hanging_transactions`] has reported. Any other
+    /// transaction would lose its atomicity.
     pub async fn abort_transaction(
         &self,
         partition: &TopicPartition,
@@ -297,7 +312,7 @@ impl Admin {
         })
     }
 
-    /// Fences the producer that has this id, and so aborts its open transaction.
+    /// Fences the producer that holds this transactional ID, which also aborts its open transaction.
     pub async fn fence_producer(&self, transactional_id: &str) -> Result<(), Error> {
         self.fence_producer_boxed(transactional_id).await
     }

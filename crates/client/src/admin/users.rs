@@ -1,4 +1,5 @@
-//! Users of SCRAM (KIP-554). A password is salted here and never sent.
+//! SCRAM users and their credentials (KIP-554). The client salts each password and never sends the password
+//! itself.
 
 use std::collections::BTreeMap;
 
@@ -15,20 +16,20 @@ use crate::error::Error;
 use crate::partition::text;
 
 coded! {
-    /// The hash of a credential; a user may have one of each.
+    /// The hash function of a SCRAM credential. A user can have one credential for each mechanism.
     ScramMechanism { Sha256 = 1 "SCRAM-SHA-256", Sha512 = 2 "SCRAM-SHA-512", }
 }
 
-/// A change of one credential.
+/// A change to one SCRAM credential, for [`Admin::alter_users`].
 #[derive(Clone)]
 pub enum ScramChange {
-    /// Makes or replaces it, with that password and so many iterations: 4096 to 16384.
+    /// Creates or replaces the credential, given its mechanism, password and iteration count (4096 to 16384).
     Set(ScramMechanism, String, i32),
-    /// Deletes it.
+    /// Deletes the credential for this mechanism.
     Delete(ScramMechanism),
 }
 
-/// Leaves out the password.
+/// Redacts the password.
 impl std::fmt::Debug for ScramChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -41,14 +42,15 @@ impl std::fmt::Debug for ScramChange {
 }
 
 impl Admin {
-    /// All users, with the iterations of each of their credentials.
+    /// Returns all SCRAM users, with the iteration count of each of their credentials.
     pub async fn list_users(&self) -> Result<BTreeMap<String, BTreeMap<ScramMechanism, i32>>, Error> {
         self.list_users_boxed().await
     }
 
     fn list_users_boxed(&self) -> Call<'_, BTreeMap<String, BTreeMap<ScramMechanism, i32>>> {
         Box::pin(async move {
-            // Null means all too, but Kafka 4.4 fails over it where it should refuse, and never answers.
+            // A null list also means "all users". But where Kafka 4.4 should reject such a request, it fails
+            // on the null and never responds.
             self.one(Route::Any, DescribeUserScramCredentialsRequest { users: Some(Vec::new()) }, |answer| {
                 let users = answer.results.iter().map(|it| {
                     (
@@ -65,7 +67,10 @@ impl Admin {
         })
     }
 
-    /// One change for each user: a broker takes no more at once.
+    /// Creates, replaces or deletes SCRAM credentials.
+    ///
+    /// A broker accepts only one change per user in a request, so changing both of a user's credentials takes
+    /// two calls.
     pub async fn alter_users(
         &self,
         changes: BTreeMap<String, ScramChange>,
@@ -86,7 +91,8 @@ impl Admin {
                             let hash =
                                 if mechanism == ScramMechanism::Sha256 { Hash::Sha256 } else { Hash::Sha512 };
                             let salt = scram::salt(self.cluster.runtime.random());
-                            // The broker refuses more, and says so.
+                            // Do not hash more than the maximum: the broker rejects a higher count, and its
+                            // error explains why.
                             let salted_password = hash
                                 .salted(
                                     password,
