@@ -1,10 +1,10 @@
-//! When to try again, and when to look again.
+//! Retry backoff and timers for the state machines.
 
 use klamm_protocol::time::MonoMs;
 
 use crate::config::Values;
 
-/// Numbers that look random, from a seed (SplitMix64).
+/// A seeded pseudo-random number generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub(crate) struct Dice(pub(crate) u64);
 
@@ -17,22 +17,24 @@ impl Dice {
     }
 }
 
-/// Doubles with each failure up to a limit, give or take a fifth (KIP-580), so that clients do not come back at once.
+/// Exponential backoff. The delay doubles with each failure up to a limit, and has 20% jitter so that clients
+/// do not all retry at the same time (KIP-580).
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     first_ms: u64,
     most_ms: u64,
     dice: Dice,
     failures: u32,
-    /// When the next try may be.
+    /// The earliest time of the next attempt.
     pub(crate) until: MonoMs,
 }
 
 impl Backoff {
-    /// By the properties `<stem>.ms` and `<stem>.max.ms`.
+    /// Creates a backoff from the properties `<prefix>.ms` and `<prefix>.max.ms`.
     pub(crate) fn of(values: &Values, stem: &str, seed: u64) -> Self {
-        let [first_ms, most_ms] = ["ms", "max.ms"].map(|end| values.number(&format!("{stem}.{end}")));
-        Self { first_ms, most_ms, dice: Dice(seed), failures: 0, until: MonoMs(0) }
+        let initial_ms = values.number(&format!("{stem}.ms"));
+        let max_ms = values.number(&format!("{stem}.max.ms"));
+        Self { first_ms: initial_ms, most_ms: max_ms, dice: Dice(seed), failures: 0, until: MonoMs(0) }
     }
 
     pub(crate) fn fail(&mut self, now: MonoMs) -> MonoMs {
@@ -43,7 +45,8 @@ impl Backoff {
     }
 
     pub(crate) fn reset(&mut self) {
-        (self.failures, self.until) = (0, MonoMs(0));
+        self.failures = 0;
+        self.until = MonoMs(0);
     }
 
     pub(crate) fn failures(&self) -> u32 {
@@ -51,10 +54,11 @@ impl Backoff {
     }
 }
 
-/// The time of one poll. Whatever is found not to be due yet is remembered, so no timeout can be forgotten.
+/// The clock for one poll of a state machine. It remembers the earliest deadline that was checked and is not
+/// yet due, so a timeout cannot be missed.
 pub(crate) struct Timer {
     pub(crate) now: MonoMs,
-    /// When to poll again.
+    /// The time at which to poll again.
     pub(crate) next: MonoMs,
 }
 

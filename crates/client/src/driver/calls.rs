@@ -1,4 +1,4 @@
-//! What a core's task waits for: the answers to its requests, a signal, a time.
+//! The events that a state machine's task waits for: responses to its requests, a signal, or a deadline.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use klamm_protocol::time::MonoMs;
 use super::runtime::{BoxFuture, Runtime};
 use crate::core::timing::NEVER;
 
-/// Tells one task that there is something to look at.
+/// Notifies a single task that it has work to do.
 #[derive(Default)]
 pub(crate) struct Signal {
     is_raised: AtomicBool,
@@ -42,7 +42,8 @@ impl Wake for Signal {
     }
 }
 
-/// A sleep that is only set anew for an earlier time: to wake too soon costs less than a timer for each request.
+/// A timer that is reset only for an earlier deadline. An early wakeup costs less than a new timer for each
+/// request.
 #[derive(Default)]
 pub(crate) struct Alarm(Option<(MonoMs, BoxFuture<'static, ()>)>);
 
@@ -55,7 +56,7 @@ impl Alarm {
     }
 }
 
-/// An answer, with the handler of core `C` that it is for.
+/// A response, bound to the handler that applies it to the state machine `C`.
 pub(crate) type Answered<C> = Box<dyn FnOnce(&mut C, MonoMs) + Send>;
 
 pub(crate) struct Calls<C> {
@@ -79,7 +80,8 @@ impl<C> Calls<C> {
         }));
     }
 
-    /// All that are answered; none when it was the signal or the time.
+    /// Waits for calls to complete and returns all that have. The result is empty if the signal or the
+    /// deadline came first.
     pub(crate) async fn next(
         &mut self,
         runtime: &dyn Runtime,

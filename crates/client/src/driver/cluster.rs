@@ -1,4 +1,4 @@
-//! One client's connections to its cluster, its metadata, and where its coordinators are.
+//! One client's connections to its cluster, its metadata, and its cache of coordinator addresses.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -21,17 +21,18 @@ use crate::error::Error;
 /// The shortest pause between two rounds over the bootstrap addresses.
 const BOOTSTRAP_RETRY_MS: u64 = 50;
 
-/// A broker answers in order, so what may wait there has a connection of its own.
+/// The purpose of a connection. A broker responds in order, so requests that can wait at the broker use
+/// separate connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    /// Produce or Fetch.
+    /// Produce or Fetch requests.
     Records,
-    /// A member's own group.
+    /// The requests of a member to its group coordinator.
     Group,
     Other,
 }
 
-/// Whom to ask.
+/// The destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Any,
@@ -50,7 +51,7 @@ pub(crate) struct Cluster {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) values: Values,
     pub(crate) tokens: Option<TokenSource>,
-    /// For the task of the producer or consumer; raised with every new view too.
+    /// Wakes the task of the producer or consumer. It is also raised for every new metadata view.
     pub(crate) signal: Arc<Signal>,
     dialer: Dialer,
     metadata: Mutex<Metadata>,
@@ -59,7 +60,8 @@ pub(crate) struct Cluster {
     coordinators: Mutex<BTreeMap<Target, Address>>,
 }
 
-/// The place of one connection. Who dials holds its lock; who waits for that shares the outcome.
+/// The state of one connection. The caller that connects holds the lock, and callers that wait for the lock
+/// share the outcome.
 type Slot = tokio::sync::Mutex<Dialing>;
 
 struct Dialing {
@@ -71,7 +73,8 @@ struct Dialing {
 }
 
 impl Cluster {
-    /// Tries each bootstrap address until one responds, and tries them all again for up to `klamm.connect.wait.ms`.
+    /// Tries each bootstrap address until one responds. If none does, repeats the round for up to
+    /// `klamm.connect.wait.ms`.
     pub(crate) async fn connect(
         values: Values,
         runtime: Arc<dyn Runtime>,
@@ -159,7 +162,7 @@ impl Cluster {
         self.signal.raise();
     }
 
-    /// One try; the caller decides about another.
+    /// Sends `request` once. The caller decides whether to retry.
     pub(crate) fn ask<R: Ask>(
         self: &Arc<Self>,
         target: Target,
@@ -202,7 +205,7 @@ impl Cluster {
         })
     }
 
-    /// Whatever was known to be at `address` may be elsewhere.
+    /// After a retriable error, invalidates the cached coordinators and metadata that point to `address`.
     fn doubt(&self, address: &Address, error: &Error) {
         if error.is_retriable() {
             lock(&self.coordinators).retain(|_, known| known != address);
@@ -243,8 +246,8 @@ impl Cluster {
 
     async fn link_to(&self, address: &Address, lane: Lane) -> Result<Link, Error> {
         let fresh = || {
-            let (reconnect, setup) =
-                (self.backoff("reconnect.backoff"), self.backoff("socket.connection.setup.timeout"));
+            let reconnect = self.backoff("reconnect.backoff");
+            let setup = self.backoff("socket.connection.setup.timeout");
             Arc::new(Slot::new(Dialing {
                 link: None,
                 failure: None,
@@ -253,10 +256,8 @@ impl Cluster {
                 setup,
             }))
         };
-        let (slot, asked_at) = (
-            lock(&self.slots).entry((address.clone(), lane)).or_insert_with(fresh).clone(),
-            self.runtime.mono(),
-        );
+        let slot = lock(&self.slots).entry((address.clone(), lane)).or_insert_with(fresh).clone();
+        let asked_at = self.runtime.mono();
         let mut slot = slot.lock().await;
         match (&slot.link, &slot.failure) {
             (Some(link), _) if link.is_ready(asked_at) => Ok(link.clone()),
@@ -272,7 +273,7 @@ impl Cluster {
         let deadline = slot.setup.fail(self.runtime.mono());
         let silent = || Error::Network {
             address: address.to_string(),
-            reason: "no answer within socket.connection.setup.timeout.ms".to_owned(),
+            reason: "no response within socket.connection.setup.timeout.ms".to_owned(),
         };
         let mut dialed = self
             .runtime
@@ -285,7 +286,9 @@ impl Cluster {
                 tracing::info!(%address, "connected");
                 slot.reconnect.reset();
                 slot.setup.reset();
-                (slot.link, slot.failure, slot.was_ever_reached) = (Some(link.clone()), None, true);
+                slot.link = Some(link.clone());
+                slot.failure = None;
+                slot.was_ever_reached = true;
             }
             Err(error) => {
                 let metadata = lock(&self.metadata);
@@ -295,10 +298,12 @@ impl Cluster {
                 {
                     let first = &metadata.bootstrap[0];
                     reason.push_str(&format!(
-                        "; the cluster at {first} names this address, so look at its advertised.listeners"
+                        "; the cluster at {first} advertises this address, so check its \
+                         advertised.listeners"
                     ));
                 }
-                // The first connection's failure is the caller's to tell.
+                // The caller reports a failure of the very first connection, so that is not logged as a
+                // warning.
                 match slot.failure.replace((error.clone(), now)) {
                     None if metadata.view.brokers.is_empty() => tracing::info!(%error, "cannot connect"),
                     None => tracing::warn!("{error}"),
@@ -306,7 +311,8 @@ impl Cluster {
                 }
             }
         }
-        // After a success too: a broker that greets and then closes is not dialed in a loop.
+        // Back off after a success too, so that a broker that completes the handshake and then closes the
+        // connection does not cause a reconnect loop.
         slot.reconnect.fail(now);
         dialed
     }
@@ -327,7 +333,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Keeps the metadata fresh for as long as anybody has the cluster.
+/// Keeps the metadata up to date until the last reference to the cluster is dropped.
 async fn follow(cluster: Weak<Cluster>, runtime: Arc<dyn Runtime>, signal: Arc<Signal>) {
     while let Some(cluster) = cluster.upgrade() {
         let mut timer = Timer::at(runtime.mono());

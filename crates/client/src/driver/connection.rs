@@ -1,4 +1,5 @@
-//! A connection's task, which moves bytes between its socket and its core, and the handle that requests go in by.
+//! A connection's task, which moves bytes between the socket and the connection's state machine, and the
+//! handle that sends requests to it.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -22,7 +23,8 @@ use crate::core::promise::lock;
 use crate::core::timing::Timer;
 use crate::error::Error;
 
-/// Parts of one write: a request for 64 partitions, or several for fewer.
+/// The maximum number of slices in one vectored write. That is enough for one request with 64 partitions, or
+/// for several smaller requests.
 const SLICES_MAX: usize = 128;
 
 /// Encodes one request, given its correlation id and the client id.
@@ -33,11 +35,13 @@ pub(crate) struct Settings {
     pub(crate) client_id: WireStr,
     pub(crate) timeout_ms: u64,
     pub(crate) limits: Limits,
-    /// What it may mean when the other side closes before its first answer, and before its second.
+    /// Hints to add to the error if the peer closes the connection before its first response, or before its
+    /// second.
     pub(crate) advice: [&'static str; 2],
 }
 
-/// A connection that takes any request in any version; it closes with its last handle and answer.
+/// A connection that can send any request in any version. It closes when all of its handles and response
+/// futures are dropped.
 #[derive(Clone)]
 pub struct Connection(Arc<Handle>);
 
@@ -96,13 +100,14 @@ impl Connection {
         &self.0.0
     }
 
-    /// False once it has ended, for whatever reason.
+    /// Returns `false` once the connection has closed, for any reason.
     #[must_use]
     pub fn is_open(&self) -> bool {
         lock(&self.shared().core).is_open()
     }
 
-    /// Sends at once, behind all that was sent before, whether or not the answer is awaited.
+    /// Sends `request` and returns a future for the response. The request is queued immediately, after all
+    /// earlier requests, even if the future is never awaited.
     #[cfg(any(feature = "tls", feature = "wire"))]
     pub fn call<R: Request>(
         &self,
@@ -118,17 +123,20 @@ impl Connection {
         version: i16,
         patience_ms: u64,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
-        let (this, reply) = (self.clone(), self.send(request, version, patience_ms, true));
+        let this = self.clone();
+        let reply = self.send(request, version, patience_ms, true);
         async move { this.decode::<R>(reply?.wait().await.clone()?, version) }
     }
 
-    /// Sends with `acks=0`, which has no answer; ends when it is written.
+    /// Sends a Produce request with `acks=0`, which gets no response. The future completes when the request
+    /// has been written.
     pub fn tell(
         &self,
         request: &ProduceRequest,
         version: i16,
     ) -> impl Future<Output = Result<(), Error>> + use<> {
-        let (this, reply) = (self.clone(), self.send(request, version, 0, false));
+        let this = self.clone();
+        let reply = self.send(request, version, 0, false);
         async move { reply?.wait().await.clone().map(|_| drop(this)) }
     }
 
@@ -164,9 +172,9 @@ impl Connection {
             parts.and_then(|parts| parts.into_iter().map(bytes).collect()).map_err(|error| match error {
                 EncodeError::FieldNotInVersion { field, .. } => Error::Unsupported {
                     api: api.name(),
-                    reason: format!(" with {field}, only up to version {version}"),
+                    reason: format!(" with {field}; it only supports versions up to {version}"),
                 },
-                error => Error::Invalid(format!("{} cannot carry {error}", api.name())),
+                error => Error::Invalid(format!("cannot encode the {} request: {error}", api.name())),
             })
         };
         self.shared()
@@ -200,7 +208,7 @@ impl Connection {
 }
 
 struct Task {
-    /// Ends the connection if the runtime drops the task.
+    /// Closes the connection if the runtime drops the task.
     shared: Handle,
     stream: Box<dyn Stream>,
     out: VecDeque<Bytes>,
@@ -225,7 +233,8 @@ impl Task {
         loop {
             signal.take(context);
             let mut timer = Timer::at(runtime.mono());
-            // Before any timeout: after a suspension the answer may be there already.
+            // Read before checking timeouts, because after the process was suspended the response may already
+            // have arrived.
             while let Poll::Ready(count) = pin!(self.stream.read_buf(&mut self.input)).poll(context) {
                 if count? == 0 {
                     return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
@@ -255,7 +264,7 @@ impl Task {
     }
 }
 
-/// As much as the socket takes.
+/// Writes as much of `out` as the socket accepts, and returns the number of bytes written.
 fn write(
     mut stream: Pin<&mut Box<dyn Stream>>,
     context: &mut Context<'_>,
@@ -276,7 +285,7 @@ fn write(
         }
         out.front_mut().into_iter().for_each(|part| part.advance(count));
     }
-    // TLS keeps back what the socket did not take.
+    // TLS buffers the bytes that the socket did not accept, so the stream must be flushed.
     let _ = stream.poll_flush(context)?;
     Ok(total)
 }

@@ -1,4 +1,5 @@
-//! From an address to a connection that takes requests: socket, TLS, versions, login.
+//! Establishes a connection that is ready for requests: opens the socket, performs the TLS handshake,
+//! negotiates API versions and authenticates.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,10 +11,10 @@ use klamm_protocol::time::MonoMs;
 
 use super::connection::{Connection, Settings};
 #[cfg(feature = "tls")]
-use super::login::Login;
+use super::login::Authenticator;
 use super::runtime::{BoxFuture, Runtime, SocketBuffers, TokenSource};
 #[cfg(not(feature = "tls"))]
-use super::tls::Login;
+use super::tls::Authenticator;
 use super::tls::Tls;
 use crate::config::Values;
 use crate::core::api::{Ask, Served, greeting};
@@ -24,8 +25,8 @@ use crate::core::timing::NEVER;
 use crate::error::Error;
 use crate::partition::text;
 
-/// How long a broker that has refused a password is left alone. Quick retries can lock a user out, but the refusal may also
-/// pass, as when the user is created again.
+/// How long to wait before retrying a broker that has rejected the password. Quick retries can lock a user
+/// out, but the rejection may be temporary, for example while the user is being recreated.
 const REFUSAL_PAUSE_MS: u64 = 30_000;
 
 pub(crate) struct Dialer {
@@ -33,17 +34,17 @@ pub(crate) struct Dialer {
     settings: Settings,
     buffers: SocketBuffers,
     tls: Option<Tls>,
-    login: Option<Login>,
-    /// The brokers that have refused the password, each with its error and the time of the next attempt.
+    login: Option<Authenticator>,
+    /// The brokers that have rejected the password, each with its error and the time of the next attempt.
     refusals: Mutex<BTreeMap<Address, (Error, MonoMs)>>,
 }
 
-/// A connection whose versions are known and whose login is done.
+/// A connection that has negotiated API versions and authenticated.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) connection: Connection,
     pub(crate) served: Arc<Served>,
-    /// From when on it takes no request before it has logged in again.
+    /// The time from which the connection must re-authenticate before it sends another request.
     renew_at: MonoMs,
 }
 
@@ -55,17 +56,19 @@ impl Dialer {
     ) -> Result<Self, Error> {
         let protocol = values.text("security.protocol");
         let tls = protocol.ends_with("SSL").then(|| Tls::of(values, runtime.wall())).transpose()?;
-        let login = protocol.starts_with("SASL").then(|| Login::of(values, tokens)).transpose()?;
+        let login = protocol.starts_with("SASL").then(|| Authenticator::new(values, tokens)).transpose()?;
         let advice = [
             match tls {
                 None => {
-                    " before any answer; if the port speaks TLS, set security.protocol to SSL or SASL_SSL"
+                    " before any response; if the port uses TLS, set security.protocol to SSL or SASL_SSL"
                 }
-                Some(_) => " before any answer; if it wants a client certificate, see ssl.keystore.location",
+                Some(_) => {
+                    " before any response; if it requires a client certificate, set ssl.keystore.location"
+                }
             },
             match login {
                 None => {
-                    " at the first request; if it wants a login, set security.protocol to SASL_SSL or SASL_PLAINTEXT"
+                    " at the first request; if it requires authentication, set security.protocol to SASL_SSL or SASL_PLAINTEXT"
                 }
                 Some(_) => "",
             },
@@ -81,8 +84,8 @@ impl Dialer {
             limits,
             advice,
         };
-        let [send_bytes, receive_bytes] =
-            ["send.buffer.bytes", "receive.buffer.bytes"].map(|key| positive(key).map(|bytes| bytes as u32));
+        let send_bytes = positive("send.buffer.bytes").map(|bytes| bytes as u32);
+        let receive_bytes = positive("receive.buffer.bytes").map(|bytes| bytes as u32);
         Ok(Self {
             runtime,
             settings,
@@ -93,7 +96,7 @@ impl Dialer {
         })
     }
 
-    /// A new link, or `old` logged in again if it is still open.
+    /// Opens a new link, or re-authenticates `old` if it is still open.
     pub(crate) fn dial<'a>(
         &'a self,
         address: &'a Address,
@@ -111,14 +114,16 @@ impl Dialer {
             };
             if let Some(login) = &self.login {
                 let began = self.runtime.mono();
-                let lifetime_ms =
-                    login.run(&link.connection, &link.served, &*self.runtime).await.inspect_err(|error| {
+                let lifetime_ms = login
+                    .authenticate(&link.connection, &link.served, &*self.runtime)
+                    .await
+                    .inspect_err(|error| {
                         if !error.is_retriable() && login.uses_password() {
                             let until = self.runtime.mono().plus_ms(REFUSAL_PAUSE_MS);
                             lock(&self.refusals).insert(address.clone(), (error.clone(), until));
                         }
                     })?;
-                // Kafka closes a connection that logs in again within a second.
+                // Kafka closes a connection that re-authenticates within one second.
                 link.renew_at = lifetime_ms
                     .map_or(NEVER, |ms| began.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000)));
             }
@@ -136,7 +141,8 @@ impl Dialer {
             stream = tls.wrap(stream, address).await?;
         }
         let connection = Connection::over(stream, &self.runtime, address.to_string(), self.settings.clone());
-        // Version 5 only adds what a client that knows its node would say, and costs all older brokers a round trip.
+        // Version 5 only adds fields for a client that knows which node it is connecting to, and it would
+        // cost an extra round trip with every older broker.
         let mut version = 4;
         loop {
             let frame = connection.send(&greeting(), version, 0, true)?.wait().await.clone()?;
@@ -145,7 +151,8 @@ impl Dialer {
                 Error::check(answer.error_code, address, None)?;
                 return Ok(Link { connection, served: Arc::new(Served::of(&answer)), renew_at: NEVER });
             }
-            // The refusal is in version 0; since Kafka 2.4 it names the highest (KIP-511).
+            // The error response is encoded in version 0. Since Kafka 2.4 it lists the highest supported
+            // version (KIP-511).
             let offered = connection.decode::<ApiVersionsRequest>(frame, 0)?.api_keys;
             let own = offered.iter().find(|api| api.api_key == ApiKey::ApiVersions.code());
             version = own.map_or(0, |own| own.max_version.clamp(0, version - 1));
@@ -158,7 +165,7 @@ impl Link {
         now < self.renew_at && self.connection.is_open()
     }
 
-    /// Sends at once, in the highest version that fits, up to `version_max`.
+    /// Sends `request` immediately, in the highest version that both sides support, up to `version_max`.
     pub(crate) fn ask<R: Ask>(
         &self,
         mut request: R,

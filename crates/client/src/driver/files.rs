@@ -1,4 +1,4 @@
-//! What the client reads of its machine: files and variables that properties name.
+//! Reads the local files and environment variables that properties refer to.
 
 use std::io::Read;
 use std::path::Path;
@@ -6,11 +6,13 @@ use std::path::Path;
 use crate::config::Properties;
 use crate::error::Error;
 
-/// More than any store or list of authorities; a device named by mistake must not fill the memory.
+/// The size limit for a file. It exceeds any key store or CA bundle, and stops a device file that is named by
+/// mistake from filling the memory.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 pub(super) fn read(path: impl AsRef<Path>) -> Result<Vec<u8>, String> {
-    let (path, mut bytes) = (path.as_ref(), Vec::new());
+    let path = path.as_ref();
+    let mut bytes = Vec::new();
     match std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Ok(count) if count as u64 <= FILE_BYTES_MAX => Ok(bytes),
         Ok(_) => Err(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display())),
@@ -19,10 +21,11 @@ pub(super) fn read(path: impl AsRef<Path>) -> Result<Vec<u8>, String> {
 }
 
 impl Properties {
-    /// Reads a file as [`Properties::parse`] does.
+    /// Reads properties from a file, in the format that [`Properties::parse`] accepts.
     ///
     /// # Errors
-    /// It cannot be read.
+    ///
+    /// Returns [`Error::Config`] if the file cannot be read or parsed.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let content = read(&path).map_err(|problem| Error::Config {
             origin: None,
@@ -33,10 +36,13 @@ impl Properties {
     }
 }
 
-/// Kafka's config providers (KIP-297).
+/// Resolves a reference to one of Kafka's config providers (KIP-297). Returns `None` if the provider is
+/// unknown or the argument is malformed.
 pub(crate) fn provide(provider: &str, argument: &str) -> Option<Result<String, String>> {
     match provider {
-        "env" => Some(std::env::var(argument).map_err(|_| format!("the variable {argument} is not set"))),
+        "env" => Some(
+            std::env::var(argument).map_err(|_| format!("the environment variable {argument} is not set")),
+        ),
         "file" => {
             let (path, key) = argument.rsplit_once(':')?;
             let file = Properties::from_file(path).map_err(|error| error.to_string());

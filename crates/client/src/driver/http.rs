@@ -1,4 +1,5 @@
-//! One HTTP request over the client's runtime, for token endpoints, webhooks and monitors. No redirect is followed.
+//! A minimal HTTP client on the Kafka client's runtime, for token endpoints, webhooks and monitors. It does
+//! not follow redirects.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use crate::error::Error;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A URL. It may hold a token, so errors name its host and port alone.
+/// An HTTP client for one URL. The URL may contain a token, so errors show only its host and port.
 pub struct Http {
     url: Uri,
     pub(super) address: Address,
@@ -23,24 +24,28 @@ pub struct Http {
 
 impl std::fmt::Debug for Http {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Http").field("address", &self.address).finish_non_exhaustive()
+        f.debug_struct("HttpClient").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
 impl Http {
-    /// `ssl` has the `ssl.*` properties for `https:`; without any, the system's authorities are trusted.
+    /// Creates a client for `url`. For an `https:` URL, `ssl` supplies the `ssl.*` properties. If it has
+    /// none, the system's certificate authorities are trusted.
     ///
     /// # Errors
-    /// It is no such URL; a store cannot be read.
-    #[allow(clippy::disallowed_methods, reason = "certificates go by the real clock, as rustls does")]
+    ///
+    /// Fails if `url` is not an HTTP or HTTPS URL, or if a key store or trust store cannot be read.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "certificate validity is checked against the real clock, as in rustls"
+    )]
     pub fn new(url: &str, ssl: &Properties) -> Result<Self, Error> {
         let url = url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-        let url = url
-            .ok_or_else(|| Error::Invalid("it is no URL that begins with https:// or http://".to_owned()))?;
-        let (is_tls, now) = (
-            url.scheme_str() == Some("https"),
-            WallMs(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64),
-        );
+        let url = url.ok_or_else(|| {
+            Error::Invalid("expected a URL that begins with https:// or http://".to_owned())
+        })?;
+        let is_tls = url.scheme_str() == Some("https");
+        let now = WallMs(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64);
         let address = Address::new(
             url.host().unwrap_or_default().trim_matches(['[', ']']),
             url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }).into(),
@@ -52,10 +57,12 @@ impl Http {
         })
     }
 
-    /// A POST of `body`, or without one a GET; gives status and body. The caller bounds its time.
+    /// Sends a POST request with `body`, or a GET request if there is none, and returns the status and the
+    /// body of the response. The caller must apply its own timeout.
     ///
     /// # Errors
-    /// No answer, or one of more than `answer_bytes_max`.
+    ///
+    /// Fails if no response arrives or its body is larger than `response_bytes_max`.
     #[cfg(any(feature = "tls", feature = "wire"))]
     pub async fn call(
         &self,
@@ -68,17 +75,19 @@ impl Http {
         self.send(runtime, (body.map_or("GET", |_| "POST"), target), headers, body, answer_bytes_max).await
     }
 
-    /// The path of the URL.
+    /// Returns the path of the URL.
     #[cfg(any(feature = "schema-registry", feature = "wire"))]
     #[must_use]
     pub fn path(&self) -> &str {
         self.url.path()
     }
 
-    /// The same with any method, and another path and query at the URL's host.
+    /// Sends a request with any method, path and query to the URL's host, and returns the status and the body
+    /// of the response. The caller must apply its own timeout.
     ///
     /// # Errors
-    /// No answer, or one of more than `answer_bytes_max`.
+    ///
+    /// Fails if no response arrives or its body is larger than `response_bytes_max`.
     pub async fn send(
         &self,
         runtime: &dyn Runtime,
@@ -124,7 +133,7 @@ impl Http {
     }
 }
 
-/// Of `user:password`.
+/// Returns the `Authorization` header value for credentials in the form `user:password`.
 pub(crate) fn basic(login: impl AsRef<[u8]>) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(login))
 }

@@ -1,4 +1,4 @@
-//! A SASL login over a connection. The messages of PLAIN and SCRAM are `klamm-security`'s.
+//! SASL authentication over a connection. `klamm-security` builds the PLAIN and SCRAM messages.
 
 use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
@@ -12,14 +12,14 @@ use crate::config::Values;
 use crate::core::api::Served;
 use crate::error::Error;
 
-pub(super) enum Login {
+pub(super) enum Authenticator {
     Password(sasl::Login),
-    /// With the extensions (KIP-342), as they are sent.
+    /// OAUTHBEARER, with the SASL extensions (KIP-342) in their wire format.
     Token(Tokens, String),
 }
 
-impl Login {
-    pub(super) fn of(values: &Values, source: Option<TokenSource>) -> Result<Self, Error> {
+impl Authenticator {
+    pub(super) fn new(values: &Values, source: Option<TokenSource>) -> Result<Self, Error> {
         let modules = jaas::parse(values.text("sasl.jaas.config"))
             .map_err(|error| values.error("sasl.jaas.config", error))?;
         let options = modules.into_iter().next().map(|module| module.options).unwrap_or_default();
@@ -32,13 +32,13 @@ impl Login {
                 source.map_or_else(|| Tokens::of(values, &options), |source| Ok(Tokens::Own(source)))?;
             return Ok(Self::Token(tokens, extensions.collect()));
         }
-        let allowed = "allowed: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER";
+        let allowed = "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
         let mechanism = Mechanism::named(&name)
-            .ok_or_else(|| values.error("sasl.mechanism", format!("{name} is not spoken here; {allowed}")))?;
+            .ok_or_else(|| values.error("sasl.mechanism", format!("{name} is not supported; {allowed}")))?;
         if options.get("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Err(values.error(
                 "sasl.jaas.config",
-                "delegation tokens (tokenauth) are not spoken here; log in as a user",
+                "delegation tokens (tokenauth) are not supported; authenticate as a user instead",
             ));
         }
         let field = |name: &str| {
@@ -57,8 +57,9 @@ impl Login {
         matches!(self, Self::Password(_))
     }
 
-    /// Logs in, or in again (KIP-368); gives the session's lifetime in milliseconds, if it ends.
-    pub(super) async fn run(
+    /// Authenticates or re-authenticates (KIP-368) the connection. Returns the session lifetime in
+    /// milliseconds, or `None` if the session does not expire.
+    pub(super) async fn authenticate(
         &self,
         connection: &Connection,
         served: &Served,
@@ -75,16 +76,20 @@ impl Login {
         if offer.error_code != 0 {
             return Err(connection.not_let_in(match offer.mechanisms.join(", ") {
                 none if none.is_empty() => {
-                    "the port wants no login: set security.protocol to PLAINTEXT or SSL".to_owned()
+                    "the listener does not use SASL; set security.protocol to PLAINTEXT or SSL".to_owned()
                 }
-                offered => format!("it does not offer {mechanism}: set sasl.mechanism to one of {offered}"),
+                offered => {
+                    format!("the broker does not offer {mechanism}; set sasl.mechanism to one of {offered}")
+                }
             }));
         }
         let mut answer = self.say(connection, served, first.clone()).await?;
         match self {
             Self::Password(login) if login.mechanism != Mechanism::Plain => {
                 let unproven = || {
-                    connection.not_let_in("it did not prove that it knows the user's credential".to_owned())
+                    connection.not_let_in(
+                        "the broker failed to prove that it knows the user's SCRAM credential".to_owned(),
+                    )
                 };
                 let (proof, signature) = login.second(&first, &answer.auth_bytes).ok_or_else(unproven)?;
                 answer = self.say(connection, served, proof).await?;
@@ -92,7 +97,8 @@ impl Login {
                     return Err(unproven());
                 }
             }
-            // Any words are a refusal, which is acknowledged by one byte (RFC 7628).
+            // A non-empty response is an error, which the client must acknowledge with a single byte (RFC
+            // 7628).
             Self::Token(..) if !answer.auth_bytes.is_empty() => {
                 let _ = self.say(connection, served, "\x01".to_owned()).await;
                 return Err(self.refusal(connection, &String::from_utf8_lossy(&answer.auth_bytes)));
@@ -120,11 +126,12 @@ impl Login {
     fn refusal(&self, connection: &Connection, words: &str) -> Error {
         connection.not_let_in(match self {
             Self::Password(login) => format!(
-                "user {} or the password is wrong: see sasl.jaas.config or sasl.password ({words})",
+                "authentication failed for user {}; check the user name and password in \
+                 sasl.jaas.config or sasl.password ({words})",
                 login.user
             ),
             Self::Token(..) => {
-                format!("the token is refused: see sasl.oauthbearer.token.endpoint.url ({words})")
+                format!("the broker rejected the token; check sasl.oauthbearer.token.endpoint.url ({words})")
             }
         })
     }

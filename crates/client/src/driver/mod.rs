@@ -1,4 +1,5 @@
-//! The shell around the cores: it moves bytes and sleeps, and decides nothing about records, offsets or groups.
+//! The I/O layer around the state machines in `core`. It moves bytes and sleeps, and makes no decisions about
+//! records, offsets or groups.
 
 pub(crate) mod calls;
 pub(crate) mod cluster;

@@ -1,4 +1,5 @@
-//! What stands in for TLS and SASL in a build without the `tls` feature: both are refused when a client is configured.
+//! Stubs for TLS and SASL in a build without the `tls` feature. Configuring a client with either one returns
+//! an error.
 
 use std::io;
 
@@ -11,11 +12,12 @@ use crate::core::api::Served;
 use crate::core::metadata::Address;
 use crate::error::Error;
 
-const PROBLEM: &str = "TLS and SASL need the `tls` feature of klamm-client, and this build leaves it out";
+const PROBLEM: &str =
+    "TLS and SASL require the `tls` feature of klamm-client, which is disabled in this build";
 
 pub(super) enum Tls {}
 
-pub(super) enum Login {}
+pub(super) enum Authenticator {}
 
 impl Tls {
     pub(super) fn of(values: &Values, _: WallMs) -> Result<Self, Error> {
@@ -27,8 +29,8 @@ impl Tls {
     }
 }
 
-impl Login {
-    pub(super) fn of(values: &Values, _: Option<TokenSource>) -> Result<Self, Error> {
+impl Authenticator {
+    pub(super) fn new(values: &Values, _: Option<TokenSource>) -> Result<Self, Error> {
         Err(values.error("security.protocol", PROBLEM))
     }
 
@@ -36,7 +38,7 @@ impl Login {
         match *self {}
     }
 
-    pub(super) async fn run(
+    pub(super) async fn authenticate(
         &self,
         _: &Connection,
         _: &Served,

@@ -1,8 +1,12 @@
-//! One share consumer: when to fetch from whom, and what an answer means.
+//! The state machine of one share consumer. It decides when to fetch from each leader and handles the
+//! responses.
 //!
-//! **Invariants:** records are acquired only while a poll waits for them, since each delivery is one of a record's attempts
-//! and its lock runs; the locks of buffered responses are renewed; no record is handed out whose lock has ended, or whose
-//! session is gone.
+//! **Invariants:**
+//!
+//! - Records are acquired only while a poll is waiting for them, because acquiring a record uses one of its
+//!   delivery attempts and starts its lock timer.
+//! - The locks of buffered responses are renewed.
+//! - A record is never returned to the application after its lock has expired or its session is lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,7 +34,8 @@ use crate::error::Error;
 use crate::partition::{Partitions, TopicPartition, of_topic};
 use crate::records::{Records, RunList};
 
-/// What is said waits behind a fetch that waits: so long at most while the member has records of that leader.
+/// The longest fetch wait while the member holds records from that leader. Acknowledgements cannot be sent
+/// until the fetch in flight returns.
 const WAIT_MS_WITH_RECORDS: i32 = 100;
 
 #[derive(Debug)]
@@ -44,16 +49,16 @@ pub(crate) struct Core {
     pub(crate) is_implicit: bool,
     pub(crate) is_strict: bool,
     pub(crate) renews: bool,
-    /// For the next fetch.
+    /// The record limit for the next fetch.
     pub(crate) records_max: usize,
     pub(crate) view: Arc<View>,
     pub(crate) hints: Hints,
     member: Member,
-    /// The assignment by leader.
+    /// The assigned partitions, grouped by leader.
     wanted: BTreeMap<i32, Partitions>,
     lacks_metadata: bool,
     sessions: BTreeMap<i32, Session>,
-    /// The leader that was asked for records last.
+    /// The leader to which the most recent fetch was sent.
     turn: i32,
     deliveries: Vec<Delivery>,
     commits: Commits,
@@ -61,14 +66,14 @@ pub(crate) struct Core {
     told_missing: BTreeSet<Arc<str>>,
     contact: Contact,
     backoff: Backoff,
-    /// `None` during a poll.
+    /// The time at which the last poll ended, or `None` during a poll.
     polled_at: Option<MonoMs>,
     is_gone: bool,
     fetch_count: u64,
     consumed_count: u64,
     pub(crate) is_stopped: bool,
     pub(crate) is_closing: bool,
-    /// For the shell to take: its task has something to do.
+    /// Set when the background task has work to do. The driver clears it.
     pub(crate) needs_poll: bool,
 }
 
@@ -105,7 +110,9 @@ impl Core {
     }
 
     pub(crate) fn subscribe(&mut self, topics: BTreeSet<Arc<str>>) -> Result<(), Error> {
-        topics.first().ok_or_else(|| Error::Invalid("a share consumer needs a topic".to_owned()))?;
+        topics.first().ok_or_else(|| {
+            Error::Invalid("a share consumer must subscribe to at least one topic".to_owned())
+        })?;
         topics.iter().try_for_each(|topic| check_topic_name(topic))?;
         self.hints.wanted = Some((topics.clone(), false));
         self.member.subscribe(topics);
@@ -128,10 +135,11 @@ impl Core {
         ])
     }
 
-    /// The user polls.
+    /// Marks the start of a poll by the application.
     pub(crate) fn begin_poll(&mut self, now: MonoMs) {
         self.accept_if_implicit(now);
-        (self.polled_at, self.needs_poll) = (None, true);
+        self.polled_at = None;
+        self.needs_poll = true;
         if !self.is_stopped && !self.member.topics.is_empty() {
             self.member.join();
         }
@@ -141,13 +149,15 @@ impl Core {
         self.polled_at = Some(now);
     }
 
-    /// As many buffered responses as a poll may return, and at least one, to be unpacked and passed to [`Core::hand_out`].
+    /// Takes as many buffered responses as one poll may return, and at least one if there is any. The caller
+    /// unpacks them and passes them to [`Core::deliver`].
     pub(crate) fn take_deliveries(&mut self, now: MonoMs) -> Result<Vec<Delivery>, Error> {
         if self.is_gone {
             return Err(Error::Closed);
         }
         self.errors.pop_front().map_or(Ok(()), Err)?;
-        let (mut count, mut record_count) = (0, 0);
+        let mut count = 0;
+        let mut record_count = 0;
         for delivery in &self.deliveries {
             record_count += delivery.acquired_count();
             if count > 0 && record_count > self.records_max as u64 {
@@ -156,14 +166,15 @@ impl Core {
             count += 1;
         }
         let deliveries: Vec<Delivery> = self.deliveries.drain(..count).collect();
-        // Nothing more is acquired while they are unpacked.
+        // No further records are acquired while these are being unpacked.
         let was_unpacking =
             std::mem::replace(&mut self.polled_at, (!deliveries.is_empty()).then_some(now)).is_some();
         self.needs_poll |= was_unpacking;
         Ok(deliveries)
     }
 
-    /// `None` if nothing of them is for the user: then the poll goes on.
+    /// Returns the unpacked records that are still locked for this member. If there are none, returns `None`
+    /// and the poll continues.
     pub(crate) fn hand_out(&mut self, now: MonoMs, deliveries: Vec<Unpacked>) -> Option<Records> {
         self.needs_poll = true;
         let renews_until = self.renews_until(now);
@@ -189,7 +200,8 @@ impl Core {
         }
         if fetched_count > runs.len() {
             tracing::warn!(
-                "{} fetched records lost their locks before the next poll, which cost each a delivery attempt; poll more often",
+                "the locks of {} fetched records expired before the next poll, which cost each record \
+                 a delivery attempt; poll more often",
                 fetched_count - runs.len()
             );
         }
@@ -197,7 +209,7 @@ impl Core {
         runs.finish()
     }
 
-    /// Until when a lock that begins now is renewed automatically.
+    /// Returns the time until which a lock that starts now is renewed automatically.
     fn renews_until(&self, now: MonoMs) -> MonoMs {
         now.plus_ms(if self.renews { self.settings.consumer.poll_interval_ms_max } else { 0 })
     }
@@ -217,7 +229,8 @@ impl Core {
         }
         let (at, offset) = record;
         Err(Error::NotAssigned(format!(
-            "{at}, offset {offset} is acknowledged already, or its lock has ended (see share.record.lock.duration.ms)"
+            "{at}, offset {offset} is already acknowledged, or its lock has expired (see \
+             share.record.lock.duration.ms)"
         )))
     }
 
@@ -226,7 +239,7 @@ impl Core {
         self.wait_for_answers()
     }
 
-    /// What is not acknowledged by now is released.
+    /// Starts closing the consumer. Records that are not yet acknowledged are released.
     pub(crate) fn close(&mut self) -> Done {
         self.is_closing = true;
         self.commits.forget_failures();
@@ -248,7 +261,8 @@ impl Core {
     fn accept_if_implicit(&mut self, now: MonoMs) {
         for session in self.sessions.values_mut().filter(|_| self.is_implicit) {
             if !session.accept_all(now, self.commits.next) {
-                let why = "records could not be accepted: their locks or their connection had ended";
+                let why =
+                    "failed to accept records because their locks expired or their connection was closed";
                 self.commits.fail_next(Error::NotAssigned(why.to_owned()));
             }
         }
@@ -260,7 +274,7 @@ impl Core {
         }
     }
 
-    /// Whether a poll that waits has a reason to look.
+    /// Returns whether a waiting poll has records or an error to return.
     pub(crate) fn has_news(&self) -> bool {
         !self.deliveries.is_empty() || !self.errors.is_empty()
     }
@@ -269,7 +283,8 @@ impl Core {
         self.is_closing && !self.member.is_in_group() && !self.sessions.values().any(Session::is_open)
     }
 
-    /// Ends the consumer at once. Returns the heartbeat that leaves the group, if it is still a member.
+    /// Stops the consumer immediately. Returns the heartbeat that leaves the group, if the consumer is still
+    /// a member.
     pub(crate) fn give_up(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
         self.sessions.values_mut().for_each(|session| session.lose(&mut self.commits, &Error::Closed));
         self.finish_commits();
@@ -312,11 +327,13 @@ impl Core {
         let ended_count: usize = self.sessions.values_mut().map(|it| it.keep_locks(timer, commit)).sum();
         if ended_count > 0 {
             tracing::warn!(
-                "the locks of {ended_count} records have ended before they were acknowledged (share.record.lock.duration.ms)"
+                "the locks of {ended_count} records expired before the records were acknowledged (see \
+                 share.record.lock.duration.ms)"
             );
         }
         actions.extend(self.poll_fetches(timer));
-        let (group_id, member_id) = (Some(self.settings.group_id.clone()), Some(self.member.id.clone()));
+        let group_id = Some(self.settings.group_id.clone());
+        let member_id = Some(self.member.id.clone());
         let bare = ShareAcknowledgeRequest { group_id, member_id, ..Default::default() };
         for (node, session) in &mut self.sessions {
             let request = session.poll_acknowledge(timer, commit, self.is_closing, bare.clone());
@@ -332,7 +349,8 @@ impl Core {
             && timer.is_due(self.polled_at.unwrap_or(timer.now).plus_ms(limit_ms));
         if is_late {
             tracing::warn!(
-                "no poll for {limit_ms} ms (max.poll.interval.ms): the consumer leaves its group until the next"
+                "the consumer was not polled for {limit_ms} ms (max.poll.interval.ms); leaving the \
+                 group until the next poll"
             );
         }
         if is_late || self.is_closing {
@@ -350,17 +368,20 @@ impl Core {
         }
     }
 
-    /// With a strict limit one leader at a time, in turn: each would give as many records as are asked for.
+    /// Returns the fetches to send. With a strict record limit, the leaders are fetched from one at a time in
+    /// rotation, because each of them could return the full limit.
     fn poll_fetches(&mut self, timer: &mut Timer) -> Vec<Action> {
-        let (consumer, mut actions) = (&self.settings.consumer, Vec::new());
+        let consumer = &self.settings.consumer;
+        let mut actions = Vec::new();
         if self.polled_at.is_some() || self.is_stopped || !self.deliveries.is_empty() {
             return actions;
         }
         let mut is_fetching =
             self.sessions.values().any(|it| it.asked.as_ref().is_some_and(|it| it.is_fetch));
-        let (turn, turn_count) = (self.turn, if self.is_strict { self.wanted.len() as i32 } else { 1 });
+        let turn = self.turn;
+        let turn_count = if self.is_strict { self.wanted.len() as i32 } else { 1 };
         for (node, wanted) in self.wanted.range(turn.saturating_add(1)..).chain(self.wanted.range(..=turn)) {
-            let session = self.sessions.get_mut(node).expect("each leader has one");
+            let session = self.sessions.get_mut(node).expect("every leader has a session");
             if self.is_strict && is_fetching
                 || !session.can_fetch(wanted)
                 || !timer.is_due(session.backoff.until)
@@ -382,7 +403,8 @@ impl Core {
             };
             let request = session.fetch(timer.now, wanted, |topic| self.view.id_of(topic), request);
             actions.push(Action::Leader(*node, request));
-            (is_fetching, self.turn) = (true, *node);
+            is_fetching = true;
+            self.turn = *node;
             self.fetch_count += 1;
         }
         actions
@@ -437,10 +459,12 @@ impl Core {
         self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
         let endpoints = answer.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
         self.hints.brokers.extend(endpoints);
-        // The application has not seen these records yet, so they are renewed whatever it has set.
+        // The application has not seen these records yet, so their locks are renewed even if it has disabled
+        // automatic renewal.
         let renews_until = now.plus_ms(self.settings.consumer.poll_interval_ms_max);
-        let session = self.sessions.get_mut(&node).expect("it has asked");
-        let (mut parts, mut errors) = (Vec::new(), Vec::new());
+        let session = self.sessions.get_mut(&node).expect("the session that sent the request exists");
+        let mut parts = Vec::new();
+        let mut errors = Vec::new();
         for topic in answer.responses {
             let Some(name) = session.topic(topic.topic_id).cloned() else { continue };
             for data in topic.partitions {
@@ -474,7 +498,7 @@ impl Core {
         errors.into_iter().filter(|error| !error.is_retriable()).for_each(|error| self.report(error));
     }
 
-    /// An answer to a request that the leader has taken; anything else ends the session.
+    /// Returns the response if it has no top-level error. Any failure resets the session.
     fn taken<T>(
         &mut self,
         now: MonoMs,
@@ -488,7 +512,7 @@ impl Core {
             Ok(answer)
         });
         let Err(error) = checked else { return checked.ok() };
-        let session = self.sessions.get_mut(&node).expect("it has asked");
+        let session = self.sessions.get_mut(&node).expect("the session that sent the request exists");
         session.lose(&mut self.commits, &error);
         session.backoff.fail(now);
         self.finish_commits();
@@ -500,7 +524,7 @@ impl Core {
 
     fn judge(&mut self, node: i32, lock_ms: i32, verdicts: BTreeMap<(Uuid, i32), (i16, Option<&str>)>) {
         self.hints.is_stale |= verdicts.values().any(|(code, _)| *code != 0);
-        self.sessions.get_mut(&node).expect("it has asked").handle_answer(
+        self.sessions.get_mut(&node).expect("the session that sent the request exists").handle_answer(
             lock_ms,
             &mut self.commits,
             &verdicts,
