@@ -1,9 +1,10 @@
-//! Which of the broker's configs of groups bound one another: each default lies between its bounds, and a member's
-//! heartbeat comes more often than its session ends.
+//! Validates the broker-level group configs against each other: each default must lie within its bounds, and
+//! a heartbeat interval must be shorter than its session timeout.
 //!
-//! Judges the values of one moment. What a group's own configs may say is in [`super::dynamic`].
+//! This module checks one set of values at a time. Per-group overrides are validated in [`super::dynamic`].
 //!
-//! Invariant: the same pairs are refused as by Kafka 4.4.0, with its words (`ConfigError`'s text).
+//! Invariant: the same combinations are rejected as in Kafka 4.4.0, with the same messages (see
+//! `ConfigError`).
 
 use super::{error::ConfigError, layers::ConfigLayers, value::ConfigValue};
 
@@ -13,7 +14,8 @@ const LESS: &str = "less than";
 
 type Rule = (&'static str, &'static str, &'static str);
 
-/// Kafka's rules, in its order and direction: a key, how it must compare, another key.
+/// Kafka's rules, in the order and direction in which Kafka checks them. Each rule is a key, a relation and
+/// the key that bounds it.
 const RULES: &[Rule] = {
     macro_rules! rules {
         ($($name:literal $relation:ident $bound:literal;)*) => {
@@ -64,7 +66,7 @@ const RULES: &[Rule] = {
     }
 };
 
-/// Checks what the broker's configs say about groups against one another.
+/// Checks that the broker-level group configs are consistent with each other.
 pub fn validate_group_bounds(layers: &ConfigLayers) -> Result<(), ConfigError> {
     let number = |name: &str| layers.value(name).as_ref().and_then(ConfigValue::as_integer);
     for &(name, relation, bound) in RULES {
@@ -85,14 +87,14 @@ pub fn validate_group_bounds(layers: &ConfigLayers) -> Result<(), ConfigError> {
 mod tests {
     use super::{super::broker_definitions, *};
 
-    /// As Kafka 4.4.0 judged them at its start.
+    /// The expected results are those of Kafka 4.4.0 at startup.
     #[test]
-    fn pairs_are_judged_as_kafka_does() {
+    fn group_bounds_validation_matches_kafka() {
         let facts = include_str!("testdata/group_bounds.tsv");
         for line in facts.lines() {
-            let (given, expected) = line.split_once('\t').expect("two columns");
+            let (given, expected) = line.split_once('\t').expect("the line has two columns");
             let values = given.split(';').map(|pair| {
-                let (name, value) = pair.split_once('=').expect("a key and its value");
+                let (name, value) = pair.split_once('=').expect("the setting has the form key=value");
                 assert!(broker_definitions().get(name).is_some(), "{name}");
                 (name.to_owned(), value.to_owned())
             });
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_is_about_known_numbers_and_holds_by_default() {
+    fn every_rule_names_known_integer_keys_and_holds_by_default() {
         for (name, _, bound) in RULES {
             for key in [name, bound] {
                 let default = broker_definitions().get(key).and_then(|definition| definition.default);

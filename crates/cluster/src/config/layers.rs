@@ -1,7 +1,9 @@
-//! The broker's layers of values: given at start, dynamic for all brokers, dynamic for this one.
+//! The layers of a broker's configuration: the static config, the cluster-wide dynamic config and the
+//! per-broker dynamic config.
 //!
-//! Keys that mean the same in other units (`log.retention.ms`, `.minutes`, `.hours`) form a family: a dynamic value of
-//! one hides what weaker layers say about the others, as in Kafka.
+//! Keys that express the same setting in different units (`log.retention.ms`, `.minutes`, `.hours`) form a
+//! family. As in Kafka, a dynamic value for one member hides the values of the other members in
+//! lower-precedence layers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,27 +12,28 @@ use super::{
     value::{ConfigValue, parse_value},
 };
 
-/// Values by key, as somebody wrote them.
+/// Unparsed config values by key.
 pub type Values = BTreeMap<String, String>;
 
-/// What stands behind a broker's configuration, the strongest last. Cheap to clone.
+/// The sources of a broker's configuration, in order of increasing precedence. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigLayers {
-    /// Given explicitly at start: command line, environment or file.
+    /// The values set explicitly at startup, on the command line, in the environment or in a file.
     pub given: Arc<Values>,
-    /// Dynamic configs of the empty broker name: for all brokers.
+    /// The cluster-wide dynamic configs, which are stored under the empty broker name.
     pub cluster: Arc<Values>,
-    /// Dynamic configs of this broker.
+    /// The dynamic configs of this broker.
     pub broker: Arc<Values>,
 }
 
 impl ConfigLayers {
-    /// Layers with what was given at start and nothing dynamic.
+    /// Creates layers with the given static config and no dynamic configs.
     pub fn new(given: Values) -> Self {
         Self { given: Arc::new(given), ..Self::default() }
     }
 
-    /// The text of the strongest layer that sets `name`, unless a stronger layer sets another of its family.
+    /// Returns the unparsed value from the highest-precedence layer that sets `name`, or `None` if a higher
+    /// layer sets another key of the same family.
     pub fn text(&self, name: &str) -> Option<&str> {
         for layer in [&self.broker, &self.cluster] {
             if let Some(text) = layer.get(name) {
@@ -43,24 +46,26 @@ impl ConfigLayers {
         self.given.get(name).map(String::as_str)
     }
 
-    /// The effective value of a broker key; `None` where it is null, unknown or unreadable.
+    /// Returns the effective value of a broker key, or `None` if the key is unknown or the value is null or
+    /// invalid.
     pub fn value(&self, name: &str) -> Option<ConfigValue> {
         let definition = broker_definitions().get(name)?;
         self.set_value(definition).or_else(|| parse_value(definition, definition.default?).ok())
     }
 
-    /// The effective value of a broker key that is a whole number.
+    /// Returns the effective value of an integer broker key.
     pub fn integer(&self, name: &str) -> Option<i64> {
         self.value(name)?.as_integer()
     }
 
-    /// The value of the strongest layer, without the default.
+    /// Returns the value from the highest-precedence layer, without falling back to the default.
     pub(super) fn set_value(&self, definition: &Definition) -> Option<ConfigValue> {
         self.text(definition.name).and_then(|text| parse_value(definition, text).ok())
     }
 
-    /// What the broker's configuration says about a topic or group key: the first synonym that somebody set, else the
-    /// first that has a default, else the key's own default.
+    /// Returns the value that a topic or group key inherits from the broker's configuration. This is the
+    /// first synonym that is set explicitly, then the first synonym that has a default, then the key's own
+    /// default.
     pub(super) fn value_behind(&self, key: &Definition) -> Option<ConfigValue> {
         let scaled = |value: ConfigValue, factor: i64| match value {
             ConfigValue::Integer(number) => ConfigValue::Integer(number.saturating_mul(factor)),

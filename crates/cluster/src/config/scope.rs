@@ -1,16 +1,16 @@
-//! The kinds of resources that have configs, each with its own keys.
+//! The resource types that have configs. Each type has its own set of keys.
 
 use super::definition::{
     Definition, Definitions, broker_definition, broker_definitions, client_metrics_definitions,
     group_definitions, topic_definitions,
 };
 
-/// Which kind of resource a set of configs belongs to.
+/// The type of resource that a set of configs belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConfigScope {
     /// One topic.
     Topic,
-    /// One broker, or all brokers where the name is empty.
+    /// One broker, or all brokers if the name is empty.
     Broker,
     /// One group.
     Group,
@@ -19,7 +19,7 @@ pub enum ConfigScope {
 }
 
 impl ConfigScope {
-    /// The keys of this kind of resource.
+    /// Returns the config definitions for this resource type.
     pub fn definitions(self) -> &'static Definitions {
         match self {
             Self::Topic => topic_definitions(),
@@ -29,7 +29,7 @@ impl ConfigScope {
         }
     }
 
-    /// The definition of a key, seeing through listener prefixes of broker keys.
+    /// Returns the definition of a key. A broker key may have a listener prefix.
     pub fn definition(self, name: &str) -> Option<&'static Definition> {
         match self {
             Self::Broker => broker_definition(name),

@@ -1,4 +1,5 @@
-//! A client metrics subscription (KIP-714, M2): which clients are to push which metrics, and how often.
+//! A client metrics subscription (KIP-714), which specifies the clients that should push metrics, the metrics
+//! to push, and the push interval.
 
 use regex::{Regex, RegexBuilder};
 
@@ -8,7 +9,7 @@ use super::{
     value::{ConfigValue, parse_value},
 };
 
-/// What `match` can ask about.
+/// The client attributes that `match` can test.
 const PARAMETERS: [&str; 6] = [
     "client_instance_id",
     "client_id",
@@ -19,22 +20,22 @@ const PARAMETERS: [&str; 6] = [
 ];
 const PATTERN_BYTES_MAX: usize = 2 << 20;
 
-/// The configs of one, read.
+/// The parsed configs of a client metrics subscription.
 #[derive(Clone, Debug)]
 pub struct Subscription {
-    /// Beginnings of names; `*` is all.
+    /// The prefixes of the requested metric names. `*` requests all metrics.
     pub metrics: Vec<String>,
-    /// Between two pushes.
+    /// The interval between two pushes.
     pub interval_ms: u32,
-    /// Each with the place of its parameter.
+    /// The match patterns, each with the index of its attribute in `PARAMETERS`.
     patterns: Vec<(usize, Regex)>,
 }
 
 impl Subscription {
-    /// Kafka's, also for clients that no subscription matches.
+    /// Kafka's default push interval, which also applies to clients that match no subscription.
     pub const INTERVAL_MS_DEFAULT: u32 = 300_000;
 
-    /// Reads values by key.
+    /// Parses a subscription from its config keys and values.
     pub fn of<'a>(configs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, ConfigError> {
         let mut this =
             Self { metrics: Vec::new(), interval_ms: Self::INTERVAL_MS_DEFAULT, patterns: Vec::new() };
@@ -55,7 +56,8 @@ impl Subscription {
         Ok(this)
     }
 
-    /// Whether it is for the client of this instance id, client id, software name, software version, address and port.
+    /// Returns whether the subscription applies to a client. `client` holds its instance id, client id,
+    /// software name, software version, address and port, in that order.
     pub fn matches(&self, client: [&str; 6]) -> bool {
         self.patterns.iter().all(|(place, pattern)| pattern.is_match(client[*place]))
     }
@@ -64,7 +66,8 @@ impl Subscription {
 fn pattern(item: &str) -> Option<(usize, Regex)> {
     let (parameter, text) = item.split_once('=').filter(|(_, text)| !text.trim().is_empty())?;
     let compile = |text: &str| RegexBuilder::new(text).size_limit(PATTERN_BYTES_MAX).build().ok();
-    // Alone first: a stray bracket would pair with those around it.
+    // Compile the pattern unwrapped first, because a stray parenthesis could pair with those of the enclosing
+    // group.
     let whole = compile(text).and_then(|_| compile(&format!("^(?:{})$", text.trim())))?;
     Some((PARAMETERS.iter().position(|it| *it == parameter.trim())?, whole))
 }

@@ -1,7 +1,7 @@
-//! Effective configuration of a topic, and the checks on a topic's overrides.
+//! The effective configuration of a topic, and the validation of topic overrides.
 //!
-//! Tiered storage does not exist here, so a topic can never be configured for it, and Kafka's rules among the keys of
-//! such topics have nothing to apply to.
+//! Klamm has no tiered storage, so it cannot be enabled for a topic, and Kafka's rules for the configs of
+//! tiered topics do not apply.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,28 @@ use super::{
     value::{ConfigValue, parse_value},
 };
 
-/// What happens to old records. Neither: everything is kept.
+/// How old records are removed. If neither field is set, all records are retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanupPolicy {
-    /// Only the last record of a key is kept.
+    /// Only the latest record for each key is retained.
     pub compact: bool,
-    /// Segments past the retention limits go.
+    /// Segments beyond the retention limits are deleted.
     pub delete: bool,
 }
 
-/// When acks=all is answered, and what readers see.
+/// When a write with `acks=all` is acknowledged and becomes visible to readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// After the flush: what was acknowledged survives a power cut.
+    /// After the flush. An acknowledged write survives a power failure.
     Flushed,
-    /// Once written to the file, as in Kafka: it survives a killed process.
+    /// After the write to the file, as in Kafka. An acknowledged write survives a process crash.
     PageCache,
 }
 
-/// How batches are stored.
+/// The compression of stored batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompressionType {
-    /// As the producer sent them.
+    /// Batches keep the compression that the producer used.
     Producer,
     /// Not compressed.
     Uncompressed,
@@ -47,19 +47,19 @@ pub enum CompressionType {
     Zstd,
 }
 
-/// Whose clock stamps records.
+/// The source of record timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageTimestampType {
-    /// The producer's.
+    /// The producer's clock.
     CreateTime,
-    /// The broker's.
+    /// The broker's clock.
     LogAppendTime,
 }
 
 /// The effective configuration of one topic.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TopicConfig {
-    /// `segment.bytes`, or `internal.segment.bytes` where tests of Kafka set it.
+    /// `segment.bytes`, or `internal.segment.bytes` if it is set, as it is in Kafka's tests.
     pub segment_bytes: i32,
     /// `segment.ms`.
     pub segment_ms: i64,
@@ -75,9 +75,9 @@ pub struct TopicConfig {
     pub flush_messages: i64,
     /// `flush.ms`.
     pub flush_ms: i64,
-    /// `retention.bytes`; negative: no limit.
+    /// `retention.bytes`. A negative value means no limit.
     pub retention_bytes: i64,
-    /// `retention.ms`; -1: no limit.
+    /// `retention.ms`. -1 means no limit.
     pub retention_ms: i64,
     /// `max.message.bytes`.
     pub max_message_bytes: i32,
@@ -101,7 +101,7 @@ pub struct TopicConfig {
     pub min_insync_replicas: i32,
     /// `compression.type`.
     pub compression_type: CompressionType,
-    /// `compression.gzip.level`; -1: the codec's default.
+    /// `compression.gzip.level`. -1 selects the codec's default.
     pub compression_gzip_level: i32,
     /// `compression.lz4.level`.
     pub compression_lz4_level: i32,
@@ -121,9 +121,9 @@ pub struct TopicConfig {
     pub follower_replication_throttled_replicas: Vec<String>,
     /// `remote.storage.enable`.
     pub remote_storage_enable: bool,
-    /// `local.retention.ms`; -2: as `retention.ms`.
+    /// `local.retention.ms`. -2 means the same as `retention.ms`.
     pub local_retention_ms: i64,
-    /// `local.retention.bytes`; -2: as `retention.bytes`.
+    /// `local.retention.bytes`. -2 means the same as `retention.bytes`.
     pub local_retention_bytes: i64,
     /// `remote.log.copy.disable`.
     pub remote_log_copy_disable: bool,
@@ -132,7 +132,7 @@ pub struct TopicConfig {
 }
 
 impl TopicConfig {
-    /// The effective values for a topic with these overrides.
+    /// Computes the effective configuration of a topic with the given overrides.
     pub fn effective(overrides: &Values, layers: &ConfigLayers) -> Self {
         let lookup = Lookup { overrides, layers };
         let policy = lookup.list("cleanup.policy");
@@ -152,7 +152,7 @@ impl TopicConfig {
             flush_messages: lookup.long("flush.messages"),
             flush_ms: lookup.long("flush.ms"),
             retention_bytes: lookup.long("retention.bytes"),
-            // Brokers may say any negative number for "no limit".
+            // In the broker's config, any negative number means "no limit".
             retention_ms: lookup.long("retention.ms").max(-1),
             max_message_bytes: lookup.int("max.message.bytes"),
             max_decompressed_message_bytes: lookup.int("max.decompressed.message.bytes"),
@@ -200,8 +200,8 @@ impl TopicConfig {
 }
 
 impl TopicConfig {
-    /// How old a segment's first record may grow: a compacted topic rolls for
-    /// `max.compaction.lag.ms` too, since the active segment is never compacted (KIP-354).
+    /// Returns the maximum age of a segment's first record before the segment rolls. A compacted topic also
+    /// rolls after `max.compaction.lag.ms`, because the active segment is never compacted (KIP-354).
     pub fn max_segment_ms(&self) -> i64 {
         match self.cleanup_policy.compact && self.max_compaction_lag_ms > 0 {
             true => self.segment_ms.min(self.max_compaction_lag_ms),
@@ -216,12 +216,14 @@ impl Default for TopicConfig {
     }
 }
 
-/// Checks a topic's overrides against the defaults alone; see [`validate_topic_configs_over`].
+/// Validates a topic's overrides against the default broker configuration. See
+/// [`validate_topic_configs_with_layers`].
 pub fn validate_topic_configs(overrides: &Values) -> Result<(), ConfigError> {
     validate_topic_configs_over(overrides, &ConfigLayers::default())
 }
 
-/// Checks a topic's overrides: names, values, and rules among values, where the broker's stand for those not given.
+/// Validates the names and values of a topic's overrides, and the constraints between values. Keys without an
+/// override take their values from `layers`.
 pub fn validate_topic_configs_over(overrides: &Values, layers: &ConfigLayers) -> Result<(), ConfigError> {
     let definitions = topic_definitions();
     if let Some(unknown) = overrides.keys().find(|name| definitions.get(name).is_none()) {
@@ -245,7 +247,8 @@ pub fn validate_topic_configs_over(overrides: &Values, layers: &ConfigLayers) ->
     Ok(())
 }
 
-/// The effective value of a topic key: the override if it can be read, else what the broker's layers say.
+/// Returns the effective value of a topic key: the override if it is valid, otherwise the value inherited
+/// from the broker's layers.
 pub(super) fn effective_value(name: &str, overrides: &Values, layers: &ConfigLayers) -> Option<ConfigValue> {
     let definition = topic_definitions().get(name)?;
     overrides
@@ -272,7 +275,7 @@ impl Lookup<'_> {
     }
 
     fn int(&self, name: &str) -> i32 {
-        i32::try_from(self.long(name)).expect("an INT was parsed within the bounds of one")
+        i32::try_from(self.long(name)).expect("an INT value is range-checked when it is parsed")
     }
 
     fn flag(&self, name: &str) -> bool {
@@ -303,11 +306,11 @@ mod tests {
     }
 
     fn refusal<const N: usize>(pairs: [(&str, &str); N]) -> String {
-        validate_topic_configs(&values(pairs)).expect_err("refused").to_string()
+        validate_topic_configs(&values(pairs)).expect_err("the config is invalid").to_string()
     }
 
     #[test]
-    fn defaults_are_kafkas() {
+    fn defaults_match_kafka() {
         let config = TopicConfig::default();
         assert_eq!(config.segment_bytes, 1 << 30);
         assert_eq!(config.segment_ms, 7 * 24 * 3_600_000);
@@ -319,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_strongest_layer_wins() {
+    fn the_highest_precedence_layer_wins() {
         let mut layers = ConfigLayers::new(values([
             ("log.retention.hours", "24"),
             ("log.roll.hours", "5"),
@@ -356,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn compacted_topics_roll_for_their_lag() {
+    fn compacted_topics_roll_at_the_max_compaction_lag() {
         let pairs = [("segment.ms", "5000"), ("max.compaction.lag.ms", "300"), ("cleanup.policy", "compact")];
         let rolls_after = |pairs: &[(&str, &str)]| {
             let overrides = pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
@@ -368,19 +371,19 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_falls_back_instead_of_failing() {
+    fn invalid_values_fall_back_to_the_default() {
         let layers = ConfigLayers::new(values([("log.segment.bytes", "many")]));
         assert_eq!(TopicConfig::effective(&values([("segment.ms", "x")]), &layers), TopicConfig::default());
     }
 
     #[test]
-    fn refusals_read_as_kafkas() {
+    fn error_messages_match_kafka() {
         assert_eq!(refusal([("no.such", "1"), ("retention.ms", "x")]), "Unknown topic config name: no.such");
         assert_eq!(
             refusal([("retention.ms", "-2")]),
             "Invalid value -2 for configuration retention.ms: Value must be at least -1"
         );
-        // In the order of Kafka's definitions, not of the request.
+        // Keys are validated in the order of Kafka's definitions, not in request order.
         assert_eq!(
             refusal([("retention.ms", "x"), ("segment.ms", "y")]),
             "Invalid value y for configuration segment.ms: Not a number of type LONG"

@@ -1,7 +1,8 @@
-//! Parsing one config value by its definition, with Kafka's words for what is wrong.
+//! Parses and validates a config value according to its definition, with Kafka's error messages.
 //!
-//! Accepts what Kafka accepts (surrounding blanks, `+5`, `TRUE`, `.5`, Java's `1d`) and shows values as Kafka shows
-//! them, since clients compare. Does not know which layer a value came from.
+//! The parser accepts what Kafka accepts (surrounding whitespace, `+5`, `TRUE`, `.5`, Java's `1d`). Values
+//! are formatted as Kafka formats them, because clients compare them. This module does not know which layer a
+//! value came from.
 
 use std::fmt;
 
@@ -27,12 +28,12 @@ pub enum ConfigValue {
     Password(Secret),
 }
 
-/// A value that must not appear in logs or answers.
+/// A value that must not appear in logs or responses.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The secret itself.
+    /// Returns the secret in plain text.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -58,7 +59,7 @@ impl fmt::Display for ConfigValue {
 }
 
 impl ConfigValue {
-    /// The number, if it is a whole one.
+    /// Returns the value if it is an integer.
     pub fn as_integer(&self) -> Option<i64> {
         match self {
             Self::Integer(value) => Some(*value),
@@ -67,7 +68,7 @@ impl ConfigValue {
     }
 }
 
-/// Parses and checks `text` as a value of `definition`.
+/// Parses and validates `text` as a value of `definition`.
 pub fn parse_value(definition: &Definition, text: &str) -> Result<ConfigValue, ConfigError> {
     let mut value = parse_type(definition, text)?;
     if let (ConfigValue::List(items), Check::Items { .. }) = (&mut value, &definition.check) {
@@ -107,7 +108,7 @@ fn parse_type(definition: &Definition, text: &str) -> Result<ConfigValue, Config
     }
 }
 
-/// Splits a LIST value: blanks around items go, an empty text is an empty list, empty items stay.
+/// Splits a LIST value and trims each item. An empty string is an empty list, and empty items are kept.
 pub fn split_list(text: &str) -> Vec<String> {
     let text = text.trim();
     if text.is_empty() {
@@ -127,7 +128,7 @@ fn check(definition: &Definition, value: &ConfigValue) -> Result<(), ConfigError
     match (&definition.check, value) {
         (Check::Range { min, max }, ConfigValue::Integer(_) | ConfigValue::Double(_)) => {
             let number = match value {
-                // Bounds are small; a rounded i64 stays on its side of them.
+                // The bounds are small, so rounding an `i64` to `f64` cannot move it across a bound.
                 ConfigValue::Integer(number) => *number as f64,
                 ConfigValue::Double(number) => *number,
                 _ => return Ok(()),
@@ -249,8 +250,8 @@ fn is_address(text: &str) -> bool {
     }
 }
 
-/// ISO-8601 days and time (`P1DT2H3M4.5S`), not negative.
-/// In milliseconds; `None` for any other text.
+/// Parses a non-negative ISO-8601 duration of days and time (`P1DT2H3M4.5S`) into milliseconds. Returns
+/// `None` for any other text.
 #[must_use]
 pub fn duration_ms(text: &str) -> Option<i64> {
     let rest = text.strip_prefix(['P', 'p'])?;
@@ -265,7 +266,8 @@ pub fn duration_ms(text: &str) -> Option<i64> {
     Some((amounts_ms(days, "D")? + amounts_ms(time, "HMS")?).round() as i64)
 }
 
-/// Reads `<number><unit>` pairs whose units appear in the order of `units`; only seconds have fractions.
+/// Sums `<number><unit>` pairs whose units appear in the order given by `units`. Only seconds may have a
+/// fraction.
 fn amounts_ms(text: &str, units: &str) -> Option<f64> {
     let mut sum_ms = 0.0;
     let mut units = units;
@@ -290,7 +292,7 @@ fn amounts_ms(text: &str, units: &str) -> Option<f64> {
     Some(sum_ms)
 }
 
-/// Java's `Double.parseDouble`, without hexadecimal numbers.
+/// Parses like Java's `Double.parseDouble`, except for hexadecimal numbers.
 fn parse_java_double(text: &str) -> Option<f64> {
     let text = text.trim();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
@@ -309,7 +311,7 @@ fn parse_java_double(text: &str) -> Option<f64> {
     number.parse().ok()
 }
 
-/// Java's `Double.toString`.
+/// Formats like Java's `Double.toString`.
 fn java_double(value: f64) -> String {
     if value.is_nan() {
         return "NaN".to_owned();
@@ -333,7 +335,7 @@ mod tests {
     use super::{super::definition::topic_definitions, *};
 
     #[test]
-    fn doubles_read_and_look_like_javas() {
+    fn doubles_parse_and_format_as_in_java() {
         for (value, text) in [
             (0.5, "0.5"),
             (1.0, "1.0"),
@@ -354,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn iso_8601_durations_are_parsed() {
         for (text, ms) in [
             ("PT1H", 3_600_000),
             ("P1D", 86_400_000),
@@ -369,18 +371,22 @@ mod tests {
         }
     }
 
-    /// Every topic config with about fifty texts, judged by Kafka 4.4.0: `key, text in brackets, ok or the message`.
+    /// The test data holds the result of Kafka 4.4.0 for every topic config with about fifty inputs. The
+    /// columns are the key, the input in brackets, and `ok` or the error message.
     #[test]
-    fn judges_values_as_kafka_does() {
+    fn value_validation_matches_kafka() {
         let facts = include_str!("testdata/topic_values.tsv");
         let mut count = 0;
         for line in facts.lines() {
             let mut columns = line.splitn(3, '\t');
-            let name = columns.next().expect("a key");
-            let text = columns.next().expect("a text");
-            let text = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).expect("brackets");
-            let expected = columns.next().expect("a verdict");
-            let definition = topic_definitions().get(name).expect("a topic config");
+            let name = columns.next().expect("the line has a key");
+            let text = columns.next().expect("the line has an input");
+            let text = text
+                .strip_prefix('[')
+                .and_then(|text| text.strip_suffix(']'))
+                .expect("the input is in brackets");
+            let expected = columns.next().expect("the line has an expected result");
+            let definition = topic_definitions().get(name).expect("the key is a topic config");
             let found =
                 parse_value(definition, text).map_or_else(|error| error.to_string(), |_| "ok".to_owned());
             assert_eq!(found, expected, "{name} = [{text}]");

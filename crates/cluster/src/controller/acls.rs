@@ -1,4 +1,4 @@
-//! CreateAcls and DeleteAcls (A7). Who is let through by them is the authorizer's business.
+//! Handles CreateAcls and DeleteAcls. Enforcing the ACLs is the job of the authorizer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use crate::acl::{ALLOW, ANY, CLUSTER_NAME, DENY, LITERAL, MATCH, Operation, PREF
 use crate::image::AclEntry;
 use crate::record::MetadataRecord;
 
-/// Which ACLs are meant: `None` and [`ANY`] stand for all.
+/// A filter that selects ACLs. `None` and [`ANY`] match any value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "as in AclEntry")]
+#[allow(missing_docs, reason = "the fields are the same as in `AclEntry`")]
 pub struct AclFilter {
     pub resource_type: i8,
     pub resource_name: Option<String>,
@@ -27,7 +27,7 @@ pub struct AclFilter {
 }
 
 impl AclFilter {
-    /// Whether `acl` is meant.
+    /// Returns whether the filter matches `acl`.
     #[must_use]
     pub fn matches(&self, acl: &AclEntry) -> bool {
         let is_code = |wanted: i8, code: i8| wanted == ANY || wanted == code;
@@ -61,7 +61,8 @@ impl Controller {
     }
 
     pub(super) fn delete_acls(&self, filters: &[AclFilter]) -> Decision {
-        let (mut ids, mut count) = (BTreeSet::new(), 0);
+        let mut ids = BTreeSet::new();
+        let mut count = 0;
         let results = filters.iter().map(|filter| {
             let found: Vec<_> = self.image().acls().iter().filter(|(_, acl)| filter.matches(acl)).collect();
             if count + found.len() > RECORDS_PER_BATCH_MAX {
@@ -89,16 +90,16 @@ impl Controller {
         } else if acl.resource_name.is_empty() {
             "Invalid empty resource name"
         } else if !is_known {
-            "An ACL needs one resource type, pattern type, operation and permission type"
+            "An ACL must have a specific resource type, pattern type, operation and permission type"
         } else if !acl.principal.contains(':') {
-            "A principal is TYPE:NAME, such as User:alice"
+            "A principal must have the form TYPE:NAME, such as User:alice"
         } else if is_range && !self.image().metadata_version().has_address_ranges() {
             return Err(ApiError::new(
                 ErrorCode::UnsupportedVersion,
-                "Ranges of addresses need metadata.version 4.4-IV1",
+                "CIDR address ranges require metadata.version 4.4-IV1",
             ));
         } else if is_range && acl.host.parse::<ipnet::IpNet>().is_err() {
-            "A range of addresses is written as 10.0.0.0/8"
+            "An address range must be in CIDR notation, such as 10.0.0.0/8"
         } else {
             return Ok(());
         };

@@ -1,4 +1,4 @@
-//! What a controller is asked and what it answers: one pair per API, in owned types.
+//! The controller's commands and replies. There is one pair of owned types for each API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,17 +16,17 @@ use crate::config::ConfigChange;
 use crate::image::{AclEntry, ConfigResource, Endpoint, FeatureRange, QuotaEntity, RecoveryState};
 use crate::record::MetadataRecord;
 
-/// An error as clients see it.
+/// An error that is returned to a client.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiError {
-    /// Kafka's code.
+    /// Kafka's error code.
     pub code: ErrorCode,
-    /// Kafka's text; without one, clients show their own for the code.
+    /// Kafka's error message. If there is none, clients show their default message for the code.
     pub message: Option<String>,
 }
 
 impl ApiError {
-    /// A code and a text.
+    /// Creates an error with a code and a message.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: Some(message.into()) }
     }
@@ -45,50 +45,55 @@ impl fmt::Debug for ApiError {
     }
 }
 
-/// A question to the controller.
+/// A command for the controller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ControllerCommand {
-    /// Before anything else is asked of a controller that takes over: its predecessor may have left one open.
+    /// Aborts a metadata transaction that the previous active controller left open. A newly active controller
+    /// must run this before any other command.
     AbortOpenTransaction,
-    /// Begins an empty log, with these records of `bootstrap.checkpoint`, or with those that
-    /// formatting a directory would leave there.
+    /// Initializes an empty log with the given records from `bootstrap.checkpoint`. With `None`, it uses the
+    /// records that formatting a directory would write to that file.
     Bootstrap(Option<Vec<MetadataRecord>>),
-    /// This process's controller registers (KIP-919).
+    /// Registers the controller of this process (KIP-919).
     RegisterController(NodeRegistration),
-    /// A broker registers. It starts fenced.
+    /// Registers a broker. The broker starts out fenced.
     RegisterBroker(RegisterBroker),
-    /// A fenced broker has caught up and may lead.
+    /// Unfences a broker that has caught up, which allows it to lead partitions.
     UnfenceBroker(BrokerIdentity),
-    /// A broker wants to stop: its partitions move or lose their leader.
+    /// Begins a broker's controlled shutdown. Its partitions get another leader or become leaderless.
     BeginControlledShutdown(BrokerIdentity),
-    /// A broker is gone: its partitions move or lose their leader, and it is fenced.
+    /// Fences a broker that is gone. Its partitions get another leader or become leaderless.
     FenceBroker(BrokerIdentity),
-    /// A broker has died or gone silent. The other brokers named here have not been heard from either.
+    /// Fences a broker that has crashed or stopped sending heartbeats. The list holds the other brokers that
+    /// are also silent.
     FenceSilentBroker(BrokerIdentity, Vec<NodeId>),
-    /// Replicas that kept their place in an ISR while fenced leave it, unless the leader is one of these silent brokers.
+    /// Removes fenced replicas that were kept in an ISR, unless the partition's leader is one of the listed
+    /// silent brokers.
     RemoveFencedReplicas(Vec<NodeId>),
-    /// A broker cannot write these partitions: it hands over their leadership and leaves their ISRs, where another in-sync
-    /// replica can lead. The brokers named last are silent, and do not count as able to.
+    /// Handles partitions that a broker cannot write. The broker gives up leadership and leaves the ISR
+    /// wherever another in-sync replica can lead. The last field lists the silent brokers, which are not
+    /// considered able to lead.
     WithdrawReplicas(BrokerIdentity, Vec<(TopicId, PartitionIndex)>, Vec<NodeId>),
-    /// Gives the metadata log a history id, unless it has one.
+    /// Assigns a history id to the metadata log if it has none.
     IdentifyHistory,
-    /// A broker will not come back (UnregisterBroker).
+    /// Removes a broker permanently (UnregisterBroker).
     UnregisterBroker(NodeId),
-    /// Log directories of a broker have failed (KIP-858): their partitions move or lose their leader.
+    /// Reports failed log directories of a broker (KIP-858). Their partitions get another leader or become
+    /// leaderless.
     OfflineDirectories(BrokerIdentity, Vec<DirectoryId>),
-    /// Where replicas of a broker lie (KIP-858).
+    /// Records the log directory that holds each of a broker's replicas (KIP-858).
     AssignReplicas(BrokerIdentity, Vec<ReplicaPlace>),
-    /// The log directories of a broker that take no new replicas (KIP-1066).
+    /// Sets the log directories of a broker that accept no new replicas (KIP-1066).
     CordonDirectories(BrokerIdentity, Vec<DirectoryId>),
-    /// AlterPartition: leaders say who is in sync.
+    /// AlterPartition, with which a leader changes the ISR.
     AlterPartitions(AlterPartitions),
     /// AlterPartitionReassignments (KIP-455).
     ReassignPartitions(ReassignPartitions),
     /// ElectLeaders (KIP-460).
     ElectLeaders(ElectLeaders),
-    /// Leaders return to their preferred brokers.
+    /// Moves leadership back to the preferred replicas.
     BalanceLeaders,
-    /// Partitions without a leader get one that may lack records, where their topic allows it.
+    /// Elects leaders that may lack records for leaderless partitions whose topic allows unclean election.
     ElectUncleanLeaders,
     /// UpdateFeatures (KIP-584).
     UpdateFeatures(UpdateFeatures),
@@ -100,7 +105,7 @@ pub enum ControllerCommand {
     CreatePartitions(CreatePartitions),
     /// IncrementalAlterConfigs (KIP-339).
     IncrementalAlterConfigs(AlterConfigs<Vec<ConfigChange>>),
-    /// AlterConfigs: each resource gets exactly the values given.
+    /// AlterConfigs, which replaces all values of each resource with the given ones.
     AlterConfigs(AlterConfigs<Vec<(String, Option<String>)>>),
     /// CreateAcls.
     CreateAcls(Vec<AclEntry>),
@@ -110,147 +115,149 @@ pub enum ControllerCommand {
     AlterScram(Vec<ScramChange>),
     /// AlterClientQuotas.
     AlterQuotas {
-        /// Per entity.
+        /// The changes for each entity.
         changes: Vec<QuotaChange>,
-        /// Only say what would happen.
+        /// Whether to validate the request without applying it.
         validate_only: bool,
     },
     /// CreateDelegationToken, RenewDelegationToken or ExpireDelegationToken.
     ChangeToken {
-        /// Which.
+        /// The token id.
         id: String,
-        /// How.
+        /// The change to apply.
         change: TokenChange,
-        /// When.
+        /// The current time.
         now: WallMs,
     },
-    /// Delegation tokens go that have expired by then.
+    /// Removes the delegation tokens that have expired by the given time.
     SweepTokens(WallMs),
     /// AllocateProducerIds (KIP-730).
     AllocateProducerIds(BrokerIdentity),
 }
 
-/// What a [`ControllerCommand`] leads to; the variants correspond.
+/// The reply to a [`ControllerCommand`]. Most variants correspond to the command of the same name.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ControllerReply {
-    /// Of every command that has nothing to tell but whether it was done.
+    /// The reply to any command that only reports success or failure.
     Done(Result<(), ApiError>),
     /// The broker's epoch.
     RegisterBroker(Result<BrokerEpoch, ApiError>),
-    /// Per topic, in the order asked; a name that was given twice is listed once.
+    /// One result per topic, in request order. A duplicated name is listed once.
     CreateTopics(Vec<(String, Result<CreatedTopic, ApiError>)>),
-    /// Per topic, in the order asked.
+    /// One result per topic, in request order.
     DeleteTopics(Vec<DeletedTopic>),
-    /// Per topic, in the order asked; a name that was given twice is listed once.
+    /// One result per topic, in request order. A duplicated name is listed once.
     CreatePartitions(Vec<(String, Result<(), ApiError>)>),
-    /// Per resource, in the order asked; of either way to alter configuration.
+    /// One result per resource, in request order, for both AlterConfigs and IncrementalAlterConfigs.
     AlterConfigs(Vec<(ConfigResource, Result<(), ApiError>)>),
-    /// Per ACL, in the order asked.
+    /// One result per ACL, in request order.
     CreateAcls(Vec<Result<(), ApiError>>),
-    /// What each filter has found, in the order asked.
+    /// The ACLs that each filter matched, in request order.
     DeleteAcls(Vec<Result<Vec<Arc<AclEntry>>, ApiError>>),
-    /// Per user.
+    /// One result per user.
     AlterScram(Vec<(String, Result<(), ApiError>)>),
-    /// Per entity.
+    /// One result per entity.
     AlterQuotas(Vec<(QuotaEntity, Result<(), ApiError>)>),
-    /// When the token ends.
+    /// The token's expiry time.
     ChangeToken(Result<WallMs, ErrorCode>),
-    /// The block of ids.
+    /// The allocated block of producer ids.
     AllocateProducerIds(Result<ProducerIdBlock, ApiError>),
-    /// Per partition, in the order asked, of [`ControllerCommand::ReassignPartitions`] and
+    /// One result per partition, in request order, for [`ControllerCommand::ReassignPartitions`] and
     /// [`ControllerCommand::ElectLeaders`].
     ForPartitions(Vec<(NamedPartition, Result<(), ApiError>)>),
-    /// Per partition, in the order asked.
+    /// One result per partition, in request order.
     AlterPartitions(Result<Vec<IsrAnswer>, ApiError>),
 }
 
-/// Which process of which node speaks.
+/// Identifies the broker process that sent a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokerIdentity {
-    /// The node.
+    /// The broker's node id.
     pub node: NodeId,
-    /// The epoch of its registration.
+    /// The epoch of the broker's registration.
     pub epoch: BrokerEpoch,
 }
 
-/// What a node says of itself.
+/// The registration data that is common to brokers and controllers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeRegistration {
-    /// The node.
+    /// The node id.
     pub node: NodeId,
-    /// Drawn anew by each process.
+    /// A random id that each process generates at startup.
     pub incarnation_id: Uuid,
-    /// Its listeners.
+    /// The node's listeners.
     pub endpoints: Vec<Endpoint>,
-    /// The features it understands.
+    /// The feature levels that the node supports.
     pub features: BTreeMap<String, FeatureRange>,
 }
 
 /// A broker's registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterBroker {
-    /// What it has in common with a controller.
+    /// The data that is common to brokers and controllers.
     pub node: NodeRegistration,
     /// `broker.rack`.
     pub rack: Option<String>,
-    /// Its online log directories.
+    /// The broker's online log directories.
     pub directories: Vec<DirectoryId>,
-    /// Those of them that take no new replicas (KIP-1066).
+    /// The online log directories that accept no new replicas (KIP-1066).
     pub cordoned: Vec<DirectoryId>,
-    /// The epoch in its clean shutdown file; without one the last stop was not clean (KIP-966).
+    /// The epoch in the broker's clean shutdown file. `None` means that the last shutdown was unclean
+    /// (KIP-966).
     pub previous_epoch: Option<BrokerEpoch>,
-    /// The caller knows that the process which registered before is dead, for instance because
-    /// it holds the lock on its directories: no need to wait until it is fenced.
+    /// Whether the caller knows that the previously registered process is dead, for example because the
+    /// caller holds the lock on its directories. If so, the registration does not have to wait until that
+    /// process is fenced.
     pub replaces_dead: bool,
-    /// Unfenced brokers that the controller has not heard from lately, and that may have died together with this one.
+    /// Unfenced brokers that have sent no recent heartbeat and may have crashed together with this one.
     pub silent_brokers: Vec<NodeId>,
 }
 
-/// AlterPartition, of one broker.
+/// An AlterPartition request from one broker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlterPartitions {
-    /// Who leads them.
+    /// The broker that leads the partitions.
     pub broker: BrokerIdentity,
-    /// The partitions.
+    /// The requested ISR changes.
     pub partitions: Vec<IsrRequest>,
 }
 
-/// Who is in sync with a partition's leader.
+/// A leader's request to change the ISR of one partition.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IsrRequest {
     /// The topic.
     pub topic: TopicId,
     /// The partition.
     pub partition: PartitionIndex,
-    /// The epoch that the leader leads in.
+    /// The leader's current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// What it knows of the partition.
+    /// The latest partition epoch that the leader knows.
     pub partition_epoch: i32,
-    /// The members, each with the epoch of its process where that is known.
+    /// The proposed ISR members, each with its broker epoch if that is known.
     pub isr: Vec<(NodeId, Option<BrokerEpoch>)>,
     /// Whether the leader has recovered from an unclean election.
     pub recovery_state: RecoveryState,
 }
 
-/// A partition as it is then.
+/// The state of a partition after an ISR change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IsrState {
-    /// Who leads.
+    /// The leader.
     pub leader: NodeId,
-    /// In which epoch.
+    /// The leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The partition's own.
+    /// The partition epoch.
     pub partition_epoch: i32,
     /// Whether the leader has recovered.
     pub recovery_state: RecoveryState,
-    /// Who is in sync.
+    /// The in-sync replicas.
     pub isr: Vec<NodeId>,
 }
 
-/// What became of one of them.
+/// The result of an [`IsrRequest`], together with the partition that it applies to.
 pub type IsrAnswer = ((TopicId, PartitionIndex), Result<IsrState, ApiError>);
 
-/// In which of a broker's log directories one of its replicas lies.
+/// The log directory that holds one of a broker's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaPlace {
     /// The topic.
@@ -261,87 +268,89 @@ pub struct ReplicaPlace {
     pub directory: DirectoryId,
 }
 
-/// A partition by its topic's name.
+/// A partition identified by topic name and index.
 pub type NamedPartition = (String, PartitionIndex);
 
-/// AlterPartitionReassignments.
+/// An AlterPartitionReassignments request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReassignPartitions {
-    /// Each with its replicas; without them a reassignment that is under way is taken back.
+    /// The partitions with their target replicas. `None` cancels a reassignment in progress.
     pub partitions: Vec<(NamedPartition, Option<Vec<NodeId>>)>,
-    /// Whether there may be more or fewer than before.
+    /// Whether the reassignment may change the replication factor.
     pub may_change_factor: bool,
 }
 
-/// ElectLeaders.
+/// An ElectLeaders request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectLeaders {
-    /// Whoever is alive, for partitions without a leader; else the first replica.
+    /// Whether to elect any live replica for leaderless partitions. Otherwise the preferred (first) replica
+    /// is elected.
     pub is_unclean: bool,
-    /// Which; `None` for all.
+    /// The partitions to hold elections for, or `None` for all partitions.
     pub partitions: Option<Vec<NamedPartition>>,
 }
 
-/// UpdateFeatures.
+/// An UpdateFeatures request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdateFeatures {
-    /// The features.
+    /// The requested feature updates.
     pub updates: Vec<FeatureUpdate>,
-    /// The controllers whose support counts: the registration of one that was removed stays.
+    /// The controllers that must support the new levels. The registrations cannot supply this list, because a
+    /// removed controller stays registered.
     pub voters: Vec<NodeId>,
-    /// Only say what would happen.
+    /// Whether to validate the request without applying it.
     pub validate_only: bool,
 }
 
-/// A feature's next level.
+/// The requested level of one feature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureUpdate {
-    /// The feature.
+    /// The feature name.
     pub name: String,
-    /// The level; 0 is "off".
+    /// The new level. Level 0 disables the feature.
     pub level: i16,
-    /// It may be lower than the present one.
+    /// Whether the new level may be lower than the current one.
     pub may_downgrade: bool,
 }
 
-/// CreateTopics.
+/// A CreateTopics request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateTopics {
-    /// The topics.
+    /// The topics to create.
     pub topics: Vec<NewTopic>,
-    /// Only say what would happen.
+    /// Whether to validate the request without applying it.
     pub validate_only: bool,
 }
 
 /// A topic to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewTopic {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// How many partitions; -1 is the default.
+    /// The number of partitions, or -1 for the default.
     pub partition_count: i32,
-    /// How many replicas; -1 is the default.
+    /// The replication factor, or -1 for the default.
     pub replication_factor: i16,
-    /// Instead of both, replicas per partition.
+    /// The replicas of each partition, as an alternative to the partition count and the replication factor.
     pub assignments: Vec<(i32, Vec<NodeId>)>,
-    /// Its configuration.
+    /// The topic's config overrides.
     pub configs: Vec<(String, Option<String>)>,
 }
 
-/// A topic that was created, or would be.
+/// A topic that was created, or that would be created by a validate-only request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatedTopic {
-    /// Its identity.
+    /// The topic id.
     pub id: TopicId,
-    /// How many partitions.
+    /// The number of partitions.
     pub partition_count: i32,
-    /// How many replicas.
+    /// The replication factor.
     pub replication_factor: i16,
-    /// The configuration it was given.
+    /// The topic's config overrides.
     pub configs: BTreeMap<String, String>,
 }
 
-/// A topic by either of its names.
+/// A topic identified by name or by id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicRef {
     /// By name.
@@ -350,54 +359,54 @@ pub enum TopicRef {
     Id(TopicId),
 }
 
-/// What became of a topic to delete.
+/// The result of deleting one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeletedTopic {
-    /// What was asked for.
+    /// The topic as the request identified it.
     pub topic: TopicRef,
-    /// The topic's id and name, or why nothing was deleted.
+    /// The topic's id and name, or the reason that it was not deleted.
     pub result: Result<(TopicId, String), ApiError>,
 }
 
-/// CreatePartitions.
+/// A CreatePartitions request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatePartitions {
-    /// The topics.
+    /// The topics to add partitions to.
     pub topics: Vec<MorePartitions>,
-    /// Only say what would happen.
+    /// Whether to validate the request without applying it.
     pub validate_only: bool,
 }
 
-/// A topic to grow.
+/// A request to add partitions to one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MorePartitions {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// How many partitions it shall have.
+    /// The total number of partitions after the change.
     pub total_count: i32,
-    /// Replicas per new partition.
+    /// The replicas of each new partition.
     pub assignments: Option<Vec<Vec<NodeId>>>,
 }
 
-/// Configuration to alter, per resource.
+/// An AlterConfigs or IncrementalAlterConfigs request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlterConfigs<C> {
-    /// Resources and what to do with them.
+    /// The resources, each with its changes.
     pub resources: Vec<(ConfigResource, C)>,
-    /// Only say what would happen.
+    /// Whether to validate the request without applying it.
     pub validate_only: bool,
 }
 
-/// Producer ids given to one broker.
+/// A block of producer ids allocated to one broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerIdBlock {
-    /// The first.
+    /// The first id in the block.
     pub first: ProducerId,
-    /// How many.
+    /// The number of ids in the block.
     pub count: i32,
 }
 
-/// Names that appear more than once.
+/// Returns the names that appear more than once.
 pub(super) fn duplicates<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
     names.filter(|name| !seen.insert(*name)).collect_ordered()

@@ -1,15 +1,17 @@
-//! The controller: turns requests about the cluster into metadata records.
+//! The controller, which turns requests about the cluster into metadata records.
 //!
-//! A state machine without I/O, clock or randomness of its own. [`Controller::decide`] reads
-//! the image and says which records follow, [`Controller::apply`] takes them in, whether this
-//! process wrote them or a replay brings them.
+//! The controller is a state machine that does no I/O and has no clock or random source.
+//! [`Controller::decide`] reads the image and returns the records that a command produces.
+//! [`Controller::apply`] applies records, whether this process wrote them or is replaying them.
 //!
-//! Deliberately absent: who may ask (authorization), and how long to wait (timeouts). Which
-//! brokers live is soft state of its own ([`liveness`]).
+//! Authorization and timeouts are deliberately left to the caller. Broker liveness is soft state that is
+//! tracked separately, in [`liveness`].
 //!
-//! Invariants: a decision is one atomic batch; with more than [`RECORDS_PER_BATCH_MAX`]
-//! records it is a metadata transaction. Records are of versions which the finalized
-//! `metadata.version` allows. One bad topic or resource fails alone.
+//! Invariants:
+//! - A decision is one atomic batch. If it has more than [`RECORDS_PER_BATCH_MAX`] records, it is a metadata
+//!   transaction.
+//! - Records use only versions that the finalized `metadata.version` allows.
+//! - An invalid topic or resource fails without affecting the others in the request.
 
 mod acls;
 mod command;
@@ -58,26 +60,27 @@ pub use quotas::QuotaChange;
 pub use scram::{SCRAM_ITERATIONS, ScramChange};
 pub use tokens::TokenChange;
 
-/// Records in one batch of the metadata log, and partitions in one request: Kafka's limit.
+/// Kafka's limit on the records in one metadata log batch and on the partitions in one request.
 pub const RECORDS_PER_BATCH_MAX: usize = 10_000;
 
-/// Ids in one block of AllocateProducerIds (KIP-730).
+/// The number of producer ids in one AllocateProducerIds block (KIP-730).
 pub const PRODUCER_IDS_PER_BLOCK: i32 = 1_000;
 
-/// What the controller takes from static configuration.
+/// The static configuration that the controller needs.
 #[derive(Clone)]
 pub struct ControllerSettings {
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
     /// `num.partitions`.
     pub partition_count_default: i32,
     /// `default.replication.factor`.
     pub replication_factor_default: i16,
-    /// What was given at start; the dynamic layers come from the image.
+    /// The values set at startup. The dynamic layers come from the image.
     pub given: Arc<BTreeMap<String, String>>,
 }
 
-/// The controller's state: an image that follows the metadata log. A clone is cheap, and undoes what was applied since.
+/// The controller's state, which is an image that follows the metadata log. Cloning is cheap, and restoring a
+/// clone undoes the records applied since it was taken.
 #[derive(Clone)]
 pub struct Controller {
     settings: ControllerSettings,
@@ -85,42 +88,42 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// A controller that continues from `replay`, which has taken in a snapshot and the log.
+    /// Creates a controller that continues from `replay`, which has already loaded a snapshot and the log.
     #[must_use]
     pub fn new(settings: ControllerSettings, replay: Replay) -> Self {
         Self { settings, replay }
     }
 
-    /// What the controller decides on: everything appended, committed or not.
+    /// Returns the image on which decisions are based. It includes all appended records, committed or not.
     #[must_use]
     pub fn image(&self) -> &MetadataImage {
         self.replay.image()
     }
 
-    /// What brokers may see once it is committed: no open transaction.
+    /// Returns the image without any open transaction. Brokers may see this image once it is committed.
     #[must_use]
     pub fn stable_image(&self) -> &MetadataImage {
         self.replay.stable_image()
     }
 
-    /// Moves past records that are not metadata records.
+    /// Advances the offset past records that are not metadata records.
     pub fn advance_to(&mut self, next_offset: Offset) {
         self.replay.advance_to(next_offset);
     }
 
-    /// Whether nothing was ever decided; a transaction that is open counts for nothing.
+    /// Returns whether the metadata is empty. Records of an open transaction are ignored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stable_image().is_empty()
     }
 
-    /// Image and open transaction, for who follows the same log.
+    /// Returns the image and the open transaction, for other readers of the same log.
     #[must_use]
     pub fn replay(&self) -> &Replay {
         &self.replay
     }
 
-    /// A decision that writes, as a transaction if the records do not fit one batch.
+    /// Builds a decision that writes `records`, in a transaction if they do not fit in one batch.
     fn write(&self, records: Vec<MetadataRecord>, reply: ControllerReply) -> Decision {
         let is_too_long = records.len() > RECORDS_PER_BATCH_MAX;
         if !is_too_long || !self.image().metadata_version().has_transactions() {
@@ -129,7 +132,8 @@ impl Controller {
         Decision::write(in_transaction("a long change", records), reply)
     }
 
-    /// What follows from `command`. Changes nothing: what is to be remembered is a record.
+    /// Returns the records and the reply that `command` produces. This does not modify the controller,
+    /// because every state change is expressed as a record.
     #[must_use]
     pub fn decide(&self, cx: &mut DecisionContext<'_>, command: ControllerCommand) -> Decision {
         match command {
@@ -184,14 +188,14 @@ impl Controller {
         }
     }
 
-    /// Takes in a record, before it is committed. Total: any record that decodes. After a failed append the controller is
-    /// the one from before: there is no undo.
+    /// Applies a record before it is committed. Any record that can be decoded is accepted. There is no undo,
+    /// so after a failed append the caller must restore an earlier clone of the controller.
     pub fn apply(&mut self, at: Offset, record: &MetadataRecord) {
         self.replay.apply(at, record);
     }
 }
 
-/// Encloses records in the bounds of a metadata transaction.
+/// Wraps `records` in the begin and end markers of a metadata transaction.
 fn in_transaction(name: &'static str, records: Vec<MetadataRecord>) -> Vec<MetadataRecord> {
     let mut enclosed = Vec::with_capacity(records.len() + 2);
     enclosed.push(BeginTransactionRecord { name: Some(name.into()) }.into());
