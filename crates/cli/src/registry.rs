@@ -1,5 +1,5 @@
-//! `klamm registry`, and the same within `klamm serve`.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real runtimes")]
+//! `klamm registry`, and the schema registry that is embedded in `klamm serve`.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -21,41 +21,42 @@ use crate::visitors::through;
 
 const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
-/// Each producer and consumer may keep a connection open. A head fits the longest subject beside a large token.
+/// The connection limit is high because every producer and consumer may keep a connection open. The request
+/// head has space for the longest subject name together with a large token.
 const LIMITS: Limits = Limits { connections_max: 4096, head_bytes_max: 32 << 10 };
 
 /// Options of `klamm registry`.
 #[derive(Args)]
 pub struct RegistryArgs {
-    /// The cluster that keeps the schemas.
+    /// Address of the cluster that stores the schemas.
     #[arg(short, long, value_name = "HOST:PORT", required_unless_present_any = ["command_config", "context"])]
     bootstrap_server: Option<String>,
-    /// Its client.properties, with the registry's own login.
+    /// A client.properties file for that cluster, with the credentials that the registry itself uses.
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
-    /// The same from one of `klamm context list`.
+    /// Take the connection settings from a saved context (see `klamm context list`).
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
     /// Read klamm.registry.*, klamm.http.* and klamm.console.anonymous from FILE.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set one of them, such as klamm.registry.listener=127.0.0.1:18081; may be repeated.
+    /// Set a registry setting, such as klamm.registry.listener=127.0.0.1:18081. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
 
-/// The registry of a broker, before that runs.
+/// The settings and port of a broker's embedded registry, prepared before the broker starts.
 pub struct Planned {
     settings: Settings,
-    /// Or why it is off.
+    /// The bound listener, or the reason why the registry is off.
     listener: Result<Listener, String>,
 }
 
-/// The registry of a broker that runs.
+/// The embedded registry of a running broker.
 pub struct Started {
-    /// `None` where it is off.
+    /// `None` if the registry is off.
     pub registry: Option<Registry>,
-    /// For the banner: where it answers, or why it does not.
+    /// The text for the banner: the registry's URL, or the reason why it is unavailable.
     pub line: String,
 }
 
@@ -64,26 +65,31 @@ struct Listener {
     is_default: bool,
 }
 
-/// Serves until a signal says otherwise.
+/// Runs the registry until the process receives SIGTERM or SIGINT.
 pub fn run(args: RegistryArgs) -> Result<ExitCode> {
     crate::logging::init(crate::logging::LogFormat::Text)?;
     crate::serve::raise_open_files_limit();
-    let (given, cluster) = (args.given()?, args.cluster()?);
+    let given = args.given()?;
+    let cluster = args.cluster()?;
     let settings = Settings::of(&given).map_err(|why| anyhow!(why))?;
-    let (rules, door) = (Rules::of(&given).map_err(|why| anyhow!(why))?, Door::to(&cluster)?);
+    let rules = Rules::of(&given).map_err(|why| anyhow!(why))?;
+    let door = Door::to(&cluster)?;
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let listener = Listener::take(&given, &rules).await?;
         if let Admission::Closed(why) = listener.port.port().admission(&door) {
-            bail!("the registry would be {why}");
+            bail!("cannot start the registry: its port would be {why}");
         }
         let registry = Registry::new(settings, cluster.into(), door.clone());
         registry.load().await?;
         let line = listener.serve(&registry, &door).await?;
-        // Nobody may be reading; it goes on all the same.
-        let _ =
-            writeln!(io::stdout(), "klamm {} serves schemas\n  registry   {line}", env!("CARGO_PKG_VERSION"));
+        // Standard output may be closed. The registry keeps running regardless.
+        let _ = writeln!(
+            io::stdout(),
+            "klamm {} is serving the schema registry\n  registry   {line}",
+            env!("CARGO_PKG_VERSION")
+        );
         crate::serve::ended(&mut terminate, &mut interrupt).await;
         Ok(ExitCode::SUCCESS)
     })
@@ -92,11 +98,11 @@ pub fn run(args: RegistryArgs) -> Result<ExitCode> {
 impl RegistryArgs {
     fn given(&self) -> Result<BTreeMap<String, String>> {
         let file = self.config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
-        let set = self.set.iter().map(|text| text.split_once('=').context("--set wants KEY=VALUE"));
+        let set = self.set.iter().map(|text| text.split_once('=').context("--set expects KEY=VALUE"));
         let known = [&[LISTENER][..], &Settings::KEYS, &Rules::KEYS].concat();
         let checked = |pair: Result<(&str, &str)>| match pair? {
             (key, value) if known.contains(&key.trim()) => Ok((key.trim().to_owned(), value.to_owned())),
-            (key, _) => bail!("{key} is no key of the registry; there are {}", known.join(", ")),
+            (key, _) => bail!("{key} is not a registry setting; the valid keys are {}", known.join(", ")),
         };
         file.iter().map(Ok).chain(set).map(checked).collect()
     }
@@ -110,7 +116,8 @@ impl RegistryArgs {
 }
 
 impl Planned {
-    /// Takes its port. Fails for a wrong key or a port that was asked for, so before anything is started.
+    /// Validates the settings and binds the registry's port. Fails if a key is invalid or an explicitly
+    /// configured port is unavailable, so that these errors are reported before anything starts.
     pub async fn of(config: &BrokerConfig, rules: &Rules) -> Result<Self> {
         let given = &config.layers.given;
         let mut settings = Settings::of(given).map_err(|why| anyhow!(why))?;
@@ -118,20 +125,23 @@ impl Planned {
         let listener = match given.get(LISTENER) {
             Some(address) if address.trim().is_empty() => Err("off".to_owned()),
             Some(_) => Ok(Listener::take(given, rules).await?),
-            // A configuration from before there was a registry may have its own use for the port.
+            // A configuration that was written without the registry in mind may use its default port for the
+            // HTTP listener.
             None if config.http_listener.as_ref().is_some_and(|it| it.port == 8081) => Err(taken()),
             None => Listener::take(given, rules).await.map_err(|_| taken()),
         };
         Ok(Self { settings, listener })
     }
 
-    /// On the broker's runtime. Nothing that is wrong with the registry stops the broker.
+    /// Starts the registry. Must be called on the broker's runtime. A registry failure never stops the
+    /// broker.
     pub async fn start(self, running: &BrokerServer, visitors: Door) -> Started {
         let listener = match self.listener {
             Ok(listener) => listener,
             Err(line) => return Started { registry: None, line },
         };
-        let (door, is_default) = (running.registry_door(), listener.is_default);
+        let door = running.registry_door();
+        let is_default = listener.is_default;
         let cluster = through(Handle::current(), move |name, port| door.clone().open(name, port));
         let registry = Registry::new(self.settings, cluster, visitors.clone());
         let line = match listener.serve(&registry, &visitors).await {
@@ -142,7 +152,7 @@ impl Planned {
         let loading = registry.clone();
         tokio::spawn(async move {
             if let Some(why) = loading.load().await.err().filter(|why| !why.can_pass) {
-                tracing::warn!("the schema registry does not serve: {why}");
+                tracing::warn!("the schema registry is unavailable: {why}");
             }
         });
         Started { registry: Some(registry), line }
@@ -153,14 +163,14 @@ impl Listener {
     async fn take(given: &BTreeMap<String, String>, rules: &Rules) -> Result<Self> {
         let address = given.get(LISTENER).map(|address| address.trim());
         let wanted = HostPort::parse(address.unwrap_or(DEFAULT_LISTENER))
-            .with_context(|| format!("{LISTENER}: write HOST:PORT"))?;
+            .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
         let mut port =
             HttpPort::at(wanted.clone(), false, rules).await.map_err(|why| not_listening(wanted, &why))?;
         port.limits = LIMITS;
         Ok(Self { port, is_default: address.is_none() })
     }
 
-    /// Gives the banner's line.
+    /// Starts serving the registry and returns the text for the banner.
     async fn serve(mut self, registry: &Registry, door: &Door) -> Result<String> {
         let port = self.port.port();
         self.port
@@ -170,7 +180,7 @@ impl Listener {
         let url = format!("{}://{}", if port.rules.has_tls() { "https" } else { "http" }, port.address);
         Ok(match port.admission(door) {
             Admission::Closed(why) => why.to_owned(),
-            Admission::ReadOnly => format!("{url}, read-only by klamm.console.anonymous=read"),
+            Admission::ReadOnly => format!("{url}, read-only because klamm.console.anonymous=read"),
             Admission::Full => url,
         })
     }
@@ -178,11 +188,12 @@ impl Listener {
 
 fn not_listening(address: impl std::fmt::Display, why: &anyhow::Error) -> anyhow::Error {
     anyhow!(
-        "the schema registry cannot listen on {address}: {}; use another port by --set {LISTENER}=HOST:PORT",
+        "the schema registry cannot listen on {address}: {}; choose another port with --set \
+         {LISTENER}=HOST:PORT",
         why.root_cause()
     )
 }
 
 fn taken() -> String {
-    format!("off, as {DEFAULT_LISTENER} is taken; --set {LISTENER}=HOST:PORT names another port")
+    format!("off, because {DEFAULT_LISTENER} is in use; choose another port with --set {LISTENER}=HOST:PORT")
 }

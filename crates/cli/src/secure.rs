@@ -1,8 +1,10 @@
-//! `klamm serve --secure`: an authority, a certificate and an admin of the broker's own, and files for clients.
+//! `klamm serve --secure`: generates a certificate authority, a server certificate, an admin user and client
+//! configuration files.
 //!
-//! **Invariants:** the password stands in `client.properties` and `kcat.conf`, and nowhere else. Each file is replaced
-//! whole, and before the record that rests on it: a start that broke off goes on.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real files and timers")]
+//! **Invariants:** The password is stored only in `client.properties` and `kcat.conf`. Each file is replaced
+//! atomically, and before the metadata record that depends on it is written, so an interrupted startup can be
+//! resumed.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs real files and timers")]
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -30,22 +32,22 @@ const AUTHORITY_KEY: &str = "ca-key.pem";
 const SERVER: &str = "server.pem";
 const OF_JAVA: &str = "client.properties";
 const OF_KCAT: &str = "kcat.conf";
-/// There from a new password on until the metadata has it.
+/// A marker file that exists from when a password is generated until the cluster metadata contains it.
 const PENDING: &str = "password-is-new";
-/// A certificate is replaced so long before its end.
+/// How long before its expiry a certificate is renewed.
 const RENEWAL_MS: i64 = 30 * 86_400_000;
 
-/// The directory of these files.
+/// The directory of generated security files.
 #[derive(Clone)]
 pub struct Secure {
     dir: PathBuf,
-    /// What the certificate has to be for.
+    /// The host names and addresses that the certificate must be valid for.
     names: BTreeSet<String>,
     password: String,
 }
 
-/// From here on the process creates files for its owner only, unless the data has been open to others from its beginning:
-/// a backup job may rely on that.
+/// Sets the umask so that only the owner can access new files. The umask is left alone if the existing data
+/// is accessible to others, because a backup job may rely on that.
 fn keep_new_data_private(config: &BrokerConfig) {
     let existing = fs::metadata(config.metadata_log_dir.join("meta.properties"));
     if !existing.is_ok_and(|file| file.permissions().mode() & 0o077 != 0) {
@@ -54,7 +56,7 @@ fn keep_new_data_private(config: &BrokerConfig) {
 }
 
 impl Secure {
-    /// Adds to `sources` what they do not say themselves. Nothing is written yet.
+    /// Adds the secure defaults for all keys that `sources` does not set. Writes no files.
     pub fn configure(dir: &Path, sources: &mut Sources) -> anyhow::Result<Self> {
         let dir = std::path::absolute(dir)?;
         let (given, _) = sources.merge()?;
@@ -70,26 +72,31 @@ impl Secure {
         Ok(Self { dir, names: BTreeSet::new(), password: String::new() })
     }
 
-    /// Makes what is missing of the files, and has the start bring the admin.
+    /// Creates any missing files, and configures the broker to create the admin user at startup.
     pub fn prepare(&mut self, config: &mut BrokerConfig) -> anyhow::Result<()> {
         ensure!(
             config.controller_quorum.is_none(),
-            "--secure is for one node; several share an authority: set ssl.keystore.location, ssl.truststore.location, \
-             sasl.* and super.users on each, as docs/security.md shows"
+            "--secure supports only a single node, because the nodes of a cluster must share a \
+             certificate authority; set ssl.keystore.location, ssl.truststore.location, sasl.* and \
+             super.users on each node as described in docs/security.md"
         );
-        ensure!(config.has_authorizer, "--secure checks ACLs; remove authorizer.class.name");
+        ensure!(
+            config.has_authorizer,
+            "--secure requires an authorizer; remove the authorizer.class.name setting"
+        );
         if let Some(open) =
             config.listeners.iter().find(|it| config.protocols[&it.name] != SecurityProtocol::SaslSsl)
         {
             bail!(
-                "--secure lets nobody in without TLS and a login, and {} would; set listeners=SASL_SSL://{}",
+                "--secure requires TLS and SASL authentication, but listener {} does not use both; \
+                 set listeners=SASL_SSL://{}",
                 open.name,
                 open.bind
             );
         }
         keep_new_data_private(config);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        made.with_context(|| format!("cannot make {}", self.dir.display()))?;
+        made.with_context(|| format!("cannot create {}", self.dir.display()))?;
         let host = RealHost::new();
         if self.read(AUTHORITY)?.is_none() {
             let (key, certificate) = authority::found(host.wall())?;
@@ -121,13 +128,14 @@ impl Secure {
         Ok(())
     }
 
-    /// For a broker that serves at `address`: writes the clients' files, keeps the certificate young from here on, and
-    /// gives the lines to print.
+    /// Completes the setup once the broker is serving at `address`. Writes the client files, starts a task
+    /// that renews the certificate, and returns the lines for the banner.
     pub fn finish(self, address: &HostPort) -> anyhow::Result<Vec<(&'static str, String)>> {
-        let [authority, java, kcat] =
-            [AUTHORITY, OF_JAVA, OF_KCAT].map(|name| self.dir.join(name).display().to_string());
-        let (password, inline) =
-            (&self.password, self.read(AUTHORITY)?.unwrap_or_default().trim().replace('\n', " \\\n  "));
+        let authority = self.dir.join(AUTHORITY).display().to_string();
+        let java = self.dir.join(OF_JAVA).display().to_string();
+        let kcat = self.dir.join(OF_KCAT).display().to_string();
+        let password = &self.password;
+        let inline = self.read(AUTHORITY)?.unwrap_or_default().trim().replace('\n', " \\\n  ");
         let both =
             format!("bootstrap.servers={address}\nsecurity.protocol=SASL_SSL\nsasl.mechanism={MECHANISM}\n");
         self.write(
@@ -151,24 +159,24 @@ impl Secure {
                 }
             }
         });
-        let (klamm, to, port) =
-            (banner::program(), format!(" --command-config {}", banner::quoted(&java)), address.port);
+        let klamm = banner::program();
+        let to = format!(" --command-config {}", banner::quoted(&java));
+        let port = address.port;
         let mut hints = banner::first_commands(&to);
+        let remote_access = format!(
+            "add --set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
+        );
         hints.extend([
-("add a user", format!("{klamm} user set app{to}")),
-("", format!("{klamm} acl add --allow app --as producer --topic greetings{to}")),
-("with kcat", format!("kcat -F {} -L", banner::quoted(&kcat))),
-            (
-                "for others",
-                format!(
-                    "add --set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
-                ),
-            ),
-]);
+            ("add a user", format!("{klamm} user set app{to}")),
+            ("", format!("{klamm} acl add --allow app --as producer --topic greetings{to}")),
+            ("with kcat", format!("kcat -F {} -L", banner::quoted(&kcat))),
+            ("remote use", remote_access),
+        ]);
         Ok(hints)
     }
 
-    /// Issues a certificate unless there is one for all names that lasts.
+    /// Issues a new certificate unless the current one covers exactly the required names and is valid for at
+    /// least `RENEWAL_MS`.
     fn renew(&self) -> anyhow::Result<()> {
         let now = RealHost::new().wall();
         let mut later = now;
@@ -178,9 +186,9 @@ impl Secure {
         if Identity::of(&store, later).is_ok_and(|it| it.certificate.names == self.names) {
             return Ok(());
         }
-        let key = self
-            .read(AUTHORITY_KEY)?
-            .with_context(|| format!("{AUTHORITY_KEY} is missing; remove {AUTHORITY} for a new authority"))?;
+        let key = self.read(AUTHORITY_KEY)?.with_context(|| {
+            format!("{AUTHORITY_KEY} is missing; delete {AUTHORITY} to generate a new certificate authority")
+        })?;
         self.write(SERVER, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?)
     }
 
@@ -193,7 +201,8 @@ impl Secure {
     }
 
     fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
-        let (path, next) = (self.dir.join(name), self.dir.join("next.tmp"));
+        let path = self.dir.join(name);
+        let next = self.dir.join("next.tmp");
         let write = || {
             let _ = fs::remove_file(&next);
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(&next)?;
@@ -202,7 +211,7 @@ impl Secure {
             fs::rename(&next, &path)?;
             File::open(&self.dir)?.sync_all()
         };
-        // Nothing is written for nothing: a start on a full disk needs no room here.
+        // An unchanged file is not rewritten, so that this step needs no space when the disk is full.
         if self.read(name)?.as_deref() == Some(text) {
             Ok(())
         } else {

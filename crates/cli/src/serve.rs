@@ -1,5 +1,6 @@
-//! `klamm serve`: configuration, logging, the broker, the HTTP port, signals.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: it starts the real host")]
+//! `klamm serve`: loads the configuration, sets up logging, starts the broker and the HTTP port, and handles
+//! signals.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and starts the real host")]
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
@@ -27,32 +28,36 @@ use crate::{configuration, console, debug, dev_cluster, notify, registry};
 /// Options of `klamm serve`.
 #[derive(Args)]
 pub struct ServeArgs {
-    /// Read Kafka's server.properties from FILE.
+    /// Read the configuration from FILE, in the format of Kafka's server.properties.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set one property, over the environment (KAFKA_*) and the file; may be repeated. Other ports:
-    /// listeners=PLAINTEXT://127.0.0.1:19092, klamm.http.listener=127.0.0.1:18080 (empty for none).
+    /// Set a property, overriding the environment (KAFKA_*) and the file. May be repeated. For example, to
+    /// change the ports: listeners=PLAINTEXT://127.0.0.1:19092, klamm.http.listener=127.0.0.1:18080 (empty to
+    /// disable).
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// The id of the cluster that new directories belong to; the same on all nodes.
+    /// The cluster ID for formatting new directories. It must be the same on all nodes.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     cluster_id: Option<String>,
-    /// Start N nodes as a cluster for trying out, on loopback, with their data in one directory (log.dirs). The first
-    /// node takes the ports of listeners, klamm.http.listener and klamm.registry.listener, and the others the next free ones.
+    /// Start a development cluster of N nodes on loopback, with their data under one directory (log.dirs).
+    /// The first node uses the ports in listeners, klamm.http.listener and klamm.registry.listener, and the
+    /// others use the next free ports.
     #[arg(long, value_name = "N", conflicts_with = "config", value_parser = clap::value_parser!(u8).range(3..=9))]
     dev_cluster: Option<u8>,
-    /// Ask for TLS, a login and rights; an authority, an admin and files for clients are made in DIR.
+    /// Require TLS, authentication and ACLs. Generates a certificate authority, an admin user and client
+    /// configuration files in DIR.
     #[arg(long, value_name = "DIR", num_args = 0..=1, require_equals = true, default_missing_value = "klamm-secure", conflicts_with = "dev_cluster")]
     secure: Option<PathBuf>,
-    /// Begin a new cluster with a user: 'SCRAM-SHA-512=[name=NAME,password=PASSWORD]', or @FILE with one a line.
+    /// Bootstrap a new cluster with a SCRAM user: 'SCRAM-SHA-512=[name=NAME,password=PASSWORD]', or @FILE
+    /// with one user per line.
     #[arg(long, value_name = "USER", conflicts_with = "dev_cluster")]
     add_scram: Vec<String>,
-    /// How to write logs (to stderr); what to log is in KLAMM_LOG (default: warn).
+    /// The format of the log on stderr. Set the log level with KLAMM_LOG (default: warn).
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log: LogFormat,
 }
 
-/// Serves until a signal says otherwise.
+/// Runs the node until a signal stops it.
 pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     logging::init(args.log)?;
@@ -78,11 +83,11 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -> anyhow::Result<ExitCode> {
-    // Signals that come during the start are not lost.
+    // The handlers are installed first, so that signals received during startup are not lost.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut quit = signal(SignalKind::quit()).context("cannot listen for SIGQUIT")?;
-    // Under nohup a closed terminal is none of our business.
+    // Under `nohup`, closing the terminal must not affect the broker.
     let mut hangup = match is_hangup_ignored() {
         true => None,
         false => Some(signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?),
@@ -107,9 +112,9 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         running = BrokerServer::start(RealHost::new(), config, &progress) => {
             running.map_err(|error| with_free_port(error, &listeners))?
         }
-        // What it has done so far is as after a kill.
+        // Abandoning startup here is safe: it leaves the same state as a killed process.
         () = ended(&mut terminate, &mut interrupt), if waits_for_others => {
-            anyhow::bail!("stopped before it had joined the cluster")
+            anyhow::bail!("stopped before joining the cluster")
         }
     };
     let registry = registry.start(&running, visitors.door(&running)).await;
@@ -155,7 +160,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         durability: running.durability(),
         start_ms: started.elapsed().as_millis(),
     };
-    // Nobody may be reading; the broker serves all the same.
+    // Standard output may be closed. The broker keeps running regardless.
     let _ = std::io::stdout().write_all(banner.render().as_bytes());
     let _ = std::io::stdout().flush();
     notify::tell(notify::State::Ready);
@@ -167,18 +172,18 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
                 Some(hangup) => drop(hangup.recv().await),
                 None => std::future::pending().await,
             } } => {
-                // Who renews a certificate sends it, and does not mean a stop.
+                // Certificate renewal tools send SIGHUP to request a reload, not a shutdown.
                 if running.reload() {
                     continue;
                 }
                 tracing::info!("SIGHUP: stopping");
             }
-            // Of a Java process it asks for a dump of its threads, and Kafka goes on.
+            // SIGQUIT makes a JVM print a thread dump, and Kafka keeps running.
             _ = quit.recv() => {
-                tracing::warn!("SIGQUIT: there is no dump of threads; going on");
+                tracing::warn!("SIGQUIT: thread dumps are not supported; ignoring the signal");
                 continue;
             }
-            reason = running.lost() => anyhow::bail!("{reason}; look at the disk, then start again"),
+            reason = running.lost() => anyhow::bail!("{reason}; check the disk, then restart the node"),
         }
         break;
     }
@@ -187,7 +192,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
     Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A controller alone, until a signal says otherwise.
+/// Runs a controller-only node until a signal stops it.
 async fn serve_controller(
     config: &BrokerConfig,
     http_port: Option<HttpPort>,
@@ -197,7 +202,7 @@ async fn serve_controller(
 ) -> anyhow::Result<ExitCode> {
     let running = tokio::select! { biased;
         running = ControllerServer::start(config, progress) => running?,
-        () = ended(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before it had joined the cluster"),
+        () = ended(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before joining the cluster"),
     };
     let http = match http_port {
         None => "off".to_owned(),
@@ -208,7 +213,7 @@ async fn serve_controller(
     };
     let (name, address) = running.address();
     let text = format!(
-        "klamm {} votes in cluster {} as controller {}, after {} ms\n  nodes      {name}://{address}\n  http       {http}\n  \
+        "klamm {} serves cluster {} as controller {}, started in {} ms\n  nodes      {name}://{address}\n  http       {http}\n  \
          data       {}\n",
         env!("CARGO_PKG_VERSION"),
         running.cluster_id(),
@@ -216,7 +221,7 @@ async fn serve_controller(
         started.elapsed().as_millis(),
         absolute(&config.metadata_log_dir),
     );
-    // Nobody may be reading; the controller goes on all the same.
+    // Standard output may be closed. The controller keeps running regardless.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
     notify::tell(notify::State::Ready);
@@ -228,6 +233,7 @@ async fn serve_controller(
     Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Waits for SIGTERM or SIGINT.
 pub async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
     tokio::select! {
         _ = terminate.recv() => {}
@@ -235,7 +241,7 @@ pub async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
     }
 }
 
-/// Linux tells what whoever started this process had it ignore.
+/// Returns whether the parent process set SIGHUP to be ignored. Linux reports this in `/proc/self/status`.
 fn is_hangup_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -285,14 +291,16 @@ async fn fetch_keys(
 fn cluster_id(text: &str) -> Result<String, String> {
     match config::is_cluster_id(text) {
         true => Ok(text.to_owned()),
-        false => Err("a cluster id has 22 characters, as from kafka-storage.sh random-uuid".to_owned()),
+        false => Err("a cluster ID must have 22 characters, like the output of kafka-storage.sh random-uuid"
+            .to_owned()),
     }
 }
 
-/// A taken port is the commonest surprise of a first start: the line to copy has another one in it.
+/// If startup failed because a port is in use, returns an error that suggests the same command line with a
+/// free port. This is the most common problem on a first start.
 fn with_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error {
     let StartError::Listen { name, address, source, .. } = &error else { return error.into() };
-    // Clients are told a port of its own: that would have to change as well.
+    // If a listener advertises a different port, that port would have to change as well.
     let is_forwarded = |listener: &Listener| {
         listener.advertised.as_ref().is_some_and(|told| told.port != listener.bind.port)
     };
@@ -317,7 +325,7 @@ fn with_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error {
     )
 }
 
-/// The command as it was given, for a shell, without the listeners.
+/// Returns the command line, quoted for a shell, with the `listeners` setting removed and secrets masked.
 fn other_arguments(arguments: Vec<String>) -> Vec<String> {
     let mut others = Vec::with_capacity(arguments.len());
     let mut rest = arguments.into_iter().peekable();
@@ -338,7 +346,8 @@ fn other_arguments(arguments: Vec<String>) -> Vec<String> {
     others
 }
 
-/// Whether an argument that follows `previous` may have a secret in it, by the rules of the support bundle.
+/// Returns whether `argument`, which follows `previous`, may contain a secret. Uses the same rules as the
+/// support bundle.
 fn has_secret(previous: Option<&str>, argument: &str) -> bool {
     let (option, value) = match argument.split_once('=') {
         Some((option, value)) if option.starts_with("--") => (Some(option), value),
@@ -355,13 +364,14 @@ fn absolute(dir: &Path) -> String {
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string()
 }
 
-/// A broker holds a file a segment and a socket a client: the soft limit is for shells.
+/// Raises the soft limit on open files to the hard limit. The soft limit is sized for shells, but a broker
+/// needs a file per segment and a socket per client.
 pub fn raise_open_files_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })
     {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(%error, "cannot raise the limit on open files");
     }
 }
 
@@ -370,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_to_copy_keeps_what_was_asked_for_but_the_listeners() {
+    fn suggested_command_keeps_all_arguments_except_listeners() {
         let given =
             ["klamm", "serve", "--set", "listeners=A://:1", "--set", "log.dirs=/my data", "--log", "json"];
         let kept = other_arguments(given.map(str::to_owned).to_vec()).join(" ");
@@ -378,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_to_copy_has_no_secret() {
+    fn suggested_command_contains_no_secrets() {
         for given in [
             "--set sasl.oauthbearer.jwks.endpoint.url=https://ann:SECRET@host/",
             "--set klamm.cluster.far.basic.auth.user.info=ann:SECRET",

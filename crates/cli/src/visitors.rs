@@ -1,5 +1,5 @@
-//! How those who come by HTTP reach the cluster of `klamm serve`.
-#![allow(clippy::disallowed_methods, reason = "outside the simulated world: real runtimes")]
+//! Authenticates HTTP users and connects them to the broker that `klamm serve` runs.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use tokio::runtime::Handle;
 
 const LISTENER: &str = "klamm.http.login.listener";
 
-/// Their settings, checked before anything is started.
+/// The HTTP authentication settings, validated before anything starts.
 pub struct Visitors {
-    /// Of all HTTP ports.
+    /// The access rules, which apply to all HTTP ports.
     pub rules: Rules,
     listener: String,
 }
 
 impl Visitors {
-    /// Fails for a wrong key.
+    /// Reads the settings from `config`. Fails if one of them is invalid.
     pub fn of(config: &BrokerConfig) -> Result<Self> {
         let mut names = config.listeners.iter().map(|it| &it.name);
         let listener =
@@ -31,7 +31,7 @@ impl Visitors {
                 Some(wanted) => Some(
                     names
                         .find(|it| it.eq_ignore_ascii_case(wanted))
-                        .with_context(|| format!("{LISTENER}: {wanted} is not among listeners"))?,
+                        .with_context(|| format!("{LISTENER}: {wanted} is not defined in listeners"))?,
                 ),
                 None => names.clone().find(|it| config.protocols[*it].has_sasl()).or(names.next()),
             };
@@ -41,10 +41,13 @@ impl Visitors {
         })
     }
 
-    /// On the broker's runtime. Its visitors' clients live on the runtime of whoever lets them enter.
+    /// Creates the authenticator for HTTP users. Must be called on the broker's runtime. Each user's client
+    /// runs on the runtime of the caller that authenticates the user.
     pub fn door(&self, running: &BrokerServer) -> Door {
-        let (door, of_broker) =
-            (running.visitor_door(&self.listener).expect("one of its listeners"), Handle::current());
+        let door = running
+            .visitor_door(&self.listener)
+            .expect("the listener name was validated against the configuration");
+        let of_broker = Handle::current();
         let (mechanisms, certificate) = door.wants();
         let protocol = if mechanisms.is_empty() { "PLAINTEXT" } else { "SASL_PLAINTEXT" };
         Door::new(
@@ -58,7 +61,8 @@ impl Visitors {
     }
 }
 
-/// For clients on the caller's runtime, whose connections a door opens on the broker's.
+/// Returns a [`Bootstrap`] for in-process clients that run on the caller's runtime. Their connections are
+/// opened by calling `open` on the broker's runtime.
 pub fn through<F>(of_broker: Handle, open: impl Fn(String, u16) -> F + Send + Sync + 'static) -> Bootstrap
 where
     F: Future<Output = std::io::Result<DuplexStream>> + Send + 'static,

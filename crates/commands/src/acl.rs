@@ -11,9 +11,10 @@ use crate::session::{Consent, Session};
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// The ACLs; with a resource all that bear on it, by prefix and by * too.
+    /// List ACLs. For a given resource, lists all ACLs that apply to it, including prefixed and wildcard
+    /// ones.
     List(Rules),
-    /// Grant or deny: klamm acl add --allow alice --as consumer --topic orders --group billing
+    /// Add ACLs, for example: klamm acl add --allow alice --as consumer --topic orders --group billing
     Add {
         #[command(flatten)]
         rules: Rules,
@@ -21,7 +22,7 @@ pub enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Remove the ACLs that have all that is given.
+    /// Remove the ACLs that match all of the given options.
     Remove {
         #[command(flatten)]
         rules: Rules,
@@ -32,34 +33,35 @@ pub enum Verb {
 
 #[derive(Args)]
 pub struct Rules {
-    /// Who may: alice, User:alice, User:*.
+    /// The principal to allow, such as alice, User:alice or User:*.
     #[arg(long, value_name = "PRINCIPAL")]
     allow: Vec<String>,
-    /// Who may not, whatever else is granted.
+    /// The principal to deny. A deny ACL overrides all allow ACLs.
     #[arg(long, value_name = "PRINCIPAL")]
     deny: Vec<String>,
-    /// From this address [default: any]
+    /// The address that the client connects from [default: any]
     #[arg(long = "host", value_name = "ADDRESS")]
     hosts: Vec<String>,
-    /// read, write, create, delete, alter, describe, describe-configs, alter-configs, all, and others.
+    /// The operations, such as read, write, create, delete, alter, describe, describe-configs, alter-configs
+    /// or all.
     #[arg(long = "operation", value_name = "OPERATION", value_delimiter = ',')]
     operations: Vec<Operation>,
-    /// The operations that such a client needs.
+    /// Use the operations that a client in this role needs.
     #[arg(long = "as", value_name = "ROLE", value_delimiter = ',')]
     roles: Vec<Role>,
-    /// On this topic; * is all.
+    /// Apply to this topic, or to all topics with *.
     #[arg(long = "topic", value_name = "NAME")]
     topics: Vec<String>,
-    /// On this group.
+    /// Apply to this group.
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<String>,
-    /// On this transactional id.
+    /// Apply to this transactional ID.
     #[arg(long = "transactional-id", value_name = "NAME")]
     transactional_ids: Vec<String>,
-    /// On the cluster.
+    /// Apply to the cluster.
     #[arg(long)]
     cluster: bool,
-    /// The names are beginnings of names.
+    /// Treat the resource names as prefixes.
     #[arg(long)]
     prefixed: bool,
 }
@@ -71,7 +73,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// As `kafka-acls --producer` and `--consumer` have them.
+    /// Returns the operations that `kafka-acls --producer` or `--consumer` grants on this type of resource.
     pub(crate) fn operations(self, on: ResourceType) -> &'static [Operation] {
         use Operation::{Create, Describe, Read, Write};
         match (self, on) {
@@ -84,7 +86,7 @@ impl Role {
     }
 }
 
-/// Each of them, or one `None` for any.
+/// Wraps each item in `Some`. If there are no items, returns a single `None`, which matches anything.
 fn or_any<T>(all: impl IntoIterator<Item = T>) -> Vec<Option<T>> {
     Some(all.into_iter().map(Some).collect::<Vec<_>>())
         .filter(|all| !all.is_empty())
@@ -92,7 +94,8 @@ fn or_any<T>(all: impl IntoIterator<Item = T>) -> Vec<Option<T>> {
 }
 
 impl Rules {
-    /// One for each combination; `plain` is what a name means without `--prefixed`.
+    /// Returns one filter for each combination of the options. `default_pattern` is the pattern type to use
+    /// without `--prefixed`.
     fn filters(&self, plain: PatternType) -> Result<Vec<AclFilter>> {
         let pattern = if self.prefixed { PatternType::Prefixed } else { plain };
         let named = [
@@ -110,7 +113,8 @@ impl Rules {
                 })
             },
         );
-        let (who, mut all) = (or_any(who), Vec::new());
+        let who = or_any(who);
+        let mut all = Vec::new();
         for resource in
             or_any(resources.chain(self.cluster.then_some((ResourceType::Cluster, "kafka-cluster", plain))))
         {
@@ -119,7 +123,8 @@ impl Rules {
             let operations = or_any(of_roles.chain(&self.operations).copied());
             if !self.roles.is_empty() && operations == [None] {
                 return Err(wrong_use(
-                    "--as producer goes with --topic and --transactional-id, --as consumer with --topic and --group",
+                    "--as producer applies to --topic and --transactional-id, and --as consumer \
+                     applies to --topic and --group",
                 ));
             }
             for (operation, who) in
@@ -146,12 +151,13 @@ impl Rules {
     }
 
     fn acls(&self) -> Result<Vec<Acl>> {
-        // Brokers compare the type exactly. Filters accept any spelling, so that such an ACL can be found and removed.
+        // Brokers compare the principal type case-sensitively. Only new ACLs are checked here: filters accept
+        // any spelling, so that a misspelled ACL can be found and removed.
         for (kind, name) in
             self.allow.iter().chain(&self.deny).filter_map(|principal| principal.split_once(':'))
         {
             if kind != "User" && kind.trim().eq_ignore_ascii_case("user") {
-                return Err(wrong_use(format!("{kind}:{name} would match no user; write User:{name}")));
+                return Err(wrong_use(format!("{kind}:{name} would match no user; use User:{name}")));
             }
         }
         let whole = |it: AclFilter| {
@@ -166,7 +172,12 @@ impl Rules {
             })
         };
         let all: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(whole).collect();
-        all.ok_or_else(|| wrong_use("say who (--allow, --deny), what (--operation, --as) and where (--topic, --group, --transactional-id, --cluster)"))
+        all.ok_or_else(|| {
+            wrong_use(
+                "specify a principal (--allow, --deny), an operation (--operation, --as) and a resource \
+             (--topic, --group, --transactional-id, --cluster)",
+            )
+        })
     }
 }
 
@@ -185,10 +196,10 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         Verb::Remove { rules, consent } => {
             let filters = rules.filters(PatternType::Literal)?;
             if filters == [AclFilter::default()] {
-                return Err(wrong_use("say which ACLs to remove: by principal, operation or resource"));
+                return Err(wrong_use("specify which ACLs to remove by principal, operation or resource"));
             }
             let found = find(filters).await?;
-            anyhow::ensure!(!found.is_empty(), "no ACL has all that was given; see klamm acl list");
+            anyhow::ensure!(!found.is_empty(), "no ACL matches all of the given options; see klamm acl list");
             show("plan", found.iter().filter(|_| !consent.yes), session);
             if session.may(consent, "remove these ACLs")? {
                 let deleted = admin.delete_acls(found.iter().cloned().map(AclFilter::from)).await?;

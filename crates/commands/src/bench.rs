@@ -1,4 +1,5 @@
-//! `klamm bench`. With a rate, latency counts from the time that a record was planned for, so a stall shows in all that it delays.
+//! `klamm bench`. When a rate is set, latency is measured from the time at which a record was scheduled to be
+//! sent. A stall therefore shows up in every record that it delays.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -18,23 +19,23 @@ use crate::session::Session;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Write records: throughput, and the time until each is acknowledged.
+    /// Measure producer throughput and the time until each record is acknowledged.
     Produce(Load),
-    /// Read a topic from its beginning to its end: throughput.
+    /// Measure consumer throughput by reading a topic from beginning to end.
     Consume(Size),
-    /// Write and read at once: the time from the producer to the consumer [default rate: 1000]
+    /// Measure end-to-end latency by producing and consuming at the same time [default rate: 1000]
     Latency(Load),
 }
 
 #[derive(Args)]
 pub struct Size {
-    /// It keeps the records afterwards.
+    /// The topic to use. The records remain in it afterwards.
     #[arg(long, default_value = "bench")]
     topic: String,
-    /// How many records [default: produce 1000000, consume all, latency 5000]
+    /// The number of records [default: produce 1000000, consume all, latency 5000]
     #[arg(short = 'n', long, value_name = "N")]
     records: Option<u64>,
-    /// Clients side by side, each with connections of its own.
+    /// The number of concurrent clients, each with separate connections.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     clients: u64,
 }
@@ -43,23 +44,24 @@ pub struct Size {
 pub struct Load {
     #[command(flatten)]
     size: Size,
-    /// Bytes of each value.
+    /// The size of each value, in bytes.
     #[arg(long = "size", value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(..=1 << 27))]
     value_bytes: u64,
-    /// Records a second, of all clients together [default: as many as go]
+    /// Records per second, summed over all clients [default: unlimited]
     #[arg(long, value_parser = rate)]
     rate: Option<f64>,
-    /// all, 1 or 0 [default: all]
+    /// The acknowledgements to wait for: all, 1 or 0 [default: all]
     #[arg(long, allow_negative_numbers = true)]
     acks: Option<String>,
-    /// none, gzip, snappy, lz4 or zstd.
+    /// The compression codec: none, gzip, snappy, lz4 or zstd.
     #[arg(short = 'z', long, value_name = "CODEC")]
     compression: Option<String>,
 }
 
 const PRODUCE_RECORDS: u64 = 1_000_000;
 const LATENCY_RECORDS: u64 = 5_000;
-/// Names the run, and has the planned time in microseconds since its beginning.
+/// The prefix of a record header whose name identifies the run. Its value is the record's scheduled time, in
+/// microseconds since the start of the run.
 const HEADER: &str = "klamm.bench";
 
 struct Tally {
@@ -72,7 +74,8 @@ struct Tally {
 
 impl Tally {
     fn add(&mut self, bytes: usize, since: Option<Instant>) {
-        (self.records, self.bytes) = (self.records + 1, self.bytes + bytes as u64);
+        self.records += 1;
+        self.bytes += bytes as u64;
         self.progress.set(self.records);
         since.into_iter().for_each(|since| self.latencies.add(since.elapsed()));
     }
@@ -101,7 +104,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         () = interruption() => {}
     }
     let Tally { began, records, bytes, latencies, .. } = tally.into_inner();
-    let (seconds, round) = (began.elapsed().as_secs_f64(), |number: f64| (number * 100.0).round() / 100.0);
+    let seconds = began.elapsed().as_secs_f64();
+    let round = |number: f64| (number * 100.0).round() / 100.0;
     let mut cells =
         row![records, round(seconds), (records as f64 / seconds) as u64, round(bytes as f64 / seconds / 1e6)];
     cells.extend(
@@ -129,15 +133,17 @@ impl Load {
         Ok(try_join_all((0..self.size.clients).map(connect)).await?)
     }
 
-    /// With a `header` the records carry their time, and the reader counts them.
+    /// Produces the records. If `header` is set, each record carries its scheduled time in that header, and
+    /// the consumer records the statistics instead.
     async fn produce(
         &self,
         producers: &[Producer],
         tally: &RefCell<Tally>,
         header: Option<&str>,
     ) -> Result<()> {
-        let (values, mut pace, mut unsettled) =
-            (Values::new(self.value_bytes as usize), Pace::new(self.rate), VecDeque::new());
+        let values = Values::new(self.value_bytes as usize);
+        let mut pace = Pace::new(self.rate);
+        let mut unsettled = VecDeque::new();
         let began = Instant::now();
         tally.borrow_mut().began = began;
         let settle_first = async |unsettled: &mut VecDeque<(Instant, klamm_client::Delivery)>| {
@@ -180,11 +186,11 @@ impl Load {
     }
 
     async fn latency(mut self, properties: &Properties, tally: &RefCell<Tally>) -> Result<()> {
-        let (count, header) =
-            (*self.size.records.get_or_insert(LATENCY_RECORDS), format!("{HEADER}.{}", std::process::id()));
+        let count = *self.size.records.get_or_insert(LATENCY_RECORDS);
+        let header = format!("{HEADER}.{}", std::process::id());
         self.rate.get_or_insert(1_000.0);
-        let (producers, mut consumer) =
-            (self.connect(properties).await?, self.size.consumer(properties, |_| true).await?);
+        let producers = self.connect(properties).await?;
+        let mut consumer = self.size.consumer(properties, |_| true).await?;
         for (at, end) in consumer.admin().offsets(consumer.assignment(), Position::End).await?.all()? {
             consumer.seek(&at, Position::Offset(end))?;
         }
@@ -205,7 +211,7 @@ impl Load {
 }
 
 impl Size {
-    /// Outside of any group, whose offsets a measurement must not move.
+    /// Creates a consumer that belongs to no group, because a benchmark must not move a group's offsets.
     async fn consumer(&self, properties: &Properties, takes: impl Fn(u64) -> bool) -> Result<Consumer> {
         let mut consumer = Consumer::builder(properties).group("").from_beginning().connect().await?;
         let topic = consumer.admin().describe_topics([&self.topic]).await?.one()?;

@@ -1,7 +1,9 @@
-//! The commands of `klamm` that are clients, for any Kafka. One file a noun; all stand on `klamm-client` alone.
+//! The client commands of `klamm`, which work with any Kafka cluster. Each top-level command has its own
+//! module, and all of them are built on `klamm-client` alone.
 //!
-//! Answers go to stdout, all else to stderr. Exit codes: 0 done, 1 refused or failed, 2 wrong use or configuration,
-//! 3 nobody reached or not let in, 4 done in part, 130 interrupted.
+//! Results go to stdout, and everything else goes to stderr. The exit codes are 0 for success, 1 for a
+//! rejected or failed operation, 2 for a usage or configuration error, 3 for a failure to connect or
+//! authenticate, 4 for partial success, and 130 for an interruption.
 
 mod acl;
 mod bench;
@@ -45,34 +47,34 @@ pub enum Command {
     /// Write lines from stdin or files to a topic.
     #[command(after_help = produce::EXAMPLES)]
     Produce(produce::Produce),
-    /// Print the records of topics: follow them, or read up to their end.
+    /// Print the records of topics, either continuously or up to the current end.
     #[command(after_help = consume::EXAMPLES)]
     Consume(consume::Consume),
-    /// List, describe, create, grow, trim and delete topics.
+    /// List, describe, create and delete topics, add partitions, and delete old records.
     Topic(Noun<topic::Verb>),
-    /// See who lags; export, reset and delete the offsets of groups.
+    /// Show consumer lag, and export, reset or delete the offsets of groups.
     Group(Noun<group::Verb>),
-    /// List, print, register, check and delete the schemas of a registry.
+    /// List, print, register, check and delete the schemas in a schema registry.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::SchemaCommand),
-    /// List transactions; find and abort those that hang.
+    /// List transactions, and find and abort hanging ones.
     Transaction(Noun<transaction::Verb>),
-    /// Brokers, features, quorum, log directories; elect leaders and move partitions.
+    /// Inspect brokers, features, the quorum and log directories, elect leaders, and reassign partitions.
     Cluster(Noun<cluster::Verb>),
-    /// List, grant and take away rights.
+    /// List, add and remove ACLs.
     Acl(Noun<acl::Verb>),
-    /// Limit what users, clients and addresses may take.
+    /// Manage quotas for users, clients and IP addresses.
     Quota(Noun<quota::Verb>),
-    /// Users who log in by SCRAM.
+    /// Manage SCRAM users.
     User(Noun<user::Verb>),
     /// Measure throughput and latency.
     Bench(Noun<bench::Verb>),
-    /// Keep the addresses and logins of several clusters.
+    /// Save the addresses and credentials of several clusters.
     #[command(subcommand)]
     Context(context::Verb),
 }
 
-/// A verb, with the options that all of them take.
+/// A subcommand, together with the options that all client commands accept.
 #[derive(Args)]
 pub struct Noun<V: Subcommand> {
     #[command(subcommand)]
@@ -82,7 +84,7 @@ pub struct Noun<V: Subcommand> {
 }
 
 impl Command {
-    /// Does it, and tells what went wrong.
+    /// Runs the command, prints any error, and returns the exit code.
     #[must_use]
     pub fn run(self) -> ExitCode {
         match self {
