@@ -1,7 +1,8 @@
-//! DescribeGroups.
+//! DescribeGroups for classic groups.
 //!
-//! A group that is not there, or is of another kind, is `Dead`; from version 6 on that is an error, too (KIP-1043).
-//! What members say and get is shown only while the group is stable, their assignments always.
+//! A group that does not exist or has another type is reported as `Dead`. From version 6, the response also
+//! carries an error (KIP-1043). The protocol and member metadata are only shown while the group is stable;
+//! assignments are always shown.
 
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
@@ -11,7 +12,7 @@ use super::member::{Member, text};
 use super::{ClassicGroup, State};
 use crate::group::{Group, GroupCoordinator};
 
-/// From this version on a group that is not there has an error.
+/// The first version that returns an error for a group that does not exist.
 const NOT_FOUND_VERSION_MIN: i16 = 6;
 
 impl GroupCoordinator {

@@ -1,13 +1,14 @@
-//! JoinGroup: a process becomes a member, or a member takes part in the next rebalance.
+//! JoinGroup, with which a client becomes a member or a member takes part in the next rebalance.
 //!
-//! - From version 4 on a dynamic member first gets an id and joins again with it (KIP-394), so that a client that
-//!   gives up leaves nothing behind.
-//! - A static member (KIP-345, from version 5) is known by its instance id: a new process takes the old one's place
-//!   and assignment, without a rebalance if that changes nothing for the others. If it leads, it is told from version 9
-//!   on not to assign (KIP-814); before, it is not told that it leads.
-//! - Version 8 has a reason, which nobody here reads.
+//! - From version 4, a dynamic member first receives a member id and then rejoins with it (KIP-394), so that
+//!   a client that gives up leaves no member in the group.
+//! - From version 5, a static member (KIP-345) is identified by its instance id. A new process takes over the
+//!   old one's membership and assignment, without a rebalance if nothing changes for the other members. If
+//!   the member is the leader, version 9 and later tell it to skip the assignment (KIP-814); earlier versions
+//!   hide from it that it is the leader.
+//! - Version 8 adds a reason, which is ignored.
 //!
-//! What it deliberately does not do: end a rebalance ([`super::rebalance`]).
+//! This module deliberately does not complete a rebalance; see [`super::rebalance`].
 
 use std::sync::Arc;
 
@@ -21,14 +22,15 @@ use super::{ClassicGroup, ClassicTimer, State, Turn};
 use crate::contract::ReplyKey;
 use crate::group::{Client, Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupReply};
 
-/// From this version on a dynamic member needs an id before it joins (KIP-394).
+/// The first version in which a dynamic member needs a member id before it joins (KIP-394).
 const MEMBER_ID_REQUIRED_VERSION_MIN: i16 = 4;
-/// From this version on a leader can be told not to assign (KIP-814).
+/// The first version in which the leader can be instructed to skip the assignment (KIP-814).
 const SKIP_ASSIGNMENT_VERSION_MIN: i16 = 9;
-/// How long a new member may wait for the end of a rebalance: it cannot send heartbeats. Kafka's constant.
+/// How long a new member, which cannot send heartbeats yet, may wait for a rebalance to complete. This is
+/// Kafka's value.
 const NEW_MEMBER_JOIN_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 
-/// Who joins.
+/// A JoinGroup request with its reply key, version and client.
 struct Joiner<'a> {
     key: ReplyKey,
     request: &'a JoinGroupRequest,
@@ -41,7 +43,7 @@ impl Joiner<'_> {
         self.request.group_instance_id.as_deref()
     }
 
-    /// For the rebalance and for the session. Version 0 has one for both.
+    /// Returns the rebalance timeout and the session timeout. Version 0 uses the session timeout for both.
     fn timeouts_ms(&self) -> (i32, i32) {
         let session_timeout_ms = self.request.session_timeout_ms;
         let rebalance_timeout_ms =
@@ -49,7 +51,7 @@ impl Joiner<'_> {
         (rebalance_timeout_ms, session_timeout_ms)
     }
 
-    /// What it calls itself, and random bits.
+    /// Generates a member id from the instance id, or else the client id, and a random UUID.
     fn new_member_id(&self, cx: &GroupCtx<'_>) -> Arc<str> {
         let name = self.instance_id().unwrap_or(&self.client.id);
         format!("{name}-{}", uuid((cx.random)())).into()
@@ -93,7 +95,7 @@ impl GroupCoordinator {
             Some(Group::Share(_)) => {
                 return refuse("", ErrorCode::InconsistentGroupProtocol);
             }
-            // Whoever has an id got it from a group that is not there any more.
+            // The client got its member id from a group that no longer exists.
             None | Some(Group::Consumer(_) | Group::Streams(_)) if !request.member_id.is_empty() => {
                 return refuse(&request.member_id, ErrorCode::UnknownMemberId);
             }
@@ -119,7 +121,8 @@ impl ClassicGroup {
         let is_too_large =
             |listed: &JoinGroupRequestProtocol| listed.metadata.len() > turn.cx.batch_bytes_max;
         if !request.protocols.is_empty() && request.protocols.iter().all(is_too_large) {
-            // Whichever is chosen could never be written: no assignment would be. Kafka says so at the assignment.
+            // No assignment could ever be written, whichever protocol is selected. Kafka returns this error
+            // later, when it writes the assignment.
             turn.refuse_join(joiner.key, member_id, ErrorCode::UnknownServerError);
         } else if !self.has_room_for(member_id, turn.cx.settings.max_size) {
             self.remove(member_id);
@@ -129,7 +132,8 @@ impl ClassicGroup {
         } else if member_id.is_empty() {
             self.join_as_new(turn, joiner);
         } else if self.pending_join.contains(member_id) {
-            // No static member is told to join again, so this is none of ours; Kafka has no name for it.
+            // Static members never get a pending member id, so this id was not issued to this client. Kafka
+            // has no specific error code for this case.
             if joiner.instance_id().is_some() {
                 turn.refuse_join(joiner.key, "", ErrorCode::UnknownServerError);
             } else {
@@ -140,7 +144,8 @@ impl ClassicGroup {
         }
     }
 
-    /// While members join, those that wait count: the last ones of a group that is too large are refused.
+    /// Returns whether the group has capacity for this member. During a rebalance only the members that have
+    /// rejoined count, so the last members of an oversized group are rejected.
     fn has_room_for(&self, member_id: &str, size_max: usize) -> bool {
         let member = self.members.get(member_id);
         match self.state {
@@ -181,7 +186,7 @@ impl ClassicGroup {
         self.rebalance_or_complete(turn);
     }
 
-    /// A member that has an id.
+    /// Handles a JoinGroup from a member that already has an id.
     fn join_again(&mut self, turn: &mut Turn<'_, '_>, joiner: &Joiner<'_>) {
         let id: &str = &joiner.request.member_id;
         if let Err(error) = self.validate_member(id, joiner.instance_id()) {
@@ -197,9 +202,9 @@ impl ClassicGroup {
         let protocols = protocols_of(&joiner.request.protocols);
         let says_the_same = self.members.get(id).is_some_and(|member| member.protocols == protocols);
         let is_told_again = match self.state {
-            // It may not have received the answer.
+            // The member may not have received the previous response.
             State::CompletingRebalance => says_the_same,
-            // A leader asks for a rebalance by this: something that it assigns by has changed.
+            // The leader rejoins to trigger a rebalance when an input of its assignment has changed.
             State::Stable => says_the_same && !self.is_leader(id),
             State::Empty | State::PreparingRebalance => false,
         };
@@ -211,7 +216,7 @@ impl ClassicGroup {
         }
     }
 
-    /// A new process of a static member.
+    /// Handles a JoinGroup from a new process of an existing static member.
     fn join_in_place_of(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -227,7 +232,7 @@ impl ClassicGroup {
         let protocols = protocols_of(&joiner.request.protocols);
         let timeouts_ms = joiner.timeouts_ms();
         if self.state != State::Stable {
-            // While the leader assigns it does so for the old id, so everybody joins again.
+            // An assignment that the leader is computing uses the old member id, so all members must rejoin.
             self.update(turn, new_id, protocols, timeouts_ms, Some(joiner.key));
             return self.rebalance_or_complete(turn);
         }
@@ -241,7 +246,7 @@ impl ClassicGroup {
             self.members.iter().map(|(id, member)| (&**id, &*member.assignment)).collect_ordered();
         let record = group_record(turn.id, self.to_value(&assignments));
         if !fits_a_batch(&record, turn.cx.batch_bytes_max) {
-            // What it says is more than the topic takes: its predecessor stays.
+            // The new metadata makes the record too large for the topic, so restore the previous member.
             self.replace(turn, new_id, old_id);
             if let Some((protocols, timeouts_ms)) = old {
                 self.update(turn, old_id, protocols, timeouts_ms, None);
@@ -253,7 +258,7 @@ impl ClassicGroup {
         if joiner.version >= SKIP_ASSIGNMENT_VERSION_MIN {
             response.skip_assignment = self.is_leader(new_id);
         } else {
-            // It must not assign, so it is told that its predecessor leads.
+            // The member must not compute an assignment, so report the previous leader id.
             response.members = Vec::new();
             response.leader = text(old_leader.as_deref().unwrap_or_default());
         }
@@ -261,7 +266,7 @@ impl ClassicGroup {
     }
 }
 
-/// A random UUID (version 4) as Java writes it.
+/// Formats random bits as a version 4 UUID, in Java's format.
 fn uuid(bits: u128) -> String {
     let version = 0x4 << 76;
     let variant = 0x2 << 62;
@@ -275,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uuid_has_its_version_and_variant() {
+    fn uuid_has_the_version_and_variant_bits_set() {
         assert_eq!(uuid(0), "00000000-0000-4000-8000-000000000000");
         assert_eq!(uuid(u128::MAX), "ffffffff-ffff-4fff-bfff-ffffffffffff");
     }

@@ -1,9 +1,10 @@
-//! One member of a classic group: what it said when it joined, what it was assigned, who waits for it.
+//! A member of a classic group: its join metadata, its assignment and its pending requests.
 //!
-//! Its session is a deadline that moves with every sign of life, and a timer that is set once: when it
-//! fires it looks at the deadline and is set again if that has moved. A heartbeat costs no timer.
+//! A session consists of a deadline, which moves whenever the member shows that it is alive, and a timer that
+//! is set only once. When the timer fires, it checks the deadline and is set again if the deadline has moved.
+//! A heartbeat therefore needs no timer operation.
 //!
-//! Invariant: what a request said is copied.
+//! Invariant: data from a request is copied, never borrowed.
 
 use bytes::Bytes;
 use klamm_protocol::messages::group_records::MemberMetadata;
@@ -16,14 +17,14 @@ use super::{ClassicTimer, Turn};
 use crate::contract::ReplyKey;
 use crate::group::Client;
 
-/// How a member would like to be assigned, and what it tells the assignor.
+/// An assignment protocol that a member supports, with its metadata for the assignor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Protocol {
     pub(super) name: Arc<str>,
     pub(super) metadata: Box<[u8]>,
 }
 
-/// A member.
+/// A member of a classic group.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) instance_id: Option<Arc<str>>,
@@ -31,14 +32,15 @@ pub(super) struct Member {
     client_host: Box<str>,
     pub(super) rebalance_timeout_ms: i32,
     pub(super) session_timeout_ms: i32,
-    /// The one it likes best comes first.
+    /// The supported protocols, in order of preference.
     pub(super) protocols: Vec<Protocol>,
     pub(super) assignment: Box<[u8]>,
-    /// Waits for the others to join.
+    /// The pending JoinGroup request, which waits for the other members to join.
     pub(super) awaiting_join: Option<ReplyKey>,
-    /// Waits for the leader's assignment.
+    /// The pending SyncGroup request, which waits for the leader's assignment.
     pub(super) awaiting_sync: Option<ReplyKey>,
-    /// Has never seen the end of a rebalance. It cannot send heartbeats, for it does not know its id.
+    /// Whether the member has yet to complete its first rebalance. It cannot send heartbeats, because it does
+    /// not know its member id.
     pub(super) is_new: bool,
     deadline: MonoMs,
     timer_at: Option<MonoMs>,
@@ -69,7 +71,7 @@ impl Member {
 
     pub(super) fn from_record(record: &MemberMetadata, protocol: &str) -> Self {
         let rebalance_timeout_ms = match record.rebalance_timeout {
-            // What Kafka wrote before version 0.10.1.
+            // Records written by Kafka before 0.10.1 have no rebalance timeout.
             -1 => record.session_timeout,
             timeout_ms => timeout_ms,
         };
@@ -101,7 +103,7 @@ impl Member {
         }
     }
 
-    /// Takes over what is not in the log from the same member before it was written there.
+    /// Carries over the soft state from `previous`, which is the same member before its record was applied.
     pub(super) fn continue_from(&mut self, before: Self, protocol: &str) {
         if before.metadata(protocol) == self.metadata(protocol) {
             self.protocols = before.protocols;
@@ -117,7 +119,7 @@ impl Member {
         self.protocols.iter().find(|known| &*known.name == protocol).map(|known| &*known.metadata)
     }
 
-    /// As the leader is told of it.
+    /// Returns the member's entry in the leader's JoinGroup response.
     pub(super) fn to_join_response(&self, id: &str, protocol: &str) -> JoinGroupResponseMember {
         JoinGroupResponseMember {
             member_id: text(id),
@@ -130,7 +132,7 @@ impl Member {
         (text(&self.client_id), text(&self.client_host))
     }
 
-    /// It is alive: its session lasts for another timeout.
+    /// Extends the member's session by its session timeout.
     pub(super) fn renew(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
         self.renew_for(turn, id, unsigned(self.session_timeout_ms));
     }
@@ -142,13 +144,16 @@ impl Member {
         }
     }
 
-    /// The same without a timer. One that is set looks at the deadline.
+    /// Moves the session deadline without touching the timer. A timer that is already set checks the deadline
+    /// when it fires.
     pub(super) fn note_life(&mut self, now: MonoMs, timeout_ms: u64) {
         self.deadline = now.plus_ms(timeout_ms);
     }
 
-    /// Its timer has fired; true if its session is over. Whoever waits for others is alive, unless it is new: a client
-    /// that gave up and asked again left a member behind.
+    /// Handles the session timer and returns whether the session has expired.
+    ///
+    /// A member that is waiting for other members counts as alive, unless it is new: a client that gave up
+    /// and retried may have abandoned that member.
     pub(super) fn is_expired(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) -> bool {
         self.timer_at = None;
         if turn.cx.mono < self.deadline {
@@ -158,7 +163,7 @@ impl Member {
         self.is_new || (self.awaiting_join.is_none() && self.awaiting_sync.is_none())
     }
 
-    /// Under another id it has another timer.
+    /// Marks the timer as unset. Timers are keyed by member id, so a new id needs a new timer.
     pub(super) fn forget_timer(&mut self) {
         self.timer_at = None;
     }
@@ -169,7 +174,7 @@ impl Member {
     }
 }
 
-/// What a request lists; of two with one name the first.
+/// Copies the protocols from a request. If a name is repeated, the first entry wins.
 pub(super) fn protocols_of(listed: &[JoinGroupRequestProtocol]) -> Vec<Protocol> {
     let mut protocols: Vec<Protocol> = Vec::with_capacity(listed.len());
     let mut names = std::collections::BTreeSet::new();
@@ -184,11 +189,11 @@ pub(super) fn protocols_of(listed: &[JoinGroupRequestProtocol]) -> Vec<Protocol>
     protocols
 }
 
-pub(super) fn text(text: &str) -> WireStr {
-    WireStr::from(text.to_owned())
+pub(super) fn text(value: &str) -> WireStr {
+    WireStr::from(value.to_owned())
 }
 
-/// A timeout that a client gave; none if it is negative.
+/// Converts a client's timeout to `u64`, treating a negative value as 0.
 pub(super) fn unsigned(timeout_ms: i32) -> u64 {
     u64::try_from(timeout_ms).unwrap_or(0)
 }

@@ -1,9 +1,12 @@
-//! Who is in a classic group: adding, changing and removing members, and what follows from all of them.
+//! The membership of a classic group: adding, updating and removing members, and the values derived from
+//! them.
 //!
-//! What it deliberately does not do: begin or end a rebalance, set timers.
+//! This module deliberately does not start or complete a rebalance or set its timers.
 //!
-//! Invariants: the counts of protocols and of those that wait fit the members; the leader is a member;
-//! instance ids name members.
+//! Invariants:
+//! - The protocol counts and the count of waiting members match the members.
+//! - The leader is a member.
+//! - Every instance id maps to a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::group::GroupReply;
 
 impl ClassicGroup {
     /// # Errors
-    /// There is no such member, or another process has taken its instance id.
+    /// Fails if there is no such member, or if another process has taken over its instance id.
     pub(super) fn validate_member(
         &self,
         member_id: &str,
@@ -36,7 +39,7 @@ impl ClassicGroup {
         if self.members.contains_key(member_id) { Ok(()) } else { Err(ErrorCode::UnknownMemberId) }
     }
 
-    /// A member, and its id as the group keeps it.
+    /// Returns the member with this id, together with the shared id that keys it.
     pub(super) fn member_mut(&mut self, id: &str) -> Option<(Arc<str>, &mut Member)> {
         let key = self.members.get_key_value(id)?.0.clone();
         Some((key, self.members.get_mut(id)?))
@@ -50,13 +53,13 @@ impl ClassicGroup {
         self.members.len() == self.awaiting_join_count && self.pending_join.is_empty()
     }
 
-    /// The longest that a member asks the others to wait for it.
+    /// Returns the largest rebalance timeout of any member.
     pub(super) fn rebalance_timeout_ms(&self) -> u64 {
         let longest = self.members.values().map(|member| member.rebalance_timeout_ms).max();
         super::unsigned(longest.unwrap_or(0))
     }
 
-    /// Whether somebody who says this fits to the others.
+    /// Returns whether a member with this protocol type and these protocols is compatible with the group.
     pub(super) fn is_compatible(&self, protocol_type: &str, protocols: &[JoinGroupRequestProtocol]) -> bool {
         if self.state == State::Empty {
             return !protocol_type.is_empty() && !protocols.is_empty();
@@ -66,7 +69,7 @@ impl ClassicGroup {
             && protocols.iter().any(|protocol| is_common(&protocol.name))
     }
 
-    /// Adds a member; the first one leads and says what type of protocol it is.
+    /// Adds a member. The first member becomes the leader and determines the protocol type.
     pub(super) fn insert(&mut self, id: &Arc<str>, member: Member, protocol_type: &str) {
         if self.members.is_empty() {
             self.protocol_type = Some(protocol_type.into());
@@ -81,7 +84,7 @@ impl ClassicGroup {
         self.members.insert(id.clone(), member);
     }
 
-    /// Takes a member, or an id that was only given out, from the group. If it was the leader, another one leads.
+    /// Removes a member or a pending member id. If the member was the leader, another member takes over.
     pub(super) fn remove(&mut self, id: &str) -> Option<Member> {
         self.pending_join.remove(id);
         self.pending_sync.remove(id);
@@ -97,12 +100,12 @@ impl ClassicGroup {
         Some(member)
     }
 
-    /// The same, and answers it if it waits.
+    /// Like [`Self::remove`], but also cancels the member's session timer and fails its pending requests.
     pub(super) fn dismiss(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
         turn.cancel_timer(ClassicTimer::Session(id.clone()));
         let Some(member) = self.remove(id) else { return };
         if let Some(key) = member.awaiting_join {
-            // Whoever is still there shall join as a new member.
+            // If the client is still running, it must rejoin as a new member.
             turn.refuse_join(key, "", ErrorCode::UnknownMemberId);
         }
         if let Some(key) = member.awaiting_sync {
@@ -110,7 +113,8 @@ impl ClassicGroup {
         }
     }
 
-    /// A new process of a static member takes its place. The old one is fenced, also if it waits.
+    /// Moves a static member to the member id of its new process. The old process is fenced, including any
+    /// request that it is waiting on.
     pub(super) fn replace(&mut self, turn: &mut Turn<'_, '_>, old_id: &Arc<str>, new_id: &Arc<str>) {
         let was_leader = self.is_leader(old_id);
         let was_pending_sync = self.pending_sync.contains(old_id);
@@ -141,7 +145,8 @@ impl ClassicGroup {
         }
     }
 
-    /// A member says again what it can, and may wait for the others. Who waited for it before asks again.
+    /// Updates a member's protocols, its timeouts and its pending JoinGroup. An earlier pending JoinGroup
+    /// fails with an error that makes its client retry.
     pub(super) fn update(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -165,8 +170,9 @@ impl ClassicGroup {
         self.count(&new_protocols);
     }
 
-    /// Who of the waiting members gets the others' metadata: the leader if it waits, else another one. False if
-    /// nobody waits.
+    /// Ensures that the leader, which receives the other members' metadata, has rejoined. If the current
+    /// leader has not, another member that has rejoined takes over. Returns `false` if no member has
+    /// rejoined.
     pub(super) fn elect_joined_leader(&mut self) -> bool {
         let is_awaiting = |member: &Member| member.awaiting_join.is_some();
         if self.leader.as_ref().and_then(|leader| self.members.get(leader)).is_some_and(is_awaiting) {
@@ -178,8 +184,8 @@ impl ClassicGroup {
         true
     }
 
-    /// The protocol that most members like best of those that all support; of equals the first by name. `None` without
-    /// members.
+    /// Selects the protocol that most members prefer among those that all members support. Ties go to the
+    /// first by name. Returns `None` if the group has no members.
     pub(super) fn select_protocol(&self) -> Option<Arc<str>> {
         let candidates: BTreeSet<&Arc<str>> = self
             .supporters
@@ -196,7 +202,8 @@ impl ClassicGroup {
         votes.into_iter().rev().max_by_key(|(_, count)| *count).map(|(name, _)| name.clone())
     }
 
-    /// As a member is told of the generation that it is in; the leader of everybody.
+    /// Builds a member's JoinGroup response for the current generation. Only the leader's response lists the
+    /// members.
     pub(super) fn join_response(&self, member_id: &str) -> JoinGroupResponse {
         let protocol = self.protocol.as_deref();
         let members = if self.is_leader(member_id) {
@@ -216,7 +223,7 @@ impl ClassicGroup {
         }
     }
 
-    /// As a member is told of its assignment.
+    /// Builds the SyncGroup response that carries a member's assignment.
     pub(super) fn sync_response(&self, assignment: &[u8]) -> SyncGroupResponse {
         SyncGroupResponse {
             protocol_type: self.protocol_type.as_deref().map(text),

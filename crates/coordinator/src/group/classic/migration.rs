@@ -1,7 +1,8 @@
-//! What a consumer group takes over from a classic one, and what a classic one does that was a consumer group just now.
+//! The classic group's side of migration: the state that an upgrade to a consumer group carries over, and the
+//! first steps after a downgrade.
 //!
-//! What it deliberately does not do: decide whether a group may change, and write it
-//! ([`crate::group::consumer`]).
+//! This module deliberately does not decide whether a group may migrate, nor write the migration records; see
+//! [`crate::group::consumer`].
 
 use std::sync::Arc;
 
@@ -10,17 +11,17 @@ use klamm_protocol::error_code::ErrorCode;
 use super::{ClassicGroup, Turn};
 use crate::group::{Group, GroupCoordinator, GroupCtx, GroupOutcome};
 
-/// What a consumer group takes over (KIP-848).
+/// The state that a consumer group inherits from a classic group (KIP-848).
 pub(in crate::group) struct Takeover {
-    /// It becomes the epoch.
+    /// The generation, which becomes the group epoch.
     pub(in crate::group) generation: i32,
-    /// The protocol that was chosen; none before the first rebalance is done.
+    /// The selected protocol, or `None` before the first rebalance completes.
     pub(in crate::group) protocol: Option<Arc<str>>,
-    /// Those that have joined.
+    /// The members that have joined.
     pub(in crate::group) members: Vec<TakenOver>,
 }
 
-/// A member of a [`Takeover`].
+/// A member in an [`UpgradeSnapshot`].
 pub(in crate::group) struct TakenOver {
     pub(in crate::group) member_id: Arc<str>,
     pub(in crate::group) instance_id: Option<Arc<str>>,
@@ -28,14 +29,15 @@ pub(in crate::group) struct TakenOver {
     pub(in crate::group) client_host: Arc<str>,
     pub(in crate::group) session_timeout_ms: i32,
     pub(in crate::group) rebalance_timeout_ms: i32,
-    /// Names and subscriptions, the preferred first.
+    /// Protocol names with their subscriptions, in order of preference.
     pub(in crate::group) protocols: Vec<(Arc<str>, Box<[u8]>)>,
-    /// Empty without one.
+    /// The serialized assignment, which is empty if the member has none.
     pub(in crate::group) assignment: Box<[u8]>,
 }
 
 impl ClassicGroup {
-    /// What a consumer group takes over when a member of the new protocol joins.
+    /// Returns the state that the consumer group inherits when a member that uses the consumer protocol
+    /// joins.
     pub(in crate::group) fn takeover(&self) -> Takeover {
         let members = self.members.iter().map(|(id, member)| {
             let (client_id, client_host) = member.client();
@@ -54,7 +56,7 @@ impl ClassicGroup {
         Takeover { generation: self.generation, protocol: self.protocol.clone(), members: members.collect() }
     }
 
-    /// Tells everybody who waits to join again: it is a consumer group then.
+    /// Fails all pending requests so that the members rejoin. By then the group is a consumer group.
     pub(in crate::group) fn refuse_waiting(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -75,7 +77,7 @@ impl ClassicGroup {
 }
 
 impl GroupCoordinator {
-    /// A consumer group has become this classic group just now.
+    /// Starts a classic group that has just been downgraded from a consumer group.
     pub(in crate::group) fn start_downgraded(
         &mut self,
         cx: &GroupCtx<'_>,

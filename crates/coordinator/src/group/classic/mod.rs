@@ -1,17 +1,21 @@
-//! Classic groups: the members' leader assigns.
+//! Classic groups, in which the leader member computes the assignment.
 //!
-//! Members join ([`join`]); when all have, or time is up, a generation begins ([`rebalance`]): the leader is
-//! told of everybody and hands in what each gets ([`sync`]), which is written down. Then members send
-//! heartbeats until somebody leaves or fails ([`session`]), and join again.
+//! Members join ([`join`]). When all of them have joined or the timeout expires, a new generation starts
+//! ([`rebalance`]). The leader receives the member list and submits each member's assignment ([`sync`]),
+//! which is written to the log. Members then send heartbeats until one of them leaves or fails ([`session`]),
+//! and they rejoin.
 //!
-//! What is written is a group at the end of a rebalance, and that it became empty. Everything between is soft: after a
-//! reload the group is as it was before the rebalance, and members that try to go on are told to join again.
+//! The group is written when a rebalance completes and when it becomes empty. Everything in between is soft
+//! state: after a reload the group is as it was before the rebalance, and members that try to continue must
+//! rejoin.
 //!
-//! What this module deliberately does not do: understand what members tell each other, but for the topics of
-//! consumers, whose offsets must stay.
+//! This module deliberately does not interpret the metadata that members exchange. The one exception is the
+//! topics that consumers subscribe to, because their offsets must be retained.
 //!
-//! Invariants: the state is `Stable` or `Empty` only by a record; all members of a generation have a protocol in common;
-//! a member that goes while it waits is answered.
+//! Invariants:
+//! - The state only becomes `Stable` or `Empty` by applying a record.
+//! - All members of a generation support a common protocol.
+//! - A member that is removed while it waits for a response still receives one.
 
 mod describe;
 mod join;
@@ -38,7 +42,8 @@ pub(super) use migration::Takeover;
 use member::{Member, text, unsigned};
 use rebalance::InitialRebalance;
 
-/// Until a group that has lost its last member is written once more, after a log that did not take it.
+/// The delay before retrying to write a group that has lost its last member, after the log rejected the
+/// record.
 const EMPTY_RETRY_MS: u64 = 1_000;
 /// The protocol type of consumers.
 const CONSUMER: &str = "consumer";
@@ -46,30 +51,30 @@ const CONSUMER: &str = "consumer";
 /// A timer of a classic group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClassicTimer {
-    /// Members may join until then.
+    /// The deadline for members to join.
     Join,
-    /// Members may ask for their assignment until then.
+    /// The deadline for members to request their assignment.
     Sync,
-    /// The member must have shown itself by then.
+    /// The member's session deadline.
     Session(Arc<str>),
 }
 
-/// What a group is at.
+/// The state of a classic group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
-    /// It has no members; there may be offsets.
+    /// The group has no members, but it may have offsets.
     #[default]
     Empty,
-    /// Members join.
+    /// The group is waiting for members to join.
     PreparingRebalance,
-    /// All have joined; the leader assigns.
+    /// All members have joined, and the group is waiting for the leader's assignment.
     CompletingRebalance,
     /// Members have their assignments.
     Stable,
 }
 
 impl State {
-    /// As Kafka's tools show it.
+    /// Returns the name that Kafka's tools show.
     fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -80,38 +85,41 @@ impl State {
     }
 }
 
-/// A classic group. The default is one that nobody has joined: whoever commits offsets without joining has such.
+/// A classic group. The default value is a group that no member has joined, which is what a client gets when
+/// it commits offsets without joining.
 #[derive(Debug, Default)]
 pub struct ClassicGroup {
     state: State,
-    /// When it came into its state (wall clock, ms); `None` if what was written does not say.
+    /// When the group entered its current state (wall clock, ms), or `None` if the record has no timestamp.
     state_since: Option<i64>,
     generation: i32,
-    /// `None` until somebody joins.
+    /// `None` until the first member joins.
     protocol_type: Option<Arc<str>>,
-    /// The one that the generation agreed on.
+    /// The protocol selected for this generation.
     protocol: Option<Arc<str>>,
-    /// One of the members, if there are any; `None` also until members join again that nobody has assigned.
+    /// The leader, which is one of the members. It is `None` if the group is empty, and also until the
+    /// members rejoin if the group has no leader to compute their assignment.
     leader: Option<Arc<str>>,
     members: BTreeMap<Arc<str>, Member>,
     /// Member ids by instance id.
     static_members: BTreeMap<Arc<str>, Arc<str>>,
-    /// How many members name a protocol.
+    /// The number of members that support each protocol.
     supporters: BTreeMap<Arc<str>, usize>,
     awaiting_join_count: usize,
-    /// Ids that were given out; their clients have not joined with them yet.
+    /// Member ids that have been handed out but that their clients have not joined with yet.
     pending_join: BTreeSet<Arc<str>>,
-    /// Who has not asked for its assignment in this generation.
+    /// The members that have not requested their assignment in this generation.
     pending_sync: BTreeSet<Arc<str>>,
-    /// While the first members join.
+    /// Set while the group waits for its first members.
     initial_rebalance: Option<InitialRebalance>,
-    /// What consumers read; `None` if it is not known.
+    /// The topics that the consumers subscribe to, or `None` if they are unknown.
     subscribed_topics: Option<BTreeSet<Box<str>>>,
-    /// Of the group of another kind whose id it took, if the log has refused them: they go with its next record.
+    /// Tombstones that the log rejected for the group of another type that this group replaced. They are
+    /// written with this group's next record.
     owed_tombstones: Vec<GroupRecord>,
 }
 
-/// One call of the machine, on one group.
+/// The context of one call into the state machine for one group.
 struct Turn<'a, 'cx> {
     cx: &'a GroupCtx<'cx>,
     /// The group's id.
@@ -142,8 +150,11 @@ impl ClassicGroup {
         self.state.name()
     }
 
-    /// The sessions of all members begin anew. All are asked to join again where there is nobody to assign: what they
-    /// have is not all there is. And in a group that has become too large since: the last ones are refused.
+    /// Restarts the sessions of all members after a load.
+    ///
+    /// A rebalance starts if the group has members but no leader, because their assignments are incomplete.
+    /// One also starts if the group exceeds the current maximum size, and the last members to rejoin are then
+    /// rejected.
     pub(super) fn loaded(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let mut turn = Turn { cx, id, out };
         for (member_id, member) in &mut self.members {
@@ -156,7 +167,7 @@ impl ClassicGroup {
     }
 
     /// # Errors
-    /// It has members.
+    /// Returns `NonEmptyGroup` if the group has members.
     pub(super) fn validate_delete(&self) -> Result<(), ErrorCode> {
         if self.is_empty() { Ok(()) } else { Err(ErrorCode::NonEmptyGroup) }
     }
@@ -166,7 +177,8 @@ impl ClassicGroup {
         out.write(GroupRecord::GroupMetadata(GroupMetadataKey { group: text(id) }, None));
     }
 
-    /// `refused` are records of a group of another kind, of the same id.
+    /// Saves the tombstones among `rejected`, which are records of a group of another type with the same id,
+    /// to be written later.
     pub(super) fn owe_tombstones(&mut self, refused: &[&GroupRecord]) {
         for record in refused {
             if record.is_tombstone() && !self.owed_tombstones.contains(record) {
@@ -180,12 +192,13 @@ impl ClassicGroup {
         turn.out.write(record);
     }
 
-    /// Whether `committer` may commit offsets.
+    /// Checks whether `committer` may commit offsets.
     ///
     /// # Errors
-    /// It is no member, one of another generation, or a rebalance is under way.
+    /// Fails if the committer is not a member, if it belongs to another generation, or if a rebalance is in
+    /// progress.
     pub(super) fn validate_commit(&self, committer: &Committer<'_>) -> Result<(), ErrorCode> {
-        // An administrator, or a consumer that assigns itself.
+        // The committer is an admin client, or a consumer that uses manual assignment.
         if committer.generation < 0 && self.is_empty() {
             return Ok(());
         }
@@ -199,14 +212,14 @@ impl ClassicGroup {
         } else if !committer.is_transactional && !self.is_empty() {
             return Err(ErrorCode::UnknownMemberId);
         }
-        // Its generation is the newest, so it knows of the rebalance.
+        // The committer has the latest generation, so it already knows about the rebalance.
         if !committer.is_transactional && self.state == State::CompletingRebalance {
             return Err(ErrorCode::RebalanceInProgress);
         }
         Ok(())
     }
 
-    /// A member that commits lives.
+    /// Extends the member's session, because a commit shows that it is alive.
     pub(super) fn note_commit(&mut self, cx: &GroupCtx<'_>, member_id: &str) {
         if matches!(self.state, State::Stable | State::PreparingRebalance)
             && let Some(member) = self.members.get_mut(member_id)
@@ -215,7 +228,8 @@ impl ClassicGroup {
         }
     }
 
-    /// When offsets of topics that nobody reads expire; `None` while none do.
+    /// Returns the expiration rule for offsets of unsubscribed topics, or `None` if no offsets can expire in
+    /// the current state.
     pub(super) fn expiration(&self) -> Option<Expiration> {
         match self.state {
             _ if self.protocol_type.is_none() => Some(Expiration::SinceCommit),
@@ -227,8 +241,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether a member reads it; offsets of such topics do not expire and are not deleted. Consumers whose topics are
-    /// not known read all.
+    /// Returns whether a member subscribes to `topic`. Offsets of such topics do not expire and cannot be
+    /// deleted. Consumers whose subscriptions are unknown count as subscribed to every topic.
     pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
         match &self.subscribed_topics {
             Some(topics) => topics.contains(topic),
@@ -236,7 +250,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether the group has no members.
+    /// Returns whether the group has no members.
     pub(super) fn is_empty(&self) -> bool {
         self.state == State::Empty
     }
@@ -245,7 +259,7 @@ impl ClassicGroup {
         self.protocol_type.as_deref() == Some(CONSUMER)
     }
 
-    /// It is in `state` from now on.
+    /// Moves the group to `state` and records the time.
     fn enter(&mut self, cx: &GroupCtx<'_>, state: State) {
         self.state = state;
         self.state_since = Some(cx.wall.0);
@@ -253,7 +267,7 @@ impl ClassicGroup {
 }
 
 impl GroupCoordinator {
-    /// A classic group, and its id as the machine keeps it.
+    /// Returns the classic group with this id, together with the shared id that keys it.
     fn classic(&mut self, id: &str) -> Option<(Arc<str>, &mut ClassicGroup)> {
         let key = self.groups.get_key_value(id)?.0.clone();
         match self.groups.get_mut(id) {
@@ -279,17 +293,18 @@ impl GroupCoordinator {
         }
     }
 
-    /// The group as it is was not written. Its members have not heard of it, or are refused, and join again.
+    /// Handles the rejection of the group's metadata record. Its members have either not received a response
+    /// yet or received an error, and they will rejoin.
     pub(super) fn refused_classic(&mut self, cx: &GroupCtx<'_>, id: &str, out: &mut GroupOutcome) {
         let Some((id, group)) = self.classic(id) else { return };
         let mut turn = Turn { cx, id: &id, out };
         match group.state {
             State::CompletingRebalance | State::Stable => group.prepare_rebalance(&mut turn),
-            // That nobody is left is written by the next try.
+            // The retry writes that the group is empty.
             State::PreparingRebalance if group.members.is_empty() => {
                 turn.set_timer_in(ClassicTimer::Join, EMPTY_RETRY_MS);
             }
-            // Its first member joins, whom the end of the rebalance will write.
+            // The first member is joining, and the group is written when that rebalance completes.
             State::Empty | State::PreparingRebalance => {}
         }
     }
@@ -304,7 +319,7 @@ impl GroupCoordinator {
                     self.groups.insert(id.into(), Group::Classic(group));
                 }
             },
-            // Another kind of group may have taken the id since.
+            // A group of another type may have taken over the id.
             None if matches!(self.groups.get(id), Some(Group::Classic(_))) => {
                 self.groups.remove(id);
             }

@@ -1,12 +1,15 @@
-//! A rebalance of a classic group, from the first who joins to the generation that all have joined.
+//! The join phase of a classic group's rebalance, from the first JoinGroup to the start of the new
+//! generation.
 //!
-//! The first members of a group are waited for: `group.initial.rebalance.delay.ms`, again and again as long as new ones
-//! come, at most for the rebalance timeout. Later the known members are waited for, at most for that timeout;
-//! whoever has not come by then is no member any more, unless it is static: that one has its session to come back.
+//! In its initial rebalance, a group waits for `group.initial.rebalance.delay.ms`, and repeats that delay as
+//! long as new members keep arriving, up to the rebalance timeout. Later rebalances wait for the known
+//! members, up to the same timeout. A member that has not rejoined by then is removed, unless it is static: a
+//! static member has until its session expires.
 //!
-//! What it deliberately does not do: choose members' assignments (the leader does, [`super::sync`]).
+//! This module deliberately does not compute assignments. The leader does that; see [`super::sync`].
 //!
-//! Invariant: a generation begins with at least one member that knows of it, and that one leads.
+//! Invariant: a generation starts with at least one member that has been notified of it, and the leader is
+//! such a member.
 
 use std::sync::Arc;
 
@@ -17,22 +20,23 @@ use super::record::{empty_value, group_record};
 use super::{ClassicGroup, ClassicTimer, State, Turn};
 use crate::group::GroupReply;
 
-/// While the first members join.
+/// The state of the initial rebalance delay.
 #[derive(Debug)]
 pub(super) struct InitialRebalance {
-    /// What is being waited now.
+    /// The length of the current delay.
     delay_ms: u64,
-    /// What may be waited after that.
+    /// How much longer the group may wait after the current delay.
     remaining_ms: u64,
-    /// Somebody has joined since the delay began.
+    /// Whether a member has joined since the current delay started.
     pub(super) has_new_member: bool,
 }
 
 impl ClassicGroup {
-    /// Somebody has joined or gone: that begins a rebalance, or may have been what one waited for.
+    /// Reacts to a member joining or leaving: starts a rebalance, or completes the current one if it was only
+    /// waiting for that member.
     pub(super) fn rebalance_or_complete(&mut self, turn: &mut Turn<'_, '_>) {
         if self.state == State::PreparingRebalance {
-            // The first members are waited for although all that are known have joined.
+            // The initial delay applies even if all known members have joined.
             if self.initial_rebalance.is_none() {
                 self.complete_join_if_all_have_joined(turn);
             }
@@ -47,7 +51,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Asks all members to join.
+    /// Starts a rebalance, which requires all members to rejoin.
     pub(super) fn prepare_rebalance(&mut self, turn: &mut Turn<'_, '_>) {
         if self.state == State::CompletingRebalance {
             for (id, member) in &mut self.members {
@@ -74,7 +78,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Members have been waited for long enough; the first ones a little longer if new ones keep coming.
+    /// Handles the join timer. Completes the join phase, unless the initial delay is extended because new
+    /// members keep arriving.
     pub(super) fn end_join(&mut self, turn: &mut Turn<'_, '_>) {
         if self.state != State::PreparingRebalance {
             return;
@@ -91,7 +96,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Begins the next generation with those who have joined, and static members.
+    /// Starts the next generation with the members that have rejoined and all static members.
     fn complete_join(&mut self, turn: &mut Turn<'_, '_>) {
         turn.cancel_timer(ClassicTimer::Join);
         let is_absent = |member: &Member| member.awaiting_join.is_none() && member.instance_id.is_none();
@@ -108,7 +113,7 @@ impl ClassicGroup {
             self.initial_rebalance = None;
             self.begin_generation(turn);
         } else {
-            // Static members alone, and none has come back yet.
+            // Only static members remain, and none of them has rejoined yet.
             turn.set_timer_in(ClassicTimer::Join, self.rebalance_timeout_ms());
         }
     }

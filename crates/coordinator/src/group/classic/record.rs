@@ -1,7 +1,7 @@
-//! A classic group as a record, and back.
+//! Conversion between a classic group and its metadata record.
 //!
-//! Invariant: what is applied says all that is durable. On a live group only members that wait for a rebalance may be
-//! more than it says.
+//! Invariant: an applied record contains all of the group's durable state. The only members that a live group
+//! can have in addition are those waiting for a rebalance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,21 +18,21 @@ use super::{ClassicGroup, State};
 use crate::group::record::GroupRecord;
 use crate::record::Codec;
 
-/// What Kafka wrote before version 2.1 has no time.
+/// Records written by Kafka before 2.1 have no timestamp.
 const NO_TIMESTAMP: i64 = -1;
 
 pub(super) fn group_record(id: &str, value: GroupMetadataValue) -> GroupRecord {
     GroupRecord::GroupMetadata(GroupMetadataKey { group: text(id) }, Some(value))
 }
 
-/// Whether a batch of `bytes_max` has room for it.
+/// Returns whether `record` fits in a batch of `bytes_max` bytes.
 pub(super) fn fits_a_batch(record: &GroupRecord, bytes_max: usize) -> bool {
     record.encode().is_ok_and(|(key, value)| {
         BATCH_HEADER_BYTES + BatchBuilder::record_bytes_max(Some(&key), value.as_deref(), &[]) <= bytes_max
     })
 }
 
-/// A group without members.
+/// Returns the record value for a group without members.
 pub(super) fn empty_value(protocol_type: &str, generation: i32, since: WallMs) -> GroupMetadataValue {
     GroupMetadataValue {
         protocol_type: text(protocol_type),
@@ -45,7 +45,7 @@ pub(super) fn empty_value(protocol_type: &str, generation: i32, since: WallMs) -
 }
 
 impl ClassicGroup {
-    /// The group with all members; whoever is not in `assignments` gets nothing.
+    /// Returns the record value with all members. Members missing from `assignments` get an empty assignment.
     pub(super) fn to_value(&self, assignments: &BTreeMap<&str, &[u8]>) -> GroupMetadataValue {
         let protocol = self.protocol.as_deref().unwrap_or_default();
         let members = self.members.iter().map(|(id, member)| {
@@ -61,9 +61,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Takes in what was written. What is not durable stays: who waits, sessions, protocols that were not chosen.
+    /// Applies a metadata record. Soft state is preserved: pending requests, sessions and the protocols that
+    /// were not selected.
     pub(super) fn apply(&mut self, value: &GroupMetadataValue) {
-        // This is the creation of a group, whose first member joins already.
+        // This record creates the group, and the first member is already joining.
         if self.state == State::PreparingRebalance && !self.members.is_empty() {
             return;
         }
@@ -94,7 +95,8 @@ impl ClassicGroup {
         self.subscribed_topics = self.read_topics();
     }
 
-    /// The topics that the members of a group of consumers read; `None` if that cannot be known.
+    /// Returns the topics that the members subscribe to, or `None` if they cannot be determined or the
+    /// members are not consumers.
     pub(super) fn read_topics(&self) -> Option<BTreeSet<Box<str>>> {
         if !self.is_of_consumers() {
             return None;
@@ -112,9 +114,10 @@ impl ClassicGroup {
     }
 }
 
-/// Every version of a subscription begins as version 0 does; whoever writes newer ones is understood that far.
+/// Decodes a subscription as version 0. Every version starts with the version 0 fields, so this also works
+/// for newer ones.
 fn subscription(metadata: &[u8]) -> Result<ConsumerProtocolSubscription, DecodeError> {
-    /// An empty topic's name has two bytes, in memory a few dozen.
+    /// An empty topic name takes two bytes on the wire, but a few dozen in memory.
     const EXPANSION_MAX: usize = 32;
     let budget_bytes = metadata.len().saturating_mul(EXPANSION_MAX).saturating_add(1024);
     let mut decoder = Decoder::new(Bytes::copy_from_slice(metadata), budget_bytes);

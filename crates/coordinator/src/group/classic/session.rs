@@ -1,7 +1,7 @@
-//! Heartbeat and LeaveGroup: members that live, go, and fail.
+//! Heartbeat, LeaveGroup and session expiration for classic groups.
 //!
-//! An administrator may remove static members by their instance ids alone (KIP-345). Version 3 of LeaveGroup made it a
-//! batch; its answers are one by one.
+//! An administrator can remove static members by instance id alone (KIP-345). From version 3, LeaveGroup
+//! takes a batch of members and returns a result for each.
 
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// The timer of a member, or of an id that was given out, has fired.
+    /// Handles the session timer of a member or of a pending member id.
     pub(super) fn expire_session(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
         let is_over = match self.members.get_mut(id) {
             Some(member) => member.is_expired(turn, id),

@@ -1,9 +1,9 @@
-//! SyncGroup: the leader hands in what each member gets, and everybody gets it.
+//! SyncGroup, with which the leader submits the assignment and every member receives its part.
 //!
-//! Those who ask before the leader wait. Whoever has not asked within the rebalance timeout is no member any more.
-//! From version 5 on a member says which protocol it believes in (KIP-559).
+//! Requests that arrive before the leader's wait for it. A member that does not send SyncGroup within the
+//! rebalance timeout is removed. From version 5, a member also states which protocol it expects (KIP-559).
 //!
-//! Invariant: what a member is given is what was written for its generation.
+//! Invariant: a member only receives the assignment that was written for its generation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,7 +85,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Writes down what each member gets, and answers those who wait. Whom the leader did not name gets nothing.
+    /// Writes the assignment and responds to the waiting members. Members that the leader omitted get an
+    /// empty assignment.
     fn assign(&mut self, turn: &mut Turn<'_, '_>, assignments: &[SyncGroupRequestAssignment]) {
         let by_member: BTreeMap<&str, &[u8]> = assignments
             .iter()
@@ -110,7 +111,8 @@ impl ClassicGroup {
         }
     }
 
-    /// What the leader said, with what members said of themselves, is more than the topic takes: another round.
+    /// Fails the pending SyncGroup requests and starts another rebalance, because the assignment and the
+    /// member metadata together are too large for the topic.
     fn refuse_assignments(&mut self, turn: &mut Turn<'_, '_>) {
         for (id, member) in &mut self.members {
             if let Some(key) = member.awaiting_sync.take() {
@@ -127,7 +129,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Who has not asked for its assignment by now does not live.
+    /// Handles the sync timer: members that have not requested their assignment are considered dead.
     pub(super) fn expire_sync(&mut self, turn: &mut Turn<'_, '_>) {
         let is_awaited = matches!(self.state, State::CompletingRebalance | State::Stable);
         if !is_awaited || self.pending_sync.is_empty() {
