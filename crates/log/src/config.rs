@@ -1,44 +1,46 @@
-//! What a log goes by: the topic's and the broker's settings that reach the disk.
+//! The topic and broker settings that affect how a log is stored.
 //!
-//! Retention and compaction settings are not here: who decides about them calls the log.
+//! Retention and compaction settings are not here. The code that applies those policies calls into the log.
 
 use klamm_protocol::ids::Offset;
 
-/// A log's settings; the defaults are Kafka's.
+/// The settings of a log. The defaults are the same as Kafka's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// `segment.bytes`: a segment never grows beyond this.
+    /// `segment.bytes`: the maximum size of a segment.
     pub segment_bytes: u32,
-    /// `segment.ms`: a segment is rolled when a batch is so much later than its first.
+    /// `segment.ms`: a segment rolls when a batch is more than this much newer than its first batch.
     pub segment_ms: i64,
-    /// `segment.jitter.ms`: up to so much is taken off `segment_ms`, for each segment another part.
+    /// `segment.jitter.ms`: the maximum amount that is subtracted from `segment_ms`. Each segment gets a
+    /// different amount.
     pub segment_jitter_ms: i64,
-    /// Decides the parts; another number for each partition, so that not all roll at once.
+    /// The seed for the jitter. It differs for each partition, so that partitions do not all roll at once.
     pub jitter_seed: u64,
-    /// `segment.index.bytes`: room for one index file; a full index rolls the segment.
+    /// `segment.index.bytes`: the maximum size of an index file. The segment rolls when an index is full.
     pub segment_index_bytes: u32,
-    /// `index.interval.bytes`: one index entry for at least so many bytes.
+    /// `index.interval.bytes`: the minimum number of bytes between two index entries.
     pub index_interval_bytes: u32,
-    /// True where `cleanup.policy` has `compact`: offsets may skip. Elsewhere recovery takes
-    /// a skipped offset behind the recovery point for a damaged one.
+    /// Whether `cleanup.policy` includes `compact`, in which case offsets may have gaps. In other logs,
+    /// recovery treats an offset gap after the recovery point as corruption.
     pub is_compacted: bool,
-    /// True where somebody waits for every flush: small ones are made quicker by room for
-    /// them, filled with zeros beforehand.
+    /// Whether to fill the space ahead of the log end with zeros, which speeds up small flushes. This is set
+    /// when a caller waits for every flush.
     pub is_prefilled: bool,
-    /// `producer.id.expiration.ms`: a producer idle for so long is forgotten.
+    /// `producer.id.expiration.ms`: the state of a producer expires after it has been idle for this long.
     pub producer_id_expiration_ms: i64,
-    /// `transaction.partition.verification.enable`: a transaction's first batch is taken only once the
-    /// transaction's coordinator was asked.
+    /// `transaction.partition.verification.enable`: the first batch of a transaction is accepted only after
+    /// the transaction coordinator has verified the transaction.
     pub verifies_transactions: bool,
 }
 
 impl LogConfig {
-    /// What is taken off `segment_ms` for the segment at `base_offset`.
+    /// Returns the jitter to subtract from `segment_ms` for the segment at `base_offset`.
     pub(crate) fn jitter_ms(&self, base_offset: Offset) -> i64 {
         match u64::try_from(self.segment_jitter_ms) {
             Ok(0) | Err(_) => 0,
             Ok(jitter_ms) => {
-                // The last step of SplitMix64: every bit of the input changes half of the output's.
+                // This is the SplitMix64 finalizer, in which each input bit flips about half of the output
+                // bits.
                 let mut mixed = self.jitter_seed ^ base_offset.0 as u64;
                 mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
                 mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

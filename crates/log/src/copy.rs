@@ -1,14 +1,15 @@
-//! Copying a partition's log into another directory while it is written.
+//! Copies a partition's log to another directory while the log is being written.
 //!
-//! [`LogCopy::step`] follows the published view: segments byte by byte, the indexes of a segment once it is
-//! closed. When it has nearly caught up the log is closed, and [`LogCopy::finish`] copies the rest. Bytes
-//! are not looked into: reading checks them there as here. What was set aside goes along.
+//! [`LogCopy::step`] follows the published view. It copies segments byte for byte, and copies the indexes of
+//! a segment once the segment is closed. When the copy has nearly caught up, the caller closes the log and
+//! [`LogCopy::finish`] copies the rest. The bytes are not validated, because reads check them in the new
+//! location just as in the old one. Corrupt tails that recovery saved are copied too.
 //!
-//! Deliberately absent: names and what they mean (a copy on its way lies in a `-future` directory),
-//! pace, and when to stop.
+//! The caller chooses the directory names (a copy in progress is in a `-future` directory), throttles the
+//! copy and decides when to stop.
 //!
-//! **Invariants:** what `finish` leaves is durable and as the closed log was; a segment that was
-//! replaced or went meanwhile is copied anew or goes from the copy too.
+//! **Invariants:** after `finish`, the copy is durable and identical to the closed log. A segment that is
+//! replaced during the copy is copied again, and one that is deleted is deleted from the copy too.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,10 +28,10 @@ use crate::files::{
 use crate::read::PartitionView;
 use crate::segment::{Segment, SegmentFile};
 
-/// Read and written at once.
+/// The number of bytes that are read and written at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A copy on its way.
+/// A copy of a log in progress.
 pub struct LogCopy {
     disk: Arc<dyn Disk>,
     from: PathBuf,
@@ -42,17 +43,17 @@ struct Copied {
     source: Arc<SegmentFile>,
     target: Arc<dyn DiskFile>,
     bytes: u32,
-    /// The segment was closed, and all of it is durable here.
+    /// Whether the segment is closed and its copy is complete and durable.
     is_whole: bool,
 }
 
 impl LogCopy {
-    /// Makes the directory `to` for a copy of the log in `from`.
+    /// Creates the directory `to` and begins copying the log in `from`.
     pub fn begin(disk: Arc<dyn Disk>, from: &Path, to: &Path, topic: TopicId) -> Result<Self, LogError> {
         disk.create_dir_all(to).map_err(LogError::io("create", to))?;
         partition_metadata::begin(&*disk, to, topic)?;
         let copy = Self { disk, from: from.to_owned(), to: to.to_owned(), segments: BTreeMap::new() };
-        // What was set aside is added to at starts only.
+        // Corrupt tails are only saved at startup, so it is enough to copy them once.
         for entry in copy.disk.list_dir(from).map_err(LogError::io("list", from))? {
             if !entry.is_dir && files::is_kept(&entry.name) {
                 copy.copy_whole(&entry.name)?;
@@ -61,7 +62,8 @@ impl LogCopy {
         Ok(copy)
     }
 
-    /// Copies at most about `bytes_max` of what is published; tells how many bytes are still to copy.
+    /// Copies up to about `bytes_max` published bytes and returns the number of bytes that remain to be
+    /// copied.
     pub fn step(&mut self, view: &PartitionView, bytes_max: u64) -> Result<u64, LogError> {
         let (limits, segments) = view.load();
         self.forget_gone(&segments)?;
@@ -75,7 +77,7 @@ impl LogCopy {
             };
             match self.copy_segment(segment, size, !is_active, &mut budget) {
                 Ok(still) => left += still,
-                // It went while it was read: the next step sees it.
+                // The segment was removed while it was being read. The next step handles that.
                 Err(_) if !is_in(view, segment) => left += 1,
                 Err(error) => return Err(error),
             }
@@ -83,13 +85,14 @@ impl LogCopy {
         Ok(left)
     }
 
-    /// Bytes of records that are there.
+    /// Returns the number of log bytes that have been copied.
     #[must_use]
     pub fn copied_bytes(&self) -> u64 {
         self.segments.values().map(|copied| u64::from(copied.bytes)).sum()
     }
 
-    /// Copies the rest of a log that was closed and was `view`'s, and makes all of it durable.
+    /// Copies the rest of the log and makes the whole copy durable. The log that published `view` must
+    /// already be closed.
     pub fn finish(mut self, view: &PartitionView) -> Result<(), LogError> {
         while self.step(view, u64::MAX)? > 0 {}
         let names = self.disk.list_dir(&self.from).map_err(LogError::io("list", &self.from))?;
@@ -122,7 +125,7 @@ impl LogCopy {
         Ok(())
     }
 
-    /// Tells how many bytes of the segment are still to copy.
+    /// Copies part of a segment and returns the number of its bytes that remain to be copied.
     fn copy_segment(
         &mut self,
         segment: &Segment,
@@ -137,7 +140,7 @@ impl LogCopy {
             let source = Arc::clone(segment.file());
             self.segments.insert(base, Copied { source, target, bytes: 0, is_whole: false });
         }
-        let copied = self.segments.get_mut(&base).expect("it was put there");
+        let copied = self.segments.get_mut(&base).expect("the entry was inserted above");
         if copied.is_whole {
             return Ok(0);
         }
@@ -149,22 +152,24 @@ impl LogCopy {
             let read = source.read_at(&mut buffer[..wanted], u64::from(copied.bytes));
             let count = read.map_err(LogError::io("read", copied.source.path()))?;
             if count == 0 {
-                let error =
-                    io::Error::new(io::ErrorKind::UnexpectedEof, "the segment is shorter than it was");
+                let error = io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the segment file is shorter than its recorded size",
+                );
                 return Err(LogError::io("read", copied.source.path())(error));
             }
             write_all_at(&*copied.target, &buffer[..count], u64::from(copied.bytes))
                 .map_err(LogError::io("write", &path))?;
-            copied.bytes += u32::try_from(count).expect("at most a chunk");
+            copied.bytes += u32::try_from(count).expect("a read returns at most one chunk");
             *budget = budget.saturating_sub(count as u64);
         }
         let left = u64::from(size - copied.bytes.min(size));
         if left == 0 && is_closed {
             copied.target.sync_all().map_err(LogError::io("flush", &path))?;
             self.copy_indexes(base)?;
-            self.segments.get_mut(&base).expect("it is there").is_whole = true;
+            self.segments.get_mut(&base).expect("the entry was inserted above").is_whole = true;
         } else if copied.bytes > bytes_before {
-            // Or the end would have all of it to flush, for which producers wait.
+            // Flush now. Otherwise `finish` would have to flush everything while producers wait for it.
             copied.target.sync_data().map_err(LogError::io("flush", &path))?;
         }
         Ok(left)
@@ -177,9 +182,10 @@ impl LogCopy {
         })
     }
 
-    /// A small file, durably; nothing if it is not there.
+    /// Copies a small file and flushes the copy. Does nothing if the file does not exist.
     fn copy_whole(&self, name: &str) -> Result<(), LogError> {
-        let (from, to) = (self.from.join(name), self.to.join(name));
+        let from = self.from.join(name);
+        let to = self.to.join(name);
         let source = match self.disk.open(&from, OpenMode::Read) {
             Ok(source) => source,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -1,10 +1,11 @@
-//! Taking something away from a log: its tail (a follower that diverged) or its head
-//! (retention, DeleteRecords).
+//! Truncates a log at its tail (when a follower has diverged) or at its head (for retention and
+//! `DeleteRecords`).
 //!
-//! Limits move before segments leave the view, and segments leave it before files change. Of
-//! the head only the view changes here; its files are the [`Removal`]'s. A truncation cuts files
-//! in place: only bytes above the watermark may go that way, which no client was sent. It
-//! raises the view's generation.
+//! The limits move before segments leave the view, and segments leave the view before their files change.
+//! When the head is removed, only the view changes here, and a [`Removal`] deletes the files.
+//!
+//! Truncating the tail shortens files in place and increments the view's generation. Only bytes above the
+//! high watermark may be removed this way, because they have never been sent to a client.
 
 use std::sync::Arc;
 
@@ -25,12 +26,14 @@ use crate::retention::HeadCut;
 use crate::segment::Segment;
 use crate::start::{OpenLog, Recovered, Recovery, RecoveryReport, rebuild_producers};
 
-/// Kafka Streams deletes what it has read every half a minute: a new segment each time for a few records would
-/// cost more than they do.
+/// The minimum size at which `DeleteRecords` also deletes the active segment. Kafka Streams deletes the
+/// records that it has read every 30 seconds, and rolling a new segment each time would cost more than
+/// keeping a few records.
 const DELETED_ACTIVE_BYTES_MIN: u32 = 1 << 20;
 
-/// Where a log ends that is cut where compaction has left nothing: `next` is the batch behind. Its segment may begin behind the
-/// offset, too; then the one before it is the last.
+/// Returns the new log end when `offset` falls into a gap left by compaction. `next` is the position of the
+/// first batch after the gap. If that batch's segment also starts after `offset`, the previous segment
+/// becomes the last one.
 fn end_in_gap(segments: &[Arc<Segment>], offset: Offset, next: LogPosition) -> LogPosition {
     let mut before = segments.iter().rev().filter(|segment| segment.base_offset() <= offset);
     match before.next().filter(|_| next.segment_base > offset) {
@@ -40,9 +43,11 @@ fn end_in_gap(segments: &[Arc<Segment>], offset: Offset, next: LogPosition) -> L
 }
 
 impl Log {
-    /// Cuts the log so that it ends at `offset`, or at the beginning of the batch that
-    /// contains it. Below the first segment everything goes and the log begins anew there. At the end or behind it only
-    /// epochs go that begin there: nothing was written in them, and a leader that is asked for them knows none.
+    /// Truncates the log so that it ends at `offset`, or at the start of the batch that contains `offset`.
+    ///
+    /// If `offset` is before the first segment, all data is deleted and the log restarts at `offset`. If it
+    /// is at or past the log end offset, only leader epochs that start at the log end are removed: they
+    /// contain no records, and the leader would not recognise them.
     pub fn truncate_to(&mut self, offset: Offset, now: WallMs) -> Result<(), LogError> {
         self.refuse_if_poisoned()?;
         let (limits, segments) = self.view.load();
@@ -65,7 +70,7 @@ impl Log {
         result.inspect_err(|error| self.poison(error.to_string()))
     }
 
-    /// Where the log would end after [`Log::truncate_to`] with the same offset.
+    /// Returns the log end offset that [`Log::truncate_to`] would leave for the same `offset`.
     pub fn end_after_truncation(&self, offset: Offset) -> Result<Offset, LogError> {
         let (limits, segments) = self.view.load();
         if offset >= limits.end.offset {
@@ -78,7 +83,7 @@ impl Log {
         Ok(batch.offset.min(offset))
     }
 
-    /// Drops everything; the next batch gets `offset`.
+    /// Deletes all data. The next batch is appended at `offset`.
     pub fn truncate_fully_and_start_at(&mut self, offset: Offset, now: WallMs) -> Result<(), LogError> {
         self.refuse_if_poisoned()?;
         self.outgoing.finish()?;
@@ -88,11 +93,12 @@ impl Log {
         result.inspect_err(|error| self.poison(error.to_string()))
     }
 
-    /// Moves the log start up to `offset`, at most to the watermark, and takes the segments that
-    /// lie wholly below it out of the view. A lower offset moves nothing.
+    /// Advances the log start offset to `offset`, which must not exceed the high watermark, and removes the
+    /// segments that lie entirely below it from the view. An offset below the current log start offset does
+    /// not move it.
     ///
-    /// The start is durable once the log directory's checkpoint has it: before
-    /// [`Removal::mark`], or that is told so.
+    /// The new log start offset is durable once it is in the log directory's checkpoint. Write the checkpoint
+    /// before calling [`Removal::mark_deleted`], or tell that method that the offset is not durable.
     pub fn advance_log_start(&mut self, offset: Offset) -> Result<Removal, LogError> {
         self.refuse_if_poisoned()?;
         let limits = self.view.limits();
@@ -108,15 +114,16 @@ impl Log {
             self.version += 1;
             self.view.advance(|now| Some(Limits { log_start: offset, ..*now }));
             if self.epochs.truncate_from_start(offset) {
-                // The file may lag behind: opening the log cuts it to the start.
+                // The checkpoint file may lag behind, because opening the log truncates it to the log start
+                // offset.
                 self.view.publish_epochs(self.epochs.clone());
             }
         }
         Ok(self.release_head())
     }
 
-    /// As [`Log::advance_log_start`], for records that somebody wants gone: when all of them go, so does the active
-    /// segment, unless it is small.
+    /// Like [`Log::advance_log_start`], but for an explicit request to delete records. If all records are
+    /// deleted, the active segment is deleted too, unless it is small.
     pub fn delete_records(&mut self, offset: Offset, now: WallMs) -> Result<Removal, LogError> {
         self.refuse_if_poisoned()?;
         let limits = self.view.limits();
@@ -127,8 +134,8 @@ impl Log {
         self.advance_log_start(offset)
     }
 
-    /// Does what retention decided, as far as it still holds: a log that was truncated since
-    /// stays as it is, and an active segment that has grown since is not rolled.
+    /// Applies a retention decision to the extent that it is still valid. If the log has been truncated since
+    /// the decision, it is left unchanged. If the active segment has grown since then, it is not rolled.
     pub fn cut_head(&mut self, cut: &HeadCut, now: WallMs) -> Result<Removal, LogError> {
         self.refuse_if_poisoned()?;
         let limits = self.view.limits();
@@ -141,7 +148,7 @@ impl Log {
         self.advance_log_start(cut.log_start.min(self.active.segment.base_offset()))
     }
 
-    /// Takes the segments that lie wholly below the log start out of the view.
+    /// Removes the segments that lie entirely below the log start offset from the view.
     fn release_head(&mut self) -> Removal {
         let log_start = self.view.limits().log_start;
         let segments = self.view.segments();
@@ -177,7 +184,8 @@ impl Log {
         for segment in gone {
             remove_segment(&*self.disk, &self.dir, segment.base_offset())?;
         }
-        // Durable before the file before them is shorter: no crash leaves a hole.
+        // Make the deletions durable before shortening the preceding segment, so that a crash cannot leave a
+        // gap.
         self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
         let path = files::segment_file(&self.dir, end.segment_base, LOG);
         let kept = segments.iter().find(|segment| segment.base_offset() == end.segment_base);
@@ -187,8 +195,9 @@ impl Log {
             reason: "the segment is not in the log".to_owned(),
         })?;
         let file = kept.file().get().map_err(LogError::io("open", &path))?;
-        file.set_len(u64::from(end.position)).map_err(LogError::io("cut", &path))?;
-        // A flush that finds nothing new would not do it, and what was cut must not come back.
+        file.set_len(u64::from(end.position)).map_err(LogError::io("truncate", &path))?;
+        // Flush here, because a later flush that finds no new data would skip this file, and truncated data
+        // must not reappear after a crash.
         file.sync_data().map_err(LogError::io("flush", &path))?;
         let aborted = kept.transactions.entries().map_err(LogError::io("read the .txnindex of", &path))?;
         let listed = aborted.iter().filter(|entry| entry.last_offset < end.offset).copied().collect();
@@ -207,7 +216,8 @@ impl Log {
             Recovery::new(&open, &mut self.epochs, &mut report).run(bases)?;
         list.push(Arc::clone(&active.segment));
         self.active = active;
-        // Entries of what was cut would pass for those of what comes in its place.
+        // Otherwise, index entries for the truncated batches could be mistaken for entries of the batches
+        // that replace them.
         self.write_indexes()?;
         self.view.publish_segments(Segments::new(list));
         self.rebuild_producers(&open)
@@ -219,7 +229,7 @@ impl Log {
         end: LogPosition,
         now: WallMs,
     ) -> Result<(), LogError> {
-        // Whatever they count is gone, also what lies below the new beginning.
+        // All producer snapshots describe deleted data, including those below the new start offset.
         for offset in list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))? {
             remove_if_there(&*self.disk, &snapshot_path(&self.dir, offset))?;
         }
@@ -249,7 +259,8 @@ impl Log {
         self.rebuild_producers(&self.as_open(now))
     }
 
-    /// Snapshots behind the end describe what is gone.
+    /// Rebuilds the producer state. Snapshots past the log end offset describe truncated data, so they are
+    /// deleted first.
     fn rebuild_producers(&mut self, open: &OpenLog) -> Result<(), LogError> {
         let end = self.view.limits().end.offset;
         let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;

@@ -1,8 +1,8 @@
-//! Reads a segment for the cleaner: whole batches, those that begin in one buffer.
+//! Reads a segment for the cleaner. Each read yields the complete batches that start within one buffer.
 //!
-//! Every batch's CRC is checked: what is corrupt must neither decide about other records
-//! nor be written again with a right CRC. The buffer stays from read to read: memory that is
-//! given back and taken anew costs as much as the reading.
+//! The CRC of every batch is checked, because corrupt data must neither cause other records to be removed nor
+//! be rewritten with a valid CRC. The buffer is reused between reads, because freeing and reallocating it
+//! costs as much as the read itself.
 
 use std::io;
 
@@ -11,15 +11,17 @@ use klamm_protocol::records::BATCH_HEADER_BYTES;
 use crate::disk::{ReadAt, read_full_at};
 use crate::segment::{Entry, WalkError};
 
-/// Room for a header; the rest of a batch that does not end in the buffer is read behind it.
+/// The buffer must hold at least a batch header. If a batch extends past the buffer, the buffer grows and the
+/// rest of the batch is read into it.
 const BUFFER_BYTES_MIN: usize = BATCH_HEADER_BYTES;
-/// What the buffer may keep when a larger batch was read: `max.message.bytes`' default and some room.
+/// The largest buffer that is kept after reading an oversized batch: the default `max.message.bytes` plus
+/// some headroom.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
 pub(super) struct Reader {
-    /// As long as the longest read so far, so that no byte is zeroed twice.
+    /// The buffer keeps the length of the longest read so far, so that no byte is zeroed twice.
     buffer: Vec<u8>,
-    /// What the last read put into the buffer.
+    /// The number of bytes that the last read put into the buffer.
     filled: usize,
     buffer_bytes: usize,
 }
@@ -29,8 +31,9 @@ impl Reader {
         Self { buffer: Vec::new(), filled: 0, buffer_bytes: buffer_bytes.max(BUFFER_BYTES_MIN) }
     }
 
-    /// Calls `each` for the batches from `position` on that begin in one buffer, at least one,
-    /// until it says false. Gives the position behind the last one that was taken.
+    /// Calls `visit` for each batch from `position` that starts within one buffer, and for at least one
+    /// batch. Stops early if `visit` returns `false`. Returns the position after the last batch that was
+    /// accepted.
     pub(super) fn read(
         &mut self,
         file: &dyn ReadAt,
@@ -52,7 +55,7 @@ impl Reader {
             let entry = Entry::parse(head, u64::from(at), u64::from(limit - at))?;
             let end = start + entry.size_bytes as usize;
             if self.filled < end {
-                // The header was checked against what the file holds.
+                // `Entry::parse` has checked the batch size against the size of the file.
                 self.fill(file, position, end).map_err(io)?;
             }
             if self.filled < end {
@@ -74,7 +77,7 @@ impl Reader {
         Ok(at)
     }
 
-    /// Reads on behind what is there, until `len` bytes from `position` are.
+    /// Continues reading until the buffer holds `len` bytes from `position`, or until the file ends.
     fn fill(&mut self, file: &dyn ReadAt, position: u32, len: usize) -> io::Result<()> {
         if self.buffer.len() < len {
             self.buffer.resize(len, 0);

@@ -1,9 +1,9 @@
-//! Writes one group of segments anew, as `.cleaned` files.
+//! Rewrites one group of segments into `.cleaned` files.
 //!
-//! The sources are only read. One segment comes out, or more where sizes or offsets exceed
-//! what a segment can have. What comes out is durable before [`Rewrite::finish`] gives it
-//! on, and has all its index files; a transaction index even where it is empty, so that it
-//! takes the old one's place.
+//! The source segments are only read. The output is one segment, or several if the size or the offset range
+//! exceeds what a segment can hold. The output is durable before [`Rewrite::finish`] returns it, and it has
+//! all its index files. That includes a transaction index even if it is empty, so that it replaces the old
+//! one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::error::LogError;
 use crate::files::{self, CLEANED, INDEX, LOG, TIME_INDEX, TXN_INDEX, remove_if_there};
 use crate::segment::{AbortedTransaction, Entry, Segment, SegmentFile, TransactionIndex, WalkError};
 
-/// Kafka counts a segment's bytes and its offsets in 31 bits.
+/// Kafka stores a segment's size and its relative offsets in 31 bits.
 const SEGMENT_BYTES_MAX: usize = i32::MAX as usize;
 const OFFSETS_MAX: i64 = i32::MAX as i64;
 
-/// Where the files are and how they are written.
+/// The location of the files and the settings for writing them.
 #[derive(Clone)]
 pub(super) struct Place {
     pub disk: Arc<dyn Disk>,
@@ -46,7 +46,7 @@ pub(super) struct Rewrite {
     is_changed: bool,
 }
 
-/// What one step did.
+/// The work done by one step.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rewritten {
     pub read_bytes: u64,
@@ -60,7 +60,7 @@ struct Output {
     path: PathBuf,
     active: ActiveSegment,
     aborted: Vec<AbortedTransaction>,
-    /// Behind what the file has.
+    /// Buffered bytes that have not been written to the file yet.
     pending: Vec<u8>,
     written: u64,
 }
@@ -72,24 +72,24 @@ impl Place {
 }
 
 impl Rewrite {
-    /// What it rewrites.
+    /// Returns the segments that are being rewritten.
     pub(super) fn sources(&self) -> &[Arc<Segment>] {
         &self.sources
     }
 
-    /// Begins; `sources` are neighbours.
+    /// Begins a rewrite. `sources` must be adjacent segments.
     pub(super) fn begin(place: Place, sources: Vec<Arc<Segment>>) -> Result<Self, LogError> {
         let first = Output::create(&place, sources[0].base_offset())?;
         let is_changed = sources.len() > 1;
         Ok(Self { place, sources, source: 0, position: 0, outputs: vec![first], is_changed })
     }
 
-    /// True once every source was read.
+    /// Returns whether every source segment has been read.
     pub(super) fn is_done(&self) -> bool {
         self.source == self.sources.len()
     }
 
-    /// Filters what one buffer holds of a source.
+    /// Filters one buffer of batches from the current source segment.
     pub(super) fn step(
         &mut self,
         reader: &mut Reader,
@@ -146,7 +146,8 @@ impl Rewrite {
         Ok(done)
     }
 
-    /// Makes what was written durable; `None` if it is what was there before.
+    /// Makes the output durable and returns it. Returns `None`, and deletes the output, if it is identical to
+    /// the source.
     pub(super) fn finish(&mut self) -> Result<Option<CleanedGroup>, LogError> {
         if !self.is_changed {
             self.discard()?;
@@ -165,7 +166,7 @@ impl Rewrite {
         Ok(Some(CleanedGroup { sources: std::mem::take(&mut self.sources), outputs }))
     }
 
-    /// Removes what was written.
+    /// Deletes the output files.
     pub(super) fn discard(&self) -> Result<(), LogError> {
         let mut bases = self.outputs.iter().map(|output| output.active.shape.base_offset);
         bases.try_for_each(|base| {
@@ -176,13 +177,14 @@ impl Rewrite {
     }
 
     fn output(&mut self) -> &mut Output {
-        self.outputs.last_mut().expect("there is always one")
+        self.outputs.last_mut().expect("a rewrite always has an output")
     }
 
-    /// Takes what was put behind the `start` bytes that wait in the output: what is left of `original`.
+    /// Adds the retained part of `original`, which begins at index `start` of the pending bytes, to the
+    /// output. Starts a new output segment if the current one cannot hold it.
     fn take(&mut self, original: &Entry, start: usize) -> Result<(), LogError> {
         let Self { place, outputs, .. } = self;
-        let output = outputs.last_mut().expect("there is always one");
+        let output = outputs.last_mut().expect("a rewrite always has an output");
         let size = output.active.size as usize + output.pending.len() - start;
         let span = original.last_offset.0 - output.active.shape.base_offset.0;
         if output.active.size == 0 || size <= SEGMENT_BYTES_MAX && span <= OFFSETS_MAX {
@@ -191,7 +193,7 @@ impl Rewrite {
         let pending = output.pending.split_off(start);
         output.flush_pending()?;
         outputs.push(Output { pending, ..Output::create(place, original.base_offset)? });
-        outputs.last_mut().expect("one was just pushed").take(place, 0)
+        outputs.last_mut().expect("an output was just pushed").take(place, 0)
     }
 }
 
@@ -199,8 +201,8 @@ impl Output {
     fn create(place: &Place, base: Offset) -> Result<Self, LogError> {
         let path = place.cleaned(base, LOG);
         let file = place.disk.open(&path, OpenMode::Create).map_err(LogError::io("create", &path))?;
-        file.set_len(0).map_err(LogError::io("empty", &path))?;
-        // Under the name that it will have; readers find it open.
+        file.set_len(0).map_err(LogError::io("truncate", &path))?;
+        // The segment uses its final name. Readers never open that path, because the file is already open.
         let name = files::segment_file(&place.dir, base, LOG);
         let segment_file = SegmentFile::growing(Arc::clone(&place.disk), name, Arc::clone(&file), 0);
         let segment = Segment::cleaned(&place.disk, &place.dir, Arc::new(segment_file), base);
@@ -208,9 +210,11 @@ impl Output {
         Ok(Self { file, path, active, aborted: Vec::new(), pending: Vec::new(), written: 0 })
     }
 
-    /// Takes the batch that begins at `start` of what is pending.
+    /// Indexes the batch that begins at index `start` of the pending bytes, and writes the buffer once it is
+    /// full.
     fn take(&mut self, place: &Place, start: usize) -> Result<(), LogError> {
-        let (at, bytes) = (u64::from(self.active.size), &self.pending[start..]);
+        let at = u64::from(self.active.size);
+        let bytes = &self.pending[start..];
         let entry =
             Entry::parse(bytes, at, bytes.len() as u64).map_err(|error| error.into_log_error(&self.path))?;
         self.active.add(&place.config, &entry);

@@ -1,15 +1,23 @@
-//! Puts cleaned segments in the place of those they were made of.
+//! Replaces the source segments of a group with the cleaned segments.
 //!
-//! On disk as Kafka does it, so that either finishes what the other began: `.cleaned`
-//! becomes `.swap`, the old segments become `.deleted`, `.swap` becomes final. The directory
-//! is synced between these, so that a power cut cannot mix them: while a `.cleaned` is there
-//! nothing has happened, from then on [`crate::start`] finishes it.
+//! The steps on disk are the same as in Kafka, so either broker can complete a swap that the other began:
 //!
-//! **Invariants:** a power cut at any step of a cleaning, of the swap and of the recovery behind it leaves every last
-//! value (`log/tests/cleaner_crash.rs`); a log that has changed there meanwhile is left alone, readers get the new
-//! segments, with their files open, before an old name goes, and those of the old ones go on (`log/tests/cleaner.rs`:
-//! `a_log_that_changed_meanwhile_is_left_alone`, `segments_are_joined_and_readers_of_the_old_ones_go_on`); limits
-//! that lie in an old segment move behind it; after a failure half way the log refuses to go on.
+//! 1. The `.cleaned` files are renamed to `.swap`.
+//! 2. The old segments are renamed to `.deleted`.
+//! 3. The `.swap` files get their final names.
+//!
+//! The directory is synced between the steps, so that a power failure cannot reorder them. While a `.cleaned`
+//! file exists, the swap has not taken effect. After that, [`crate::start`] completes an interrupted swap.
+//!
+//! **Invariants** (see `log/tests/cleaner_crash.rs` and `log/tests/cleaner.rs`):
+//!
+//! - A power failure at any step of the cleaning, the swap or the recovery that follows preserves the last
+//!   value of every key.
+//! - If the source segments have changed in the meantime, the log is left unchanged.
+//! - Readers get the new segments, with their files open, before any old file name disappears. Reads of the
+//!   old segments continue to work.
+//! - Limits that point into an old segment move past it.
+//! - If a swap fails halfway, the log is poisoned.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,30 +33,30 @@ use crate::producer::snapshot_path;
 use crate::read::Segments;
 use crate::segment::Segment;
 
-/// What a cleaned segment's files are, the batches first: as long as they are under a name
-/// that ends in `.swap`, no other file of the segment has its final name yet.
+/// The files of a cleaned segment. The log file comes first, so as long as its name ends in `.swap`, no other
+/// file of the segment has its final name.
 const SUFFIXES: [&str; 4] = [LOG, INDEX, TIME_INDEX, TXN_INDEX];
 
-/// Segments that were cleaned, durable as `.cleaned` files, and what they were made of.
-#[must_use = "nothing changes before Log::replace_segments"]
+/// Cleaned segments, which are durable as `.cleaned` files, together with their source segments.
+#[must_use = "the log does not change until the group is passed to `Log::replace_segments`"]
 pub struct CleanedGroup {
     pub(super) sources: Vec<Arc<Segment>>,
     pub(super) outputs: Vec<Arc<Segment>>,
 }
 
-/// What is left of a swap that is done: files nobody needs.
-#[must_use = "the space of the old segments is given back by Replaced::remove"]
+/// The files of the segments that a swap replaced, which are ready to be deleted.
+#[must_use = "call `remove` to free the disk space of the old segments"]
 pub struct Replaced {
     disk: Arc<dyn Disk>,
     deleted: Vec<PathBuf>,
 }
 
 impl Log {
-    /// Replaces segments by what was made of them. `None`, and the cleaned files go, if the
-    /// log has changed there since.
+    /// Replaces the source segments of `group` with the cleaned ones. If the source segments have changed
+    /// since the cleaning began, this deletes the cleaned files and returns `None`.
     ///
     /// # Errors
-    /// The log refuses to go on: its files are half way.
+    /// If the swap fails halfway, the files are in an intermediate state and the log is poisoned.
     pub fn replace_segments(&mut self, group: &CleanedGroup) -> Result<Option<Replaced>, LogError> {
         self.refuse_if_poisoned()?;
         let segments = self.view.segments();
@@ -66,9 +74,10 @@ impl Log {
         first: usize,
         group: &CleanedGroup,
     ) -> Result<Replaced, LogError> {
-        let (disk, dir) = (Arc::clone(&self.disk), self.dir.clone());
+        let disk = Arc::clone(&self.disk);
+        let dir = self.dir.clone();
         self.refuse_other_cleaned(group)?;
-        // Of several, the lowest last: until it is done, recovery undoes all.
+        // Rename the lowest segment last. Until it is renamed, recovery rolls back the whole swap.
         for output in group.outputs.iter().rev() {
             rename_all(&*disk, &dir, output.base_offset(), CLEANED, SWAP)?;
             sync(&*disk, &dir)?;
@@ -106,7 +115,8 @@ impl Log {
         Ok(Replaced { disk, deleted })
     }
 
-    /// A `.cleaned` of somebody else would make recovery undo this swap.
+    /// Deletes `.cleaned` files that do not belong to `group`, because they would make recovery roll back
+    /// this swap.
     fn refuse_other_cleaned(&self, group: &CleanedGroup) -> Result<(), LogError> {
         let entries = self.disk.list_dir(&self.dir).map_err(LogError::io("list", &self.dir))?;
         for entry in entries.iter().filter(|entry| entry.name.ends_with(CLEANED)) {
@@ -123,23 +133,25 @@ impl Log {
         Ok(())
     }
 
-    /// A limit at the end of a replaced segment names the same offset at the start of `next`.
+    /// Moves each limit at the end of a replaced segment to the start of the segment `next`, which is the
+    /// same offset.
     fn move_limits(&self, group: &CleanedGroup, next: Offset) {
         let at = LogPosition { offset: next, segment_base: next, position: 0 };
         let moved = |limit: LogPosition| {
             let is_in = group.sources.iter().any(|source| source.base_offset() == limit.segment_base);
-            // All of what came out is durable, and all of it may be read.
+            // The whole output is durable and readable.
             if is_in && limit.offset <= next { at } else { limit }
         };
         self.view.advance(|now| {
-            let (flushed, durable) = (moved(now.flushed), moved(now.durable));
+            let flushed = moved(now.flushed);
+            let durable = moved(now.durable);
             Some(Limits { flushed, durable, high_watermark: moved(now.high_watermark), ..*now })
         });
     }
 }
 
 impl CleanedGroup {
-    /// Bytes of the segments that came out.
+    /// Returns the total size of the cleaned segments.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.outputs.iter().map(|output| u64::from(output.size_bytes())).sum()
@@ -147,13 +159,14 @@ impl CleanedGroup {
 }
 
 impl Replaced {
-    /// Removes the old segments' files. Who reads them goes on: they are open.
+    /// Deletes the files of the old segments. Reads in progress continue, because they hold the files open.
     pub fn remove(self) -> Result<(), LogError> {
         self.deleted.iter().try_for_each(|path| remove_if_there(&*self.disk, path))
     }
 }
 
-/// Where `sources` stand in the log, the very same and followed by another.
+/// Returns the index of `sources` in the log, if exactly these segments are still there and another segment
+/// follows them.
 fn find(segments: &Segments, sources: &[Arc<Segment>]) -> Option<usize> {
     let first = segments.floor(sources.first()?.base_offset());
     let there = segments.get(first..first + sources.len())?;

@@ -1,9 +1,9 @@
-//! Transactions on the way through a log: what was aborted, which markers are of no use any
-//! more (KIP-98, KIP-534). Pure.
+//! Tracks transactions while the cleaner scans a log, to find aborted batches and obsolete markers (KIP-98,
+//! KIP-534). This module does no I/O.
 //!
-//! Aborted transactions come from the transaction indexes, of which those that matter to
-//! what is left go into the cleaned one. A marker is done once no batch of its transaction
-//! was met; a batch that was emptied to keep its producer's sequence counts as one.
+//! The aborted transactions come from the transaction indexes. Those that still have batches in the log go
+//! into the cleaned transaction index. A marker is obsolete if the scan saw no batch of its transaction. A
+//! batch that was emptied to preserve its producer's sequence number still counts as a batch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,10 +15,10 @@ use crate::segment::AbortedTransaction;
 
 #[derive(Clone, Debug)]
 pub(super) struct Transactions {
-    /// Those that have not begun yet, by first offset.
+    /// The aborted transactions that the scan has not reached yet, ordered by first offset.
     ahead: VecDeque<AbortedTransaction>,
     aborted: BTreeMap<ProducerId, Aborted>,
-    /// Producers of whose committed transaction a batch was met.
+    /// The producers for which the scan has seen a batch of a committed transaction.
     committed: BTreeSet<ProducerId>,
 }
 
@@ -28,12 +28,12 @@ struct Aborted {
     has_batches: bool,
 }
 
-/// What a control batch is worth.
+/// The result of processing a control batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Marked {
-    /// Nothing of its transaction is left.
+    /// Whether no batch of the marker's transaction remains.
     pub is_done: bool,
-    /// The entry that the cleaned transaction index needs.
+    /// The entry to add to the cleaned transaction index.
     pub aborted: Option<AbortedTransaction>,
 }
 
@@ -43,7 +43,7 @@ impl Transactions {
         Self { ahead: aborted.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
     }
 
-    /// A data batch; true if it was aborted.
+    /// Processes a data batch and returns whether it was aborted.
     pub(super) fn on_batch(&mut self, header: &BatchHeader) -> bool {
         self.begin_up_to(header.base_offset, header.last_offset());
         if !header.attributes.is_transactional() {
@@ -61,11 +61,12 @@ impl Transactions {
         }
     }
 
-    /// A control batch; `marker` is what it says, if it is a transaction's end.
+    /// Processes a control batch. `marker` is its content, if the batch ends a transaction.
     pub(super) fn on_control(&mut self, header: &BatchHeader, marker: Option<&EndMarker>) -> Marked {
         self.begin_up_to(header.base_offset, header.last_offset());
         match marker {
-            // Emptied by an earlier cleaning: its transaction was gone then.
+            // An empty control batch was emptied by an earlier cleaning, when its transaction had no batches
+            // left.
             None => Marked { is_done: header.record_count == 0, aborted: None },
             Some(EndMarker { is_commit: true, .. }) => {
                 Marked { is_done: !self.committed.remove(&header.producer_id), aborted: None }
@@ -74,7 +75,7 @@ impl Transactions {
                 let ends_here = |known: &Aborted| known.transaction.last_offset >= header.base_offset;
                 let ended = self.aborted.remove(&header.producer_id);
                 let ended = ended.filter(|known| known.has_batches && ends_here(known));
-                // Batches that no index knows to be aborted: their marker must stay all the same.
+                // Even if no index lists the batches as aborted, their marker must be retained.
                 let has_batches = self.committed.remove(&header.producer_id);
                 Marked {
                     is_done: ended.is_none() && !has_batches,
@@ -88,7 +89,8 @@ impl Transactions {
         while self.ahead.front().is_some_and(|next| next.first_offset <= last) {
             let Some(next) = self.ahead.pop_front() else { break };
             let begun = Aborted { transaction: next, has_batches: false };
-            // One whose marker was passed over, because it is gone, is over.
+            // A transaction has ended once the scan is past its marker's offset, even if the marker was
+            // removed.
             let is_open = |known: &Aborted| known.transaction.last_offset >= base;
             if next.last_offset >= base && !self.aborted.get(&next.producer_id).is_some_and(is_open) {
                 self.aborted.insert(next.producer_id, begun);
@@ -127,42 +129,45 @@ mod tests {
     }
 
     #[test]
-    fn batches_of_aborted_transactions_go_and_their_marker_waits_for_them() {
+    fn aborted_batches_are_discarded_and_their_marker_is_retained_while_they_exist() {
         let listed = vec![aborted(1, 12, 14), aborted(1, 2, 5)];
         let mut transactions = Transactions::new(listed.clone());
         assert!(!transactions.on_batch(&header(1, 1, false)), "before the transaction");
-        assert!(!transactions.on_batch(&header(2, 2, false)), "of another producer");
+        assert!(!transactions.on_batch(&header(2, 2, false)), "a batch of another producer");
         assert!(transactions.on_batch(&header(2, 1, false)));
         let marked = transactions.on_control(&header(5, 1, true), Some(&end(false)));
         assert_eq!(marked, Marked { is_done: false, aborted: Some(listed[1]) });
-        // The second one's batches are gone.
+        // The batches of the second transaction have already been removed.
         let marked = transactions.on_control(&header(14, 1, true), Some(&end(false)));
         assert_eq!(marked, Marked { is_done: true, aborted: None });
         assert!(!transactions.on_batch(&header(15, 1, false)));
     }
 
     #[test]
-    fn a_commit_marker_is_done_when_no_batch_was_met() {
+    fn commit_marker_is_discardable_when_its_transaction_has_no_batches() {
         let mut transactions = Transactions::new(Vec::new());
         transactions.on_batch(&header(1, 1, false));
         assert!(!transactions.on_control(&header(2, 1, true), Some(&end(true))).is_done);
         assert!(transactions.on_control(&header(3, 1, true), Some(&end(true))).is_done);
-        assert!(!transactions.on_control(&header(4, 1, true), None).is_done, "of another kind");
+        assert!(
+            !transactions.on_control(&header(4, 1, true), None).is_done,
+            "a control batch that is not a transaction marker"
+        );
         let empty = BatchHeader { record_count: 0, ..header(5, 1, true) };
         assert!(transactions.on_control(&empty, None).is_done);
     }
 
     #[test]
-    fn an_entry_whose_marker_is_gone_aborts_nothing_later() {
+    fn aborted_entry_whose_marker_was_removed_does_not_affect_later_batches() {
         let mut transactions = Transactions::new(vec![aborted(1, 2, 5), aborted(1, 9, 20)]);
         assert!(!transactions.on_batch(&header(7, 1, false)));
         assert!(transactions.on_batch(&header(9, 1, false)));
         let mut transactions = Transactions::new(vec![aborted(1, 2, 5)]);
         assert!(transactions.on_batch(&header(3, 1, false)));
-        assert!(!transactions.on_batch(&header(7, 1, false)), "its marker was passed over");
+        assert!(!transactions.on_batch(&header(7, 1, false)), "the scan is past the transaction's marker");
         assert!(
             !transactions.on_control(&header(8, 1, true), Some(&end(false))).is_done,
-            "no index knows it"
+            "no index lists the transaction as aborted"
         );
     }
 }

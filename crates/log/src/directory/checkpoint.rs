@@ -1,7 +1,8 @@
-//! Kafka's checkpoint files: a version line, a count line, then one entry a line.
+//! Kafka's checkpoint file format: a version line, a count line and then one entry per line.
 //!
-//! `recovery-point-offset-checkpoint`, `log-start-offset-checkpoint`, `cleaner-offset-checkpoint` and
-//! `replication-offset-checkpoint` hold `topic partition offset`. Always replaced whole.
+//! The entries of `recovery-point-offset-checkpoint`, `log-start-offset-checkpoint`,
+//! `cleaner-offset-checkpoint` and `replication-offset-checkpoint` have the form `topic partition offset`. A
+//! checkpoint file is always replaced as a whole.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,13 +14,14 @@ use crate::disk::Disk;
 use crate::error::LogError;
 use crate::limits::OFFSET_MAX;
 
-/// More than a million partitions with the longest names.
+/// The size limit for a checkpoint file. It allows more than a million partitions with topic names of the
+/// maximum length.
 const FILE_BYTES_MAX: u64 = 512 << 20;
 
-/// What an offset checkpoint holds: an offset for each partition of a log directory.
+/// The content of an offset checkpoint: one offset for each partition in a log directory.
 pub type OffsetCheckpoint = BTreeMap<(String, PartitionIndex), Offset>;
 
-/// Reads an offset checkpoint; empty if the file does not exist.
+/// Reads an offset checkpoint. The result is empty if the file does not exist.
 pub fn read_offsets(disk: &dyn Disk, path: &Path) -> Result<OffsetCheckpoint, LogError> {
     let mut offsets = OffsetCheckpoint::new();
     for (number, line) in read_lines(disk, path)?.unwrap_or_default() {
@@ -34,7 +36,7 @@ pub fn read_offsets(disk: &dyn Disk, path: &Path) -> Result<OffsetCheckpoint, Lo
         let (key, offset) = parsed.ok_or_else(|| LogError::Malformed {
             path: path.to_owned(),
             line: number,
-            reason: format!("{line:?} is not a topic, a partition and an offset"),
+            reason: format!("expected a topic, a partition and an offset, but found {line:?}"),
         })?;
         offsets.insert(key, offset);
     }
@@ -47,8 +49,8 @@ pub fn write_offsets(disk: &dyn Disk, path: &Path, offsets: &OffsetCheckpoint) -
     write_lines(disk, path, lines)
 }
 
-/// The entries with their line numbers; `None` if the file does not exist. Kafka makes these files
-/// empty and fills them later.
+/// Returns the entries with their line numbers, or `None` if the file does not exist. An empty file is valid,
+/// because Kafka creates these files empty and fills them later.
 pub(crate) fn read_lines(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<(usize, String)>>, LogError> {
     let bytes = match disk.read_file(path, FILE_BYTES_MAX) {
         Ok(bytes) => bytes,
@@ -56,20 +58,24 @@ pub(crate) fn read_lines(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<(usi
         Err(error) => return Err(LogError::io("read", path)(error)),
     };
     let malformed = |line, reason| LogError::Malformed { path: path.to_owned(), line, reason };
-    let text = String::from_utf8(bytes).map_err(|_| malformed(1, "not a text".to_owned()))?;
+    let text =
+        String::from_utf8(bytes).map_err(|_| malformed(1, "the file is not valid UTF-8".to_owned()))?;
     if text.is_empty() {
         return Ok(Some(Vec::new()));
     }
     let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line.to_owned()));
     match lines.next() {
         Some((_, version)) if version.trim() == "0" => {}
-        version => return Err(malformed(1, format!("version 0 is expected, not {version:?}"))),
+        version => return Err(malformed(1, format!("expected version 0, but found {version:?}"))),
     }
     let count = lines.next().and_then(|(_, line)| line.trim().parse::<usize>().ok());
     let entries: Vec<(usize, String)> = lines.filter(|(_, line)| !line.trim().is_empty()).collect();
     match count {
         Some(count) if count == entries.len() => Ok(Some(entries)),
-        _ => Err(malformed(2, format!("{} entries follow, not {count:?}", entries.len()))),
+        _ => Err(malformed(
+            2,
+            format!("the file has {} entries, but its count line says {count:?}", entries.len()),
+        )),
     }
 }
 
@@ -93,7 +99,7 @@ mod tests {
     use crate::disk::{MemoryDisk, OpenMode, write_all_at};
 
     #[test]
-    fn offsets_round_trip_in_kafkas_form() {
+    fn offsets_round_trip_in_kafkas_format() {
         let disk = MemoryDisk::new();
         disk.create_dir_all(Path::new("/d")).unwrap();
         let path = Path::new("/d/recovery-point-offset-checkpoint");
@@ -108,14 +114,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_kafka_has_only_made_is_empty() {
+    fn empty_file_is_an_empty_checkpoint() {
         let disk = MemoryDisk::new();
         disk.open(Path::new("/c"), OpenMode::Create).unwrap();
         assert_eq!(read_offsets(&disk, Path::new("/c")).unwrap(), OffsetCheckpoint::new());
     }
 
     #[test]
-    fn what_is_malformed_names_its_line() {
+    fn malformed_file_error_reports_the_line() {
         let disk = MemoryDisk::new();
         let path = Path::new("/c");
         for (text, wrong) in [

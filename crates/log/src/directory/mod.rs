@@ -1,8 +1,10 @@
-//! A log directory (one of `log.dirs`): its lock, its small files and its partitions.
+//! A log directory (one entry of `log.dirs`) with its lock, metadata files and partition directories.
 //!
-//! Files: `meta.properties`, `.lock`, `.kafka_cleanshutdown`, the four offset checkpoints;
-//! one directory for each partition. All small files are replaced whole and durably.
-//! Deliberately absent: which partitions belong here, and removing what is marked.
+//! A log directory contains `meta.properties`, `.lock`, `.kafka_cleanshutdown`, the four offset checkpoints
+//! and one directory for each partition. The metadata files are always replaced atomically and durably.
+//!
+//! This module deliberately does not decide which partitions belong in the directory, or when to delete those
+//! that are marked for deletion.
 
 pub mod checkpoint;
 pub mod meta_properties;
@@ -25,7 +27,7 @@ const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
 const LOG_STARTS: &str = "log-start-offset-checkpoint";
 const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
 const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
-/// The longest file name that all file systems take.
+/// The longest file name that all file systems accept.
 const NAME_BYTES_MAX: usize = 255;
 
 /// A log directory that this process has locked.
@@ -36,36 +38,36 @@ pub struct LogDirectory {
     made_lock: bool,
 }
 
-/// What a clean stop leaves behind.
+/// The content of the clean shutdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanShutdown {
-    /// The broker epoch of the process that stopped; -1 if the file does not say.
+    /// The broker epoch of the process that shut down, or -1 if the file does not contain one.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// What a partition's directory is, by its name.
+/// The kind of a partition directory, as indicated by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DirectoryKind {
     /// `<topic>-<partition>`.
     Live,
-    /// `….<id>-delete`: to be removed.
+    /// `….<id>-delete`: marked for deletion.
     Delete,
-    /// `….<id>-stray`: does not belong here, kept.
+    /// `….<id>-stray`: a partition that does not belong here but is retained.
     Stray,
-    /// `….<id>-future`: a copy on its way from another log directory.
+    /// `….<id>-future`: a copy in progress from another log directory.
     Future,
 }
 
 /// A partition's directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionDirectory {
-    /// The topic; cut short if the name was too long for its mark.
+    /// The topic name. It is truncated if the directory name would have been too long with its suffix.
     pub topic: String,
-    /// The partition.
+    /// The partition index.
     pub partition: PartitionIndex,
-    /// What the name says of it.
+    /// The kind that the name indicates.
     pub kind: DirectoryKind,
-    /// The name.
+    /// The directory name.
     pub name: String,
 }
 
@@ -81,13 +83,14 @@ impl DirectoryKind {
 }
 
 impl PartitionDirectory {
-    /// The name of a partition's directory.
+    /// Returns the name of a live partition's directory.
     #[must_use]
     pub fn live_name(topic: &str, partition: PartitionIndex) -> String {
         format!("{topic}-{partition}")
     }
 
-    /// The name with a mark and a random id, the topic cut where it would be too long.
+    /// Returns the directory name with a random id and the suffix for `kind`. The topic name is truncated if
+    /// the result would be too long.
     #[must_use]
     pub fn marked_name(topic: &str, partition: PartitionIndex, kind: DirectoryKind, id: Uuid) -> String {
         let Some(suffix) = kind.suffix() else { return Self::live_name(topic, partition) };
@@ -97,7 +100,7 @@ impl PartitionDirectory {
         format!("{}{end}", topic.get(..kept).unwrap_or(topic))
     }
 
-    /// Reads a name; `None` if it is no partition's.
+    /// Parses a directory name. Returns `None` if it is not the name of a partition directory.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let marked = [DirectoryKind::Delete, DirectoryKind::Stray, DirectoryKind::Future]
@@ -124,7 +127,7 @@ impl LogDirectory {
     pub fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, LogError> {
         create_durably(&*disk, path)?;
         let lock_path = path.join(LOCK);
-        let made_lock = !disk.exists(&lock_path).map_err(LogError::io("look at", &lock_path))?;
+        let made_lock = !disk.exists(&lock_path).map_err(LogError::io("stat", &lock_path))?;
         let lock = disk.lock_file(&lock_path).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => LogError::Locked { path: lock_path.clone() },
             _ => LogError::io("lock", &lock_path)(error),
@@ -132,33 +135,35 @@ impl LogDirectory {
         Ok(Self { disk, path: path.to_owned(), _lock: lock, made_lock })
     }
 
-    /// Lets go of a directory that will not be used after all: what opening made goes again.
+    /// Releases a directory that will not be used after all, and deletes the lock file if
+    /// [`LogDirectory::open`] created it.
     pub fn leave(self) {
         if self.made_lock {
-            // Kafka removes the file at every stop; one that stays hurts nobody.
+            // Kafka deletes this file at every shutdown, but a leftover file is harmless, so errors are
+            // ignored.
             let _ = self.disk.remove_file(&self.path.join(LOCK));
         }
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where it lies.
+    /// Returns the disk that holds the directory.
     #[must_use]
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
-    /// Where a partition's log is.
+    /// Returns the path of a partition's directory.
     #[must_use]
     pub fn partition_path(&self, topic: &str, partition: PartitionIndex) -> PathBuf {
         self.path.join(PartitionDirectory::live_name(topic, partition))
     }
 
-    /// `meta.properties`.
+    /// Reads `meta.properties`.
     pub fn meta_properties(&self) -> Result<Option<MetaProperties>, LogError> {
         meta_properties::read(&*self.disk, &self.path)
     }
@@ -168,7 +173,7 @@ impl LogDirectory {
         meta_properties::write(&*self.disk, &self.path, properties)
     }
 
-    /// The partitions' directories, by topic and partition.
+    /// Lists the partition directories, sorted by topic and partition.
     pub fn partitions(&self) -> Result<Vec<PartitionDirectory>, LogError> {
         let entries = self.disk.list_dir(&self.path).map_err(LogError::io("list", &self.path))?;
         let mut found: Vec<PartitionDirectory> = entries
@@ -180,26 +185,26 @@ impl LogDirectory {
         Ok(found)
     }
 
-    /// Renames a partition's directory, durably: the mark survives a crash.
+    /// Renames a partition's directory durably, so that the new name survives a crash.
     pub fn rename_partition(&self, from: &str, to: &str) -> Result<(), LogError> {
         let from = self.path.join(from);
         self.disk.rename(&from, &self.path.join(to)).map_err(LogError::io("rename", &from))?;
         self.disk.sync_dir(&self.path).map_err(LogError::io("sync", &self.path))
     }
 
-    /// Removes a partition's directory and all in it.
+    /// Deletes a partition's directory and its contents.
     pub fn remove_partition(&self, name: &str) -> Result<(), LogError> {
         let path = self.path.join(name);
         self.disk.remove_dir_all(&path).map_err(LogError::io("remove", &path))
     }
 
-    /// What the last stop left: `None` after a crash. Does not change anything.
+    /// Reads the clean shutdown file without changing it. Returns `None` if there is none, as after a crash.
     pub fn clean_shutdown(&self) -> Result<Option<CleanShutdown>, LogError> {
         let path = self.path.join(CLEAN_SHUTDOWN);
         let bytes = match self.disk.read_file(&path, 4096) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            // That it is there is what counts.
+            // The existence of the file matters more than its content.
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Vec::new(),
             Err(error) => return Err(LogError::io("read", &path)(error)),
         };
@@ -209,7 +214,7 @@ impl LogDirectory {
         Ok(Some(CleanShutdown { broker_epoch }))
     }
 
-    /// Removes the mark durably: before the first write after a start.
+    /// Durably deletes the clean shutdown file. Call this before the first write after startup.
     pub fn remove_clean_shutdown(&self) -> Result<(), LogError> {
         let path = self.path.join(CLEAN_SHUTDOWN);
         match self.disk.remove_file(&path) {
@@ -219,14 +224,14 @@ impl LogDirectory {
         }
     }
 
-    /// Marks a clean stop: the last thing a process does here.
+    /// Writes the clean shutdown file. This must be the process's last write to the directory.
     pub fn write_clean_shutdown(&self, shutdown: CleanShutdown) -> Result<(), LogError> {
         let path = self.path.join(CLEAN_SHUTDOWN);
         let text = format!("{{\"version\":0,\"brokerEpoch\":{}}}", shutdown.broker_epoch);
         self.disk.write_file_atomically(&path, text.as_bytes()).map_err(LogError::io("replace", &path))
     }
 
-    /// Up to where each log is durable.
+    /// Reads the recovery points: the offset up to which each log is durable.
     pub fn recovery_points(&self) -> Result<OffsetCheckpoint, LogError> {
         checkpoint::read_offsets(&*self.disk, &self.path.join(RECOVERY_POINTS))
     }
@@ -236,17 +241,17 @@ impl LogDirectory {
         checkpoint::write_offsets(&*self.disk, &self.path.join(RECOVERY_POINTS), offsets)
     }
 
-    /// Where each log starts; only those that records were deleted from need an entry.
+    /// Reads the log start offsets. Only logs from which records have been deleted need an entry.
     pub fn log_starts(&self) -> Result<OffsetCheckpoint, LogError> {
         checkpoint::read_offsets(&*self.disk, &self.path.join(LOG_STARTS))
     }
 
-    /// Replaces the log starts.
+    /// Replaces the log start offsets.
     pub fn write_log_starts(&self, offsets: &OffsetCheckpoint) -> Result<(), LogError> {
         checkpoint::write_offsets(&*self.disk, &self.path.join(LOG_STARTS), offsets)
     }
 
-    /// Up to where each compacted log was cleaned.
+    /// Reads the offset up to which each compacted log has been cleaned.
     pub fn cleaner_offsets(&self) -> Result<OffsetCheckpoint, LogError> {
         checkpoint::read_offsets(&*self.disk, &self.path.join(CLEANER_OFFSETS))
     }
@@ -256,7 +261,7 @@ impl LogDirectory {
         checkpoint::write_offsets(&*self.disk, &self.path.join(CLEANER_OFFSETS), offsets)
     }
 
-    /// The last known high watermarks.
+    /// Reads the last checkpointed high watermarks.
     pub fn high_watermarks(&self) -> Result<OffsetCheckpoint, LogError> {
         checkpoint::read_offsets(&*self.disk, &self.path.join(HIGH_WATERMARKS))
     }
@@ -267,12 +272,12 @@ impl LogDirectory {
     }
 }
 
-/// Creates a directory with its missing parents, each under a durable name: what is flushed in it
-/// must not go with it.
+/// Creates a directory and its missing parents, and makes each new directory entry durable. Otherwise a crash
+/// could lose the directory together with the files that were flushed in it.
 fn create_durably(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
     let mut missing = Vec::new();
     for ancestor in path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
-        if disk.exists(ancestor).map_err(LogError::io("look at", ancestor))? {
+        if disk.exists(ancestor).map_err(LogError::io("stat", ancestor))? {
             break;
         }
         missing.push(ancestor);
@@ -290,7 +295,7 @@ mod tests {
     use crate::disk::MemoryDisk;
 
     #[test]
-    fn names_tell_what_a_directory_is() {
+    fn directory_names_encode_topic_partition_and_kind() {
         let parse = |name: &str| PartitionDirectory::parse(name).map(|d| (d.topic, d.partition.0, d.kind));
         assert_eq!(parse("a-b-12"), Some(("a-b".to_owned(), 12, DirectoryKind::Live)));
         for name in ["a", "a-", "-1", "a-1x", "__cluster_metadata", "a--1.lock"] {
@@ -307,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_locked_and_remembers_a_clean_stop() {
+    fn directory_is_locked_and_records_a_clean_shutdown() {
         let disk = MemoryDisk::new();
         let open = || LogDirectory::open(Arc::new(disk.clone()), Path::new("/d"));
         let directory = open().unwrap();
