@@ -1,6 +1,11 @@
-//! One cluster: its topics with their ends, its groups with their pairs, and what could not be seen of it.
+//! The lag state of one cluster: its topics and their end offsets, its groups, and the data that the monitor
+//! could not fetch.
 //!
-//! **Invariant:** a pair is judged only in a round that saw both its partition's end and its group's commits.
+//! A *pair* is one group in one partition ([`GroupPartition`]). A *round* is one poll of the cluster by the
+//! monitor.
+//!
+//! **Invariant:** a pair is evaluated only in a round that observed both the partition's end offset and the
+//! group's commits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,27 +20,27 @@ use super::pair::{Grain, Owner, Pair, Probe, SLOTS, Status};
 
 const PROBES_MAX: usize = 100;
 const STRANDED: &str = "the queue's delivery state is missing or unreadable";
-/// A group without members is left out after so long without a commit.
+/// A group without members is hidden once it has not committed for this long.
 const FORGOTTEN_MS: i64 = 7 * 86_400_000;
 
-/// What is not skipped lasts through a restart.
+/// Everything that the monitor knows about one cluster. Fields without `#[serde(skip)]` survive a restart.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ClusterLag {
     pub(crate) cluster_id: String,
     pub(crate) topics: BTreeMap<Arc<str>, Topic>,
     pub(crate) groups: BTreeMap<String, Group>,
-    /// By group.
+    /// The incidents by group name.
     pub(crate) incidents: BTreeMap<String, Incident>,
-    /// The end of the last round.
+    /// The time at which the last round ended.
     pub(crate) time: i64,
     #[serde(skip)]
     pub(crate) grain: Grain,
     #[serde(skip)]
     pub(crate) brokers: BTreeMap<i32, String>,
-    /// For each thing: since when, and why.
+    /// For each kind of data that could not be fetched: since when it has been unavailable, and why.
     #[serde(skip)]
     pub(crate) missing: BTreeMap<&'static str, (i64, String)>,
-    /// How long the last round took; `None` before the first.
+    /// How long the last round took, or `None` before the first round.
     #[serde(skip)]
     pub(crate) round_ms: Option<i64>,
 }
@@ -57,39 +62,41 @@ pub(crate) struct Placement {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Group {
-    /// Boxed: a node of the map has room for eleven.
+    /// The values are boxed because each B-tree node reserves space for eleven of them.
     pub(crate) pairs: BTreeMap<(Arc<str>, i32), Box<Pair>>,
-    /// When its commits were last known.
+    /// When the group's commits were last observed.
     pub(crate) seen_at: i64,
     #[serde(skip)]
     pub(crate) member_count: usize,
-    /// It only keeps offsets.
+    /// Whether the group only stores offsets and does not use group membership.
     #[serde(skip)]
     pub(crate) is_simple: bool,
-    /// For a share group: since when its delivery state has been missing or unreadable.
+    /// For a share group, the time since which its delivery state has been missing or unreadable.
     #[serde(skip)]
     pub(crate) stateless_since: Option<i64>,
-    /// That has lasted too long to be a member's first fetch or a coordinator's move.
+    /// Whether the state has been missing for too long to be explained by a member's first fetch or by a
+    /// coordinator change.
     #[serde(skip)]
     pub(crate) is_stranded: bool,
-    /// Saved apart.
+    /// The history is saved separately.
     #[serde(skip)]
     pub(crate) history: Arc<History>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Incident {
-    /// Empty until it is open.
+    /// Empty until the incident opens.
     pub(crate) id: String,
     pub(crate) since: i64,
-    /// The worst that was told, and when it was told last.
+    /// The status in the last notification, and when that notification was sent.
     pub(crate) told: Option<(Status, i64)>,
-    /// It was well in the last round.
+    /// Whether the group was healthy in the last round.
     pub(crate) is_calm: bool,
 }
 
 impl Group {
-    /// The partition that says the most: the worst, and of those the one whose records wait the longest.
+    /// Returns the partition with the worst status. Ties go to the partition whose records have waited
+    /// longest.
     pub(crate) fn worst(&self) -> Option<(&(Arc<str>, i32), &Pair)> {
         self.pairs
             .iter()
@@ -97,13 +104,13 @@ impl Group {
             .max_by_key(|(_, pair)| (pair.status(), pair.verdict.age_ms, pair.verdict.lag))
     }
 
-    /// Notes whether a share group's delivery state was found in this round.
+    /// Records whether a share group's delivery state was found in this round.
     pub(crate) fn handle_share_state(&mut self, now: i64, is_missing: bool, grain: Grain) {
         self.stateless_since = is_missing.then(|| self.stateless_since.unwrap_or(now));
         self.is_stranded = self.stateless_since.is_some_and(|since| now - since >= grain.patience_ms);
     }
 
-    /// Why the group is not OK, without numbers.
+    /// Returns why the group is not OK, without numbers.
     pub(crate) fn gist(&self) -> &'static str {
         if self.is_stranded {
             return STRANDED;
@@ -123,7 +130,7 @@ impl Group {
             _ if self.is_stranded => format!(
                 "{STRANDED}; if __share_group_state has lost it, stop the members and reset the group's offsets"
             ),
-            None => "nothing is committed".to_owned(),
+            None => "no committed offsets".to_owned(),
             Some((_, pair)) if pair.verdict.reason == super::pair::Reason::CaughtUp => pair.words(),
             Some(((topic, partition), pair)) => format!("{topic}-{partition}: {}", pair.words()),
         }
@@ -133,7 +140,8 @@ impl Group {
         self.pairs.values().fold(0, |sum, pair| sum.saturating_add(pair.verdict.lag))
     }
 
-    /// Unknown if it is for any partition: that may be the oldest.
+    /// Returns the age of the oldest unread record. It is unknown if the age is unknown for any partition,
+    /// because that partition may hold the oldest record.
     pub(crate) fn age_ms(&self) -> Option<i64> {
         self.pairs.values().try_fold(None, |most, pair| Some(most.max(Some(pair.verdict.age_ms?))))?
     }
@@ -143,7 +151,10 @@ impl Group {
             / self.pairs.len().max(1) as f64
     }
 
-    /// `owners` has each member's partitions. In a stable group they cover every topic that any member subscribes to.
+    /// Updates the owner of each partition.
+    ///
+    /// `owners` lists each member with its assignment. In a stable group, the assignments cover every topic
+    /// that any member subscribes to.
     pub(crate) fn handle_members(&mut self, owners: Vec<(Owner, klamm_client::Partitions)>, is_stable: bool) {
         self.member_count = owners.len();
         let topics: BTreeSet<&str> =
@@ -151,12 +162,12 @@ impl Group {
         let members: Arc<BTreeSet<String>> =
             Arc::new(owners.iter().map(|(owner, _)| owner.member_id.clone()).collect_ordered());
         for ((topic, _), pair) in &mut self.pairs {
-            // If its owner has left and other members have stayed, the topic has lost its reader. When all
+            // If the owner has left while other members have stayed, the topic has lost its consumer. If all
             // members have changed, the application was probably redeployed.
             let is_deserted = pair.last_owner.as_ref().is_some_and(|(owner, others)| {
                 !members.contains(&owner.member_id) && !members.is_disjoint(others)
             });
-            // During a rebalance the assignments are incomplete, so the last stable state counts.
+            // Assignments are incomplete during a rebalance, so keep the last stable state.
             let lacks_topic = if is_stable {
                 !topics.is_empty() && !is_deserted
             } else {
@@ -198,7 +209,9 @@ impl ClusterLag {
         self.groups.keys().filter_map(|name| Some((name, self.group(name)?)))
     }
 
-    /// All topics, each with its id. One that is gone, or has a new id, takes its pairs with it.
+    /// Replaces the list of topics. Each item is a name, a topic id and the partitions.
+    ///
+    /// When a topic is deleted, or recreated with a new id, its pairs are dropped.
     pub(crate) fn handle_topics(&mut self, topics: impl Iterator<Item = (String, String, Vec<Placement>)>) {
         let mut gone = std::mem::take(&mut self.topics);
         for (name, id, placements) in topics {
@@ -224,7 +237,8 @@ impl ClusterLag {
         Some(&mut self.topics.get_mut(&at.topic)?.partitions.get_mut(at.partition as usize)?.1)
     }
 
-    /// `is_commit`: it is known to be new, even if the offset is the old one.
+    /// Records a group's committed offset. `is_commit` means that a new commit is known to have happened,
+    /// even if the offset has not changed.
     pub(crate) fn handle_offset(
         &mut self,
         now: i64,
@@ -234,8 +248,8 @@ impl ClusterLag {
         is_commit: bool,
     ) -> Option<&mut Pair> {
         let key = (self.topics.get_key_value(&at.topic)?.0.clone(), at.partition);
-        let (end, pair) =
-            (ends_of(&self.topics, &key)?.end(), self.groups.get_mut(group)?.pairs.entry(key).or_default());
+        let end = ends_of(&self.topics, &key)?.end();
+        let pair = self.groups.get_mut(group)?.pairs.entry(key).or_default();
         if pair.slots.back().is_none_or(|last| last.time < now && (is_commit || last.offset != offset)) {
             pair.commit(now, offset, end);
         }
@@ -243,19 +257,19 @@ impl ClusterLag {
     }
 
     fn seen_pairs(&mut self, now: i64) -> impl Iterator<Item = (&(Arc<str>, i32), &mut Pair, &Ends)> {
-        let (topics, pairs) = (
-            &self.topics,
-            self.groups
-                .values_mut()
-                .filter(move |group| group.seen_at == now)
-                .flat_map(|group| &mut group.pairs),
-        );
+        let topics = &self.topics;
+        let pairs = self
+            .groups
+            .values_mut()
+            .filter(move |group| group.seen_at == now)
+            .flat_map(|group| &mut group.pairs);
         pairs.filter_map(move |(at, pair)| {
             Some((at, &mut **pair, ends_of(topics, at).filter(|ends| ends.seen_at == now)?))
         })
     }
 
-    /// The records to look at in this round; the others wait, and are estimated meanwhile.
+    /// Returns the records whose timestamps should be fetched in this round. The timestamps of the others are
+    /// estimated until their turn comes.
     pub(crate) fn probes(&mut self, now: i64) -> Vec<(TopicPartition, i64)> {
         let grain = self.grain;
         let needs = self.seen_pairs(now).filter_map(|(at, pair, ends)| {
@@ -288,7 +302,8 @@ impl ClusterLag {
             pair.judge(now, ends, grain, sees_all_commits);
         }
         for group in self.groups.values_mut().filter(|it| it.seen_at == now && !it.pairs.is_empty()) {
-            let (lag, age_ms) = (group.lag(), group.age_ms());
+            let lag = group.lag();
+            let age_ms = group.age_ms();
             Arc::make_mut(&mut group.history).note(now, lag, age_ms);
         }
         self.time = now;

@@ -1,22 +1,25 @@
-//! Where one partition has ended, and when: from that the time at which an offset was appended.
+//! The recent history of one partition's end offset, from which the monitor estimates when an offset was
+//! appended.
 
-/// Ten thousand partitions take 6 MiB.
+/// With this many steps each, ten thousand partitions take 6 MiB.
 const STEPS_MAX: usize = 24;
-/// An end that stays lower for so many rounds is believed: brokers without topic ids show a new topic in no other way.
+/// An end offset that stays lower than before for this many rounds is accepted. On brokers without topic ids,
+/// this is the only sign that a topic was recreated.
 const DOUBTS_MAX: u8 = 6;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ends {
     pub(crate) start: Option<i64>,
-    /// When the end was last seen.
+    /// When the end offset was last observed.
     pub(crate) seen_at: i64,
     epoch: Option<i32>,
     doubts: u8,
-    /// The first has all that was there before.
+    /// The first step covers everything that was appended before the first observation.
     steps: Vec<Step>,
 }
 
-/// The offsets from the step before up to `end` were appended between two times.
+/// The offsets from the previous step's `end` up to this `end` were appended between the times `after` and
+/// `by`.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     end: i64,
@@ -24,13 +27,13 @@ struct Step {
     by: i64,
 }
 
-/// When an offset was appended.
+/// The time range in which an offset was appended.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Bracket {
-    /// `None` for what was there before the first look.
+    /// `None` if the offset was appended before the first observation.
     pub(crate) after: Option<i64>,
     pub(crate) by: i64,
-    /// As if records came evenly between the two.
+    /// An estimate that assumes that records arrived evenly between the two times.
     pub(crate) guess: Option<i64>,
 }
 
@@ -39,7 +42,10 @@ impl Ends {
         self.steps.last().map(|step| step.end)
     }
 
-    /// An answer of a deposed leader is dropped, and within an epoch a log never gets shorter.
+    /// Records an observed end offset.
+    ///
+    /// An observation from an older leader epoch is ignored. So is a lower offset in the same epoch, because
+    /// a log never shrinks within an epoch.
     pub(crate) fn observe(&mut self, now: i64, end: i64, epoch: Option<i32>) {
         let is_doubted = (epoch, Some(end)) < (self.epoch, self.end()) && self.doubts < DOUBTS_MAX;
         self.doubts = if is_doubted { self.doubts + 1 } else { 0 };
@@ -53,10 +59,12 @@ impl Ends {
             self.make_room(now);
             self.steps.push(Step { end, after: self.seen_at, by: now });
         }
-        (self.seen_at, self.epoch) = (now, epoch);
+        self.seen_at = now;
+        self.epoch = epoch;
     }
 
-    /// Joins the two steps that then blur the least for their age.
+    /// Makes space for one more step. If the list is full, merges the two steps that lose the least precision
+    /// relative to their age.
     fn make_room(&mut self, now: i64) {
         let blur = |index: &usize| {
             (self.steps[index + 1].by - self.steps[*index].after) * 1_000
@@ -68,7 +76,8 @@ impl Ends {
         }
     }
 
-    /// Offsets a second, over as much of the last `over_ms.end` as was watched, if that is `over_ms.start` at least.
+    /// Returns the offsets per second over the observed part of the last `over_ms.end` milliseconds, or
+    /// `None` if that part is shorter than `over_ms.start`.
     pub(crate) fn rate(&self, over_ms: std::ops::Range<i64>) -> Option<f64> {
         let from = self.steps.first()?.by.max(self.seen_at - over_ms.end);
         let count = self.steps.array_windows().fold(0.0, |count, [before, step]| {
@@ -79,11 +88,11 @@ impl Ends {
         (self.seen_at - from >= over_ms.start).then(|| 1e3 * count / (self.seen_at - from) as f64)
     }
 
-    /// `None` at the end and beyond.
+    /// Returns when `offset` was appended, or `None` if it is at or beyond the end offset.
     pub(crate) fn bracket(&self, offset: i64) -> Option<Bracket> {
         let index = self.steps.partition_point(|step| step.end <= offset);
-        let (step, from) =
-            (self.steps.get(index)?, index.checked_sub(1).map(|before| self.steps[before].end));
+        let step = self.steps.get(index)?;
+        let from = index.checked_sub(1).map(|before| self.steps[before].end);
         let guess = from.map(|from| {
             step.after
                 + ((step.by - step.after) as f64 * ((offset - from) as f64 + 0.5) / (step.end - from) as f64)

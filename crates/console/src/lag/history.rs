@@ -1,31 +1,33 @@
-//! A group's lag over time, for charts: five hours by the minute, a week by the half hour.
+//! A group's lag over time, for charts. It keeps five hours at one point per minute, and a week at one point
+//! per half hour.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// The milliseconds of a point, and how many are kept.
+/// For each resolution, the milliseconds per point and the number of points to keep.
 pub(crate) const GRAINS: [(i64, u32); 2] = [(60_000, 300), (1_800_000, 336)];
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct History([VecDeque<Run>; 2]);
 
-/// Points in a row that are alike, so a group that has caught up takes no room.
+/// A run of consecutive equal points. With this encoding, a group that has caught up takes almost no memory.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Run {
-    /// Counted from 1970.
+    /// The index of the first point, counted from the Unix epoch.
     first: u32,
     last: u32,
     lag: u32,
-    /// `u32::MAX` if it is not known.
+    /// `u32::MAX` if the age is unknown.
     age_seconds: u32,
 }
 
 impl History {
-    /// A point has the last round of its time.
+    /// Records the result of a round. Each point keeps the last round within its interval.
     pub(crate) fn note(&mut self, now: i64, lag: i64, age_ms: Option<i64>) {
-        let [lag, age_seconds] =
-            [lag, age_ms.map_or(-1, |ms| ms / 1_000)].map(|it| it.try_into().unwrap_or(u32::MAX));
+        let saturate = |value: i64| u32::try_from(value).unwrap_or(u32::MAX);
+        let lag = saturate(lag);
+        let age_seconds = saturate(age_ms.map_or(-1, |ms| ms / 1_000));
         for (runs, (step_ms, count)) in self.0.iter_mut().zip(GRAINS) {
             let point = (now / step_ms) as u32;
             runs.pop_back_if(|run| run.first >= point);
@@ -45,7 +47,8 @@ impl History {
         }
     }
 
-    /// Time, lag, and age in milliseconds, by one of [`GRAINS`].
+    /// Returns the time, the lag and the age in milliseconds of each point. `resolution` is an index into
+    /// [`RESOLUTIONS`].
     pub(crate) fn points(&self, grain: usize) -> impl Iterator<Item = (i64, i64, Option<i64>)> {
         self.0[grain].iter().flat_map(move |run| {
             let age_ms = (run.age_seconds < u32::MAX).then(|| 1_000 * i64::from(run.age_seconds));
@@ -61,8 +64,10 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn it_has_the_last_round_of_each_of_the_last_minutes(rounds in proptest::collection::vec((0..150_000_i64, 0..2_i64), 1..500)) {
-            let (mut history, mut model, mut now) = (History::default(), std::collections::BTreeMap::new(), 1 << 40);
+        fn keeps_the_last_round_of_each_recent_minute(rounds in proptest::collection::vec((0..150_000_i64, 0..2_i64), 1..500)) {
+            let mut history = History::default();
+            let mut model = std::collections::BTreeMap::new();
+            let mut now = 1 << 40;
             for (pause_ms, lag) in rounds {
                 now += pause_ms;
                 history.note(now, lag, None);

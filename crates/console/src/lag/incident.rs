@@ -1,4 +1,7 @@
-//! When a group's trouble is worth a message: it opens after two rounds, closes after two good ones, and has one id.
+//! Decides when to send a notification about an unhealthy group.
+//!
+//! An incident opens after two unhealthy rounds and closes after two healthy rounds. It keeps the same id
+//! throughout.
 
 use regex::Regex;
 
@@ -9,7 +12,7 @@ use super::pair::Status;
 pub(crate) struct Policy {
     pub(crate) status_min: Status,
     pub(crate) groups: Regex,
-    /// 0 is never.
+    /// How often to repeat the notification for an open incident. 0 means never.
     pub(crate) repeat_ms: i64,
 }
 
@@ -22,9 +25,14 @@ pub(crate) struct Notice {
 }
 
 impl Policy {
-    /// After a round. Each node of a cluster keeps the incidents; the one that `tells` now tells the open ones once more.
+    /// Updates the incidents after a round, and returns the notifications to send.
+    ///
+    /// Every node tracks incidents, but only the node for which `is_notifier` is true sends notifications. A
+    /// node that takes over this role sends the open incidents once more.
     pub(crate) fn follow(&self, lag: &mut ClusterLag, tells: bool) -> Vec<Notice> {
-        let (now, mut incidents, mut notices) = (lag.time, std::mem::take(&mut lag.incidents), Vec::new());
+        let now = lag.time;
+        let mut incidents = std::mem::take(&mut lag.incidents);
+        let mut notices = Vec::new();
         let troubled = |name: &str| {
             lag.group(name).filter(|group| group.status() >= self.status_min && self.groups.is_match(name))
         };
@@ -57,7 +65,8 @@ impl Policy {
                 it.told = Some((group.status(), now));
                 tell(it, true);
             }
-            (it.is_calm, it.told) = (false, it.told.filter(|_| tells));
+            it.is_calm = false;
+            it.told = it.told.filter(|_| tells);
             true
         });
         lag.incidents = incidents;
@@ -65,7 +74,8 @@ impl Policy {
     }
 }
 
-/// Made of where the group stands, so that all nodes that watch one that hangs come to the same.
+/// Derives an incident id from the group's committed offset, so that all nodes compute the same id for a
+/// stuck group.
 fn id_of(cluster_id: &str, name: &str, group: &Group) -> String {
     let first = group
         .pairs

@@ -1,6 +1,8 @@
-//! One group in one partition: its commits, its habits, and its status. Burrow's rules, without their false alarms.
+//! The commits, commit pattern and status of one group in one partition. The rules are Burrow's, adjusted to
+//! avoid its false alarms.
 //!
-//! No rule has a threshold on lag. All go by how long records have waited, against how long they usually wait here.
+//! No rule has a threshold on lag. Each rule compares how long records have been waiting with how long they
+//! usually wait for this group and partition.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,32 +12,34 @@ use serde::{Deserialize, Serialize};
 use super::ends::Ends;
 use crate::words::{grouped, span};
 
+/// The number of recent commits to keep.
 pub(crate) const SLOTS: usize = 10;
-/// A pause is remembered for so many times its length: long enough to see the next one out.
+/// A pause is remembered for this many times its length, which is long enough to cover the next pause.
 const PAUSE_KEPT_FACTOR: i64 = 6;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Grain {
     pub(crate) interval_ms: i64,
-    /// Records may always wait so long: a rebalance with Kafka's timeouts, and the grain of the measurement.
+    /// Records may always wait this long without an alarm. It covers a rebalance with Kafka's timeouts and
+    /// the resolution of the measurement.
     pub(crate) patience_ms: i64,
 }
 
 impl Grain {
-    /// Whether what was seen then is still to be shown.
+    /// Returns whether something that was observed at `then` is still recent enough to report.
     pub(crate) fn is_recent(self, then: i64, now: i64) -> bool {
         now - then <= 3 * self.interval_ms.max(10_000)
     }
 }
 
-/// With Burrow's names and numbers.
+/// The status of a group or a pair, with Burrow's names and numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum Status {
     #[default]
     Ok = 1,
     Warn = 2,
-    /// Of a group with a partition in one of the three below.
+    /// The status of a group that has a partition in `Stop`, `Stall` or `Rewind`.
     Err = 3,
     Stop = 4,
     Stall = 5,
@@ -49,7 +53,7 @@ pub(crate) struct Owner {
     pub(crate) host: String,
 }
 
-/// The last commit of a round.
+/// The last commit of one round.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Slot {
     pub(crate) offset: i64,
@@ -57,15 +61,15 @@ pub(crate) struct Slot {
     pub(crate) lag: i64,
 }
 
-/// What a look at the first unread record has shown.
+/// The result of fetching the first unread record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Probe {
     #[default]
     NotYet,
     Time(i64),
-    /// Up to that offset there are only markers, aborted records and gaps.
+    /// Up to this offset, the log has only transaction markers, aborted records and gaps.
     NothingBefore(i64),
-    /// Nothing can be read before a transaction that is open.
+    /// An open transaction prevents reading any further.
     OpenTransaction,
     Refused,
 }
@@ -78,10 +82,11 @@ pub(crate) enum Reason {
     BeyondEnd,
     Reading,
     MaybeMarker,
-    /// With the milliseconds.
+    /// There has been no commit for this many milliseconds.
     Silent(i64),
+    /// The committed offset has not advanced for this many milliseconds.
     Still(i64),
-    /// With the offset that it had reached.
+    /// The committed offset moved back from this offset.
     Rewound(i64),
     FallingBehind,
     Blocked,
@@ -92,42 +97,46 @@ pub(crate) enum Reason {
 pub(crate) struct Verdict {
     pub(crate) reason: Reason,
     pub(crate) lag: i64,
-    /// Of the first unread record.
+    /// The age of the first unread record.
     pub(crate) age_ms: Option<i64>,
     pub(crate) is_estimated: bool,
-    /// Records that were deleted unread.
+    /// The number of records that were deleted before the group read them.
     pub(crate) expired: i64,
     pub(crate) time: i64,
 }
 
+/// The lag state of one group in one partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Pair {
-    /// The oldest first; never empty.
+    /// The recent commits, oldest first. Never empty.
     pub(crate) slots: VecDeque<Slot>,
     pub(crate) verdict: Verdict,
     #[serde(skip)]
     pub(crate) owner: Option<Arc<Owner>>,
-    /// The member that had the partition last, and the ids of all members at that time.
+    /// The member that last owned the partition, and the ids of all members at that time.
     #[serde(skip)]
     pub(crate) last_owner: Option<(Arc<Owner>, Arc<BTreeSet<String>>)>,
-    /// The group has members, and they have given up the topic.
+    /// Whether the group has members but none of them subscribes to the topic any more.
     #[serde(skip)]
     pub(crate) is_unsubscribed: bool,
     probe: Probe,
-    /// Since when there has been something to read at this offset, as far as that is certain.
+    /// The earliest time at which a record is known to have been waiting at this offset.
     waiting_since: Option<i64>,
     moved_at: i64,
-    /// How many seconds records had waited before each of the last moves.
+    /// For each of the last offset changes, how many seconds records had waited before it.
     waits: [u32; SLOTS],
-    /// The longest wait in which nobody had the partition, and its end: the rhythm of a job that comes and goes.
+    /// The length and the end time of the longest wait during which the partition had no owner. This captures
+    /// the schedule of a periodic job.
     pause: (i64, i64),
     unowned_at: i64,
-    /// Waits count from here at the earliest: before, the cluster or the monitor was away.
+    /// Waiting time is counted from here at the earliest, because the cluster or the monitor was unavailable
+    /// before.
     watched_since: i64,
 }
 
 impl Reason {
-    /// Of one that is not OK, without its numbers.
+    /// Returns a description without numbers, or an empty string if the status is OK. The text is a metric
+    /// label value.
     pub(crate) fn gist(self) -> &'static str {
         match self {
             Self::Silent(_) => "no commit while records wait",
@@ -155,7 +164,7 @@ impl Reason {
 
 impl Pair {
     pub(crate) fn last(&self) -> Slot {
-        *self.slots.back().expect("a pair begins with a commit")
+        *self.slots.back().expect("a pair has at least one commit")
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -170,7 +179,8 @@ impl Pair {
             if self.unowned_at >= self.moved_at {
                 self.note_pause(wait_ms, now);
             }
-            (self.moved_at, self.probe) = (now, Probe::NotYet);
+            self.moved_at = now;
+            self.probe = Probe::NotYet;
         }
         if self.slots.len() == SLOTS {
             self.slots.pop_front();
@@ -180,7 +190,7 @@ impl Pair {
     }
 
     pub(crate) fn note_pause(&mut self, length_ms: i64, ended_at: i64) {
-        // Halfway through its time a pause gives way to one that is somewhat shorter.
+        // Halfway through its retention time, a pause can be replaced by a somewhat shorter one.
         let is_aged = ended_at - self.pause.1 > PAUSE_KEPT_FACTOR / 2 * self.pause.0;
         if length_ms >= self.pause_ms(ended_at) / if is_aged { 4 } else { 1 } {
             self.pause = (length_ms, ended_at);
@@ -196,11 +206,12 @@ impl Pair {
         self.last().offset.max(passed).max(ends.start.unwrap_or(0))
     }
 
-    /// How urgently its first unread record is to be looked at. For who stands still the status hangs on it.
+    /// Returns the priority of fetching the first unread record, or `None` if no probe is needed. A pair
+    /// whose offset has not advanced comes first, because its status depends on the result.
     pub(crate) fn need_of_probe(&self, now: i64, ends: &Ends, grain: Grain) -> Option<(bool, i64)> {
         let offset = self.first_unread(ends);
-        let (bracket, is_new) =
-            (ends.bracket(offset)?, matches!(self.probe, Probe::NotYet | Probe::NothingBefore(_)));
+        let bracket = ends.bracket(offset)?;
+        let is_new = matches!(self.probe, Probe::NotYet | Probe::NothingBefore(_));
         let is_needed = match self.probe {
             Probe::Time(_) => {
                 offset > self.last().offset + self.verdict.expired && ends.start == Some(offset)
@@ -211,7 +222,8 @@ impl Pair {
     }
 
     pub(crate) fn handle_probe(&mut self, probe: Probe, ends: &Ends) {
-        // A producer's clock can be wrong; the times of the looks around the record are not.
+        // A producer's clock can be wrong, so clamp the timestamp to the observations before and after the
+        // record.
         self.probe = match (probe, ends.bracket(self.first_unread(ends))) {
             (Probe::Time(time), Some(bracket)) => {
                 Probe::Time(time.min(bracket.by).max(bracket.after.unwrap_or(0)))
@@ -220,10 +232,13 @@ impl Pair {
         };
     }
 
-    /// `sees_all_commits`: also those that change nothing.
+    /// Evaluates the lag and the status. `sees_all_commits` means that the monitor also sees commits that do
+    /// not change the offset.
     pub(crate) fn judge(&mut self, now: i64, ends: &Ends, grain: Grain, sees_all_commits: bool) {
-        let (offset, Some(end)) = (self.last().offset, ends.end()) else { return };
-        // What comes behind an offset that may be a marker waits from then on.
+        let offset = self.last().offset;
+        let Some(end) = ends.end() else { return };
+        // Restart the clock after a gap in monitoring. Do the same while the only unread offset may be a
+        // transaction marker, because a record after it has only just started to wait.
         let is_excused =
             !grain.is_recent(self.verdict.time, now) || self.verdict.reason == Reason::MaybeMarker;
         if is_excused && self.status() < Status::Err {
@@ -260,12 +275,14 @@ impl Pair {
         }
     }
 
-    /// The first rule that fits.
+    /// Returns the reason from the first rule that matches.
     fn reason(&self, now: i64, grain: Grain, sees_all_commits: bool) -> Reason {
-        let (Some(since), last) = (self.waiting_since, self.last()) else { return Reason::CaughtUp };
+        let last = self.last();
+        let Some(since) = self.waiting_since else { return Reason::CaughtUp };
         let pause_ms = if now - self.unowned_at < grain.patience_ms { self.pause_ms(now) } else { 0 };
         let usual_ms = pause_ms.max(1_000 * i64::from(self.waits.into_iter().max().unwrap_or(0)));
-        // What was named stays so until it moves, also when its member is thrown out meanwhile.
+        // A pair that was reported as stuck stays so until its offset advances, even if its owner is removed
+        // from the group.
         let is_named =
             matches!(self.verdict.reason, Reason::Silent(_) | Reason::Still(_)) && self.moved_at < now;
         let bound_ms = if is_named { grain.patience_ms } else { grain.patience_ms.max(2 * usual_ms) };
@@ -291,48 +308,58 @@ impl Pair {
         }
     }
 
-    /// The reason, with its numbers.
+    /// Describes the reason, with its numbers.
     pub(crate) fn words(&self) -> String {
-        let (Verdict { reason, lag, age_ms, is_estimated, expired, .. }, offset) =
-            (self.verdict, self.last().offset);
+        let Verdict { reason, lag, age_ms, is_estimated, expired, .. } = self.verdict;
+        let offset = self.last().offset;
         let age = age_ms.map_or(String::new(), |ms| {
             format!(", the oldest for {}{}", if is_estimated { "about " } else { "" }, span(ms))
         });
-        let waiting =
-            format!("{} {}{age}", grouped(lag), if lag == 1 { "record waits" } else { "records wait" });
-        let holder = self.owner.as_ref().map_or("no member has the partition".to_owned(), |it| {
-            format!("{} at {} has the partition", it.client_id, it.host.trim_start_matches('/'))
-        });
+        let waiting = format!(
+            "{} {}{age}",
+            grouped(lag),
+            if lag == 1 { "record is waiting" } else { "records are waiting" }
+        );
+        let holder =
+            self.owner.as_ref().map_or("the partition is not assigned to any member".to_owned(), |it| {
+                format!(
+                    "the partition is assigned to {} at {}",
+                    it.client_id,
+                    it.host.trim_start_matches('/')
+                )
+            });
         let words = match reason {
-            Reason::Unknown => "the partition's end is not known".to_owned(),
-            Reason::BeyondEnd => format!("the committed offset {offset} lies beyond the end"),
-            Reason::CaughtUp | Reason::Expired if lag == 0 => "nothing is left to read".to_owned(),
+            Reason::Unknown => "the partition's end offset is unknown".to_owned(),
+            Reason::BeyondEnd => format!("the committed offset {offset} is beyond the end offset"),
+            Reason::CaughtUp | Reason::Expired if lag == 0 => "no records left to read".to_owned(),
             Reason::Reading if self.is_unsubscribed => {
                 format!("no member subscribes to the topic; {waiting}")
             }
             Reason::CaughtUp | Reason::Reading | Reason::Expired => waiting,
             Reason::MaybeMarker => {
-                "one offset is left, which the monitor may not read: a record, or a transaction's marker"
+                "one offset remains, but the monitor is not authorized to read it; it may be a record \
+                 or a transaction marker"
                     .to_owned()
             }
             Reason::Silent(ms) => format!("no commit for {} while {waiting}; {holder}", span(ms)),
             Reason::Still(ms) => {
-                format!("the offset has stood at {offset} for {} while {waiting}; {holder}", span(ms))
+                format!("the offset has been stuck at {offset} for {} while {waiting}; {holder}", span(ms))
             }
-            Reason::Rewound(from) => format!("the offset went back from {from} to {offset}; {waiting}"),
+            Reason::Rewound(from) => format!("the offset moved back from {from} to {offset}; {waiting}"),
             Reason::FallingBehind => format!(
-                "the lag has not fallen for {}; {waiting}",
+                "the lag has not decreased for {}; {waiting}",
                 span(self.last().time - self.slots[0].time)
             ),
             Reason::Blocked => {
-                format!("an open transaction holds readers of committed records up; {waiting}")
+                format!("an open transaction is blocking read_committed consumers; {waiting}")
             }
         };
-        if expired > 0 { format!("{} deleted unread; {words}", grouped(expired)) } else { words }
+        if expired > 0 { format!("{} deleted before being read; {words}", grouped(expired)) } else { words }
     }
 }
 
-/// Whether a guess between two looks is right to within a round, or a twentieth.
+/// Returns whether an estimate between two observations is accurate to within one round, or to within 5% of
+/// the record's age.
 fn is_sharp(after: Option<i64>, by: i64, now: i64, grain: Grain) -> bool {
     after.is_some_and(|after| by - after <= (grain.interval_ms * 5 / 4).max((now - by) / 20))
 }

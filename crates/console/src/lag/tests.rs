@@ -1,4 +1,5 @@
-//! Histories of one group in one partition, in rounds of ten seconds, beside Burrow's own rules.
+//! Simulates one group in one partition in ten-second rounds, and compares its status with the result of
+//! Burrow's own rules.
 
 use klamm_client::TopicPartition;
 use proptest::prelude::*;
@@ -10,11 +11,11 @@ use crate::settings::Settings;
 
 const BEGINNING: i64 = 1 << 40;
 
-/// The truth, and a monitor that looks at it.
+/// The true state of a partition and a group, and a monitor that observes it.
 struct World {
     lag: ClusterLag,
     now: i64,
-    /// When each offset was appended; `None` is a marker, or compacted away.
+    /// The append time of each offset. `None` is a transaction marker or a record that compaction removed.
     log: Vec<Option<i64>>,
     start: i64,
     offset: i64,
@@ -23,7 +24,7 @@ struct World {
     subscribed: &'static str,
     is_stable: bool,
     may_read: bool,
-    /// For Burrow.
+    /// The input for Burrow's rules.
     commits: Vec<Slot>,
     ends: Vec<i64>,
 }
@@ -50,11 +51,14 @@ impl World {
         this
     }
 
-    /// So many records come, and the group commits after it has read so many.
+    /// Runs one round, in which `records` records are appended. If `read` is set, the group reads that many
+    /// records and commits.
     fn round(&mut self, records: i64, read: Option<i64>) -> Status {
         self.log.extend((0..records).map(|index| Some(self.now + 1 + index % 9_999)));
         self.now += 10_000;
-        let (at, now, end) = (TopicPartition::new("t", 0), self.now, self.log.len() as i64);
+        let at = TopicPartition::new("t", 0);
+        let now = self.now;
+        let end = self.log.len() as i64;
         self.offset = read.map_or(self.offset, |read| (self.offset + read).clamp(0, end));
         self.commits.extend(read.map(|_| Slot { offset: self.offset, time: now, lag: end - self.offset }));
         self.ends.push(end);
@@ -89,7 +93,8 @@ impl World {
         self.log.iter().skip(offset as usize).find_map(|time| *time)
     }
 
-    /// Each status with the rounds that it lasts, ours and Burrow's. A step is so many equal rounds.
+    /// Runs the steps, each of which is a number of identical rounds. Returns each status with the number of
+    /// rounds that it lasted, first for our rules and then for Burrow's.
     fn play(&mut self, steps: &[(usize, i64, Option<i64>)]) -> [String; 2] {
         let rounds = steps.iter().flat_map(|step| vec![step; step.0]);
         let (ours, burrows): (Vec<_>, Vec<_>) =
@@ -106,10 +111,11 @@ impl World {
         self.lag.groups["g"].words()
     }
 
-    /// As Burrow describes its rules, over the last ten commits and ends.
+    /// Applies Burrow's documented rules to the last ten commits and end offsets.
     fn burrow(&self) -> Status {
         let window = &self.commits[self.commits.len().saturating_sub(10)..];
-        let (first, last) = (window[0], window[window.len() - 1]);
+        let first = window[0];
+        let last = window[window.len() - 1];
         let was_at_an_end = self.ends.iter().rev().take(10).any(|end| *end <= last.offset);
         match () {
             () if last.offset >= self.log.len() as i64 => Status::Ok,
@@ -126,18 +132,18 @@ impl World {
 const ALL: Option<i64> = Some(1 << 30);
 
 #[test]
-fn a_topic_that_no_member_subscribes_to_is_no_trouble_while_the_group_has_members() {
+fn an_unsubscribed_topic_is_ok_while_the_group_has_members() {
     let mut world = World::new();
     world.subscribed = "other";
     assert_eq!(world.play(&[(30, 5, None)])[0], "Ok 30");
     world.is_stable = false;
-    assert_eq!(world.round(5, None), Status::Ok, "a rebalance changes nothing");
+    assert_eq!(world.round(5, None), Status::Ok, "a rebalance does not change the status");
     world.has_member = false;
     assert_eq!(world.round(5, None), Status::Stop);
 }
 
 #[test]
-fn a_topic_whose_only_reader_has_gone_is_not_excused_until_all_members_are_replaced() {
+fn a_topic_that_lost_its_only_consumer_counts_as_subscribed_until_all_members_are_replaced() {
     let mut world = World::new();
     world.play(&[(3, 5, ALL)]);
     let group = world.lag.groups.get_mut("g").unwrap();
@@ -156,12 +162,13 @@ fn a_topic_whose_only_reader_has_gone_is_not_excused_until_all_members_are_repla
 }
 
 #[test]
-fn a_consumer_that_hangs_is_named_after_ninety_seconds() {
+fn a_stuck_consumer_is_reported_after_ninety_seconds() {
     let mut world = World::new();
     assert_eq!(world.play(&[(20, 100, ALL), (84, 100, None)])[0], "Ok 29, Stop 75");
     assert_eq!(
         world.words(),
-        "t-0: no commit for 13 min while 8,400 records wait, the oldest for 13 min; app at 10.0.0.7 has the partition"
+        "t-0: no commit for 13 min while 8,400 records are waiting, the oldest for 13 min; the \
+         partition is assigned to app at 10.0.0.7"
     );
     assert_eq!(
         world.play(&[(20, 100, Some(900)), (12, 100, Some(0)), (1, 0, Some(-5)), (1, 0, Some(5))])[0],
@@ -172,21 +179,21 @@ fn a_consumer_that_hangs_is_named_after_ninety_seconds() {
 }
 
 #[test]
-fn a_quiet_topic_is_no_alarm_and_a_hang_on_it_is() {
+fn a_quiet_topic_is_ok_but_a_stuck_consumer_on_it_is_reported() {
     let mut world = World::new();
     assert_eq!(world.play(&[(300, 0, None), (1, 1, None), (1, 0, ALL)].repeat(10))[0], "Ok 3020");
     assert_eq!(world.play(&[(300, 0, None), (1, 1, None), (99, 0, None)]), ["Ok 309, Stop 91", "Ok 400"]);
 }
 
 #[test]
-fn a_single_commit_is_no_stop() {
+fn a_single_commit_is_not_reported_as_stopped() {
     let mut world = World::new();
     (world.lag.groups, world.commits, world.ends) = Default::default();
     assert_eq!(world.play(&[(1, 9, Some(4)), (5, 0, None)]), ["Ok 6", "Stall 1, Stop 5"]);
 }
 
 #[test]
-fn markers_and_a_compacted_tail_are_no_lag() {
+fn transaction_markers_and_a_compacted_tail_do_not_count_as_lag() {
     for (gap, may_read) in [(1, true), (500, true), (1, false)] {
         let mut world = World { may_read, ..World::new() };
         world.round(5, ALL);
@@ -196,13 +203,13 @@ fn markers_and_a_compacted_tail_are_no_lag() {
         assert_eq!(
             world.play(&[(2, 1, None), (1, 0, ALL)])[0],
             "Ok 3",
-            "the record behind them has only just come"
+            "the record after the gap has only just arrived"
         );
     }
 }
 
 #[test]
-fn a_burst_and_a_steady_little_lag_are_no_alarm_but_falling_behind_is() {
+fn bursts_and_small_steady_lag_are_ok_but_growing_lag_is_a_warning() {
     let mut world = World::new();
     assert_eq!(world.play(&[(1, 145, Some(0)), (19, 900, Some(900))]), ["Ok 20", "Ok 9, Warn 11"]);
     assert_eq!(world.play(&[(1, 90_000, Some(3_000)), (50, 900, Some(3_000))])[0], "Ok 51");
@@ -210,7 +217,7 @@ fn a_burst_and_a_steady_little_lag_are_no_alarm_but_falling_behind_is() {
 }
 
 #[test]
-fn an_hourly_job_and_a_slow_consumer_are_named_once_and_then_when_they_are_late() {
+fn hourly_jobs_and_slow_consumers_are_reported_once_and_then_only_when_late() {
     let mut world = World::new();
     let mut hour = |rounds| {
         world.has_member = false;
@@ -232,24 +239,26 @@ fn records_that_were_deleted_unread_are_a_warning() {
     world.round(2_000, Some(10));
     world.start = 1_500;
     assert_eq!(world.play(&[(1, 0, Some(10))]), ["Warn 1", "Ok 1"]);
-    assert!(world.words().starts_with("t-0: 1,480 deleted unread; "));
+    assert!(world.words().starts_with("t-0: 1,480 deleted before being read; "));
 }
 
 #[test]
-fn an_outage_a_new_topic_of_the_old_name_and_an_offset_beyond_the_end_are_no_alarm() {
+fn outages_recreated_topics_and_offsets_beyond_the_end_are_ok() {
     let mut world = World::new();
     world.play(&[(12, 100, Some(99))]);
     world.now += 3_600_000;
     assert_eq!(world.play(&[(4, 0, None), (1, 0, ALL)])[0], "Ok 5");
-    (world.topic_id, world.offset, world.log) = (1, 0, vec![]);
+    world.topic_id = 1;
+    world.offset = 0;
+    world.log = vec![];
     assert_eq!(world.play(&[(3, 9, Some(8))])[0], "Ok 3");
     world.offset = 999;
     assert_eq!((world.round(0, None), world.lag.groups["g"].lag()), (Status::Ok, 0));
-    assert_eq!(world.words(), "t-0: the committed offset 999 lies beyond the end");
+    assert_eq!(world.words(), "t-0: the committed offset 999 is beyond the end offset");
 }
 
 #[test]
-fn an_end_of_an_older_epoch_is_dropped_and_falls_only_with_a_newer() {
+fn end_offsets_from_older_epochs_are_ignored_and_only_a_newer_epoch_lowers_the_end() {
     let mut ends = Ends::default();
     let seen = [(50, 3), (9_000_000, 2), (40, 3), (30, 4)].map(|(end, epoch)| {
         ends.observe(1, end, Some(epoch));
@@ -259,9 +268,10 @@ fn an_end_of_an_older_epoch_is_dropped_and_falls_only_with_a_newer() {
 }
 
 #[test]
-fn an_incident_has_one_id_through_repeats_a_restart_and_a_move() {
-    let (mut world, policy, mut told) =
-        (World::new(), Settings::of(&Default::default()).unwrap().policy, Vec::new());
+fn an_incident_keeps_its_id_across_repeats_restarts_and_notifier_changes() {
+    let mut world = World::new();
+    let policy = Settings::of(&Default::default()).unwrap().policy;
+    let mut told = Vec::new();
     for round in 1..=500 {
         world.round(10, ALL.filter(|_| round >= 450));
         told.extend(
@@ -285,32 +295,39 @@ fn an_incident_has_one_id_through_repeats_a_restart_and_a_move() {
 
 proptest! {
     #[test]
-    fn seconds_are_right_and_each_difference_from_burrow_has_its_name(
+    fn lag_in_seconds_is_accurate_and_every_difference_from_burrow_is_intended(
         steps in prop::collection::vec((1..25, prop::sample::select(&[0, 0, 1, 10, 1_000][..]), prop::option::of(prop::sample::select(&[0, 0, 5, 10, 9_999, -3][..]))), 1..12),
     ) {
-        let (mut world, mut moved_at, mut waits) = (World::new(), 0, vec![0]);
+        let mut world = World::new();
+        let mut moved_at = 0;
+        let mut waits = vec![0];
         for (records, read) in steps.into_iter().flat_map(|(rounds, records, read)| vec![(records, read); rounds as usize]) {
             let before = world.offset;
-            let (ours, burrows, now) = (world.round(records, read), world.burrow(), world.now);
+            let ours = world.round(records, read);
+            let burrows = world.burrow();
+            let now = world.now;
             let age_of = |offset| now - world.first_time(offset).unwrap_or(now);
             if world.offset != before {
                 waits.push(age_of(before).min(now - std::mem::replace(&mut moved_at, now)));
             }
-            let (age, told) = (age_of(world.offset), world.lag.groups["g"].age_ms().unwrap());
-            prop_assert!((age - told).abs() <= 10_000.max(age / 20), "{told} for {age}");
-            // Within what the grain of the measurement leaves open.
-            let (bound, still) = (90_000.max(2 * waits.iter().rev().take(10).max().unwrap()), age.min(now - moved_at));
-            let (may_be_early, may_be_late) = (|ms| ms < bound + 30_000, |ms| ms >= 80_000.max(bound - 30_000));
-            let is_named = match (ours, burrows) {
+            let age = age_of(world.offset);
+            let reported = world.lag.groups["g"].age_ms().unwrap();
+            prop_assert!((age - reported).abs() <= 10_000.max(age / 20), "reported an age of {reported} instead of {age}");
+            // The margins allow for the resolution of the measurement.
+            let bound = 90_000.max(2 * waits.iter().rev().take(10).max().unwrap());
+            let stuck_ms = age.min(now - moved_at);
+            let may_be_early = |ms| ms < bound + 30_000;
+            let may_be_late = |ms| ms >= 80_000.max(bound - 30_000);
+            let is_intended = match (ours, burrows) {
                 _ if ours == burrows => true,
-                // Records have waited for longer than ever, whatever lies in Burrow's window.
-                (Status::Stop | Status::Stall, _) => may_be_late(still),
-                // They have not waited for long, or the group has gone back and commits on.
-                (_, Status::Stop | Status::Stall) => may_be_early(still) || ours == Status::Rewind,
+                // Records have waited longer than ever before, regardless of what is in Burrow's window.
+                (Status::Stop | Status::Stall, _) => may_be_late(stuck_ms),
+                // Records have not waited long, or the group has rewound and is still committing.
+                (_, Status::Stop | Status::Stall) => may_be_early(stuck_ms) || ours == Status::Rewind,
                 (Status::Ok, Status::Warn) => may_be_early(age),
                 _ => false,
             };
-            prop_assert!(is_named && (may_be_early(still) || ours > Status::Err), "{ours:?}, Burrow {burrows:?}, still for {still} of {bound}");
+            prop_assert!(is_intended && (may_be_early(stuck_ms) || ours > Status::Err), "ours is {ours:?}, Burrow's is {burrows:?}, stuck for {stuck_ms} ms of {bound} ms");
         }
     }
 }

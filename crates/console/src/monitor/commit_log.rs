@@ -1,4 +1,7 @@
-//! Commits as `__consumer_offsets` has them: also those that change nothing, and at the first look those of the past.
+//! Reads commits from `__consumer_offsets`.
+//!
+//! Unlike OffsetFetch, this also shows commits that do not change the offset. The first read also includes
+//! past commits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,26 +16,28 @@ use klamm_protocol::wire::{decode_data, decode_versioned};
 use super::CALL_MS_MAX;
 
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// Two runs of an hourly job, to know its rhythm from the start.
+/// How far back the first read goes. It covers two runs of an hourly job, so that the job's schedule is known
+/// from the start.
 const PAST_MS: i64 = 130 * 60_000;
-/// Of the past, and of any round: who commits more often than that has no rhythm to learn, and is asked by OffsetFetch.
+/// The limit on records for the first read and for each round. Groups that commit more often than this have
+/// no schedule to learn, and OffsetFetch is used instead.
 const RECORDS_MAX: i64 = 1_000_000;
-/// What the key of a commit begins with.
+/// The prefix of the key of an offset commit record.
 const COMMIT_TYPE: [u8; 2] = [0, 1];
 
 #[derive(Default)]
 pub(super) struct Commits {
-    /// They are older than the last round, and count for their pauses only.
+    /// Whether the commits are older than the last round, in which case only their pauses are used.
     pub(super) is_past: bool,
-    /// By group.
+    /// The group name, the partition and the last commit of each pair.
     pub(super) all: Vec<(String, TopicPartition, Commit)>,
 }
 
 /// The last commit of a pair.
 pub(super) struct Commit {
-    /// `None` ends the pair.
+    /// `None` if the offset was deleted, which removes the pair.
     pub(super) offset: Option<i64>,
-    /// The longest time between two of its commits, and its end, by the broker's clock.
+    /// The longest time between two of the pair's commits, and when it ended, on the broker's clock.
     pub(super) pause: (i64, i64),
 }
 
@@ -46,7 +51,7 @@ struct Raw {
 pub(super) struct CommitLog {
     consumer: Consumer,
     runtime: Arc<dyn Runtime>,
-    /// How far it has read; empty before the first look and after a failure.
+    /// The offsets up to which the log has been read. Empty before the first read and after a failure.
     ends: BTreeMap<TopicPartition, i64>,
     wants_past: bool,
 }
@@ -56,7 +61,7 @@ impl CommitLog {
         Self { consumer, runtime, ends: BTreeMap::new(), wants_past: true }
     }
 
-    /// One that reads committed records.
+    /// Returns an admin client with `read_committed` isolation.
     pub(super) fn admin(&self) -> Admin {
         self.consumer.admin()
     }
@@ -65,12 +70,14 @@ impl CommitLog {
         !self.ends.is_empty()
     }
 
-    /// Up to the end as it is now. Between two calls nothing is fetched.
+    /// Reads up to the current end of the log. Nothing is fetched between calls.
     pub(super) async fn read(&mut self, topic: &TopicDescription) -> Result<Commits, Error> {
-        let (runtime, late) = (
-            self.runtime.clone(),
-            Error::TimedOut { property: "the time of a round", after_ms: CALL_MS_MAX, last: None },
-        );
+        let runtime = self.runtime.clone();
+        let late = Error::TimedOut {
+            property: "the time limit of a monitoring round",
+            after_ms: CALL_MS_MAX,
+            last: None,
+        };
         let commits = runtime
             .until(runtime.mono().plus_ms(CALL_MS_MAX), self.read_to_end(topic))
             .await
@@ -86,7 +93,7 @@ impl CommitLog {
         let ends = self.admin().offsets(topic.topic_partitions(), Position::End).await?.all()?;
         let is_past = from.len() != ends.len();
         if is_past {
-            // At least one record, to find out whether it may be read.
+            // Read at least one record, to find out whether the monitor is authorized to read the topic.
             let share =
                 if std::mem::take(&mut self.wants_past) { RECORDS_MAX / ends.len().max(1) as i64 } else { 1 };
             from = self
@@ -99,10 +106,10 @@ impl CommitLog {
             from.iter().try_for_each(|(at, offset)| self.consumer.seek(at, Position::Offset(*offset)))?;
         }
         if ends.iter().map(|(at, end)| end - from[at]).sum::<i64>() > RECORDS_MAX {
-            return Err(Error::Invalid(format!("more than {RECORDS_MAX} commits came in one round")));
+            return Err(Error::Invalid(format!("more than {RECORDS_MAX} commits arrived in one round")));
         }
         ends.iter().try_for_each(|(at, end)| self.consumer.end_at(at, *end))?;
-        // Only the last of each key is decoded.
+        // Decode only the last record of each key.
         let mut last = BTreeMap::<Vec<u8>, Raw>::new();
         while !from.is_empty() {
             match self.consumer.next().await? {
@@ -114,7 +121,8 @@ impl CommitLog {
                     {
                         let time = record.timestamp().max(0);
                         let raw = last.entry(key.to_vec()).or_insert_with(|| Raw { time, ..Raw::default() });
-                        (raw.pause, raw.time) = (raw.pause.max(((time - raw.time).min(PAST_MS), time)), time);
+                        raw.pause = raw.pause.max(((time - raw.time).min(PAST_MS), time));
+                        raw.time = time;
                         record.value().unwrap_or_default().clone_into(&mut raw.value);
                     }
                 }
@@ -129,7 +137,8 @@ impl CommitLog {
     }
 }
 
-/// What a later Kafka writes and cannot be read is passed over: OffsetFetch tells it.
+/// Decodes a commit. Returns `None` for a record in the unknown format of a newer Kafka; OffsetFetch still
+/// reports that offset.
 fn decoded(key: Bytes, raw: Raw) -> Option<(String, TopicPartition, Commit)> {
     let key: OffsetCommitKey = decode_data(key, 0).ok()?;
     let offset = if raw.value.is_empty() {

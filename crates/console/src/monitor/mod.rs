@@ -1,6 +1,7 @@
-//! One cluster's rounds: it asks, and feeds `lag`. What cannot be had is noted with its reason, and the rest goes on.
+//! Polls one cluster in rounds and feeds the results to `lag`.
 //!
-//! Commits are read before ends, so that no commit seems to lie beyond an end.
+//! If some data cannot be fetched, the monitor records the reason and continues with the rest. It reads
+//! commits before end offsets, so that a commit never appears to be beyond the end of the log.
 
 mod commit_log;
 #[cfg(test)]
@@ -21,15 +22,16 @@ use crate::lag::pair::{Owner, Probe, Status};
 use crate::words::counted;
 use crate::words::label;
 
-/// What changes seldom is asked for in one round of so many.
+/// Data that rarely changes is fetched once in this many rounds.
 const FULL_ROUND_EVERY: u64 = 6;
 const GROUPS_A_REQUEST: usize = 200;
-/// A broker that is silent holds the round up for so long, in each of its steps.
+/// An unresponsive broker delays each step of a round by at most this long.
 const CALL_MS_MAX: u64 = 4_000;
-/// A login that was refused is tried again so seldom that it locks nobody out.
+/// The pause after an authentication failure. It is long so that retries do not get the account locked.
 const REFUSED_PAUSE_MS: i64 = 600_000;
 
-/// What a monitor knows. It is copied only when a round changes it while an answer is still being written from it.
+/// A monitor's current state, shared with its readers. The state is copied only if a round updates it while a
+/// response is still being written from it.
 #[derive(Clone)]
 pub(crate) struct Published(Arc<Mutex<Arc<ClusterLag>>>);
 
@@ -53,23 +55,23 @@ pub(crate) struct Monitor {
     runtime: Arc<dyn Runtime>,
     lag: Published,
     follows_log: bool,
-    /// The monitor's time minus the runtime's steady one.
+    /// The monitor's time minus the runtime's monotonic time.
     origin: i64,
     clients: Option<(Admin, CommitLog)>,
     refused: Option<(Error, i64)>,
     round_count: u64,
-    /// Of each group as it was described last: its state in the list, and how many pairs it had.
+    /// The state and the number of pairs that each group had when it was last described.
     described: BTreeMap<String, (String, usize)>,
     missing: BTreeMap<&'static str, String>,
 }
 
-/// What a round has learnt of groups.
+/// The group data that one round has fetched.
 struct Groups {
     listed: BTreeMap<String, GroupListing>,
-    /// Every broker that coordinates any has answered.
+    /// Whether every broker that coordinates a group has responded.
     is_list_whole: bool,
     offsets: BTreeMap<String, Offsets>,
-    /// Of share groups.
+    /// The start offsets of share groups.
     starts: BTreeMap<String, BTreeMap<TopicPartition, ShareOffset>>,
     commits: Option<Commits>,
 }
@@ -116,16 +118,18 @@ impl Monitor {
             }
             Err(error) => Err(error),
         };
-        let (now, is_down) = (self.now(), self.note("cluster", asked).is_none());
+        let now = self.now();
+        let is_down = self.note("cluster", asked).is_none();
         self.lag.change(|lag| {
             lag.missing.retain(|what, _| self.missing.contains_key(what));
             for (what, why) in std::mem::take(&mut self.missing) {
                 if is_down && !lag.missing.contains_key(what) {
-                    tracing::warn!("the lag monitor cannot see cluster {}: {why}", self.name);
+                    tracing::warn!("the lag monitor cannot poll cluster {}: {why}", self.name);
                 }
                 lag.missing.entry(what).or_insert((began, String::new())).1 = why;
             }
-            (lag.round_ms, lag.time) = (Some(now - began), if is_down { now } else { lag.time });
+            lag.round_ms = Some(now - began);
+            lag.time = if is_down { now } else { lag.time };
         });
     }
 
@@ -149,11 +153,13 @@ impl Monitor {
         Ok((admin, CommitLog::new(reader.connect().await?, self.runtime.clone())))
     }
 
+    /// Returns the value, or records why `what` could not be fetched.
     fn note<T>(&mut self, what: &'static str, result: Result<T, Error>) -> Option<T> {
         result.inspect_err(|error| _ = self.missing.entry(what).or_insert_with(|| error.to_string())).ok()
     }
 
-    /// What is gone since it was listed is not missing.
+    /// Returns the successful results and records the failures. A group or topic that was deleted after it
+    /// was listed is not a failure.
     fn note_each<K: Ord, T>(
         &mut self,
         what: &'static str,
@@ -174,7 +180,8 @@ impl Monitor {
     }
 
     async fn ask(&mut self, admin: &Admin, log: &mut CommitLog) -> Result<(), Error> {
-        let (cluster, topics) = (admin.describe_cluster().await?, admin.list_topics().await?);
+        let cluster = admin.describe_cluster().await?;
+        let topics = admin.list_topics().await?;
         let is_full = self.round_count.is_multiple_of(FULL_ROUND_EVERY);
         self.round_count += 1;
         let mut groups = self.ask_groups(admin, log, topics.get(OFFSETS_TOPIC), is_full).await;
@@ -193,11 +200,11 @@ impl Monitor {
             "ends",
             admin.offsets_for_times(led.into_iter().map(|it| (it.0, -1)).collect_ordered()).await,
         );
-        let (now, sees_all_commits) = (self.now().max(self.lag.get().time + 1), groups.commits.is_some());
-        let (ahead_ms, states) = (
-            now - self.runtime.wall().0,
-            groups.listed.iter().map(|(name, it)| (name.clone(), it.state.clone())).collect_ordered(),
-        );
+        let now = self.now().max(self.lag.get().time + 1);
+        let sees_all_commits = groups.commits.is_some();
+        let ahead_ms = now - self.runtime.wall().0;
+        let states =
+            groups.listed.iter().map(|(name, it)| (name.clone(), it.state.clone())).collect_ordered();
         let places = self.lag.change(|lag| {
             lag.cluster_id = cluster.cluster_id;
             lag.brokers = cluster
@@ -232,7 +239,8 @@ impl Monitor {
         let listed = self.note_each("groups", admin.list_groups().await).into_values().flatten();
         let listed: BTreeMap<_, _> = listed.map(|it| (it.group_id.clone(), it)).collect_ordered();
         let is_led = topic.is_none_or(|topic| topic.partitions.iter().all(|it| it.leader.is_some()));
-        // Whoever stands still is asked for too: a transaction that hangs in the log hides all commits behind it.
+        // Also send OffsetFetch for groups that are not advancing, because a hanging transaction in the
+        // offsets topic hides every commit after it.
         let lag = self.lag.get();
         let is_moving = |name: &String| {
             lag.groups.get(name).is_some_and(|it| {
@@ -266,7 +274,8 @@ impl Monitor {
     }
 
     async fn ask_members(&mut self, admin: &Admin, states: BTreeMap<String, String>, is_full: bool) {
-        let (lag, before) = (self.lag.get(), std::mem::take(&mut self.described));
+        let lag = self.lag.get();
+        let before = std::mem::take(&mut self.described);
         self.described = states
             .into_iter()
             .map(|(name, state)| (name.clone(), (state, lag.groups[&name].pairs.len())))
@@ -282,8 +291,8 @@ impl Monitor {
                 self.note_each("members", admin.describe_groups(some).await)
             {
                 let owners = members.into_iter().map(|it| {
-                    let [member_id, client_id] =
-                        [&it.member_id, &it.client_id].map(|name| label(name).into_owned());
+                    let member_id = label(&it.member_id).into_owned();
+                    let client_id = label(&it.client_id).into_owned();
                     (Owner { member_id, client_id, host: it.host }, it.assignment)
                 });
                 self.lag.change(|lag| {
@@ -295,14 +304,18 @@ impl Monitor {
         }
     }
 
-    /// `admin` reads committed records; the monitor's clock is `ahead_ms` before the time of day.
+    /// Fetches the timestamps of the given records.
+    ///
+    /// `admin` must use `read_committed` isolation. The monitor's clock is `ahead_ms` ahead of the wall
+    /// clock.
     async fn probe(
         &mut self,
         admin: &Admin,
         places: Vec<(TopicPartition, i64)>,
         ahead_ms: i64,
     ) -> BTreeMap<(TopicPartition, i64), Probe> {
-        // Before the records: what is found empty afterwards is so up to here.
+        // Fetch the last stable offsets first. If a later fetch returns nothing, there is nothing to read up
+        // to these offsets.
         let stable = self.note_each(
             "records",
             admin.offsets(places.iter().map(|place| place.0.clone()), Position::End).await,
@@ -319,7 +332,7 @@ impl Monitor {
                 Ok(Some(_)) => Probe::Time(i64::MAX),
                 Ok(None) if stable[&place.0] > place.1 => Probe::NothingBefore(stable[&place.0]),
                 Ok(None) => Probe::OpenTransaction,
-                // Retention has been there: the next round asks where the log begins.
+                // Retention has deleted the record. Make the next round fetch the log start offsets.
                 Err(error) if error.code() == Some(ErrorCode::OFFSET_OUT_OF_RANGE) => {
                     self.round_count = 0;
                     Probe::NotYet
@@ -333,8 +346,10 @@ impl Monitor {
 }
 
 impl Groups {
-    /// A share partition has no start offset until a member first fetches from it. If it has none although the group has
-    /// members, or although it had one before, then its state is lost and nothing is delivered.
+    /// Detects share groups that have lost their delivery state.
+    ///
+    /// A share partition has no start offset until a member first fetches from it. If it has none although
+    /// the group has members, or although it had one before, its state is lost and no records are delivered.
     fn check_share_state(&self, lag: &mut ClusterLag, now: i64) {
         let grain = lag.grain;
         for (name, listing) in self.listed.iter().filter(|(_, listing)| listing.group_type == "share") {
@@ -351,7 +366,8 @@ impl Groups {
         }
     }
 
-    /// Gives share groups, which commit nothing, offsets; `ends` are of this round, and not yet in `lag`.
+    /// Derives offsets for share groups, which do not commit any. `ends` holds this round's end offsets,
+    /// which are not in `lag` yet.
     fn place_shared(&mut self, lag: &mut ClusterLag, ends: &BTreeMap<TopicPartition, Option<FoundOffset>>) {
         for (name, all) in std::mem::take(&mut self.starts) {
             let offsets = all.into_iter().filter_map(|(at, ShareOffset { start_offset, lag: open, .. })| {
@@ -367,7 +383,7 @@ impl Groups {
     }
 
     fn apply(self, lag: &mut ClusterLag, now: i64, ahead_ms: i64) {
-        // A coordinator that has just moved may leave a group out for a moment.
+        // A coordinator that has just moved may briefly omit a group.
         let grain = lag.grain;
         lag.groups.retain(|name, group| {
             self.listed.contains_key(name)
@@ -375,7 +391,8 @@ impl Groups {
                 || now - group.seen_at <= 2 * grain.interval_ms
         });
         for (name, listing) in self.listed {
-            let (offsets, group) = (self.offsets.get(&name), lag.groups.entry(name).or_default());
+            let offsets = self.offsets.get(&name);
+            let group = lag.groups.entry(name).or_default();
             group.is_simple = listing.protocol_type.is_empty();
             if offsets.is_some() || self.commits.is_some() && group.seen_at == lag.time {
                 group.seen_at = now;
@@ -386,7 +403,8 @@ impl Groups {
                 })
             });
         }
-        // The log was read last, so it has the last word: a pair takes one offset in a round.
+        // A pair accepts one offset per round. The log was read last, so apply its commits first to give them
+        // precedence.
         let Commits { is_past, all } = self.commits.unwrap_or_default();
         for (name, at, commit) in all.iter().filter(|_| !is_past) {
             commit.offset.and_then(|offset| lag.handle_offset(now, name, at, offset, true));
@@ -395,7 +413,8 @@ impl Groups {
             offsets.iter().for_each(|(at, it)| _ = lag.handle_offset(now, name, at, it.offset, false));
         }
         for (name, at, commit) in all {
-            let (Some(group), key) = (lag.groups.get_mut(&name), (at.topic, at.partition)) else { continue };
+            let Some(group) = lag.groups.get_mut(&name) else { continue };
+            let key = (at.topic, at.partition);
             match (commit.offset, group.pairs.get_mut(&key)) {
                 (None, _) if !is_past => _ = group.pairs.remove(&key),
                 (_, Some(pair)) if is_past => {
@@ -407,8 +426,11 @@ impl Groups {
     }
 }
 
-/// The log's end less what is `open`. The broker has counted between the two `ends`, so it stays where it was `before` as far
-/// as they allow. The start alone will not do: Kafka's is one write behind, also where all is done.
+/// Returns the equivalent of a committed offset for a share partition: the end offset minus `share_lag`.
+///
+/// The broker computed the lag at some time between the two observations in `ends`, so the result stays at
+/// `before` as far as they allow. The start offset alone is not enough, because Kafka's start offset trails
+/// by one write even when every record has been acknowledged.
 fn done_to(start: i64, open: Option<i64>, ends: [Option<i64>; 2], before: Option<i64>) -> i64 {
     let [least, most] = ends.map(|end| Some(end? - open?));
     [least, before.min(most)].into_iter().flatten().fold(start, i64::max)
