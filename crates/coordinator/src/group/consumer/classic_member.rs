@@ -1,10 +1,11 @@
-//! Members of the classic protocol in a consumer group: what JoinGroup, SyncGroup, Heartbeat and LeaveGroup
-//! mean there (KIP-848, online migration).
+//! JoinGroup, SyncGroup, Heartbeat and LeaveGroup for members that use the classic protocol in a consumer
+//! group (KIP-848 online migration).
 //!
-//! A classic member joins to say what it has and to learn its epoch, which it takes for a generation;
-//! syncs to learn what it shall have; and is told to join again whenever there is a step to take.
+//! A classic member sends JoinGroup to report the partitions it owns and to learn its epoch, which it treats
+//! as a generation. It sends SyncGroup to learn its assignment. Whenever it has a reconciliation step to
+//! take, it is required to rejoin.
 //!
-//! What it deliberately does not do: park a request. There is nobody to wait for.
+//! Requests are deliberately never parked, because there are no other members to wait for.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,11 +30,11 @@ use super::target::Updated;
 use super::{ConsumerTimer, Refusal, embedded, migration, new_member_id, records, set_timer};
 use crate::contract::ReplyKey;
 
-/// From this version of JoinGroup on a dynamic member joins with the id that it was given.
+/// The first JoinGroup version in which a dynamic member must rejoin with the member id it was given.
 const MEMBER_ID_REQUIRED_VERSION_MIN: i16 = 4;
 
 impl GroupCoordinator {
-    /// JoinGroup of a classic member to a consumer group that has members.
+    /// Handles JoinGroup from a classic member for a non-empty consumer group.
     pub(in super::super) fn join_consumer_group(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -43,7 +44,8 @@ impl GroupCoordinator {
         client: &Client,
         out: &mut GroupOutcome,
     ) {
-        let (records, timers) = (out.records.len(), out.timers.len());
+        let records = out.records.len();
+        let timers = out.timers.len();
         let joined = self.join_classic_member(cx, request, version, client, out);
         let response = joined.unwrap_or_else(|refusal| {
             out.records.truncate(records);
@@ -54,7 +56,7 @@ impl GroupCoordinator {
         out.reply(key, GroupReply::JoinGroup(response));
     }
 
-    /// SyncGroup of a classic member of a consumer group.
+    /// Handles SyncGroup from a classic member of a consumer group.
     pub(in super::super) fn sync_consumer_group(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -68,7 +70,7 @@ impl GroupCoordinator {
         out.reply(key, GroupReply::SyncGroup(response));
     }
 
-    /// Heartbeat of a classic member of a consumer group.
+    /// Handles Heartbeat from a classic member of a consumer group.
     pub(in super::super) fn heartbeat_consumer_group(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -79,7 +81,7 @@ impl GroupCoordinator {
         HeartbeatResponse { error_code: error.code(), ..Default::default() }
     }
 
-    /// LeaveGroup to a consumer group, of members of either protocol.
+    /// Handles LeaveGroup for a consumer group, for members of either protocol.
     pub(in super::super) fn leave_consumer_group(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -98,7 +100,7 @@ impl GroupCoordinator {
         for identity in &request.members {
             let found = match identity.group_instance_id.as_deref() {
                 None => group.member_entry(&identity.member_id).ok_or(ErrorCode::UnknownMemberId),
-                // An operator names a static member without its id.
+                // An administrator can identify a static member without its member id.
                 Some(instance_id) => match group.static_member(instance_id) {
                     None => Err(ErrorCode::UnknownMemberId),
                     Some((owner, _)) if !identity.member_id.is_empty() && **owner != *identity.member_id => {
@@ -175,7 +177,7 @@ impl GroupCoordinator {
         let subscription = embedded::subscription(&request.protocols[0].metadata).map_err(|_| {
             inconsistent("Malformed embedded consumer protocol in subscription deserialization.")
         })?;
-        // Version 0 has one timeout for both.
+        // Version 0 uses the session timeout as the rebalance timeout.
         let rebalance_timeout_ms =
             if version == 0 { request.session_timeout_ms } else { request.rebalance_timeout_ms };
         let updated = updated_member(&old, request, &subscription, rebalance_timeout_ms, client);
@@ -188,7 +190,7 @@ impl GroupCoordinator {
                 let target = visit.target(group, now, epoch);
                 visit.lead(group, &member_id, updated, &target, has_changed, Some(&owned))?
             }
-            // Who has to join again anyway is not led anywhere before.
+            // The member has to rejoin anyway, so skip reconciliation.
             Some(_) if group.assignment_epoch < epoch => updated,
             Some(_) => {
                 let now = Updated { id: &member_id, old: seen, member: &updated };
@@ -239,7 +241,8 @@ impl GroupCoordinator {
         {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
-        // Who still has to revoke has joined already, and is asked again when that is done.
+        // A member that still has partitions to revoke has already joined, and is required to rejoin once it
+        // has revoked them.
         let is_behind = found.group.assignment_epoch > found.member.member_epoch;
         if is_behind && found.member.state != MemberState::UnrevokedPartitions {
             found.ask_to_join(cx, out);
@@ -273,7 +276,8 @@ impl GroupCoordinator {
         }
         found.touch(cx, out);
         let group = &found.group;
-        // By joining it has the assignment computed that no member of the new protocol is there to ask for.
+        // No member uses the consumer protocol, so a classic member must rejoin to trigger the computation of
+        // the assignment.
         let is_unassigned =
             group.epoch > group.assignment_epoch && group.classic_count() == group.members().len();
         let has_step = is_unassigned
@@ -308,13 +312,14 @@ impl GroupCoordinator {
         if **owner_id != *member_id {
             return Err(ErrorCode::FencedInstanceId);
         }
-        let (member_id, member) = (owner_id.clone(), member.clone());
+        let member_id = owner_id.clone();
+        let member = member.clone();
         let classic = member.classic.clone().ok_or(ErrorCode::UnknownMemberId)?;
         Ok(Found { id, group, member_id, member, classic })
     }
 }
 
-/// A classic member, and where it is.
+/// A classic member together with its group.
 struct Found<'a> {
     id: Arc<str>,
     group: &'a mut ConsumerGroup,
@@ -329,7 +334,8 @@ impl Found<'_> {
         self.group.soft.touch(cx, &self.id, &self.member_id, timeout_ms, out);
     }
 
-    /// It must join again within its rebalance timeout, from the first time it is told so.
+    /// Starts the join timer. The member must rejoin within its rebalance timeout, counted from the first
+    /// time it is required to.
     fn ask_to_join(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
         if self.group.soft.joining.insert(self.member_id.clone()) {
             let timer = ConsumerTimer::Join(self.member_id.clone());
@@ -337,7 +343,7 @@ impl Found<'_> {
         }
     }
 
-    /// Whether others still have what it waits for.
+    /// Returns whether other members still hold partitions in this member's target assignment.
     fn waits_for_others(&self) -> bool {
         let target = self.group.targets().get(&self.member_id);
         target.into_iter().flatten().any(|(topic, partitions)| {
@@ -349,7 +355,7 @@ impl Found<'_> {
     }
 }
 
-/// Whether all classic members know one of its protocols.
+/// Returns whether all classic members support one of the request's protocols.
 fn knows_common_protocol(group: &ConsumerGroup, request: &JoinGroupRequest) -> bool {
     let is_common = |name: &str| group.classic_protocols().of(name) == group.classic_count();
     request.protocol_type == embedded::PROTOCOL_TYPE

@@ -1,4 +1,4 @@
-//! What a consumer group's configuration says: its own, else the broker's.
+//! The effective configuration of a consumer group: its own overrides, or else the broker's defaults.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 
 use super::super::GroupCtx;
 
-/// The values for one group; durations in milliseconds.
+/// The configuration values of one group. Durations are in milliseconds.
 pub(super) struct Configs {
     pub session_timeout_ms: u64,
     pub heartbeat_interval_ms: i32,
@@ -15,7 +15,7 @@ pub(super) struct Configs {
 }
 
 impl Configs {
-    /// Of the group `id`.
+    /// Looks up the configuration of the group `id`.
     pub fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> Self {
         let broker = &cx.settings.consumer;
         let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()));

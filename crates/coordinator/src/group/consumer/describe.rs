@@ -1,6 +1,6 @@
-//! ConsumerGroupDescribe, versions 0-1: a group as it is, one answer per group.
+//! ConsumerGroupDescribe, versions 0-1, which returns the current state of each requested group.
 //!
-//! Version 1 tells classic members from others.
+//! Version 1 adds the member type, which distinguishes classic members from the others.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ fn describe_member(
     }
 }
 
-/// Topics that are gone have no name, and are left out.
+/// Adds topic names to an assignment. Deleted topics have no name and are omitted.
 fn named(image: &MetadataImage, topics: impl IntoIterator<Item = (TopicId, Vec<i32>)>) -> Assignment {
     let topics = topics.into_iter().filter_map(|(id, partitions)| {
         let topic_name = wire(&image.topic(id)?.name);

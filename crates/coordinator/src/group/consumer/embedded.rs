@@ -1,6 +1,7 @@
-//! The consumer's own protocol inside the classic one: subscriptions and assignments as bytes.
+//! The consumer protocol that is embedded in the classic group protocol: serialized subscriptions and
+//! assignments.
 //!
-//! Versions above the newest that is known are read as that one; what follows then is not looked at.
+//! A version newer than the latest known one is decoded as that version, and trailing bytes are ignored.
 
 use std::sync::Arc;
 
@@ -19,20 +20,20 @@ use super::records::wire as text;
 
 /// The protocol type of consumers.
 pub(super) const PROTOCOL_TYPE: &str = "consumer";
-/// An empty string is one byte on the wire, and more in memory.
+/// An empty string takes one byte on the wire, but more in memory.
 const EXPANSION_MAX: usize = 64;
 
-/// What a consumer subscribes to.
+/// Decodes a consumer's subscription.
 pub(super) fn subscription(bytes: &[u8]) -> Result<ConsumerProtocolSubscription, DecodeError> {
     read(bytes)
 }
 
-/// What a consumer was assigned.
+/// Decodes a consumer's assignment.
 pub(super) fn assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment, DecodeError> {
     read(bytes)
 }
 
-/// The bytes of an assignment, for whoever sent `subscription`: in its version.
+/// Encodes an assignment in the same version as the member's `subscription`.
 pub(super) fn assignment_for(
     image: &MetadataImage,
     subscription: &[u8],
@@ -47,10 +48,10 @@ pub(super) fn assignment_for(
         })
     });
     let assignment = ConsumerProtocolAssignment { assigned_partitions: topics.collect(), user_data: None };
-    Ok(wire::encode_versioned(&assignment, version).expect("every version can carry it"))
+    Ok(wire::encode_versioned(&assignment, version).expect("every version can encode an assignment"))
 }
 
-/// With ids of topics; those that do not exist are left out.
+/// Returns the subscription's owned partitions by topic id, omitting topics that do not exist.
 pub(super) fn owned(
     image: &MetadataImage,
     subscription: &ConsumerProtocolSubscription,
@@ -62,7 +63,7 @@ pub(super) fn owned(
     topics.collect()
 }
 
-/// With ids of topics; those that do not exist are left out.
+/// Returns the assignment by topic id, omitting topics that do not exist.
 pub(super) fn with_ids(image: &MetadataImage, assignment: &ConsumerProtocolAssignment) -> Assignment {
     let topics = assignment.assigned_partitions.iter().filter_map(|assigned| {
         let id: TopicId = image.topic_by_name(&assigned.topic)?.id;
@@ -71,7 +72,7 @@ pub(super) fn with_ids(image: &MetadataImage, assignment: &ConsumerProtocolAssig
     topics.collect_ordered()
 }
 
-/// The names of a subscription's topics, copied.
+/// Returns copies of the subscription's topic names.
 pub(super) fn names(subscription: &ConsumerProtocolSubscription) -> std::collections::BTreeSet<Arc<str>> {
     subscription.topics.iter().map(|name| Arc::from(&**name)).collect_ordered()
 }

@@ -1,6 +1,6 @@
-//! Members that go: they left, they were silent for too long, or they did not do in time what they had to.
+//! Fencing of members that left, whose session expired, or that missed a rebalance deadline.
 //!
-//! Invariant: a timer that fires late, or for a member that is gone, does nothing.
+//! Invariant: a timer that fires late, or for a member that no longer exists, has no effect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl GroupCoordinator {
             }
             ConsumerTimer::Rebalance(member_id) => {
                 let is_revoking = |member: &Member| {
-                    // Who left for a while has epoch -2 and nothing to revoke.
+                    // A static member that left temporarily has epoch -2 and nothing to revoke.
                     member.state == MemberState::UnrevokedPartitions && member.member_epoch >= 0
                 };
                 if !self.consumer_member(id, &member_id).is_some_and(is_revoking) {
@@ -51,7 +51,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// Takes members out of a group, which may become a classic one by that.
+    /// Removes members from a group, which may downgrade it to a classic group.
     pub(super) fn fence_members(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -81,7 +81,8 @@ impl GroupCoordinator {
         let epoch = group.epoch + 1;
         out.write(records::epoch(id, epoch, hash));
         if leaving.len() == group.members().len() {
-            // Nobody is left to assign anything to. No other record has a time; from this one on its offsets grow old.
+            // No members are left to assign partitions to. This is the only record with a timestamp, and
+            // offset expiration counts from it.
             out.write(records::target_epoch(id, epoch, cx.wall.0));
         }
         for member_id in leaving {
@@ -96,8 +97,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Whether the member was heard of since its timer was set, which goes on then. Of one that was not
-    /// seen since it joined nothing is noted.
+    /// Returns whether the member has sent a heartbeat since its timer was set, and sets the timer again if
+    /// so. A member that has not been seen since it joined has no session entry.
     fn has_session(
         &mut self,
         cx: &GroupCtx<'_>,

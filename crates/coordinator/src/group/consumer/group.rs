@@ -1,10 +1,11 @@
-//! A consumer group's state: what its records say, indexes over that, and what only lives here.
+//! The state of a consumer group: durable state from its records, indexes over it, and soft state.
 //!
 //! Invariants:
-//! - Indexes follow from members, targets and resolved expressions; [`ConsumerGroup::put_member`],
-//!   [`ConsumerGroup::remove_member`] and [`ConsumerGroup::put_resolved`] keep them so.
-//! - A partition has one holder at most; the last record that names one wins.
-//! - Soft state ([`Soft`]) is optional: a group without it asks for a check or sets a timer once too often.
+//! - The indexes are derived from the members, the targets and the resolved regular expressions.
+//!   [`ConsumerGroup::put_member`], [`ConsumerGroup::remove_member`] and [`ConsumerGroup::put_resolved`] keep
+//!   them up to date.
+//! - A partition has at most one holder. The last record that names a holder wins.
+//! - [`SoftState`] is optional. Losing it only costs a redundant metadata check or timer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,28 +16,28 @@ use klamm_protocol::time::MonoMs;
 use super::super::assignor::Assignment;
 use super::member::Member;
 
-/// The topics that a regular expression stood for.
+/// The topics that a regular expression matched.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ResolvedRegex {
-    /// Their names.
+    /// The names of the matching topics.
     pub topics: BTreeSet<Arc<str>>,
-    /// The version of the metadata.
+    /// The metadata version that the expression was resolved against.
     pub version: i64,
-    /// When, wall clock.
+    /// When the expression was resolved (wall clock).
     pub timestamp: i64,
 }
 
 /// A consumer group.
 #[derive(Debug)]
 pub struct ConsumerGroup {
-    /// Rises whenever the target assignment must be computed again.
+    /// The group epoch, which is bumped whenever the target assignment must be recomputed.
     pub(super) epoch: i32,
     pub(super) metadata_hash: i64,
     /// The group epoch that the target assignment was computed for.
     pub(super) assignment_epoch: i32,
-    /// When it was, wall clock, or when the last member went; 0 if that is not known.
+    /// When the target assignment was computed or the last member left (wall clock), or 0 if unknown.
     pub(super) assignment_timestamp: i64,
-    /// Kafka 4.0 wrote a record that has to go.
+    /// Whether the log has a partition metadata record from Kafka 4.0, which must be deleted.
     pub(super) has_partition_metadata: bool,
     pub(super) soft: Soft,
     members: BTreeMap<Arc<str>, Member>,
@@ -44,40 +45,42 @@ pub struct ConsumerGroup {
     resolved: BTreeMap<Arc<str>, ResolvedRegex>,
     /// Member ids by instance id.
     static_members: BTreeMap<Arc<str>, Arc<str>>,
-    /// Who has a partition, or has not given it up yet.
+    /// The member that owns each partition or has not revoked it yet.
     holders: BTreeMap<(TopicId, i32), Arc<str>>,
     topic_names: Counts,
     regexes: Counts,
     assignors: Counts,
     classic_protocols: Counts,
     classic_count: usize,
-    /// Equal subscriptions are one allocation, so that comparing them looks at pointers.
+    /// Interned subscriptions. Equal subscriptions share one allocation, so comparing them only compares
+    /// pointers.
     subscriptions: BTreeSet<Arc<BTreeSet<Arc<str>>>>,
 }
 
-/// What a reload forgets.
+/// The state that a reload discards.
 #[derive(Debug, Default)]
 pub(super) struct Soft {
-    /// The version of the topics' metadata that the hash was last compared with.
+    /// The version of the topic metadata that the metadata hash was last compared with.
     pub checked_topics: Option<u64>,
-    /// Of the member whose heartbeat came last: expressions find what that one may describe, as in Kafka.
+    /// The authorizer of the member that sent the latest heartbeat. As in Kafka, regular expressions match
+    /// only the topics that this member may describe.
     pub sight: Option<crate::group::Sight>,
-    /// By member id.
+    /// The sessions, by member id.
     pub sessions: BTreeMap<Arc<str>, Session>,
-    /// Classic members that were told to join again.
+    /// Classic members that have been required to rejoin.
     pub joining: BTreeSet<Arc<str>>,
 }
 
-/// When a member must have been heard of.
+/// A member's heartbeat deadline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
     pub deadline: MonoMs,
-    /// When the timer fires; it moves on to the deadline then.
+    /// When the session timer fires. At that point it is moved to `deadline`.
     pub timer_at: MonoMs,
 }
 
 impl Session {
-    /// Moves the deadline, if the timer does not fire too late for it.
+    /// Moves the deadline and returns `true`, unless the timer would fire after the new deadline.
     pub fn prolong(&mut self, deadline: MonoMs) -> bool {
         let is_in_time = self.timer_at <= deadline;
         if is_in_time {
@@ -87,7 +90,7 @@ impl Session {
     }
 }
 
-/// How often each thing is there.
+/// A multiset of names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Counts(BTreeMap<Arc<str>, usize>);
 
@@ -125,7 +128,7 @@ impl Counts {
 impl Default for ConsumerGroup {
     fn default() -> Self {
         Self {
-            // Where Kafka's groups begin: there is an assignment, of nothing, to nobody.
+            // As in Kafka, a new group starts at epoch 1 with an empty assignment.
             epoch: 1,
             metadata_hash: 0,
             assignment_epoch: 1,
@@ -156,17 +159,18 @@ impl ConsumerGroup {
         self.members.get(id)
     }
 
-    /// The id as it is kept, and the member.
+    /// Returns the member with this id, together with the shared id that keys it.
     pub(super) fn member_entry(&self, id: &str) -> Option<(&Arc<str>, &Member)> {
         self.members.get_key_value(id)
     }
 
-    /// Who has this `group.instance.id`.
+    /// Returns the member with this `group.instance.id`.
     pub(super) fn static_member(&self, instance_id: &str) -> Option<(&Arc<str>, &Member)> {
         self.member_entry(self.static_members.get(instance_id)?)
     }
 
-    /// What a member shall have. One that is about to replace another has what that one had.
+    /// Returns a member's target assignment. A static member that is about to replace another gets that
+    /// member's target.
     pub(super) fn target(&self, member_id: &str, instance_id: Option<&str>) -> Option<&Assignment> {
         match instance_id {
             None => self.targets.get(member_id),
@@ -178,17 +182,17 @@ impl ConsumerGroup {
         &self.targets
     }
 
-    /// Whether some member has the partition, or has not given it up yet.
+    /// Returns whether any member owns the partition or has not revoked it yet.
     pub(super) fn is_held(&self, topic: TopicId, partition: i32) -> bool {
         self.holders.contains_key(&(topic, partition))
     }
 
-    /// Topics that members name, and those that their expressions stood for.
+    /// Returns the topics that members subscribe to by name or through a resolved regular expression.
     pub(super) fn topic_names(&self) -> &Counts {
         &self.topic_names
     }
 
-    /// Regular expressions that members subscribe to.
+    /// Returns the regular expressions that members subscribe to.
     pub(super) fn regexes(&self) -> &Counts {
         &self.regexes
     }
@@ -201,7 +205,7 @@ impl ConsumerGroup {
         &self.assignors
     }
 
-    /// How many classic members know each protocol.
+    /// Returns how many classic members support each protocol.
     pub(super) fn classic_protocols(&self) -> &Counts {
         &self.classic_protocols
     }
@@ -210,7 +214,7 @@ impl ConsumerGroup {
         self.classic_count
     }
 
-    /// The topics of `names`, and of `old` replaced by `new`.
+    /// Returns the subscribed topics as they would be if `old` were replaced by `new`.
     pub(super) fn topic_names_with(&self, old: Option<&Member>, new: Option<&Member>) -> Counts {
         let mut names = self.topic_names.clone();
         for name in old.iter().flat_map(|member| member.subscribed.iter()) {
@@ -229,14 +233,14 @@ impl ConsumerGroup {
         names
     }
 
-    /// Takes the topics of a resolved expression out of `names`.
+    /// Removes the topics of a resolved regular expression from `names`.
     pub(super) fn forget_resolved(&self, names: &mut Counts, regex: &str) {
         for name in self.resolved.get(regex).iter().flat_map(|resolved| &resolved.topics) {
             names.remove(name);
         }
     }
 
-    /// Sets a member, new or not.
+    /// Inserts or replaces a member.
     pub(super) fn put_member(&mut self, id: &str, mut member: Member) {
         let id = self.unindex(id).unwrap_or_else(|| Arc::from(id));
         member.subscribed = self.interned(member.subscribed);
@@ -292,7 +296,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Takes what a member says out of the indexes; its id as it is kept.
+    /// Removes a member's entries from the indexes and returns its shared id.
     fn unindex(&mut self, id: &str) -> Option<Arc<str>> {
         let (id, member) = self.members.get_key_value(id)?;
         let id = id.clone();
@@ -324,7 +328,7 @@ impl ConsumerGroup {
         if let Some(known) = self.subscriptions.get(&subscribed) {
             return known.clone();
         }
-        // Those that nobody has any more would pile up.
+        // Drop subscriptions that no member uses any more, so that they do not accumulate.
         self.subscriptions.retain(|known| Arc::strong_count(known) > 1);
         self.subscriptions.insert(subscribed.clone());
         subscribed

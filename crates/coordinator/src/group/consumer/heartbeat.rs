@@ -1,8 +1,10 @@
-//! ConsumerGroupHeartbeat, versions 0-1: joining, changing a subscription, being led to the target, leaving.
+//! ConsumerGroupHeartbeat, versions 0-1, with which a member joins, changes its subscription, converges on
+//! its target assignment and leaves.
 //!
-//! Version 1 has the member choose its id (KIP-1082) and knows regular expressions (KIP-848).
+//! In version 1, the member generates its own id (KIP-1082) and can subscribe with a regular expression
+//! (KIP-848).
 //!
-//! Invariant: a heartbeat that changes nothing writes nothing.
+//! Invariant: a heartbeat that changes nothing writes no records.
 
 use std::sync::Arc;
 
@@ -35,7 +37,8 @@ impl GroupCoordinator {
         client: &Client,
         out: &mut GroupOutcome,
     ) -> ConsumerGroupHeartbeatResponse {
-        let (records, timers) = (out.records.len(), out.timers.len());
+        let records = out.records.len();
+        let timers = out.timers.len();
         let answered = validate(cx, request, version).and_then(|()| match request.member_epoch {
             LEAVE_EPOCH | STATIC_LEAVE_EPOCH => self.leave(cx, request, out),
             _ => match self.steady_beat(cx, request, client) {
@@ -80,7 +83,7 @@ impl GroupCoordinator {
             (None, Some((known, Group::Consumer(_)))) => {
                 id = known.clone();
                 let Some(Group::Consumer(group)) = self.groups.get_mut(&id) else {
-                    unreachable!("just seen")
+                    unreachable!("the group was just looked up")
                 };
                 group
             }
@@ -110,7 +113,8 @@ impl GroupCoordinator {
         let owned = request.topic_partitions.as_deref();
         let updated = visit.lead(group, &member_id, updated, &target, has_changed, owned)?;
         if is_joining {
-            // A static member may come back under its own id: its timer went with the process before it.
+            // A static member may rejoin with the same member id, and its timer was cancelled when the
+            // previous process was replaced.
             group.soft.sessions.remove(&member_id);
         }
         group.soft.sight.clone_from(&client.sight);
@@ -171,7 +175,7 @@ impl GroupCoordinator {
     }
 }
 
-/// One request of a member, and what it needs beside the group.
+/// The context for handling one request from a member, apart from the group itself.
 pub(super) struct Visit<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub id: &'a Arc<str>,
@@ -181,7 +185,8 @@ pub(super) struct Visit<'a, 'c> {
 }
 
 impl Visit<'_, '_> {
-    /// A static member that comes back takes no further place.
+    /// Fails if the group is full. Existing members, including a static member that rejoins, need no
+    /// additional capacity.
     pub fn throw_if_full(
         &self,
         group: &ConsumerGroup,
@@ -197,7 +202,7 @@ impl Visit<'_, '_> {
         Err(Refusal::full("consumer", max))
     }
 
-    /// The member, and whether it is new.
+    /// Returns the member and whether it is new.
     fn dynamic_member(
         &self,
         group: &ConsumerGroup,
@@ -245,7 +250,7 @@ impl Visit<'_, '_> {
         }
     }
 
-    /// Gives what a static member had to a new member id.
+    /// Transfers a static member's state to a new member id.
     pub fn replace(
         &mut self,
         group: &ConsumerGroup,
@@ -263,8 +268,10 @@ impl Visit<'_, '_> {
         new
     }
 
-    /// Writes what changed about a member but for its assignment. Returns the group's epoch after that, and
-    /// whether the member's subscription is another one. `seen` is what the group counts already.
+    /// Writes all changes to a member other than its assignment. Returns the resulting group epoch and
+    /// whether the member's subscription changed.
+    ///
+    /// `existing` is the member as the group's indexes currently count it, if they do.
     pub fn subscribe(
         &mut self,
         group: &mut ConsumerGroup,
@@ -278,7 +285,8 @@ impl Visit<'_, '_> {
         }
         let has_topics_changed = updated.subscribed != old.subscribed;
         let regex = self.update_regex(group, old, updated)?;
-        // An expression that is not resolved yet will raise the epoch then. A classic member has none.
+        // An unresolved regular expression bumps the epoch later, when it is resolved. A classic member has
+        // no regular expression.
         let must_bump = has_topics_changed
             || regex.is_resolved
             || (regex.is_updated && updated.is_classic())
@@ -292,7 +300,7 @@ impl Visit<'_, '_> {
         Ok((epoch, has_topics_changed || regex.is_updated))
     }
 
-    /// Whether most members ask for another assignor than before.
+    /// Returns whether the update changes the assignor that most members prefer.
     fn is_assignor_replaced(&self, group: &ConsumerGroup, seen: Option<&Member>, updated: &Member) -> bool {
         let Some(seen) = seen.filter(|seen| seen.assignor != updated.assignor) else { return false };
         let configured = &self.cx.settings.consumer.assignors;
@@ -300,7 +308,7 @@ impl Visit<'_, '_> {
             != assignor_with(configured, group, Some(seen), updated)
     }
 
-    /// The member's target, computed for all if it is time to.
+    /// Returns the member's target assignment, first recomputing it for all members if that is due.
     pub fn target(&mut self, group: &ConsumerGroup, now: Updated<'_>, epoch: i32) -> Target {
         let computation = Computation {
             cx: self.cx,
@@ -311,7 +319,8 @@ impl Visit<'_, '_> {
         computation.target_of(group, now, &mut self.out.records)
     }
 
-    /// Compares the topics' hash with the group's, and raises the group's epoch if it must be.
+    /// Compares the hash of the subscribed topics' metadata with the group's, and bumps the group epoch if
+    /// necessary.
     fn update_metadata(
         &mut self,
         group: &mut ConsumerGroup,
@@ -339,7 +348,7 @@ impl Visit<'_, '_> {
         epoch
     }
 
-    /// Leads the member one step towards its target.
+    /// Moves the member one step towards its target assignment.
     pub fn lead(
         &mut self,
         group: &ConsumerGroup,
@@ -382,7 +391,8 @@ impl Visit<'_, '_> {
 }
 
 impl Soft {
-    /// The member lives: it has until the timeout from now on. The timer is set only where it would fire too late.
+    /// Extends the member's session by `timeout_ms` from now. The timer is only set again if it would
+    /// otherwise fire too late.
     pub fn touch(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -409,7 +419,8 @@ pub(super) fn cancel_timers(group_id: &Arc<str>, member_id: &Arc<str>, out: &mut
     }
 }
 
-/// A static member that left keeps its partitions for whoever comes with its instance id.
+/// Returns the state of a static member that has left. It keeps its partitions for the next process with its
+/// instance id.
 fn left_static(member: &Member) -> Member {
     let at_zero = |partitions: &std::collections::BTreeMap<i32, i32>| {
         partitions.keys().map(|one| (*one, 0)).collect_ordered()
@@ -424,7 +435,8 @@ fn left_static(member: &Member) -> Member {
     }
 }
 
-/// Whether the member subscribes to the topic by its name, or by an expression that found it.
+/// Returns whether the member subscribes to the topic by name or through a regular expression that matched
+/// it.
 fn is_subscribed(image: &MetadataImage, group: &ConsumerGroup, member: &Member, topic: TopicId) -> bool {
     let Some(topic) = image.topic(topic) else { return false };
     let of_regex = || member.regex().and_then(|regex| group.resolved().get(regex));

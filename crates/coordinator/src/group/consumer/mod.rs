@@ -1,13 +1,15 @@
-//! Consumer groups (KIP-848): the coordinator assigns.
+//! Consumer groups (KIP-848), in which the coordinator computes the assignment.
 //!
-//! A member sends heartbeats. One that joins or changes its subscription raises the *group epoch*; the
-//! *target assignment* is computed for it ([`target`]), and each member is led to its part of the target
-//! by its own heartbeats ([`reconcile`]). Members of the classic protocol may be in the group, too
-//! ([`classic_member`]), and a classic group becomes a consumer group and back ([`migration`]).
+//! Members send heartbeats. A member that joins or changes its subscription bumps the *group epoch*. The
+//! coordinator computes a *target assignment* for that epoch ([`target`]), and each member converges on its
+//! part of the target through its own heartbeats ([`reconcile`]). The group can also contain members that use
+//! the classic protocol ([`classic_member`]), and a classic group can be upgraded to a consumer group and
+//! downgraded again ([`migration`]).
 //!
-//! What it deliberately does not do: authorize (a regular expression finds all topics).
+//! This module deliberately does not evaluate ACLs. A regular expression matches all topics, unless the
+//! request carries a check that restricts it.
 //!
-//! Invariants: see [`group`], [`reconcile`], [`target`].
+//! See [`group`], [`reconcile`] and [`target`] for the invariants.
 
 mod classic_member;
 mod configs;
@@ -45,17 +47,17 @@ use member::{Member, MemberState};
 /// A timer of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConsumerTimer {
-    /// The member must have sent a heartbeat by then.
+    /// The deadline for the member's next heartbeat.
     Session(Arc<str>),
-    /// The member must have given up the partitions that it was to.
+    /// The deadline for the member to revoke its partitions.
     Rebalance(Arc<str>),
-    /// The classic member must have joined again.
+    /// The deadline for a classic member to rejoin.
     Join(Arc<str>),
-    /// The classic member must have fetched its assignment.
+    /// The deadline for a classic member to fetch its assignment.
     Sync(Arc<str>),
-    /// The regular expressions are to be resolved.
+    /// Triggers the resolution of regular expressions.
     Regex,
-    /// The group has become a classic one, which goes on as after a load.
+    /// Starts the classic group that this group was downgraded to, in the same way as after a load.
     Downgraded,
 }
 
@@ -72,7 +74,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Sets the timers of all members: they have a whole session from now on.
+    /// Sets the timers of all members, giving each a full session timeout.
     pub(super) fn loaded(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let members: Vec<Arc<str>> = self.members().keys().cloned().collect();
         for member_id in &members {
@@ -80,7 +82,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// A member, if there is such a one, has the whole of its timeouts from now on.
+    /// Restarts a member's session timer and, if it is revoking partitions, its rebalance timer. Does nothing
+    /// if the member does not exist.
     fn watch(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(member) = self.member(member_id) else { return };
         let is_revoking = member.state == MemberState::UnrevokedPartitions && !member.is_classic();
@@ -100,7 +103,7 @@ impl ConsumerGroup {
         out.records.extend(records::group_tombstones(id, self, None));
     }
 
-    /// Whether `committer` may commit offsets of these partitions.
+    /// Checks whether `committer` may commit offsets for these partitions.
     pub(super) fn validate_commit(
         &self,
         committer: &Committer<'_>,
@@ -117,7 +120,8 @@ impl ConsumerGroup {
         if committer.generation == member.member_epoch {
             return Ok(());
         }
-        // A commit that was on its way when the epoch rose is good for what the member kept (KIP-1251).
+        // A commit that was in flight when the epoch was bumped is valid for the partitions that the member
+        // kept (KIP-1251).
         let is_late = committer.generation < member.member_epoch;
         let keeps = |(topic, partition)| {
             member.assignment_epoch(topic, partition).is_some_and(|epoch| committer.generation >= epoch)
@@ -125,7 +129,7 @@ impl ConsumerGroup {
         if is_late && partitions.all(keeps) { Ok(()) } else { Err(stale(member)) }
     }
 
-    /// Whether a member, if one is named, may fetch offsets.
+    /// Checks whether a member may fetch offsets. A request that names no member is always allowed.
     pub(super) fn validate_fetch(&self, member_id: Option<&str>, epoch: i32) -> Result<(), ErrorCode> {
         if member_id.is_none() && epoch < 0 {
             return Ok(());
@@ -134,8 +138,9 @@ impl ConsumerGroup {
         if member.member_epoch == epoch { Ok(()) } else { Err(stale(member)) }
     }
 
-    /// When offsets of topics that nobody reads expire; `None` while none do.
-    #[expect(clippy::unnecessary_wraps, reason = "groups of other kinds look")]
+    /// Returns the expiration rule for offsets of unsubscribed topics. It is never `None` for this group
+    /// type.
+    #[expect(clippy::unnecessary_wraps, reason = "matches the signature used by the other group types")]
     pub(super) fn expiration(&self) -> Option<Expiration> {
         Some(match self.is_empty() {
             true => Expiration::SinceEmpty(self.assignment_timestamp),
@@ -143,18 +148,19 @@ impl ConsumerGroup {
         })
     }
 
-    /// Whether a member reads it; offsets of such topics do not expire and are not deleted.
+    /// Returns whether a member subscribes to `topic`. Offsets of such topics do not expire and cannot be
+    /// deleted.
     pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
         self.topic_names().of(topic) > 0
     }
 
-    /// Whether the group has no members.
+    /// Returns whether the group has no members.
     pub(super) fn is_empty(&self) -> bool {
         self.members().is_empty()
     }
 }
 
-/// What a member with another epoch is told.
+/// Returns the error for a member that sent the wrong epoch.
 fn stale(member: &Member) -> ErrorCode {
     if member.is_classic() { ErrorCode::IllegalGeneration } else { ErrorCode::StaleMemberEpoch }
 }
@@ -170,7 +176,8 @@ fn set_timer(
     out.set_timer(GroupTimer::Consumer(group_id.clone(), timer), at);
 }
 
-/// A member id as Kafka makes them. It draws again where its own would.
+/// Generates a member id in Kafka's format. Like Kafka, it retries if the id is reserved or starts with a
+/// dash.
 fn new_member_id(cx: &GroupCtx<'_>) -> Arc<str> {
     loop {
         let id = Uuid::from_random((cx.random)());
@@ -182,8 +189,10 @@ fn new_member_id(cx: &GroupCtx<'_>) -> Arc<str> {
 }
 
 impl GroupCoordinator {
-    /// Records of the group, and of `members` in it, were not written. These are watched as after a load: which
-    /// of their timers are left nobody knows. Whoever else has fallen silent gets no more time for it.
+    /// Handles the rejection of records for the group and for `members`.
+    ///
+    /// The timers of those members are restarted as after a load, because it is unknown which of them are
+    /// still set. Other members get no extra time.
     pub(super) fn refused_consumer<'a>(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -205,14 +214,15 @@ impl GroupCoordinator {
         }
     }
 
-    /// The group's topics are compared again: what followed from the last comparison is not written.
+    /// Forces the group's topic metadata to be compared again, because the result of the last comparison was
+    /// not written.
     fn forget_checked_topics(&mut self, id: &str) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(id) {
             group.soft.checked_topics = None;
         }
     }
 
-    /// Topics came, went or grew.
+    /// Handles topics that were created, deleted or given more partitions.
     pub(super) fn follow_topics(
         &mut self,
         cx: &GroupCtx<'_>,
