@@ -1,7 +1,7 @@
-//! IncrementalAlterConfigs and AlterConfigs.
+//! Handles IncrementalAlterConfigs and AlterConfigs.
 //!
-//! What a value may be is [`crate::config`]'s business; here is which resource has
-//! configuration at all, and what changes with it.
+//! [`crate::config`] validates the values. This module checks that the resource exists and produces the
+//! records for a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::config::{
 use crate::image::{ConfigResource, ConfigResourceType};
 use crate::record::MetadataRecord;
 
-/// Configuration by name, as [`crate::config`] takes it.
+/// Config values by name, in the form that [`crate::config`] expects.
 type Values = BTreeMap<String, String>;
 
-/// The longest string of Kafka's formats.
+/// The maximum length of a string in Kafka's formats.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
 pub(super) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
@@ -91,7 +91,7 @@ impl Controller {
         Ok(self.records(resource, &written))
     }
 
-    /// Accepts all of a resource's configuration, as it would be.
+    /// Validates the complete configuration that a resource would have after a change.
     pub(super) fn validate(
         &self,
         resource: &ConfigResource,
@@ -109,7 +109,7 @@ impl Controller {
         checked.map_err(|error| refused(scope, &error))
     }
 
-    /// What kind of configuration the resource has, if it exists.
+    /// Checks that the resource exists and returns its config scope.
     fn check_resource(&self, resource: &ConfigResource) -> Result<ConfigScope, ApiError> {
         let invalid = |message: String| Err(ApiError::new(ErrorCode::InvalidRequest, message));
         let name = &*resource.name;
@@ -147,8 +147,8 @@ impl Controller {
         }
     }
 
-    /// With eligible leader replicas the minimum is the topic's or the cluster's (KIP-966):
-    /// brokers that disagree could not tell who is eligible.
+    /// With eligible leader replicas (KIP-966), `min.insync.replicas` can only be set for a topic or for the
+    /// whole cluster. Brokers with different values could not agree on which replicas are eligible.
     fn check_min_insync_replicas(
         &self,
         resource: &ConfigResource,
@@ -177,7 +177,7 @@ impl Controller {
         let record =
             |(name, value): (&String, &Option<String>)| config_record(resource, name, value.as_deref());
         let mut records: Vec<MetadataRecord> = written.iter().map(record).collect();
-        // Another minimum makes the eligible replicas wrong; an empty name is "of every topic".
+        // Changing the minimum invalidates the ELR. An empty topic name clears the ELR of every topic.
         let is_minimum_changed =
             written.contains_key(MIN_INSYNC_REPLICAS) && self.image().has_eligible_leader_replicas();
         let topic_name = match resource.resource_type {
@@ -191,7 +191,8 @@ impl Controller {
         records
     }
 
-    /// The record by which the `min.insync.replicas` of this controller's file is the cluster's.
+    /// Returns the record that sets the cluster-wide `min.insync.replicas` to the value in this controller's
+    /// static config.
     pub(super) fn cluster_minimum(&self) -> MetadataRecord {
         let given = self.settings.given.get(MIN_INSYNC_REPLICAS).map_or("1", |value| value.trim());
         config_record(&ConfigResource::broker_default(), MIN_INSYNC_REPLICAS, Some(given))
@@ -211,7 +212,7 @@ impl Controller {
     }
 }
 
-/// Sets a value, or takes it away.
+/// Builds a record that sets a config value, or deletes it if `value` is `None`.
 pub(super) fn config_record(resource: &ConfigResource, name: &str, value: Option<&str>) -> MetadataRecord {
     MetadataRecord::from(ConfigRecord {
         resource_type: resource.resource_type.code(),
@@ -221,14 +222,17 @@ pub(super) fn config_record(resource: &ConfigResource, name: &str, value: Option
     })
 }
 
-/// What is appended to comes in pieces that fit a request, and must fit a record as a whole.
+/// Checks that each value fits in a record. Repeated appends can build a value that is too long even though
+/// each of them fits in a request.
 fn check_lengths(written: &BTreeMap<String, Option<String>>) -> Result<(), ApiError> {
     let length = |value: &Option<String>| value.as_ref().map_or(0, String::len);
     match written.iter().find(|(_, value)| length(value) > STRING_BYTES_MAX) {
         None => Ok(()),
         Some((name, value)) => {
-            let message =
-                format!("The value of {name} is {} bytes long, more than {STRING_BYTES_MAX}", length(value));
+            let message = format!(
+                "The value of {name} is {} bytes long, which exceeds the limit of {STRING_BYTES_MAX}",
+                length(value)
+            );
             Err(ApiError::new(ErrorCode::InvalidConfig, message))
         }
     }

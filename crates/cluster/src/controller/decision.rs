@@ -1,20 +1,20 @@
-//! What the controller decides, and what it may look at beside its own state.
+//! The controller's decisions, and the inputs to a decision other than the controller's state.
 
 use klamm_protocol::ids::Offset;
 
 use super::command::ControllerReply;
 use crate::record::MetadataRecord;
 
-/// What a decision may look at beside the controller's state.
+/// The inputs to a decision other than the controller's state.
 pub struct DecisionContext<'a> {
-    /// The log's end: the offset which the decision's first record will get.
+    /// The log end offset, which is the offset that the decision's first record will get.
     pub next_offset: Offset,
-    /// The host's seeded generator.
+    /// The host's seeded random number generator.
     pub random: &'a mut dyn FnMut() -> u64,
 }
 
 impl DecisionContext<'_> {
-    /// 128 random bits.
+    /// Returns 128 random bits.
     pub fn random_u128(&mut self) -> u128 {
         let high = (self.random)();
         let low = (self.random)();
@@ -22,21 +22,22 @@ impl DecisionContext<'_> {
     }
 }
 
-/// What follows from a command.
+/// The records and the reply that a command produces.
 pub struct Decision {
-    /// Appended as one atomic batch, in this order.
+    /// The records to append, in this order, as one atomic batch.
     pub records: Vec<MetadataRecord>,
-    /// Leaves once these and all earlier records are committed: it may rest on any of them.
+    /// The reply. It is sent only after these and all earlier records are committed, because it may depend on
+    /// any of them.
     pub reply: ControllerReply,
 }
 
 impl Decision {
-    /// Writes `records`, and then answers.
+    /// Creates a decision that writes `records` and then replies.
     pub(super) fn write(records: Vec<MetadataRecord>, reply: ControllerReply) -> Self {
         Self { records, reply }
     }
 
-    /// Changes nothing.
+    /// Creates a decision that replies without writing any records.
     pub(super) fn read(reply: ControllerReply) -> Self {
         Self::write(Vec::new(), reply)
     }

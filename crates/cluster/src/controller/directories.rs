@@ -1,7 +1,8 @@
-//! What brokers say of their log directories: which failed, what lies where, which take nothing new.
+//! Handles brokers' reports about their log directories: which have failed, which holds each replica, and
+//! which are cordoned.
 //!
-//! KIP-858 and KIP-1066 as far as a broker that speaks for itself needs them. A directory that
-//! failed comes back only with a new registration.
+//! This module implements the parts of KIP-858 and KIP-1066 that a broker needs to report on its own
+//! directories. A failed directory comes back online only with a new broker registration.
 
 use klamm_protocol::ids::DirectoryId;
 use klamm_protocol::messages::metadata_records::BrokerRegistrationChangeRecord;
@@ -35,7 +36,7 @@ impl Controller {
         self.about_directories(broker, |_| {
             let mut records: Vec<MetadataRecord> = Vec::new();
             for place in places {
-                // A topic that was deleted meanwhile needs no place.
+                // The topic may have been deleted since the broker sent the assignment.
                 let Some(topic) = self.image().topic(place.topic) else { continue };
                 let change = assignment_change(self, broker.node, topic, place.partition, place.directory);
                 records.extend(change.map(MetadataRecord::from));
@@ -58,7 +59,8 @@ impl Controller {
         })
     }
 
-    /// Metadata versions before KIP-858 have no place for any of it.
+    /// Checks the broker's epoch and writes the records that `records` builds. Writes nothing if the metadata
+    /// version predates KIP-858 and cannot store directories.
     fn about_directories(
         &self,
         broker: BrokerIdentity,

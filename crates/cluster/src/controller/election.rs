@@ -1,12 +1,14 @@
-//! How a partition changes when a broker comes or goes, or its replicas move: leader, ISR, ELR (KIP-966), replicas (KIP-455).
+//! Computes how a partition's leader, ISR, ELR (KIP-966) and replicas (KIP-455) change when a broker starts
+//! or stops, or when replicas are reassigned.
 //!
-//! Any change to a partition also completes a reassignment that is done by then.
+//! Any change to a partition also completes a reassignment whose conditions are met.
 //!
 //! **Invariants:**
-//! - The leader is in the ISR, or there is none. The ISR and the ELR are disjoint sets of replicas.
-//! - Without ELR the last in-sync replica stays in the ISR, so that it is known who may lead, unless its log is lost.
-//! - A replica with an intact log leaves the ISR only in favour of one that is known to be alive. When brokers die
-//!   together they are fenced one by one, and the last of them must not end up as the only candidate.
+//! - The leader, if there is one, is in the ISR. The ISR and the ELR are disjoint sets of replicas.
+//! - Without ELR, the last in-sync replica stays in the ISR unless its log is lost, so that the controller
+//!   knows which replica may lead.
+//! - A replica with an intact log leaves the ISR only in favour of one that is known to be alive. Brokers
+//!   that crash together are fenced one by one, and the last of them must not end up as the only candidate.
 
 use std::collections::BTreeSet;
 
@@ -19,24 +21,24 @@ use super::Controller;
 use crate::image::{MetadataImage, NO_LEADER_CHANGE, PartitionImage, RecoveryState, TopicImage};
 use crate::record::MetadataRecord;
 
-/// What happens to the partitions of one broker.
+/// An event that affects the partitions of one broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeEvent {
-    /// It may lead again.
+    /// The broker may lead again.
     Activated,
-    /// It leaves the ISR and leads nothing.
+    /// The broker leaves the ISR and gives up leadership.
     Deactivated,
-    /// Its process has ended, and its log is intact. It leads nothing, and leaves the ISR unless all the other members may
-    /// be dead, too.
+    /// The broker's process has ended, but its log is intact. The broker gives up leadership, and it leaves
+    /// the ISR unless all other members may also be dead.
     Interrupted,
-    /// It stopped without saying so: what it had not flushed may be gone, so it is no longer
-    /// eligible to lead.
+    /// The broker shut down uncleanly. It may have lost unflushed records, so it is not eligible to lead.
     StoppedUncleanly,
-    /// Its log is lost. If it led, the other replicas would truncate everything that they have.
+    /// The replica's log is lost. If the replica became leader, the other replicas would truncate all of
+    /// their records.
     Emptied,
 }
 
-/// The records by which every partition with a replica on `node` follows `event`.
+/// Returns the records that apply `event` to every partition with a replica on `node`.
 pub(super) fn partition_changes(
     controller: &Controller,
     node: NodeId,
@@ -45,7 +47,8 @@ pub(super) fn partition_changes(
     partition_changes_by(controller, node, &[], |_, _| Some(event))
 }
 
-/// The same with an event for each partition, or none. The `silent` brokers are unfenced, but may be dead.
+/// Like [`partition_changes`], but `event_of` chooses the event, if any, for each partition. The `silent`
+/// brokers are unfenced but may be dead.
 pub(super) fn partition_changes_by(
     controller: &Controller,
     node: NodeId,
@@ -70,8 +73,9 @@ pub(super) fn partition_changes_by(
     records
 }
 
-/// The record by which a replica on `node` lies in `directory` from now on; a partition without a leader
-/// gets one if that directory is online, and loses this replica if it is not (C8). `None` if it lies there already.
+/// Returns the record that assigns the replica on `node` to `directory`, or `None` if it is already assigned
+/// there. If the directory is online, a leaderless partition gets a leader. If it is offline, the replica
+/// gives up leadership and leaves the ISR.
 pub(super) fn assignment_change(
     controller: &Controller,
     node: NodeId,
@@ -103,8 +107,9 @@ pub(super) fn assignment_change(
     Some(record)
 }
 
-/// The record by which `node` leaves a partition's ISR and gives up its leadership. Returns `None` if it is not in the ISR,
-/// if no other member could lead, or if the ISR would fall below its minimum.
+/// Returns the record that removes `node` from a partition's ISR and takes away its leadership. Returns
+/// `None` if the node is not in the ISR, if no other member could lead, or if the ISR would fall below its
+/// minimum size.
 pub(super) fn withdrawal(
     controller: &Controller,
     topic: &TopicImage,
@@ -116,7 +121,8 @@ pub(super) fn withdrawal(
     let elector = Elector { silent, ..Elector::new(controller, topic) };
     let has_successor =
         partition.isr.iter().any(|other| *other != node && elector.is_alive(partition, *other));
-    // Below min ISR nothing is committed, and a new leader could not even report its high watermark.
+    // Below the minimum ISR size nothing is committed, and a new leader could not even report its high
+    // watermark.
     let is_needed = partition.isr.len() <= elector.min_insync_replicas;
     if !partition.isr.contains(&node) || !has_successor || is_needed {
         return None;
@@ -124,7 +130,7 @@ pub(super) fn withdrawal(
     elector.record(topic.id, index, partition, &elector.target(partition, node, NodeEvent::Deactivated))
 }
 
-/// The record by which a partition has the in-sync replicas that its leader names; `None` if it has them.
+/// Returns the record that sets a partition's ISR to `isr`, or `None` if nothing changes.
 pub(super) fn isr_change(
     controller: &Controller,
     topic: &TopicImage,
@@ -143,7 +149,8 @@ pub(super) fn isr_change(
     Elector::new(controller, topic).record(topic.id, index, partition, &target)
 }
 
-/// The record by which a partition's replicas are, or begin to be, those of `assignment`; `None` if they are.
+/// Returns the record that sets a partition's replicas to `assignment`, which may start a reassignment.
+/// Returns `None` if nothing changes.
 pub(super) fn assignment_change_to(
     controller: &Controller,
     topic: &TopicImage,
@@ -157,10 +164,11 @@ pub(super) fn assignment_change_to(
     Elector::new(controller, topic).record(topic.id, index, partition, &target)
 }
 
-/// The record by which a partition's first replica leads it.
+/// Returns the record that makes a partition's preferred (first) replica its leader.
 ///
 /// # Errors
-/// Why it needs no election, or has nobody for it.
+/// Returns `ElectionNotNeeded` if that replica already leads, and `PreferredLeaderNotAvailable` if it cannot
+/// lead.
 pub(super) fn preferred_election(
     controller: &Controller,
     topic: &TopicImage,
@@ -180,10 +188,12 @@ pub(super) fn preferred_election(
     record.ok_or(ErrorCode::PreferredLeaderNotAvailable)
 }
 
-/// The record by which a partition without a leader gets one, whoever it is if `is_unclean_allowed`.
+/// Returns the record that elects a leader for a leaderless partition. If `is_unclean_allowed` is true, any
+/// live replica can be elected, whatever the topic's config.
 ///
 /// # Errors
-/// Why it needs none, or has nobody for it.
+/// Returns `ElectionNotNeeded` if the partition has a leader, and `EligibleLeadersNotAvailable` if no replica
+/// can lead.
 pub(super) fn unclean_election(
     controller: &Controller,
     topic: &TopicImage,
@@ -208,26 +218,26 @@ struct Elector<'a> {
     keeps_elr: bool,
     min_insync_replicas: usize,
     is_unclean_allowed: bool,
-    /// Brokers that are unfenced, but may be dead.
+    /// Brokers that are unfenced but may be dead.
     silent: &'a [NodeId],
 }
 
-/// What a partition shall be; the ELR follows from it.
+/// The target state of a partition. The ELR is derived from it.
 #[derive(Clone)]
 struct Target {
     leader: NodeId,
     isr: Vec<NodeId>,
     recovery_state: RecoveryState,
-    /// Writes the leader although it stays, so that its epoch rises.
+    /// Whether to write the leader even if it does not change, which bumps the leader epoch.
     raises_epoch: bool,
-    /// Must not stay in the ELR.
+    /// A replica that must not stay in the ELR.
     unclean: Option<NodeId>,
-    /// Must not be the last known leader.
+    /// A replica that has lost its log and must not be the last known leader.
     emptied: Option<NodeId>,
     assignment: Assignment,
 }
 
-/// A partition's replicas, those that are to come and those that are to go among them.
+/// A partition's replicas, including those that a reassignment is adding or removing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) replicas: Vec<NodeId>,
@@ -244,7 +254,9 @@ impl Assignment {
         }
     }
 
-    /// What is left when the move is done, and the ISR that it then has; `None` while it is under way (C7).
+    /// Returns the final assignment and ISR if a reassignment is in progress and can complete, and `None`
+    /// otherwise. It can complete once all added replicas are in the ISR. If it adds fewer replicas than it
+    /// removes, all remaining replicas must be in the ISR.
     fn completed(&self, isr: &[NodeId]) -> Option<(Self, Vec<NodeId>)> {
         if self.adding.is_empty() && self.removing.is_empty() {
             return None;
@@ -259,7 +271,7 @@ impl Assignment {
 }
 
 impl Target {
-    /// Everything stays.
+    /// Returns a target that leaves the partition unchanged.
     fn of(partition: &PartitionImage) -> Self {
         Self {
             leader: partition.leader,
@@ -291,7 +303,7 @@ impl<'a> Elector<'a> {
     fn target(&self, partition: &PartitionImage, node: NodeId, event: NodeEvent) -> Target {
         let mut target = Target::of(partition);
         let is_online = |node| self.is_online(partition, node);
-        // What lies in a directory that is offline is not there, whatever its broker does.
+        // A replica in an offline directory is unavailable, even if its broker is active.
         let event = match event {
             NodeEvent::Activated if !is_online(node) => NodeEvent::Deactivated,
             event => event,
@@ -299,8 +311,9 @@ impl<'a> Elector<'a> {
         match event {
             NodeEvent::Activated => {
                 if partition.leader == node {
-                    // It led before it stopped. Another term, or (offset, epoch) pairs would
-                    // repeat with other data after a power cut.
+                    // The broker was the leader before it stopped. It needs a new leader epoch, because
+                    // otherwise the same (offset, epoch) pairs could be reused for different data after a
+                    // power failure.
                     target.raises_epoch = true;
                 } else if !partition.has_leader() {
                     let may_lead = |other| (other == node || self.image.is_active(other)) && is_online(other);
@@ -325,7 +338,8 @@ impl<'a> Elector<'a> {
                 if keeps_its_place {
                     target.isr.clone_from(&partition.isr);
                 }
-                // Without a leader, too: the last known one may have waited for this replica.
+                // A leaderless partition also needs an election, because the last known leader may have been
+                // waiting for this replica.
                 if partition.leader == node || !partition.has_leader() {
                     target.leader = NodeId(-1);
                     let may_lead = |other| other != node && self.image.is_active(other) && is_online(other);
@@ -341,13 +355,13 @@ impl<'a> Elector<'a> {
         self.image.broker(node).is_none_or(|broker| broker.has_online(directory))
     }
 
-    /// True if a replica could lead right now.
+    /// Returns whether the replica on `node` could lead right now.
     fn is_alive(&self, partition: &PartitionImage, node: NodeId) -> bool {
         self.image.is_active(node) && !self.silent.contains(&node) && self.is_online(partition, node)
     }
 
-    /// Elects in the order of KIP-966: ISR, ELR, the last known leader when nothing else is
-    /// known, then any live replica under the unclean policy.
+    /// Elects a leader in the order defined by KIP-966: the ISR, the ELR, the last known leader if both are
+    /// empty, and finally any live replica if unclean election is allowed.
     fn elect(&self, partition: &PartitionImage, may_lead: &dyn Fn(NodeId) -> bool, target: &mut Target) {
         let first = |among: &[NodeId]| {
             let candidates =
@@ -364,7 +378,8 @@ impl<'a> Elector<'a> {
             target.recovery_state = RecoveryState::Recovered;
             return;
         }
-        // While there is a leader this names an earlier one, which may lack what came since.
+        // While the partition has a leader, `last_known_elr` names an earlier leader, which may lack later
+        // records.
         let has_none =
             target.isr.is_empty() && partition.elr.iter().all(|node| target.unclean == Some(*node));
         let last_known = match partition.last_known_elr[..] {
@@ -389,7 +404,8 @@ impl<'a> Elector<'a> {
     ) -> Option<PartitionChangeRecord> {
         let mut target = target.clone();
         if let Some((assignment, isr)) = target.assignment.completed(&target.isr) {
-            (target.assignment, target.isr) = (assignment, isr);
+            target.assignment = assignment;
+            target.isr = isr;
         }
         let Assignment { replicas, adding, removing } = target.assignment.clone();
         if target.leader.0 >= 0 && !replicas.contains(&target.leader) {
@@ -400,7 +416,8 @@ impl<'a> Elector<'a> {
         }
         let (mut elr, last_known_elr) = self.eligible(partition, &target);
         elr.retain(|node| replicas.contains(node));
-        // The metadata may have been written by someone else, so only what this change does to it is asserted.
+        // Another implementation may have written the metadata, so assert only that this change preserves
+        // consistency.
         if is_consistent(partition.leader, &partition.replicas, &partition.isr, &partition.elr) {
             let Target { leader, isr, .. } = &target;
             assert!(
@@ -411,11 +428,12 @@ impl<'a> Elector<'a> {
         let elected = target.leader;
         assert!(
             elected == partition.leader || Some(elected) != target.emptied,
-            "replica {elected} has lost its log, and would lead {partition:?}"
+            "replica {elected} has lost its log but would lead {partition:?}"
         );
         let changed =
             |from: &[NodeId], to: &[NodeId]| (from != to).then(|| to.iter().map(|id| id.0).collect());
-        // Who is no replica any more must not write in this epoch.
+        // Removing a replica bumps the leader epoch, so that the removed replica cannot keep writing in the
+        // current one.
         let has_removed = partition.replicas.iter().any(|node| !replicas.contains(node));
         let is_leader_written = target.raises_epoch || has_removed || partition.leader != target.leader;
         let record = PartitionChangeRecord {
@@ -438,7 +456,8 @@ impl<'a> Elector<'a> {
         is_change.then_some(PartitionChangeRecord { topic_id: topic.0, partition_id: index.0, ..record })
     }
 
-    /// Where the replicas lie, if they change and the metadata has a place for it.
+    /// Returns the directories of `replicas`, if the replicas change and the metadata version can store
+    /// directories.
     fn directories(&self, partition: &PartitionImage, replicas: &[NodeId]) -> Option<Vec<Uuid>> {
         if partition.replicas == replicas || !self.image.metadata_version().has_directories() {
             return None;
@@ -450,13 +469,14 @@ impl<'a> Elector<'a> {
         Some(replicas.iter().map(directory).collect())
     }
 
-    /// The ELR and the last known leader that belong to the target.
+    /// Returns the ELR and the last known leader for the target state.
     fn eligible(&self, partition: &PartitionImage, target: &Target) -> (Vec<NodeId>, Vec<NodeId>) {
         if !self.keeps_elr {
-            // What is left from before the feature was turned off would go stale, and could elect a replica that lacks records.
+            // An ELR left over from before the feature was disabled would go stale and could elect a replica
+            // that lacks records.
             return (Vec::new(), Vec::new());
         }
-        // Behind an unclean election what the eligible ones have counts for nothing.
+        // After an unclean election, the logs of the eligible replicas are no longer authoritative.
         let is_unclean = target.leader.0 >= 0
             && !partition.isr.contains(&target.leader)
             && !partition.elr.contains(&target.leader);
@@ -467,10 +487,10 @@ impl<'a> Elector<'a> {
         let mut elr: Vec<NodeId> = partition.elr.clone();
         elr.extend(partition.isr.iter().filter(|node| !partition.elr.contains(node)));
         elr.retain(|node| !isr.contains(node) && target.unclean != Some(*node));
-        // Only the moment of losing the leader says who it was.
+        // The last known leader can only be recorded by the change that removes the leader.
         let mut last_known = match partition.isr.first() {
             Some(_) if target.isr.is_empty() && partition.has_leader() => vec![partition.leader],
-            // The leader was lost earlier, while fenced replicas kept their places in the ISR.
+            // The leader was lost earlier, while fenced replicas stayed in the ISR.
             Some(last) if target.isr.is_empty() => vec![*last],
             _ => partition.last_known_elr.clone(),
         };
@@ -479,7 +499,8 @@ impl<'a> Elector<'a> {
     }
 }
 
-/// True if the leader is in the ISR or there is none, and the ISR is a set of replicas that are not in the ELR.
+/// Returns whether the leader, if there is one, is in the ISR, and every ISR member is a replica that is not
+/// in the ELR.
 fn is_consistent(leader: NodeId, replicas: &[NodeId], isr: &[NodeId], elr: &[NodeId]) -> bool {
     (leader.0 < 0 || isr.contains(&leader))
         && isr.iter().all(|node| replicas.contains(node) && !elr.contains(node))

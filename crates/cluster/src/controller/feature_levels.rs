@@ -1,6 +1,7 @@
-//! UpdateFeatures (KIP-584, KIP-1022): all of a request, or nothing of it.
+//! Handles UpdateFeatures (KIP-584, KIP-1022). A request is applied atomically.
 //!
-//! A level needs the support of every registered broker and of every voter (C9). `kraft.version` is checked here and written by the quorum.
+//! Every registered broker and every voter must support a new level. `kraft.version` is validated here but
+//! written by the quorum.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
@@ -16,7 +17,7 @@ use crate::record::MetadataRecord;
 impl Controller {
     pub(super) fn update_features(&self, command: UpdateFeatures) -> Decision {
         let UpdateFeatures { mut updates, voters, validate_only } = command;
-        // The others may rest on it.
+        // Update `metadata.version` first, because other features may depend on it.
         updates.sort_by_key(|update| update.name != METADATA_VERSION);
         let mut version = self.image().metadata_version();
         let mut records: Vec<MetadataRecord> = Vec::new();
@@ -33,7 +34,7 @@ impl Controller {
             match name.as_str() {
                 METADATA_VERSION => version = MetadataVersion(*level),
                 ELIGIBLE_LEADER_REPLICAS_VERSION if *level > 0 => records.extend(self.one_minimum()),
-                // Nobody keeps them true from here on.
+                // The ELRs are not maintained once the feature is disabled, so clear them.
                 ELIGIBLE_LEADER_REPLICAS_VERSION => records.push(ClearElrRecord::default().into()),
                 _ => {}
             }
@@ -49,7 +50,9 @@ impl Controller {
         voters: &[NodeId],
         version: MetadataVersion,
     ) -> Result<(), String> {
-        let (image, name, level) = (self.image(), update.name.as_str(), update.level);
+        let image = self.image();
+        let name = update.name.as_str();
+        let level = update.level;
         let check = |who: &dyn std::fmt::Display, range: Option<&FeatureRange>| match range {
             Some(range) if range.contains(level) => Ok(()),
             Some(range) => {
@@ -69,21 +72,22 @@ impl Controller {
             check(&format_args!("Controller {}", controller.id), controller.features.get(name))?;
         }
         let why = if level < image.feature_level(name) && !update.may_downgrade {
-            "That is a downgrade, and was not asked for as one."
+            "This is a downgrade, but the request does not allow downgrades."
         } else if name == METADATA_VERSION && version.has_more_than(MetadataVersion(level)) {
-            "The metadata may hold what that level has no place for."
+            "The metadata may contain information that this version cannot represent."
         } else if name == ELIGIBLE_LEADER_REPLICAS_VERSION
             && level > 0
             && !version.has_eligible_leader_replicas()
         {
-            "It needs metadata.version 4.0-IV1."
+            "It requires metadata.version 4.0-IV1."
         } else {
             return Ok(());
         };
         Err(why.to_owned())
     }
 
-    /// With eligible leader replicas the minimum is the cluster's, and no broker's own (KIP-966).
+    /// Returns the records that remove every per-broker `min.insync.replicas` and set a cluster-wide value if
+    /// there is none, as eligible leader replicas require (KIP-966).
     fn one_minimum(&self) -> Vec<MetadataRecord> {
         let of_cluster = ConfigResource::broker_default();
         let has_one =

@@ -1,7 +1,7 @@
-//! ISR changes: those that a leader requests (AlterPartition, KIP-497, KIP-841, KIP-903), and the removal of fenced or
-//! unwritable replicas.
+//! Handles the ISR changes that a leader requests (AlterPartition, KIP-497, KIP-841, KIP-903), and the
+//! removal of fenced or unwritable replicas.
 //!
-//! Each partition fails alone, in the order of Kafka's checks.
+//! Each partition succeeds or fails independently. The checks run in the same order as in Kafka.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,8 @@ impl Controller {
         self.write(records.collect(), ControllerReply::Done(Ok(())))
     }
 
-    /// A leader that is alive would wait for a fenced member of its ISR until `replica.lag.time.max.ms` has passed.
+    /// Removes fenced replicas from the ISRs of partitions that have a live leader. Otherwise the leader
+    /// would wait for them until `replica.lag.time.max.ms` has passed.
     pub(super) fn remove_fenced_replicas(&self, silent: &[NodeId]) -> Decision {
         let image = self.image();
         let mut records: Vec<MetadataRecord> = Vec::new();
@@ -87,7 +88,7 @@ impl Controller {
             if record.leader != NO_LEADER_CHANGE {
                 state.leader_epoch.0 = state.leader_epoch.0.saturating_add(1);
             }
-            // The end of a reassignment drops members, and may elect another leader (C2).
+            // Completing a reassignment removes ISR members and may elect another leader.
             if let Some(isr) = &record.isr {
                 state.isr = isr.iter().copied().map(NodeId).collect();
             }
@@ -115,7 +116,7 @@ impl Controller {
         if request.leader_epoch > partition.leader_epoch
             || request.partition_epoch > partition.partition_epoch
         {
-            // Another controller has decided that.
+            // An epoch newer than ours must have come from a newer controller.
             return Err(ErrorCode::NotController);
         }
         if request.leader_epoch < partition.leader_epoch {

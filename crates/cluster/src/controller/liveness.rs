@@ -1,8 +1,10 @@
-//! Which brokers live: what a heartbeat says, and who has been silent for too long (KIP-631).
+//! Broker liveness: handles heartbeats and detects expired sessions (KIP-631).
 //!
-//! Soft state beside the image, of one controller's epoch; what follows from it are commands like any other.
+//! This is soft state that is kept outside the image and lasts for one controller epoch. Its effects are
+//! expressed as ordinary controller commands.
 //!
-//! **Invariant:** a controller that takes over gives every broker a full session: it has heard nobody yet (B10).
+//! **Invariant:** a newly active controller gives every broker a full session, because it has not received
+//! any heartbeats yet.
 
 use std::collections::BTreeMap;
 
@@ -12,29 +14,29 @@ use klamm_protocol::time::MonoMs;
 use super::{BrokerIdentity, ControllerCommand};
 use crate::image::{BrokerRegistration, MetadataImage};
 
-/// A broker says that it lives, and what it wants.
+/// A broker's heartbeat, including the state that the broker requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Heartbeat {
-    /// Who.
+    /// The broker that sent the heartbeat.
     pub broker: BrokerIdentity,
-    /// The last record that it has followed.
+    /// The offset of the last metadata record that the broker has applied.
     pub metadata_offset: Offset,
-    /// It wants to stay fenced.
+    /// Whether the broker wants to stay fenced.
     pub wants_fence: bool,
-    /// It wants to stop.
+    /// Whether the broker wants to shut down.
     pub wants_shutdown: bool,
 }
 
-/// What a heartbeat leads to.
+/// The result of handling a heartbeat.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
-    /// What the controller has to decide before the answer.
+    /// The command that the controller must run before it responds.
     pub command: Option<ControllerCommand>,
-    /// The broker has followed its own registration.
+    /// Whether the broker has applied its own registration record.
     pub is_caught_up: bool,
-    /// It leads nothing, and clients are not sent there.
+    /// Whether the broker is fenced. A fenced broker leads no partitions and is not advertised to clients.
     pub is_fenced: bool,
-    /// Nobody needs it.
+    /// Whether the broker can shut down safely.
     pub may_shut_down: bool,
 }
 
@@ -42,13 +44,14 @@ pub struct Verdict {
 struct Contact {
     at: MonoMs,
     metadata_offset: Offset,
-    /// The log's end when it began to stop: it may go once everybody has followed that.
+    /// The log end offset when the broker began its controlled shutdown. The broker may stop once all active
+    /// brokers have reached this offset.
     leaves_at: Option<Offset>,
-    /// The connection that it came by is closed.
+    /// Whether the connection that carried the last heartbeat has closed.
     is_closed: bool,
 }
 
-/// When each broker was last heard.
+/// Tracks the last heartbeat of each broker.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     session_ms: u64,
@@ -57,13 +60,14 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// Of a controller that begins, with `broker.session.timeout.ms`.
+    /// Creates the state for a controller that became active at `now`. `session_timeout_ms` is
+    /// `broker.session.timeout.ms`.
     #[must_use]
     pub fn new(session_ms: u64, now: MonoMs) -> Self {
         Self { session_ms, since: now, contacts: BTreeMap::new() }
     }
 
-    /// Notes a heartbeat of a broker whose registration is `known` (B9, B11).
+    /// Handles a heartbeat from the broker with the given registration.
     pub fn hear(
         &mut self,
         now: MonoMs,
@@ -102,9 +106,10 @@ impl Liveness {
             }
             return verdict(Some(ControllerCommand::BeginControlledShutdown(broker)), false, false);
         }
-        // A new controller has not seen when it began: what is known by now is late enough.
+        // A new controller does not know when the shutdown began. The current log end offset is a safe upper
+        // bound.
         let end = image.next_offset();
-        let contact = self.contacts.get_mut(&broker.node).expect("heard just now");
+        let contact = self.contacts.get_mut(&broker.node).expect("the session was inserted above");
         let leaves_at = *contact.leaves_at.get_or_insert(end);
         let others = image.brokers().values().filter(|other| image.is_active(other.id));
         let has_followed = |other: &BrokerRegistration| {
@@ -117,14 +122,15 @@ impl Liveness {
         verdict(Some(fence), true, true)
     }
 
-    /// Notes that the connection is closed by which `broker` was heard.
+    /// Records that the connection that carried the last heartbeat of `broker` has closed.
     pub fn close(&mut self, broker: NodeId) {
         if let Some(contact) = self.contacts.get_mut(&broker) {
             contact.is_closed = true;
         }
     }
 
-    /// Unfenced brokers whose process may be gone: no connection of theirs is here.
+    /// Returns the unfenced brokers that have no open connection to this controller and whose process may
+    /// therefore be gone.
     pub fn unconnected<'a>(
         &'a self,
         image: &'a MetadataImage,
@@ -134,8 +140,8 @@ impl Liveness {
         unfenced.map(|broker| &**broker).filter(move |broker| !is_here(broker.id))
     }
 
-    /// The unfenced brokers that may be dead: they have no connection to this controller, or have been silent for half
-    /// a session.
+    /// Returns the unfenced brokers that may be dead, because they have no connection to this controller or
+    /// have sent no heartbeat for half of the session timeout.
     #[must_use]
     pub fn silent(&self, now: MonoMs, image: &MetadataImage) -> Vec<NodeId> {
         let is_heard = |node: &NodeId| {
@@ -147,7 +153,7 @@ impl Liveness {
         unfenced.map(|broker| broker.id).filter(|node| !is_heard(node)).collect()
     }
 
-    /// The broker that has been silent for longest beyond its session: one is fenced at a time.
+    /// Returns the broker whose session expired first, if any. Brokers are fenced one at a time.
     #[must_use]
     pub fn overdue(&self, now: MonoMs, image: &MetadataImage) -> Option<BrokerIdentity> {
         let heard_at = |node| self.contacts.get(&node).map_or(self.since, |contact| contact.at);
@@ -175,7 +181,7 @@ mod tests {
         RegisterBrokerRecord { broker_id: node, broker_epoch: 10, fenced, ..Default::default() }.into()
     }
 
-    /// Partition 0 of a topic, led by `leader`.
+    /// Returns the records for a topic whose partition 0 is led by `leader`.
     fn led(leader: i32) -> [MetadataRecord; 2] {
         let id = klamm_protocol::ids::Uuid(7);
         let partition = PartitionRecord {
@@ -198,12 +204,12 @@ mod tests {
     }
 
     fn hear(liveness: &mut Liveness, image: &MetadataImage, heartbeat: Heartbeat) -> Verdict {
-        let known = image.broker(heartbeat.broker.node).expect("registered");
+        let known = image.broker(heartbeat.broker.node).expect("the broker is registered");
         liveness.hear(MonoMs(1), image, known, &heartbeat)
     }
 
     #[test]
-    fn b9_a_broker_leads_once_it_has_followed_its_registration() {
+    fn broker_is_unfenced_once_it_has_applied_its_registration() {
         let image = image_of(Offset(20), &[registered(1, true)]);
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(0));
         let early = hear(&mut liveness, &image, heartbeat(1, 9));
@@ -217,11 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn b10_who_is_silent_for_a_session_is_fenced_and_a_new_controller_begins_one() {
+    fn silent_broker_expires_a_full_session_after_the_controller_became_active() {
         let image = image_of(Offset(20), &[registered(1, false), registered(2, false), registered(3, true)]);
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(5_000));
         assert_eq!(liveness.overdue(MonoMs(5_000 + SESSION_MS), &image), None);
-        let known = image.broker(NodeId(1)).expect("registered");
+        let known = image.broker(NodeId(1)).expect("the broker is registered");
         liveness.hear(MonoMs(6_000), &image, known, &heartbeat(1, 20));
         assert_eq!(liveness.silent(MonoMs(6_000), &image), [NodeId(2)]);
         assert_eq!(liveness.silent(MonoMs(6_001 + SESSION_MS / 2), &image), [NodeId(1), NodeId(2)]);
@@ -230,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn b11_a_broker_may_go_once_it_leads_nothing_and_all_have_followed() {
+    fn broker_may_shut_down_once_it_leads_nothing_and_all_brokers_have_caught_up() {
         let stops = |node| Heartbeat { wants_shutdown: true, ..heartbeat(node, 20) };
         let mut records = vec![registered(1, false), registered(2, false)];
         records.extend(led(1));
@@ -251,7 +257,10 @@ mod tests {
         };
         records.push(leaving.into());
         let image = image_of(Offset(30), &records);
-        assert!(!hear(&mut liveness, &image, stops(1)).may_shut_down, "nobody has followed that");
+        assert!(
+            !hear(&mut liveness, &image, stops(1)).may_shut_down,
+            "the other broker has not caught up yet"
+        );
         hear(&mut liveness, &image, heartbeat(2, 28));
         assert!(!hear(&mut liveness, &image, stops(1)).may_shut_down);
         hear(&mut liveness, &image, heartbeat(2, 29));

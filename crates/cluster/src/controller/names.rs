@@ -1,24 +1,24 @@
-//! What may be a topic's name.
+//! Validation of topic names.
 
-/// Kafka's limit; a partition's directory name must fit 255 bytes.
+/// Kafka's limit, which keeps a partition's directory name within 255 bytes.
 const NAME_BYTES_MAX: usize = 249;
 
-/// Kafka's own log of metadata, which no client may create.
+/// The name of Kafka's metadata log. Clients cannot create a topic with this name.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
 
-/// Topics in which coordinators write down what they know.
+/// The topics in which the coordinators store their state.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
-/// True for a topic that belongs to the brokers and not to clients.
+/// Returns whether `name` is an internal topic, which belongs to the brokers rather than to clients.
 #[must_use]
 pub fn is_internal(name: &str) -> bool {
     INTERNAL_TOPICS.contains(&name)
 }
 
-/// Says what is wrong with a topic's name, in Kafka's words.
+/// Validates a topic name.
 ///
 /// # Errors
-/// The sentence that goes to the client.
+/// Returns Kafka's error message for the client.
 pub fn check_topic_name(name: &str) -> Result<(), String> {
     let problem = if name.is_empty() {
         "the empty string is not allowed".to_owned()
@@ -34,13 +34,14 @@ pub fn check_topic_name(name: &str) -> Result<(), String> {
     Err(format!("Topic name is invalid: {problem}"))
 }
 
-/// What two names share if their metrics would: `.` and `_` are one character there.
+/// Returns a key that is equal for topics whose metric names would collide. Metric names treat `.` and `_` as
+/// the same character.
 #[must_use]
 pub fn collision_key(name: &str) -> String {
     name.replace('.', "_")
 }
 
-/// Whether a name can collide with another at all.
+/// Returns whether `name` can collide with any other name.
 #[must_use]
 pub fn may_collide(name: &str) -> bool {
     name.contains(['.', '_'])
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked_as_kafka_does() {
+    fn topic_name_validation_matches_kafka() {
         for good in ["a", "a.b_c-D9", &"x".repeat(249), "..."] {
             assert_eq!(check_topic_name(good), Ok(()), "{good}");
         }

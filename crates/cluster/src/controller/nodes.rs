@@ -1,4 +1,4 @@
-//! The life of nodes: a fresh log, fencing, the stop.
+//! The lifecycle of nodes: bootstrapping a new log, fencing, and shutdown.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, Offset, ProducerId};
@@ -19,7 +19,8 @@ use crate::image::{BrokerRegistration, ConfigResource};
 use crate::record::MetadataRecord;
 use crate::snapshot::image_of;
 
-/// What a new cluster begins with: what formatting left, or would have, and these users.
+/// Returns the initial records of a new cluster: the records written by formatting (or their defaults),
+/// followed by the credentials of `users`.
 #[must_use]
 pub fn with_first_users(
     formatted: Option<Vec<MetadataRecord>>,
@@ -34,7 +35,8 @@ pub fn with_first_users(
 }
 
 impl Controller {
-    /// Writes what formatting a directory and the first start of Kafka 4.3.1 write together.
+    /// Writes the records that Kafka 4.3.1 writes when a directory is formatted and then started for the
+    /// first time.
     pub(super) fn bootstrap(&self, formatted: Option<Vec<MetadataRecord>>) -> Decision {
         if self.image().features().contains_key(METADATA_VERSION) {
             return Decision::read(ControllerReply::Done(Ok(())));
@@ -42,11 +44,11 @@ impl Controller {
         let mut records = with_first_users(formatted, &[]);
         let image = image_of(Offset(0), &records);
         let of_cluster = ConfigResource::broker_default();
-        // With eligible leader replicas the minimum is a matter of the cluster (KIP-966), so it
-        // must stand in the log.
+        // With eligible leader replicas, `min.insync.replicas` is a cluster-wide setting (KIP-966), so it
+        // must be in the log.
         if image.has_eligible_leader_replicas()
             && image.config_value(&of_cluster, MIN_INSYNC_REPLICAS).is_none()
-            // A log that went on without what formatting left may have one.
+            // A log that was written to without the bootstrap records may already have a value.
             && self.image().config_value(&of_cluster, MIN_INSYNC_REPLICAS).is_none()
         {
             records.push(self.cluster_minimum());
@@ -109,14 +111,15 @@ impl Controller {
         self.write(records, ControllerReply::Done(Ok(())))
     }
 
-    /// A broker that is forgotten leads nothing; its replicas stay its own until they are reassigned.
+    /// Unregisters a broker, which loses all leadership. Its replicas stay assigned to it until they are
+    /// reassigned.
     pub(super) fn unregister_broker(&self, node: NodeId) -> Decision {
         let Some(registration) = self.image().broker(node) else {
             let message = format!("Broker ID {node} is not currently registered");
             let error = ApiError::new(ErrorCode::BrokerIdNotRegistered, message);
             return Decision::read(ControllerReply::Done(Err(error)));
         };
-        // Whoever registers under this id next is not known to have anything.
+        // The next broker to register with this id may not have any of the data.
         let mut records = partition_changes(self, node, NodeEvent::StoppedUncleanly);
         let forgotten = UnregisterBrokerRecord { broker_id: node.0, broker_epoch: registration.epoch.0 };
         records.push(forgotten.into());
@@ -129,7 +132,7 @@ impl Controller {
         }
         let first = self.image().next_producer_id();
         let Some(next) = first.0.checked_add(i64::from(PRODUCER_IDS_PER_BLOCK)) else {
-            let error = ApiError::new(ErrorCode::UnknownServerError, "No producer id is left");
+            let error = ApiError::new(ErrorCode::UnknownServerError, "All producer ids have been allocated");
             return Decision::read(ControllerReply::AllocateProducerIds(Err(error)));
         };
         let record = ProducerIdsRecord {
@@ -141,7 +144,8 @@ impl Controller {
         self.write(vec![record.into()], ControllerReply::AllocateProducerIds(Ok(block)))
     }
 
-    /// The registration that `broker` speaks for, unless another replaced it.
+    /// Returns the registration of `broker`, or an error if there is none or a newer registration has
+    /// replaced it.
     pub(super) fn current(&self, broker: BrokerIdentity) -> Result<&BrokerRegistration, ApiError> {
         let NodeId(id) = broker.node;
         match self.image().broker(broker.node) {
