@@ -1,4 +1,4 @@
-//! The way to a cluster, which every client is made from.
+//! The connection settings from which every client is created.
 
 use std::sync::Arc;
 
@@ -8,11 +8,29 @@ use crate::driver::provide;
 use crate::driver::runtime::{BoxFuture, Runtime, TokenSource, Tokio};
 use crate::error::Error;
 
-/// Where a cluster is and how to log in. Every `connect` and `builder` takes what turns into one:
+/// The settings that a client needs to reach a cluster and authenticate.
 ///
-/// - addresses: `"127.0.0.1:9092"`, `"a:9092,b:9092"`;
-/// - [`Properties`] with `bootstrap.servers`, such as `Properties::from_file("client.properties")?`;
-/// - another client, as `&producer`, whose addresses, timeouts and credentials it then has.
+/// You rarely have to name this type. Every `connect` and `builder` function takes an `impl Into<Bootstrap>`,
+/// so you can pass any of these:
+///
+/// - One or more addresses, such as `"127.0.0.1:9092"` or `"a:9092,b:9092"`.
+/// - [`Properties`] that contain `bootstrap.servers`, such as `Properties::from_file("client.properties")?`.
+/// - A reference to another client, such as `&producer`. The new client then uses the same addresses,
+///   timeouts and credentials.
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Admin, Bootstrap, Error, Producer};
+///
+/// async fn connect() -> Result<(Producer, Admin), Error> {
+///     let bootstrap = Bootstrap::from("127.0.0.1:9092").set("client.id", "billing");
+///     let producer = Producer::connect(bootstrap).await?;
+///     // The admin client reuses the producer's addresses and client ID.
+///     let admin = Admin::connect(&producer).await?;
+///     Ok((producer, admin))
+/// }
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct Bootstrap {
@@ -22,19 +40,22 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// With one more property.
+    /// Sets one of the [properties](crate::properties), overriding any earlier value.
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
         self.properties = self.properties.set(key, value);
         self
     }
 
-    /// With `properties` on top.
+    /// Adds all of `properties`, overriding any earlier values of the same keys.
     pub fn and(mut self, properties: &Properties) -> Self {
         self.properties = self.properties.and(properties);
         self
     }
 
-    /// Logs in by OAUTHBEARER with the tokens that `source` gives; it is asked for each login, and keeps them itself.
+    /// Authenticates with SASL/OAUTHBEARER, using the tokens that `source` returns.
+    ///
+    /// The client calls `source` every time it authenticates, so `source` should cache its tokens. This
+    /// method also sets `sasl.mechanism` to `OAUTHBEARER`.
     pub fn tokens<F>(mut self, source: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
@@ -43,11 +64,14 @@ impl Bootstrap {
         self.set("sasl.mechanism", "OAUTHBEARER")
     }
 
-    /// Checks names and values of the properties, for all kinds of clients; connects to nobody and opens no file.
-    /// Gives the keys from files that no client knows.
+    /// Validates the names and values of the properties for every kind of client, without connecting or
+    /// opening any file.
+    ///
+    /// Returns the keys that were read from a file and that no client recognizes.
     ///
     /// # Errors
-    /// [`Error::Config`].
+    ///
+    /// Returns [`Error::Config`] if a value is invalid, or if a key that was set in code is unknown.
     pub fn check(&self) -> Result<Vec<String>, Error> {
         let values = |role| Values::check(&self.properties, role, &|_, _| None);
         crate::core::producer::Settings::of(&values(Role::Producer)?)?;
@@ -55,16 +79,19 @@ impl Bootstrap {
         Ok(values(Role::Any)?.unknown.into_keys().collect())
     }
 
-    /// How to reach the cluster and to log in: in Java's spelling, with what `${…}` stands for.
+    /// Returns the properties that all clients share, which say how to reach the cluster and authenticate.
+    ///
+    /// The keys use the Java client's names, and `${…}` references in the values are resolved.
     ///
     /// # Errors
-    /// [`Error::Config`].
+    ///
+    /// Returns [`Error::Config`] if a property is invalid or a reference cannot be resolved.
     #[cfg(feature = "wire")]
     pub fn common(&self) -> Result<Properties, Error> {
         Ok(Values::check(&self.properties, Role::Any, &provide)?.common())
     }
 
-    /// In another world than tokio's.
+    /// Runs the client on `runtime` instead of tokio, for example in a simulation.
     #[cfg(feature = "wire")]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> Self {
         self.runtime = Some(runtime);

@@ -1,4 +1,7 @@
-//! Kafka's client properties: one table, and what was given, checked against it. Opens no file.
+//! Kafka's client properties: the table that defines them, and the validation of the user's values against
+//! it.
+//!
+//! This module does not open any files.
 
 mod properties;
 mod table;

@@ -1,13 +1,30 @@
-//! Properties as they were given, unchecked, each with where it stood.
+//! Unvalidated properties as the user supplied them, each with its origin.
 
 use klamm_protocol::properties::{decode_text, parse_properties};
 
 use crate::error::Error;
 
-/// Settings under Kafka's names, such as a `client.properties`; of two for one key the later counts.
+/// A set of client settings that uses Kafka's property names, such as the contents of a `client.properties`
+/// file.
 ///
-/// One set serves all kinds of clients: each takes its own keys. `${env:NAME}` and `${file:PATH:KEY}` in a value are
-/// looked up when a client connects (KIP-297).
+/// If a key is set more than once, the last value wins. One set can configure every kind of client, because
+/// each client reads only the keys that apply to it. The [`properties`](crate::properties) module lists all
+/// keys.
+///
+/// A value can contain the references `${env:NAME}` and `${file:PATH:KEY}` (KIP-297). They are resolved when
+/// a client connects.
+///
+/// # Examples
+///
+/// ```
+/// use klamm_client::Properties;
+///
+/// let properties = Properties::new()
+///     .set("bootstrap.servers", "127.0.0.1:9092")
+///     .set("linger.ms", 5)
+///     .set("linger.ms", 20);
+/// assert_eq!(properties.get("linger.ms"), Some("20"));
+/// ```
 #[derive(Clone, Default)]
 pub struct Properties {
     pub(super) entries: Vec<Entry>,
@@ -17,9 +34,9 @@ pub struct Properties {
 pub(super) struct Entry {
     pub(super) key: String,
     pub(super) value: String,
-    /// `file:line`.
+    /// Where the entry was read from, as `file:line`.
     pub(super) origin: Option<String>,
-    /// Not to be trimmed or looked up.
+    /// Whether the value is used as it is, without trimming it or resolving references.
     pub(super) is_verbatim: bool,
 }
 
@@ -30,17 +47,20 @@ impl Entry {
 }
 
 impl Properties {
-    /// None yet.
+    /// Creates an empty set of properties.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Reads Java's properties format, in UTF-8, Latin-1 or UTF-16; `name` is for messages. Files hold keys of other
-    /// libraries too, so an unknown key in one is a warning in the log, not an error.
+    /// Parses text in Java's properties format, encoded as UTF-8, Latin-1 or UTF-16.
+    ///
+    /// `name` identifies the source in error messages. Such files often hold keys for other libraries too, so
+    /// a client logs a warning for an unknown key from a file instead of failing.
     ///
     /// # Errors
-    /// A malformed `\u` escape.
+    ///
+    /// Returns [`Error::Config`] if the text contains a malformed `\u` escape.
     pub fn parse(name: &str, content: &[u8]) -> Result<Self, Error> {
         let properties = parse_properties(&decode_text(content)).map_err(|error| Error::Config {
             origin: None,
@@ -56,7 +76,9 @@ impl Properties {
         Ok(Self { entries: entries.collect() })
     }
 
-    /// With one more.
+    /// Sets a property, overriding any earlier value.
+    ///
+    /// The value is validated when a client connects.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
         self.entries.push(Entry {
@@ -68,7 +90,9 @@ impl Properties {
         self
     }
 
-    /// The same for a value that somebody else has typed, such as a password: its spaces count, and `${…}` is just text.
+    /// Sets a property to exactly this value, without trimming spaces or resolving `${…}` references.
+    ///
+    /// Use this for a value that someone else has entered, such as a password.
     #[must_use]
     pub fn set_verbatim(mut self, key: &str, value: impl ToString) -> Self {
         self.entries.push(Entry {
@@ -80,26 +104,26 @@ impl Properties {
         self
     }
 
-    /// With all of `stronger` on top.
+    /// Adds all properties of `overrides`, which take precedence over the existing ones.
     #[must_use]
     pub fn and(mut self, stronger: &Self) -> Self {
         self.entries.extend_from_slice(&stronger.entries);
         self
     }
 
-    /// The value that counts for `key`, as it was written.
+    /// Returns the last value that was set for `key`, as it was written.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter().filter(|entry| entry.0 == key).last().map(|entry| entry.1)
     }
 
-    /// Keys and values, the weakest first.
+    /// Iterates over all keys and values in the order in which they were set, including overridden values.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.entries.iter().map(|entry| (&*entry.key, &*entry.value))
     }
 }
 
-/// Keys alone: values hold passwords.
+/// Shows only the keys, because values may contain passwords.
 impl std::fmt::Debug for Properties {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_set().entries(self.iter().map(|entry| entry.0)).finish()

@@ -1,8 +1,10 @@
-//! Every property: who reads it, what it may be, its default. A default is Kafka's, or says why not.
+//! The definition of every property: which clients read it, its valid values and its default.
+//!
+//! Each default is Kafka's, unless a comment explains why it differs.
 
 use self::Kind::{Classes, Flag, Number, OneOf, Text};
 
-/// Who reads a property.
+/// The kind of client that reads a property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Every client.
@@ -16,13 +18,13 @@ pub(super) enum Kind {
     Text,
     Flag,
     Number(i64, i64),
-    /// In any case of letters.
+    /// One of these values, compared without regard to case.
     OneOf(&'static [&'static str]),
-    /// A list of names, or of the Java classes that they stand for.
+    /// A list of names. The Java class that corresponds to a name is also accepted.
     Classes(&'static [(&'static str, &'static str)]),
 }
 
-/// Key, kind and default; an empty default is none.
+/// The key, kind and default of a property. An empty default means that there is none.
 pub(super) type Definition = (&'static str, Kind, &'static str);
 
 const INT: i64 = i32::MAX as i64;
@@ -46,14 +48,15 @@ const COMMON: &[Definition] = &[
     ("socket.connection.setup.timeout.ms", LONG, "10000"),
     ("socket.connection.setup.timeout.max.ms", LONG, "30000"),
     ("connections.max.idle.ms", Number(-1, i64::MAX), "540000"),
-    // Java's 128 and 64 KiB switch the kernel's own tuning off.
+    // The Java client's defaults of 128 KiB and 64 KiB would disable the kernel's automatic tuning.
     ("send.buffer.bytes", Number(-1, INT), "-1"),
     ("receive.buffer.bytes", Number(-1, INT), "-1"),
     ("metadata.max.age.ms", LONG, "300000"),
     ("metadata.recovery.strategy", OneOf(&["rebootstrap", "none"]), "rebootstrap"),
     ("metadata.recovery.rebootstrap.trigger.ms", LONG, "300000"),
     ("allow.auto.create.topics", Flag, "true"),
-    // These two are librdkafka's: Java waits for a topic that is not there, and believes any length.
+    // These two come from librdkafka. The Java client keeps waiting for a topic that does not exist, and
+    // trusts any response length.
     ("topic.metadata.propagation.max.ms", COUNT, "10000"),
     ("receive.message.max.bytes", Number(1000, INT), "268435456"),
     ("client.dns.lookup", OneOf(&["use_all_dns_ips"]), "use_all_dns_ips"),
@@ -85,7 +88,8 @@ const COMMON: &[Definition] = &[
     ("sasl.oauthbearer.scope", Text, ""),
 ];
 
-/// A store is known by its content; the type only keeps out what is not read.
+/// The client detects a store's format from its content. The type property only serves to reject unsupported
+/// formats.
 const STORE_TYPES: Kind = OneOf(&["JKS", "PKCS12", "PEM"]);
 
 const PRODUCER: &[Definition] = &[
@@ -160,7 +164,7 @@ const CONSUMER: &[Definition] = &[
     ("klamm.share.auto.renew", Flag, "false"),
 ];
 
-/// librdkafka's names for the same things.
+/// Maps librdkafka's property names to the equivalent Java names.
 pub(super) const ALIASES: &[(&str, &str)] = &[
     ("metadata.broker.list", "bootstrap.servers"),
     ("message.timeout.ms", "delivery.timeout.ms"),
@@ -182,7 +186,10 @@ pub(super) const ALIASES: &[(&str, &str)] = &[
     ("sasl.oauthbearer.client.secret", "sasl.oauthbearer.client.credentials.client.secret"),
 ];
 
-/// Keys that name Java classes, who would load them, and the package whose classes do what is done here anyway.
+/// Keys whose values name Java classes.
+///
+/// Each entry has the key, the kind of client that would load the class, and the package whose classes are
+/// accepted because this client already does their job.
 pub(super) const CLASS_KEYS: &[(&str, Role, &str)] = &[
     ("key.serializer", Role::Producer, SERIALIZATION),
     ("value.serializer", Role::Producer, SERIALIZATION),

@@ -1,4 +1,4 @@
-//! Properties that were checked against the table, with its defaults behind them.
+//! Properties that have been validated against the table, with the table's defaults as a fallback.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +8,21 @@ use super::properties::{Entry, Properties};
 use super::table::{ALIASES, CLASS_KEYS, Definition, Kind, Role, TABLE};
 use crate::error::Error;
 
-/// Finds what `${provider:argument}` stands for, or says why not; `None` for a provider that is none.
+/// Resolves a `${provider:argument}` reference to its value or to an error message. Returns `None` if the
+/// provider is unknown.
 pub(crate) type Provider<'a> = &'a dyn Fn(&str, &str) -> Option<Result<String, String>>;
 
-/// Java declares the providers that are always there; the others are the command line's and the serializers'.
+/// Prefixes of keys that the client ignores without a warning.
+///
+/// Java uses `config.providers` to declare providers that are built in here. The other keys belong to the
+/// command line and the serializers.
 const PASSED_OVER: [&str; 5] =
     ["config.providers", "klamm.monitor", "schema.registry.", "basic.auth.", "bearer.auth."];
 
 #[derive(Clone, Default)]
 pub(crate) struct Values {
     given: BTreeMap<&'static str, Entry>,
-    /// Keys of files, each with its warning.
+    /// The unknown keys that came from files, each with its warning.
     pub(crate) unknown: BTreeMap<String, Error>,
 }
 
@@ -60,13 +64,13 @@ impl Values {
             {
                 if [role, Role::Any].contains(reader) && !value.is_empty() && !value.starts_with(package) {
                     return Err(entry.error(format!(
-                        "{value} is a Java class, and none is loaded here; leave the property out"
+                        "{value} is a Java class, which this client cannot load; remove the property"
                     )));
                 }
             } else if !PASSED_OVER.iter().any(|prefix| key.starts_with(prefix)) {
                 let nearest = nearest_key(key, definitions().map(|(_, definition)| definition.0));
                 let hint = nearest.map_or(String::new(), |key| format!("; did you mean {key}?"));
-                // A word alone on a line of a file may be the rest of a password.
+                // A lone word on a line of a file may be the continuation of a password, so do not show it.
                 let shown = if value.is_empty() && nearest.is_none() && entry.origin.is_some() {
                     "a key without a value"
                 } else {
@@ -83,7 +87,8 @@ impl Values {
         Ok(this)
     }
 
-    /// What another client takes over: how to reach the cluster and to log in, under Java's names.
+    /// Returns the properties that another client inherits, under their Java names. They say how to reach the
+    /// cluster and authenticate.
     pub(crate) fn common(&self) -> Properties {
         let common = definitions().filter(|(role, _)| *role == Role::Any);
         Properties {
@@ -95,7 +100,7 @@ impl Values {
         }
     }
 
-    /// A copy in which `key` has its default.
+    /// Returns a copy in which `key` has its default value.
     pub(crate) fn without(&self, key: &str) -> Self {
         let mut copy = self.clone();
         copy.given.remove(key);
@@ -107,8 +112,13 @@ impl Values {
     }
 
     pub(crate) fn text(&self, key: &str) -> &str {
-        let default =
-            || definitions().find(|(_, definition)| definition.0 == key).expect("a key of the table").1.2;
+        let default = || {
+            definitions()
+                .find(|(_, definition)| definition.0 == key)
+                .expect("the key is defined in the property table")
+                .1
+                .2
+        };
         match self.given.get(key) {
             Some(entry) => &entry.value,
             None => default(),
@@ -128,7 +138,7 @@ impl Values {
     }
 
     pub(crate) fn number<T: std::str::FromStr>(&self, key: &str) -> T {
-        self.text(key).parse().ok().expect("the table's range fits the type")
+        self.text(key).parse().ok().expect("the property's range fits the requested type")
     }
 
     pub(crate) fn error(&self, key: &str, problem: impl ToString) -> Error {
@@ -149,7 +159,9 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// The one spelling that the getters know. Text is never wrong here, so no secret gets into a message.
+/// Validates `value` and converts it to the canonical form that the getters expect.
+///
+/// A `Text` value is always valid, so a secret never appears in an error message.
 fn normal(kind: Kind, value: String) -> Result<String, String> {
     let refused = |allowed: String| format!("{value:?} is not allowed; allowed: {allowed}");
     match kind {
@@ -157,7 +169,7 @@ fn normal(kind: Kind, value: String) -> Result<String, String> {
         Kind::Flag => normal(Kind::OneOf(&["true", "false"]), value),
         Kind::Number(least, most) => match value.parse::<i64>() {
             Ok(number) if (least..=most).contains(&number) => Ok(number.to_string()),
-            _ => Err(refused(format!("whole numbers from {least} to {most}"))),
+            _ => Err(refused(format!("integers from {least} to {most}"))),
         },
         Kind::OneOf(all) => {
             let found = all.iter().find(|one| one.eq_ignore_ascii_case(&value));
@@ -169,8 +181,10 @@ fn normal(kind: Kind, value: String) -> Result<String, String> {
                 all.iter().find(|one| one.0 == item || class == Some(one.1)).map(|one| one.0)
             };
             let names: Option<Vec<_>> = items(&value).map(name).collect();
-            let allowed =
-                || all.iter().map(|one| one.0).collect::<Vec<_>>().join(", ") + ", or Kafka's class for it";
+            let allowed = || {
+                all.iter().map(|one| one.0).collect::<Vec<_>>().join(", ")
+                    + ", or the corresponding Kafka class"
+            };
             names.map(|names| names.join(",")).ok_or_else(|| refused(allowed()))
         }
     }
@@ -191,7 +205,7 @@ fn substituted(mut rest: &str, provider: Provider<'_>) -> Result<String, String>
     Ok(out + rest)
 }
 
-/// ISO 8601 as Java's `Duration` reads it: `P1DT2H`, `PT0.5S`.
+/// Parses an ISO 8601 duration as Java's `Duration` does, such as `P1DT2H` or `PT0.5S`.
 pub(crate) fn iso_duration_ms(text: &str) -> Option<u64> {
     let text = text.to_ascii_uppercase();
     let text = text.strip_prefix('P').filter(|rest| rest.ends_with(['D', 'H', 'M', 'S']))?;
@@ -218,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_verbatim_stays_so_from_client_to_client() {
+    fn verbatim_values_stay_verbatim_when_another_client_inherits_them() {
         let check = |properties| {
             Values::check(&properties, Role::Any, &|_, _| Some(Ok("secret".to_owned()))).unwrap()
         };
@@ -227,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_property_is_told_with_its_line_and_what_is_allowed() {
+    fn an_invalid_property_is_reported_with_its_line_and_the_allowed_values() {
         let told = |text| {
             Values::of(Role::Producer, text)
                 .map_or_else(|error| error, |values| values.unknown["linger.sm"].clone())
@@ -240,14 +254,14 @@ mod tests {
         );
         assert!(
             told("message.timeout.ms=1s")
-                .starts_with("f:1: message.timeout.ms: \"1s\" is not allowed; allowed: whole")
+                .starts_with("f:1: message.timeout.ms: \"1s\" is not allowed; allowed: integers")
         );
         assert!(told("value.serializer=com.example.Avro").contains("com.example.Avro is a Java class"));
         assert!(Values::check(&Properties::new().set("linger.sm", 2), Role::Producer, &|_, _| None).is_err());
     }
 
     #[test]
-    fn spellings_of_java_and_of_librdkafka_mean_the_same() {
+    fn java_and_librdkafka_spellings_are_equivalent() {
         let text = "partition.assignment.strategy=org.apache.kafka.clients.consumer.StickyAssignor,range check.crcs=FALSE acks=7 \
                     fetch.wait.max.ms=1${env:AB} client.id=${x:y}${ security.protocol=sasl_ssl";
         let values = Values::of(Role::Consumer, text).unwrap();
@@ -266,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_has_every_property_with_its_default() {
+    fn the_documentation_lists_every_property_with_its_default() {
         let page = include_str!("../../PROPERTIES.md");
         for (_, (key, kind, default)) in definitions() {
             assert!(default.is_empty() || normal(*kind, (*default).to_owned()).as_deref() == Ok(default));

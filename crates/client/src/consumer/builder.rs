@@ -1,4 +1,4 @@
-//! A consumer's settings.
+//! The builder for a consumer.
 
 use super::task::Shared;
 use super::{Consumer, ConsumerHandle};
@@ -8,7 +8,9 @@ use crate::core::consumer::Settings;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
-/// Makes a [`Consumer`].
+/// Configures and connects a [`Consumer`].
+///
+/// Created by [`Consumer::builder`].
 #[derive(Debug)]
 #[must_use]
 pub struct ConsumerBuilder {
@@ -21,32 +23,44 @@ impl ConsumerBuilder {
         Self { bootstrap, topics: None }
     }
 
-    /// Any of the [properties](crate::properties): `.set("group.protocol", "consumer")`, `.set("max.poll.records", 50)`.
+    /// Sets any of the [properties](crate::properties).
+    ///
+    /// For example, `.set("group.protocol", "consumer")` or `.set("max.poll.records", 50)`.
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
         self.bootstrap = self.bootstrap.set(key, value);
         self
     }
 
-    /// `group.id`: members of one group share the partitions, and go on where it has committed.
+    /// Sets `group.id`.
+    ///
+    /// The members of a group divide the partitions among themselves, and resume from the group's committed
+    /// offsets.
     pub fn group(self, group_id: &str) -> Self {
         self.set("group.id", group_id)
     }
 
-    /// `auto.offset.reset=earliest`. Without it a consumer that finds no committed offset reads only what comes after it.
+    /// Starts at the beginning of each partition that has no committed offset, by setting
+    /// `auto.offset.reset=earliest`.
+    ///
+    /// By default, the consumer starts at the end of such a partition, and so reads only new records.
     pub fn from_beginning(self) -> Self {
         self.set("auto.offset.reset", "earliest")
     }
 
-    /// As [`Consumer::subscribe`].
+    /// Subscribes to the given topics once the consumer is connected. See [`Consumer::subscribe`].
     pub fn subscribe(mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Self {
         self.topics = Some(topics.into_iter().map(|topic| topic.as_ref().to_owned()).collect());
         self
     }
 
-    /// Asks a broker for metadata. The group is joined with the first poll.
+    /// Connects to the cluster and fetches its metadata.
+    ///
+    /// The consumer does not join its group until the first poll.
     ///
     /// # Errors
-    /// A wrong property or name; no broker answers, or none lets the client in.
+    ///
+    /// Fails if a property or a topic name is invalid, if no broker responds, or if the TLS handshake or
+    /// authentication fails.
     pub async fn connect(self) -> Result<Consumer, Error> {
         self.connect_boxed().await
     }

@@ -1,4 +1,4 @@
-//! What may be done to a consumer from any task.
+//! The consumer operations that any task can call.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -15,15 +15,23 @@ use crate::core::consumer::state::Core;
 use crate::error::Error;
 use crate::partition::{Offsets, Partitions, TopicPartition};
 
-/// Commits, pauses, tells the lag and stops, also while another task polls.
+/// A cloneable handle that controls a [`Consumer`](crate::Consumer) from any task.
+///
+/// A handle can commit offsets, pause partitions, report the lag and stop the consumer, even while another
+/// task is polling. Get one from [`Consumer::handle`](crate::Consumer::handle).
 #[derive(Clone)]
 pub struct ConsumerHandle(pub(crate) Arc<Shared>);
 
 impl ConsumerHandle {
-    /// Commits all that was handed out so far. It is under way at once, awaited or not. It fails as retriable when the
-    /// group has gone on or no coordinator answers within `default.api.timeout.ms`, and with what a broker refuses.
+    /// Commits the offsets of all records that the consumer has returned so far.
     ///
-    /// Under [`into_record_stream`](crate::Consumer::into_record_stream) it commits only acknowledged records.
+    /// The commit starts immediately, whether or not you await the returned future. With
+    /// [`into_record_stream`](crate::Consumer::into_record_stream), only acknowledged records are committed.
+    ///
+    /// # Errors
+    ///
+    /// The future fails with a retriable error if the group has rebalanced without this consumer, or if no
+    /// coordinator responds within `default.api.timeout.ms`. It also fails if the broker rejects the commit.
     pub fn commit(&self) -> Commit {
         Commit::of(self.change(|core, now| {
             core.positions().mark_handled();
@@ -31,40 +39,55 @@ impl ConsumerHandle {
         }))
     }
 
-    /// Commits these, each the offset of the next record to read: `[(partition, (offset + 1).into())].into()`.
-    /// A member's commit fails as a whole if one partition is not its own.
+    /// Commits the given offsets.
+    ///
+    /// Each offset is that of the next record to read. To commit a record that you have handled, add 1 to its
+    /// offset: `[(partition, (offset + 1).into())].into()`.
+    ///
+    /// # Errors
+    ///
+    /// The future fails in the same cases as [`commit`](Self::commit). For a member of a group, the whole
+    /// commit also fails if any of the partitions is not assigned to it.
     pub fn commit_offsets(&self, offsets: Offsets) -> Commit {
         Commit::of(self.change(|core, now| core.commit(now, Some(offsets))))
     }
 
-    /// Hands out nothing of a partition until it is resumed or assigned anew. Polling goes on, and keeps the membership.
+    /// Stops returning records from a partition until it is resumed or assigned again.
+    ///
+    /// Keep polling while partitions are paused, so that the consumer stays in its group.
     ///
     /// # Errors
-    /// It is not assigned.
+    ///
+    /// Fails if the partition is not assigned to this consumer.
     pub fn pause(&self, partition: &TopicPartition) -> Result<(), Error> {
         self.change(|core, _| core.set_paused(partition, true))
     }
 
-    /// Goes on where it was paused.
+    /// Resumes a paused partition from the position at which it was paused.
     ///
     /// # Errors
-    /// It is not assigned.
+    ///
+    /// Fails if the partition is not assigned to this consumer.
     pub fn resume(&self, partition: &TopicPartition) -> Result<(), Error> {
         self.change(|core, _| core.set_paused(partition, false))
     }
 
-    /// Makes every poll, one that waits too, give `None`. No `Revoking` comes: commits work until `close`.
+    /// Stops the consumer, so that every poll returns `None`, including one that is already waiting.
+    ///
+    /// No `Revoking` event follows. You can still commit until you close the consumer.
     pub fn stop(&self) {
         self.change(|core, _| core.is_stopped = true);
     }
 
-    /// The partitions that it reads.
+    /// Returns the partitions that are assigned to the consumer.
     #[must_use]
     pub fn assignment(&self) -> Partitions {
         self.0.quietly(|core| core.positions().cursors.keys().cloned().collect_ordered())
     }
 
-    /// Offsets between the position and the end, as of the last fetch; asks nobody.
+    /// Returns, for each partition, the number of offsets between the consumer's position and the end.
+    ///
+    /// The values are as of the last fetch; this method sends no request.
     #[must_use]
     pub fn lag(&self) -> BTreeMap<TopicPartition, i64> {
         self.0.quietly(|core| {
@@ -76,14 +99,19 @@ impl ConsumerHandle {
         })
     }
 
-    /// Over this consumer's connections and with its `isolation.level`: [`Admin::offsets`] has ends and offsets by time,
-    /// [`Admin::group_offsets`] what is committed.
+    /// Returns an admin client that uses this consumer's connections and its `isolation.level`.
+    ///
+    /// Use [`Admin::offsets`] to look up end offsets and offsets by timestamp, and [`Admin::group_offsets`]
+    /// to look up committed offsets.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::over(self.0.cluster.clone())
     }
 
-    /// Counts under Kafka's names: `records-consumed-total`, `records-lag-max`, `rebalance-total` and others.
+    /// Returns a snapshot of the consumer's metrics.
+    ///
+    /// The keys are Kafka's metric names, such as `records-consumed-total`, `records-lag-max` and
+    /// `rebalance-total`.
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
         let lag_max = self.lag().into_values().max().unwrap_or(0) as u64;
@@ -99,7 +127,7 @@ impl ConsumerHandle {
         })
     }
 
-    /// Both the task and a poll that waits look again afterwards.
+    /// Changes the core, and then wakes both the background task and any waiting poll.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Core, MonoMs) -> T) -> T {
         let result = self.0.quietly(|core| change(core, self.0.cluster.runtime.mono()));
         self.0.cluster.signal.raise();
@@ -117,7 +145,10 @@ impl std::fmt::Debug for ConsumerHandle {
     }
 }
 
-/// A commit that is under way, as a future. If it is dropped and fails, that is logged.
+/// A future for a commit that is already in progress.
+///
+/// Dropping the future does not cancel the commit. If the future is dropped and the commit fails, the error
+/// is logged.
 #[derive(Debug)]
 pub struct Commit(Result<Option<Done>, Error>);
 

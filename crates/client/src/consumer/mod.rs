@@ -1,4 +1,7 @@
-//! The consumer: a task of its own keeps the group and fetches; batches are checked and unpacked on the task that polls.
+//! The consumer.
+//!
+//! A background task maintains the group membership and fetches. Batches are validated and decompressed on
+//! the task that polls.
 
 mod builder;
 mod handle;
@@ -20,30 +23,65 @@ use crate::error::Error;
 use crate::partition::{Position, TopicPartition};
 use crate::records::{Records, RunList};
 
-/// A poll ends with the batch that takes it beyond this, however few records that are.
+/// A poll stops after the batch that takes its size past this limit, however few records it has.
 const POLL_BYTES: usize = 4 << 20;
 
-/// Reads records, alone or as a member of a group. It has all methods of [`ConsumerHandle`] too: `commit`, `pause`, `lag`.
+/// A client that reads records, alone or as a member of a consumer group.
 ///
-/// Only handled records are committed automatically. The records of a poll count as handled when the next poll begins.
-/// [`close`](Self::close) also commits the records of the last poll that a loop has moved past, and leaves the group.
-/// Dropping the consumer leaves the group without that commit, because a panic must not commit.
+/// Create one with [`Consumer::builder`], and call [`poll`](Self::poll) in a loop. A consumer dereferences to
+/// a [`ConsumerHandle`], so you can also call methods such as `commit`, `pause` and `lag` on it.
+///
+/// # Committing offsets
+///
+/// Only handled records are committed automatically. The records of a poll count as handled when the next
+/// poll begins.
+///
+/// [`close`](Self::close) also commits the records of the last poll that a loop has moved past, and leaves
+/// the group. Dropping the consumer leaves the group without that commit, because a panic must not commit.
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Consumer, Error};
+///
+/// async fn read(address: &str) -> Result<(), Error> {
+///     let builder = Consumer::builder(address).group("readers");
+///     let mut consumer = builder.subscribe(["greetings"]).connect().await?;
+///     while let Some(records) = consumer.poll().await? {
+///         for record in &records {
+///             println!("received offset {}", record.offset());
+///         }
+///     }
+///     consumer.close().await
+/// }
+/// ```
 pub struct Consumer {
     handle: ConsumerHandle,
     scratch: std::sync::Mutex<Box<Scratch>>,
 }
 
 impl Consumer {
-    /// Says where from, in which group, and what to read.
+    /// Returns a builder for a consumer of the given cluster.
+    ///
+    /// `from` is an address, a set of [`Properties`](crate::Properties), or a reference to another client.
+    /// See [`Bootstrap`].
     pub fn builder(from: impl Into<Bootstrap>) -> ConsumerBuilder {
         ConsumerBuilder::new(from.into())
     }
 
-    /// The next records; `None` once it is [stopped](ConsumerHandle::stop). Rebalances happen inside. Cancel-safe: put it
-    /// into a `select!` or a timeout.
+    /// Waits for the next records.
+    ///
+    /// The returned [`Records`] are never empty. Returns `None` once the consumer has been
+    /// [stopped](ConsumerHandle::stop). This method handles rebalances internally; use [`next`](Self::next)
+    /// to observe them.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe, so you can use it in a `select!` or with a timeout.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    ///
+    /// The errors are the same as for [`next`](Self::next).
     pub async fn poll(&mut self) -> Result<Option<Records>, Error> {
         while let Some(event) = self.next().await? {
             if let Event::Records(records) = event {
@@ -53,13 +91,20 @@ impl Consumer {
         Ok(None)
     }
 
-    /// As [`poll`](Self::poll), with rebalances as values.
+    /// Waits for the next [`Event`].
+    ///
+    /// This is like [`poll`](Self::poll), except that it also returns rebalances as events.
     ///
     /// # Errors
-    /// A topic does not exist or may not be read, a partition cannot go on by itself, the group refuses. Polling may go on
-    /// after any error but [`Error::Failed`] and [`Error::NotLetIn`]. A broker that is away is waited for, and is no error.
+    ///
+    /// Fails if a topic does not exist, if the consumer is not authorized to read a topic, if a partition
+    /// cannot continue without intervention, or if the group rejects the consumer. You can keep polling after
+    /// any error except [`Error::Failed`] and [`Error::NotLetIn`].
+    ///
+    /// An unavailable broker is not an error: the consumer waits for it to return.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
-        // On a runtime of one thread a caller that always finds records would starve heartbeats and fetches.
+        // Yield occasionally. On a single-threaded runtime, a caller that always finds records would
+        // otherwise starve heartbeats and fetches.
         tokio::task::coop::consume_budget().await;
         let Self { handle: ConsumerHandle(shared), scratch } = self;
         let _polling = task::Polling(shared);
@@ -75,7 +120,10 @@ impl Consumer {
             if let Some(event) = event? {
                 return Ok(Some(event));
             }
-            match read(shared, scratch.get_mut().expect("never locked")) {
+            match read(
+                shared,
+                scratch.get_mut().expect("the scratch mutex is never locked, so it cannot be poisoned"),
+            ) {
                 Some(runs) => {
                     if let Some(records) = runs.finish() {
                         shared.quietly(|core| core.positions().handed_out.push(&records));
@@ -87,19 +135,29 @@ impl Consumer {
         }
     }
 
-    /// Reads these topics in place of those before: in a group its share of their partitions, without one all of them.
+    /// Subscribes to the given topics, replacing any previous subscription.
+    ///
+    /// A member of a group reads the partitions that the group assigns to it. A consumer without a group
+    /// reads all partitions of the topics.
     ///
     /// # Errors
-    /// A name is no topic's name; partitions were assigned by hand.
+    ///
+    /// Fails if a topic name is invalid, or if partitions were assigned manually with
+    /// [`assign`](Self::assign).
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Result<(), Error> {
         let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect_ordered();
         self.change(|core, _| core.subscribe(Subscription { topics, pattern: None }))
     }
 
-    /// The same for all topics whose whole name matches; new ones are found within `metadata.max.age.ms`.
+    /// Subscribes to all topics whose entire name matches the regular expression `pattern`, replacing any
+    /// previous subscription.
+    ///
+    /// The consumer discovers new matching topics within `metadata.max.age.ms`.
     ///
     /// # Errors
-    /// It is no regular expression; partitions were assigned by hand.
+    ///
+    /// Fails if `pattern` is not a valid regular expression, or if partitions were assigned manually with
+    /// [`assign`](Self::assign).
     pub fn subscribe_matching(&mut self, pattern: &str) -> Result<(), Error> {
         let anchored =
             regex::Regex::new(pattern).and_then(|_| regex::Regex::new(&format!("^(?:{pattern})$")));
@@ -108,28 +166,36 @@ impl Consumer {
         self.change(|core, _| core.subscribe(Subscription { pattern, ..Subscription::default() }))
     }
 
-    /// Reads just these partitions, without joining a group; with a `group.id` it still begins at its offsets and commits.
+    /// Reads exactly these partitions, without joining a group.
+    ///
+    /// If `group.id` is set, the consumer still starts at that group's committed offsets and commits to it.
     ///
     /// # Errors
-    /// It has subscribed.
+    ///
+    /// Fails if the consumer has a subscription.
     pub fn assign(&mut self, partitions: impl IntoIterator<Item = TopicPartition>) -> Result<(), Error> {
         let partitions = partitions.into_iter().collect_ordered();
         self.change(|core, now| core.assign(now, partitions))
     }
 
-    /// Where the next poll goes on in a partition.
+    /// Sets the position from which the next poll reads a partition.
     ///
     /// # Errors
-    /// It is not assigned.
+    ///
+    /// Fails if the partition is not assigned to this consumer.
     pub fn seek(&mut self, partition: &TopicPartition, to: Position) -> Result<(), Error> {
         self.change(|core, _| core.positions().seek(partition, to))
     }
 
-    /// Hands out nothing from `offset` on, and gives [`Event::Ended`] when it is there, also where the last offsets before
-    /// it are markers of transactions or were compacted away. `i64::MAX` takes the end away.
+    /// Stops reading a partition at `offset`.
+    ///
+    /// The consumer returns no record at or after `offset`. When it reaches that offset, [`next`](Self::next)
+    /// returns [`Event::Ended`], even if the preceding offsets are transaction markers or were removed by
+    /// compaction. Pass `i64::MAX` to remove the limit.
     ///
     /// # Errors
-    /// It is not assigned.
+    ///
+    /// Fails if the partition is not assigned to this consumer.
     pub fn end_at(&mut self, partition: &TopicPartition, offset: i64) -> Result<(), Error> {
         self.change(|core, _| {
             core.positions().cursor(partition)?.end = offset;
@@ -138,10 +204,14 @@ impl Consumer {
         })
     }
 
-    /// The offset that is handed out next; waits while that is being looked up.
+    /// Returns the next offset that the consumer will read from a partition.
+    ///
+    /// If the position is still being looked up, this waits for the result.
     ///
     /// # Errors
-    /// It is not assigned, or has no position within `default.api.timeout.ms`.
+    ///
+    /// Fails if the partition is not assigned to this consumer, or if its position is not known within
+    /// `default.api.timeout.ms`.
     pub async fn position(&mut self, partition: &TopicPartition) -> Result<i64, Error> {
         self.position_boxed(partition).await
     }
@@ -149,7 +219,8 @@ impl Consumer {
     fn position_boxed<'a>(&'a mut self, partition: &'a TopicPartition) -> BoxFuture<'a, Result<i64, Error>> {
         Box::pin(async move {
             let shared = &self.handle.0;
-            let (runtime, limit_ms) = (&shared.cluster.runtime, shared.settings.api_timeout_ms);
+            let runtime = &shared.cluster.runtime;
+            let limit_ms = shared.settings.api_timeout_ms;
             let deadline = runtime.mono().plus_ms(limit_ms);
             loop {
                 let known = shared.quietly(|core| {
@@ -172,7 +243,7 @@ impl Consumer {
         })
     }
 
-    /// To commit, pause and stop from other tasks.
+    /// Returns a handle with which other tasks can commit, pause and stop this consumer.
     #[must_use]
     pub fn handle(&self) -> ConsumerHandle {
         self.handle.clone()
@@ -185,12 +256,13 @@ impl Consumer {
     /// commit the whole poll regardless, call [`commit`](ConsumerHandle::commit) first.
     ///
     /// # Errors
-    /// That commit failed.
+    ///
+    /// Fails if the final commit fails.
     pub async fn close(self) -> Result<(), Error> {
         self.finish().await
     }
 
-    /// `close` for a caller that cannot give up ownership.
+    /// Closes the consumer, for a caller that cannot give up ownership.
     pub(crate) async fn finish(&self) -> Result<(), Error> {
         let committed = Commit::of(self.change(|core, now| {
             core.positions().mark_handled();
@@ -204,16 +276,22 @@ impl Consumer {
     }
 }
 
-/// `None` if nothing is buffered; no records if it held none.
+/// Decodes the records for one poll from the fetch buffer.
+///
+/// Returns `None` if nothing is buffered, and an empty list if the buffered data contained no records.
 fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList> {
-    let (settings, mut records, mut size_bytes) = (&shared.settings, RunList::default(), 0);
+    let settings = &shared.settings;
+    let mut records = RunList::default();
+    let mut size_bytes = 0;
     let (mut next, tracking) =
         shared.quietly(|core| (core.positions().lend(), core.positions().handed_out.tracking));
     next.as_ref()?;
     // A stream of single records buffers none, so that a pause or a rebalance takes effect at once.
     let records_max = if tracking == Tracking::Records { 1 } else { settings.poll_records_max };
     while let Some(mut lent) = next {
-        let (before, mut failure, mut has_room) = (records.len(), None, true);
+        let before = records.len();
+        let mut failure = None;
+        let mut has_room = true;
         let first_run = records.runs().len();
         while has_room && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
             match lent.chunk.read(&mut lent.next, lent.end, records_max - records.len(), settings, scratch) {

@@ -1,4 +1,5 @@
-//! A consumer as a stream: of whole polls, or of single records that are acknowledged one by one.
+//! Adapters that turn a consumer into a stream of polls, or of single records that are acknowledged
+//! individually.
 
 use std::sync::Arc;
 
@@ -36,7 +37,8 @@ impl Consumer {
     /// Before a rebalance, and when the consumer is [stopped](ConsumerHandle::stop), the stream waits up to 30 seconds until
     /// the records that it has yielded are acknowledged or dropped. After a stop it closes the consumer and ends.
     pub fn into_record_stream(self) -> impl Stream<Item = Result<StreamRecord, Error>> + Send + Unpin {
-        let (consumer, in_use) = (self.handle(), Arc::new(()));
+        let consumer = self.handle();
+        let in_use = Arc::new(());
         let token = Arc::downgrade(&in_use);
         self.stream(Tracking::Records, in_use).map(move |records| {
             let record = records?.iter().next().expect("a poll returns one record").detach();

@@ -1,4 +1,4 @@
-//! The consumer's task: it sends what the core asks for, and brings it the answers.
+//! The consumer's background task, which sends the core's requests and passes the responses back to it.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,14 +15,14 @@ use crate::driver::calls::{Calls, Signal};
 use crate::driver::cluster::{Cluster, KeyType, Lane, Target};
 use crate::error::Error;
 
-/// To end the fetch sessions is a courtesy, worth no longer.
+/// How long closing waits for the fetch sessions to end. Ending them is only a courtesy to the brokers.
 const FAREWELL_MS_MAX: u64 = 200;
 
 pub(crate) struct Shared {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) settings: Arc<Settings>,
     core: Mutex<Core>,
-    /// For the poll that waits.
+    /// Wakes a waiting poll.
     pub(super) news: Signal,
     pub(super) closed: Promise<()>,
 }
@@ -43,7 +43,7 @@ impl Shared {
         this
     }
 
-    /// Wakes the task only if the core says so.
+    /// Runs `change` on the locked core, and wakes the background task only if the core needs to be polled.
     pub(crate) fn quietly<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
         let mut core = lock(&self.core);
         let result = change(&mut core);
@@ -55,7 +55,7 @@ impl Shared {
     }
 }
 
-/// Notes the end of a poll, also of one that is cancelled.
+/// A guard that records the end of a poll, even if the poll is cancelled.
 pub(super) struct Polling<'a>(pub(super) &'a Shared);
 
 impl Drop for Polling<'_> {
@@ -102,11 +102,14 @@ impl Drop for Task {
 impl Task {
     async fn run(mut self) {
         let shared = self.shared.clone();
-        let (cluster, runtime) = (&shared.cluster, &*shared.cluster.runtime);
-        let (mut wake_at, mut gives_up_at) = (runtime.mono(), NEVER);
+        let cluster = &shared.cluster;
+        let runtime = &*shared.cluster.runtime;
+        let mut wake_at = runtime.mono();
+        let mut gives_up_at = NEVER;
         let farewells: Vec<_> = loop {
             let answers = self.calls.next(runtime, &cluster.signal, wake_at).await;
-            let (mut timer, view) = (Timer::at(runtime.mono()), cluster.view());
+            let mut timer = Timer::at(runtime.mono());
+            let view = cluster.view();
             let mut core = lock(&shared.core);
             answers.into_iter().for_each(|handle| handle(&mut core, timer.now));
             if !Arc::ptr_eq(&view, &core.fetcher.view) {
@@ -137,8 +140,8 @@ impl Task {
     fn start(&mut self, action: Action) {
         let coordinator =
             Target::Coordinator(KeyType::Group, self.shared.settings.group_id.clone().unwrap_or_default());
-        let (group, aside) =
-            ((coordinator.clone(), Lane::Group, i16::MAX), |target| (target, Lane::Other, i16::MAX));
+        let group = (coordinator.clone(), Lane::Group, i16::MAX);
+        let aside = |target| (target, Lane::Other, i16::MAX);
         match action {
             Action::Broker(node, number, request) => match request {
                 fetcher::Request::Fetch(request, version_max) => self.ask(
@@ -163,7 +166,7 @@ impl Task {
                 Member::Heartbeat(request) => {
                     self.ask_as_member(group, number, request, |it| Answer::Code(it.error_code))
                 }
-                // Not behind a JoinGroup that waits.
+                // Use another connection, so that the request does not queue after a pending `JoinGroup`.
                 Member::Leave(request) => {
                     self.ask_as_member(aside(coordinator), number, request, |it| Answer::Code(it.error_code))
                 }

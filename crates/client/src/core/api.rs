@@ -1,7 +1,7 @@
 //! The requests that the client sends, and their versions.
 //!
-//! Everybody else writes a request in its newest form and reads the answer in its newest form. What older brokers, from
-//! Kafka 2.1 on, want otherwise is changed here and nowhere else.
+//! The rest of the crate builds each request and reads each response in its newest form. This module is the
+//! only place that adapts them to older brokers, back to Kafka 2.1.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -16,29 +16,29 @@ use crate::error::Error;
 
 /// A request that the client sends.
 pub(crate) trait Ask: Request<Response: Send> + Send + 'static {
-    /// The first release of Kafka with this API.
+    /// The first Kafka release that has this API.
     const SINCE: &'static str;
 
-    /// The versions that can say what this one says.
+    /// Returns the versions that can express the contents of this request.
     fn versions(&self) -> RangeInclusive<i16> {
         ANY
     }
 
-    /// Into the form of `version`.
+    /// Converts the request from the newest form to the form of `version`.
     fn fit(&mut self, _version: i16) {}
 
-    /// From the form of `version` into the newest.
+    /// Converts a response from the form of `version` to the newest form.
     fn lift(_answer: &mut Self::Response, _version: i16) {}
 
-    /// How long the broker may hold the answer back, beside `request.timeout.ms`.
+    /// Returns how long the broker may delay its response, in addition to `request.timeout.ms`.
     fn patience_ms(&self) -> i32 {
         0
     }
 
-    /// How long the broker wants to be left alone (KIP-219).
+    /// Returns how long the broker wants the client to wait before it sends another request (KIP-219).
     fn throttle_ms(answer: &Self::Response) -> i32;
 
-    /// The code by which a coordinator says that it is none.
+    /// Returns the error code with which a broker would report that it is not the coordinator.
     fn coordinator_code(_answer: &Self::Response) -> Option<i16> {
         None
     }
@@ -46,14 +46,14 @@ pub(crate) trait Ask: Request<Response: Send> + Send + 'static {
 
 const ANY: RangeInclusive<i16> = 0..=i16::MAX;
 
-macro_rules! asks {
-    ($($request:ty, $since:literal $(, |$answer:ident| $code:expr)? $(=> { $($more:item)* })?;)*) => {$(
+macro_rules! client_requests {
+    ($($request:ty, $since:literal $(, |$response:ident| $code:expr)? $(=> { $($more:item)* })?;)*) => {$(
         impl Ask for $request {
             const SINCE: &'static str = $since;
-            fn throttle_ms(answer: &Self::Response) -> i32 {
-                answer.throttle_time_ms
+            fn throttle_ms(response: &Self::Response) -> i32 {
+                response.throttle_time_ms
             }
-            $(fn coordinator_code($answer: &Self::Response) -> Option<i16> {
+            $(fn coordinator_code($response: &Self::Response) -> Option<i16> {
                 Some($code)
             })?
             $($($more)*)?
@@ -69,9 +69,10 @@ macro_rules! up_to {
     };
 }
 
-asks! {
+client_requests! {
     metadata::MetadataRequest, "0.8" => {
-        /// An older broker would seem to say that nothing is allowed.
+        /// An older version has no authorized operations, so the response would seem to say that nothing is
+        /// allowed.
         fn versions(&self) -> RangeInclusive<i16> {
             match (self.include_cluster_authorized_operations, self.include_topic_authorized_operations) {
                 (true, _) => 8..=10,
@@ -94,7 +95,8 @@ asks! {
         }
     };
     list_offsets::ListOffsetsRequest, "0.8" => {
-        /// An older broker would take the special times of KIP-734, 405, 1005 and 1023 for times.
+        /// An older version would treat the special timestamps of KIP-734, KIP-405, KIP-1005 and KIP-1023 as
+        /// ordinary timestamps.
         fn versions(&self) -> RangeInclusive<i16> {
             let times = self.topics.iter().flat_map(|topic| &topic.partitions).map(|it| it.timestamp);
             match times.min().unwrap_or(0) {
@@ -105,7 +107,7 @@ asks! {
         }
     };
     offset_for_leader_epoch::OffsetForLeaderEpochRequest, "2.3" => {
-        /// Version 2 wants a broker's rights.
+        /// Version 2 requires the permissions of a broker.
         fn versions(&self) -> RangeInclusive<i16> {
             3..=i16::MAX
         }
@@ -116,11 +118,11 @@ asks! {
                 self.key = self.coordinator_keys.remove(0);
             }
         }
-        fn lift(answer: &mut Self::Response, version: i16) {
+        fn lift(response: &mut Self::Response, version: i16) {
             if version < 4 {
-                let Self::Response { node_id, host, port, error_code, error_message, .. } = answer.clone();
+                let Self::Response { node_id, host, port, error_code, error_message, .. } = response.clone();
                 let key = Default::default();
-                answer.coordinators.push(find_coordinator::Coordinator { key, node_id, host, port, error_code, error_message });
+                response.coordinators.push(find_coordinator::Coordinator { key, node_id, host, port, error_code, error_message });
             }
         }
     };
@@ -141,7 +143,7 @@ asks! {
     consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, "4.0", |it| it.error_code;
     share_group_heartbeat::ShareGroupHeartbeatRequest, "4.2", |it| it.error_code;
     share_fetch::ShareFetchRequest, "4.2" => {
-        /// Version 1, of the preview in Kafka 4.1, has no strict limit and no renewal.
+        /// Version 1, from the preview in Kafka 4.1, supports neither a strict record limit nor lock renewal.
         fn versions(&self) -> RangeInclusive<i16> {
             2..=i16::MAX
         }
@@ -150,7 +152,7 @@ asks! {
         }
     };
     share_acknowledge::ShareAcknowledgeRequest, "4.2";
-    // Offsets go by the topic's name, which the versions after these lack.
+    // The client identifies offsets by topic name, which later versions of these requests do not carry.
     offset_commit::OffsetCommitRequest, "0.9", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(9); };
     txn_offset_commit::TxnOffsetCommitRequest, "0.11", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(5); };
     offset_fetch::OffsetFetchRequest, "0.9", |it| it.groups.first()?.error_code => {
@@ -158,12 +160,12 @@ asks! {
         fn fit(&mut self, version: i16) {
             fit_offset_fetch(self, version);
         }
-        fn lift(answer: &mut Self::Response, version: i16) {
-            lift_offset_fetch(answer, version);
+        fn lift(response: &mut Self::Response, version: i16) {
+            lift_offset_fetch(response, version);
         }
     };
     init_producer_id::InitProducerIdRequest, "0.11", |it| it.error_code;
-    // From 4 on it is for brokers.
+    // Versions 4 and later are only for brokers.
     add_partitions_to_txn::AddPartitionsToTxnRequest, "0.11",
         |it| it.results_by_topic_v3_and_below.first()?.results_by_partition.first()?.partition_error_code => { up_to!(3); };
     add_offsets_to_txn::AddOffsetsToTxnRequest, "0.11", |it| it.error_code;
@@ -261,7 +263,7 @@ fn lift_offset_fetch(answer: &mut offset_fetch::OffsetFetchResponse, version: i1
     }];
 }
 
-/// The first request of every connection.
+/// Builds the `ApiVersions` request, which is the first request on every connection.
 pub(crate) fn greeting() -> api_versions::ApiVersionsRequest {
     api_versions::ApiVersionsRequest {
         client_software_name: "klamm-client".into(),
@@ -270,11 +272,11 @@ pub(crate) fn greeting() -> api_versions::ApiVersionsRequest {
     }
 }
 
-/// What one broker serves.
+/// The API versions that one broker supports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Served {
     versions: BTreeMap<i16, RangeInclusive<i16>>,
-    /// The finalized feature `transaction.version`.
+    /// The finalized level of the feature `transaction.version`.
     transaction_version: i16,
 }
 
@@ -291,7 +293,7 @@ impl Served {
         }
     }
 
-    /// The highest version that both sides have, up to `version_max`.
+    /// Returns the highest version of the request that both sides support, up to `version_max`.
     pub(crate) fn choose<R: Ask>(&self, request: &R, version_max: i16) -> Result<i16, Error> {
         self.choose_among(R::API_KEY, R::SINCE, request.versions(), version_max)
     }
@@ -305,10 +307,10 @@ impl Served {
     ) -> Result<i16, Error> {
         let unsupported = |reason| Error::Unsupported { api: api.name(), reason };
         let served = self.versions.get(&api.code());
-        let served = served.ok_or_else(|| unsupported(format!(", which Kafka has since {since}")))?;
+        let served = served.ok_or_else(|| unsupported(format!(", which requires Kafka {since} or later")))?;
         let known = api.versions();
-        let (least, most) =
-            (*known.start().max(fitting.start()), version_max.min(*known.end().min(fitting.end())));
+        let least = *known.start().max(fitting.start());
+        let most = version_max.min(*known.end().min(fitting.end()));
         let version = most.min(*served.end());
         match version >= least.max(*served.start()) {
             true => Ok(version),
@@ -320,7 +322,7 @@ impl Served {
         }
     }
 
-    /// KIP-890.
+    /// Returns whether the broker supports version 2 of the transaction protocol (KIP-890).
     pub(crate) fn has_transactions_v2(&self) -> bool {
         let has = |api: ApiKey, version| {
             self.versions.get(&api.code()).is_some_and(|served| *served.end() >= version)

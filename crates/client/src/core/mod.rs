@@ -1,6 +1,8 @@
-//! Everything the client decides. No I/O, clock, thread or randomness: time and seeds are arguments.
+//! The client's state machines, which make all of its decisions.
 //!
-//! Methods come in kinds: `handle_*` takes what happened, `poll*` gives what is to be done and when to ask again.
+//! They use no I/O, clock, threads or randomness; the time and random seeds are passed in as arguments. A
+//! `handle_*` method takes an event. A `poll*` method returns the actions to perform and the time at which to
+//! poll again.
 
 pub(crate) mod api;
 pub(crate) mod connection;
