@@ -18,44 +18,45 @@ use crate::spec::now_ms;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// The cluster's id, its health, and its brokers with what they lead.
+    /// Show the cluster ID, partition health, and each broker's leader and replica counts.
     Describe,
-    /// The levels of features such as metadata.version.
+    /// Show or change the levels of features such as metadata.version.
     Features {
         #[command(subcommand)]
         set: Option<SetFeatures>,
     },
-    /// The brokers' directories; with --topic the copies of its partitions.
+    /// Show the brokers' log directories, or with --topic the replicas of that topic.
     LogDirs {
-        /// Only these brokers.
+        /// Show only these brokers.
         #[arg(long = "broker", value_name = "ID", value_delimiter = ',')]
         brokers: Vec<i32>,
-        /// Show its partitions.
+        /// Show the replicas of this topic.
         #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
         topics: Vec<Selection>,
     },
-    /// The controllers, and how far each node has their log.
+    /// Show the controller quorum and how far each node has replicated the metadata log.
     Quorum,
-    /// The requests that the brokers serve.
+    /// Show the APIs and versions that each broker supports.
     ApiVersions {
-        /// Only these brokers.
+        /// Show only these brokers.
         #[arg(long = "broker", value_name = "ID", value_delimiter = ',')]
         brokers: Vec<i32>,
     },
-    /// Let the preferred replicas lead again.
+    /// Move leadership back to the preferred replicas.
     Elect {
-        /// [default: all]
+        /// The topics or partitions to elect leaders for [default: all]
         #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
         topics: Vec<Selection>,
-        /// Instead, where no replica in sync lives, let another lead: records are lost.
+        /// Instead, elect an out-of-sync replica for partitions that have no live in-sync replica. This loses
+        /// records.
         #[arg(long)]
         unclean: bool,
         #[command(flatten)]
         consent: Consent,
     },
-    /// Move partitions to other brokers; without options, show the moves under way.
+    /// Reassign partitions to other brokers. Without options, show the reassignments in progress.
     Reassign(Reassign),
-    /// Forget a broker that is gone for good.
+    /// Unregister a broker that has been removed permanently.
     Unregister {
         broker: i32,
         #[command(flatten)]
@@ -65,39 +66,45 @@ pub enum Verb {
 
 #[derive(Subcommand)]
 pub enum SetFeatures {
-    /// Raise or lower levels; most cannot be lowered again.
+    /// Upgrade or downgrade feature levels. Most upgrades cannot be undone.
     Set {
-        #[arg(value_name = "NAME=LEVEL", value_parser = level, required = true)]
+        #[arg(value_name = "NAME=LEVEL", value_parser = parse_feature_level, required = true)]
         levels: Vec<(String, i16)>,
         #[command(flatten)]
         consent: Consent,
     },
 }
 
-fn level(text: &str) -> Result<(String, i16), &'static str> {
+fn parse_feature_level(text: &str) -> Result<(String, i16), &'static str> {
     key_value(text).and_then(|(name, level)| {
-        Ok((name, level.parse().map_err(|_| "a level is a number, as `klamm cluster features` shows it")?))
+        Ok((
+            name,
+            level
+                .parse()
+                .map_err(|_| "a feature level must be a number, as shown by `klamm cluster features`")?,
+        ))
     })
 }
 
 #[derive(Args)]
 pub struct Reassign {
-    /// Spread the partitions over these brokers, with few moves.
+    /// Spread the partitions over these brokers, moving few replicas.
     #[arg(long = "broker", value_name = "ID", value_delimiter = ',', group = "how")]
     brokers: Vec<i32>,
-    /// Or as this file says, in the JSON of kafka-reassign-partitions.
+    /// Apply the plan in FILE, which uses the JSON format of kafka-reassign-partitions.
     #[arg(long, value_name = "FILE", group = "how", conflicts_with = "topics")]
     plan: Option<PathBuf>,
-    /// Or take the moves under way back, and the throttles off.
+    /// Cancel the reassignments in progress and remove the throttles.
     #[arg(long, group = "how")]
     cancel: bool,
-    /// [default: all]
+    /// The topics or partitions to reassign [default: all]
     #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
     topics: Vec<Selection>,
-    /// Copy at most so many bytes a second; waits for the end, and takes the throttle off.
+    /// Limit replication to this many bytes per second. Waits for the reassignment to finish and then removes
+    /// the throttle.
     #[arg(long, value_name = "BYTES", requires = "how", conflicts_with = "cancel")]
     throttle: Option<u64>,
-    /// Wait until the moves are over.
+    /// Wait until the reassignment has finished.
     #[arg(long, requires = "how")]
     wait: bool,
     #[command(flatten)]
@@ -156,9 +163,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
 }
 
 fn only<T>(mut each: Each<i32, T>, brokers: &[i32]) -> Result<Each<i32, T>> {
-    brokers
-        .iter()
-        .try_for_each(|id| each.get(id).map(drop).with_context(|| format!("no broker {id} is alive")))?;
+    brokers.iter().try_for_each(|id| {
+        each.get(id).map(drop).with_context(|| format!("broker {id} does not exist or is not alive"))
+    })?;
     each.0.retain(|id, _| brokers.is_empty() || brokers.contains(id));
     Ok(each)
 }
@@ -166,18 +173,16 @@ fn only<T>(mut each: Each<i32, T>, brokers: &[i32]) -> Result<Each<i32, T>> {
 async fn describe(admin: &Admin, session: &mut Session) -> Result<()> {
     let (cluster, topics) = tokio::try_join!(admin.describe_cluster(), admin.list_topics())?;
     let all = || topics.values().flat_map(|topic| &topic.partitions);
-    let (behind, leaderless) =
-        (all().filter(|it| it.isr.len() < it.replicas.len()), all().filter(|it| it.leader.is_none()));
+    let behind = all().filter(|it| it.isr.len() < it.replicas.len());
+    let leaderless = all().filter(|it| it.leader.is_none());
     session.report.table(
         "cluster",
         "cluster topics partitions under_replicated unavailable",
         [row![cluster.cluster_id, topics.len(), all().count(), behind.count(), leaderless.count()]],
     );
     let rows = cluster.brokers.iter().map(|broker| {
-        let (led, held) = (
-            all().filter(|it| it.leader == Some(broker.id)),
-            all().filter(|it| it.replicas.contains(&broker.id)),
-        );
+        let led = all().filter(|it| it.leader == Some(broker.id));
+        let held = all().filter(|it| it.replicas.contains(&broker.id));
         row![broker.id, broker.host, broker.port, broker.rack, led.count(), held.count()]
     });
     session.report.table("brokers", "broker host port rack leads replicas", rows);
@@ -204,7 +209,7 @@ async fn features(set: Option<SetFeatures>, admin: &Admin, session: &mut Session
         "feature level new",
         levels.iter().map(|(name, level)| row![name, current(name), level]),
     );
-    if session.may(consent, "set these levels")? {
+    if session.may(consent, "set these feature levels")? {
         admin.update_features(levels.iter().map(way).collect_ordered()).await?;
         levels.iter().for_each(|(name, _)| session.report.done_one("set", name));
     }
@@ -267,7 +272,7 @@ async fn elect(
     let consent = Consent { yes: consent.yes || !is_unclean && !consent.dry_run, ..consent };
     if due.is_empty() {
         session.hint("no partition needs an election");
-    } else if session.may(consent, "let replicas lead that lack records")? {
+    } else if session.may(consent, "elect out-of-sync replicas and lose records")? {
         let mut each = admin.elect_leaders(due.into_keys().collect_ordered(), is_unclean).await?;
         each.0.retain(|_, result| {
             !result.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::ELECTION_NOT_NEEDED))
@@ -296,7 +301,9 @@ impl Reassign {
                     .iter()
                     .map(|(at, it)| row![*at.topic, at.partition, it.replicas, it.adding, it.removing]),
             );
-            if self.cancel && session.may(self.consent, "take these moves back, and the throttles off")? {
+            if self.cancel
+                && session.may(self.consent, "cancel these reassignments and remove the throttles")?
+            {
                 session.report.done(
                     "cancelled",
                     admin.reassign(moving.into_keys().map(|at| (at, None)).collect_ordered()).await?,
@@ -306,7 +313,7 @@ impl Reassign {
             return Ok(());
         }
         let mut current = moves::current(admin, &partitions).await?;
-        // A partition that moves has more replicas than it is meant to.
+        // During a reassignment, the replica list also contains the replicas that are being added.
         current.iter_mut().for_each(|(at, replicas)| {
             replicas.retain(|id| !moving.get(at).is_some_and(|it| it.adding.contains(id)))
         });
@@ -336,8 +343,8 @@ impl Reassign {
             moves::check(admin, &plan, &dirs).await?;
         }
         if plan.is_empty() && dirs.is_empty() {
-            session.hint("all is where it is meant to be");
-        } else if session.may(self.consent, "move these partitions")? {
+            session.hint("all partitions are already assigned as planned");
+        } else if session.may(self.consent, "reassign these partitions")? {
             self.execute(&current, plan, dirs, admin, session).await?;
         }
         Ok(())
@@ -361,13 +368,13 @@ impl Reassign {
                 .await?,
         );
         let _ = session.report.show();
-        // A broker moves between its directories only what it has.
+        // A broker can move a replica between its log directories only once it hosts that replica.
         if self.wait || self.throttle.is_some() || !dirs.is_empty() {
             wait_for_moves(admin, current, session).await?;
         }
         for ((broker, path), partitions) in dirs {
             session.report.done(
-                &format!("moving into {path} of broker {broker}:"),
+                &format!("moving to {path} on broker {broker}:"),
                 admin.move_to_log_dir(broker, &path, partitions).await?,
             );
         }
@@ -389,8 +396,9 @@ async fn wait_for_moves(admin: &Admin, moved: &moves::Plan, session: &Session) -
         }
         progress.set((moved.len() - left_count) as u64);
         if tokio::time::timeout(Duration::from_millis(200), interruption()).await.is_ok() {
-            return Err(Interrupted)
-                .context("the moves go on; when they are over, --cancel takes a throttle off");
+            return Err(Interrupted).context(
+                "the reassignment continues; once it has finished, use --cancel to remove any throttle",
+            );
         }
     }
 }
@@ -400,7 +408,8 @@ async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result<()> {
         return moves::unthrottle(admin, partitions).await;
     }
     tracing::warn!(
-        "other partitions are moving, so the throttles stay; when they are done, --cancel takes them off"
+        "other partitions are still being reassigned, so the throttles remain; once they finish, use \
+         --cancel to remove the throttles"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `klamm config get`, `set` and `unset`: the settings of a cluster that runs.
+//! `klamm config get`, `set` and `unset`, which manage the configuration of a running cluster.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -12,27 +12,29 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 use crate::report::row;
 use crate::session::{Options, Session, setting};
 
-/// The verbs of `klamm config` that talk to a cluster.
+/// The subcommands of `klamm config` that connect to a cluster.
 #[derive(Subcommand)]
 pub enum ConfigCommand {
-    /// What is set on a topic, a broker or a group: klamm config get topic orders
+    /// Show the configuration of a topic, broker or group, for example: klamm config get topic orders
     Get(Get),
-    /// Set some keys, and leave the others: klamm config set topic orders retention.ms=7d
+    /// Set some keys and leave the others unchanged, for example: klamm config set topic orders
+    /// retention.ms=7d
     Set(Set),
-    /// Take keys back to their defaults.
+    /// Reset keys to their defaults.
     Unset(Unset),
 }
 
 #[derive(Args)]
 pub struct Get {
-    /// topic, broker, broker-logger, group or client-metrics.
+    /// The resource type: topic, broker, broker-logger, group or client-metrics.
     kind: ConfigKind,
-    /// Its name or id; for brokers also `default` [default: each of that kind]
+    /// The resource name or ID, or `default` for the cluster-wide broker defaults [default: all resources of
+    /// that type]
     name: Option<String>,
-    /// Only these, wherever their values come from.
+    /// Show only these keys, regardless of where their values come from.
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
-    /// Defaults too.
+    /// Also show default values.
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -43,7 +45,7 @@ pub struct Get {
 pub struct Set {
     #[command(flatten)]
     what: What,
-    /// KEY+=ITEM and KEY-=ITEM change a list.
+    /// The values to set. KEY+=ITEM adds an item to a list, and KEY-=ITEM removes one.
     #[arg(value_name = "KEY=VALUE", value_parser = setting, required = true)]
     values: Vec<(String, String)>,
     #[command(flatten)]
@@ -62,11 +64,11 @@ pub struct Unset {
 
 #[derive(Args)]
 struct What {
-    /// topic, broker, broker-logger, group or client-metrics.
+    /// The resource type: topic, broker, broker-logger, group or client-metrics.
     kind: ConfigKind,
-    /// Its name or id; for brokers also `default`.
+    /// The resource name or ID, or `default` for the cluster-wide broker defaults.
     name: String,
-    /// Only have the broker check it.
+    /// Have the broker validate the change without applying it.
     #[arg(long)]
     dry_run: bool,
 }
@@ -76,7 +78,7 @@ fn resource(kind: ConfigKind, name: &str) -> ConfigResource {
 }
 
 impl ConfigCommand {
-    /// Does it, and tells what went wrong.
+    /// Runs the command, prints any error, and returns the exit code.
     #[must_use]
     pub fn run(self) -> ExitCode {
         let (Self::Get(Get { options, .. })
@@ -119,7 +121,7 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
         if let Some(key) = keys.iter().find(|key| !entries.contains_key(*key)) {
             let nearest = klamm_protocol::nearest::nearest_key(key, entries.keys().map(String::as_str));
             anyhow::bail!(
-                "{resource} has no {key}{}",
+                "{resource} has no key {key}{}",
                 nearest.map_or(String::new(), |key| format!("; did you mean {key}?"))
             );
         }

@@ -11,41 +11,44 @@ use crate::contexts::Contexts;
 use crate::report::{Report, row};
 use crate::session::{Output, setting};
 
-/// They name the Java classes of one application, and say nothing about how to reach a cluster.
+/// These keys name the Java classes of one application. They have nothing to do with connecting to a cluster.
 const APPLICATION_KEYS: [&str; 5] =
     ["key.serializer", "value.serializer", "key.deserializer", "value.deserializer", "interceptor.classes"];
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// All contexts, without their secrets.
+    /// List all contexts, without their secrets.
     List {
-        /// The form of the answer.
+        /// The output format.
         #[arg(long, default_value = "table")]
         output: Output,
     },
-    /// Make one the default of all commands.
+    /// Make a context the default for all commands.
     Use { name: String },
-    /// Make or change one: klamm context set prod bootstrap.servers=k1:9092 --from client.properties
+    /// Create or update a context, for example: klamm context set prod bootstrap.servers=k1:9092 --from
+    /// client.properties
     Set {
         name: String,
-        /// Client properties, under Kafka's names.
+        /// Client properties, using Kafka's names.
         #[arg(value_name = "KEY=VALUE", value_parser = setting)]
         properties: Vec<(String, String)>,
-        /// Take over a client.properties.
+        /// Import the properties from a client.properties file.
         #[arg(long, value_name = "FILE", alias = "command-config")]
         from: Option<PathBuf>,
     },
-    /// Forget one.
+    /// Delete a context.
     Delete { name: String },
 }
 
 pub(crate) fn run(verb: Verb) -> Result<()> {
-    let (mut contexts, mut report) = (Contexts::load()?, Report::default());
+    let mut contexts = Contexts::load()?;
+    let mut report = Report::default();
     match verb {
         Verb::List { output } => {
             report.is_json = output == Output::Json;
             let rows = contexts.all.keys().map(|name| {
-                let (it, is_current) = (contexts.properties(name)?, contexts.current.as_ref() == Some(name));
+                let it = contexts.properties(name)?;
+                let is_current = contexts.current.as_ref() == Some(name);
                 Ok(row![
                     name,
                     if output == Output::Json { json!(is_current) } else { json!(is_current.then_some("*")) },
@@ -77,11 +80,11 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
             let mut unknown = Bootstrap::from(without_classes).check()?;
             unknown.extend(classes.map(str::to_owned));
             unknown.iter().for_each(|key| {
-                crate::exit::say(format_args!("klamm: left out {key}, which this client does not have"))
+                crate::exit::say(format_args!("klamm: ignored {key}, which this client does not support"))
             });
             let mut table = toml::Table::new();
             for (key, value) in all.iter().filter(|(key, _)| !unknown.iter().any(|it| it == key)) {
-                // A context is used from any directory.
+                // Paths are stored as absolute paths, because a context can be used from any directory.
                 let path = std::path::absolute(value.trim())
                     .ok()
                     .filter(|path| key.ends_with(".location") && path.exists());

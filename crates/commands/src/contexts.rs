@@ -1,4 +1,5 @@
-//! The file of contexts: for each cluster a table with Kafka's property names. It holds passwords, so it is its owner's alone.
+//! The contexts file, which has one TOML table of Kafka client properties for each cluster. It contains
+//! passwords, so only its owner can read it.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -21,10 +22,10 @@ pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The properties of one context.
+/// Returns the client properties of the context called `name`.
 ///
 /// # Errors
-/// There is none of that name, or the file cannot be read.
+/// Fails if there is no such context or the file cannot be read.
 pub fn context_properties(name: &str) -> Result<Properties> {
     Contexts::load()?.properties(name)
 }
@@ -41,7 +42,7 @@ impl Contexts {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             text => text.map_err(|error| wrong_use(format!("{}: {error}", path.display())))?,
         };
-        // The parser's own message quotes the line, which may be a password's.
+        // The parser's full message quotes the offending line, which may contain a password.
         let mut file = text.parse::<Table>().map_err(|error| {
             let line = 1 + text
                 .bytes()
@@ -57,7 +58,10 @@ impl Contexts {
     pub(crate) fn properties(&self, name: &str) -> Result<Properties> {
         let known = || self.all.keys().cloned().collect::<Vec<_>>().join(", ");
         let own = self.all.get(name).ok_or_else(|| {
-            wrong_use(format!("there is no context {name}, only: {}; see klamm context set", known()))
+            wrong_use(format!(
+                "context {name} does not exist (known contexts: {}); create it with klamm context set",
+                known()
+            ))
         })?;
         Ok(flattened(Properties::new(), "", own))
     }
@@ -81,7 +85,7 @@ impl Contexts {
     }
 }
 
-/// To TOML `bootstrap.servers = ..` without quotes is a table in a table.
+/// Flattens nested tables into dotted keys. In TOML, an unquoted `bootstrap.servers = ..` is a nested table.
 fn flattened(all: Properties, key: &str, value: &Value) -> Properties {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     match value {

@@ -1,4 +1,4 @@
-//! How a command ends: signals, the words for an error, the exit code.
+//! How a command ends: signal handling, error formatting and exit codes.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ const NOT_REACHED: u8 = 3;
 pub(crate) const IN_PART: u8 = 4;
 const INTERRUPTED: u8 = 130;
 
-/// The command line asks for something that cannot be.
+/// The command line is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct WrongUse(pub(crate) String);
@@ -27,7 +27,7 @@ pub(crate) fn wrong_use(text: impl ToString) -> anyhow::Error {
 #[error("interrupted")]
 pub(crate) struct Interrupted;
 
-/// A line for the person, on stderr; one that is closed is no reason to panic.
+/// Prints a line for the user on stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn say(text: impl std::fmt::Display) {
     let _ = crate::progress::suspended(|| writeln!(std::io::stderr(), "{text}"));
 }
@@ -66,7 +66,7 @@ pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
     code.into()
 }
 
-/// An error with its causes, where the error does not tell of them itself.
+/// Formats an error with its chain of causes, leaving out any cause that the message already contains.
 #[must_use]
 pub fn told(error: &anyhow::Error) -> String {
     let mut text = String::new();
@@ -84,13 +84,15 @@ pub fn told(error: &anyhow::Error) -> String {
 static IS_WANTED: AtomicBool = AtomicBool::new(false);
 static HAS_COME: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
 
-/// Ends with Ctrl-C or SIGTERM. From this call on the first of them is the command's to handle; a second ends the process.
+/// Returns a future that completes on Ctrl-C or SIGTERM. After this call, the command is responsible for
+/// handling the first such signal. A second signal terminates the process.
 pub(crate) fn interruption() -> impl Future<Output = ()> {
     IS_WANTED.store(true, Relaxed);
     async { *HAS_COME.wait().await }
 }
 
-/// Runs a command on this thread, which may block on a pipe; heartbeats and signals have another.
+/// Runs a command on this thread, which may block on a pipe. Heartbeats and signal handling run on a separate
+/// worker thread.
 pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let outcome = runtime.block_on(async {
@@ -106,7 +108,7 @@ pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> a
         }
         command.await
     });
-    // A read of stdin may never return.
+    // A read from stdin may never return, so the runtime must not wait for it.
     runtime.shutdown_background();
     outcome
 }

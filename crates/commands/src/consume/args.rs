@@ -1,4 +1,4 @@
-//! The options of `klamm consume`.
+//! The command-line options of `klamm consume`.
 
 use std::time::Duration;
 
@@ -11,68 +11,74 @@ use crate::spec::{self, Range};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  klamm consume greetings                          follow what comes
-  klamm consume greetings --from-beginning -e      all that is there, then end
-  klamm consume orders -o -10                      the last ten of each partition, then follow
+  klamm consume greetings                          print new records as they arrive
+  klamm consume greetings --from-beginning -e      print all existing records, then exit
+  klamm consume orders -o -10                      print the last ten of each partition, then follow
   klamm consume orders -o @2h..@1h --grep o-17 -f '%p %o %k: %s\\n'
-  klamm consume orders --value-format avro         as JSON, by the schema that each record names
-  klamm consume __consumer_offsets --decode-offsets   commits and group changes as JSON
-  klamm consume orders -g billing                  as a member of a group, which remembers
-  klamm consume jobs --share workers --exec ./do   as a queue: each record to one of the group's members";
+  klamm consume orders --value-format avro         decode each record to JSON with its schema
+  klamm consume __consumer_offsets --decode-offsets   print commits and group changes as JSON
+  klamm consume orders -g billing                  join a consumer group and commit offsets
+  klamm consume jobs --share workers --exec ./do   work as a queue: each record goes to one group member";
 
 #[derive(Args)]
 pub struct Consume {
     #[arg(value_name = "TOPIC", required = true)]
     pub(super) topics: Vec<String>,
-    /// Begin at the first record, not at the end; in a group only where it has no offset.
+    /// Start at the first record instead of the end. In a group, this applies only to partitions without a
+    /// committed offset.
     #[arg(long, conflicts_with = "offset")]
     pub(super) from_beginning: bool,
-    /// Where to begin: beginning, end, N, -N before the end, @TIME (2026-01-31T12:00:00Z, milliseconds, 2h); FROM..TO ends before TO.
+    /// Where to start: beginning, end, N, -N (before the end) or @TIME (2026-01-31T12:00:00Z, epoch
+    /// milliseconds, or an age such as 2h). FROM..TO stops before TO.
     #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
     pub(super) offset: Option<Range>,
-    /// End where the partitions ended at the start; with --share when the group has nothing left to do.
+    /// Exit on reaching the end offsets that the partitions had at startup. With --share, exit when the group
+    /// has no records left.
     #[arg(short, long)]
     pub(super) exit: bool,
-    /// End after so many records.
+    /// Exit after N records.
     #[arg(short = 'n', long, value_name = "N")]
     pub(super) max_records: Option<u64>,
-    /// Be a member of this group: begin at its offsets, and commit.
+    /// Join this consumer group, start at its committed offsets, and commit progress.
     #[arg(short, long)]
     pub(super) group: Option<String>,
-    /// Be a member of this share group: the topics are a queue, and each record goes to one member.
+    /// Join this share group. The topics act as a queue, and each record goes to one member.
     #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "offset", "partitions", "regex"])]
     pub(super) share: Option<String>,
-    /// Give each record to this shell command, on its stdin. Exit code 0 accepts it, and 65 rejects it. After any other it comes again, following a pause.
+    /// Pass each record to this shell command on stdin. Exit code 0 accepts the record and 65 rejects it.
+    /// After any other exit code, the record is redelivered following a pause.
     #[arg(long, value_name = "COMMAND", requires = "share")]
     pub(super) exec: Option<String>,
-    /// Only these partitions.
+    /// Read only these partitions.
     #[arg(short, long = "partition", value_name = "N", value_delimiter = ',', conflicts_with = "regex")]
     pub(super) partitions: Vec<i32>,
-    /// The topics are regular expressions for whole names.
+    /// Treat the topics as regular expressions that must match the whole name.
     #[arg(short, long)]
     pub(super) regex: bool,
-    /// Only records whose key, value or a header's value has a match.
+    /// Print only records whose key, value or any header value matches REGEX.
     #[arg(long, value_name = "REGEX")]
     pub(super) grep: Option<regex::bytes::Regex>,
-    /// End after so long without a record, such as 5s.
+    /// Exit if no record arrives for this long, such as 5s.
     #[arg(long, value_name = "DURATION", value_parser = spec::duration)]
     pub(super) idle: Option<Duration>,
-    /// Print keys, with this behind them.
+    /// Print each key before its value, separated by TEXT.
     #[arg(short = 'K', long, value_name = "TEXT", group = "form")]
     pub(super) key_separator: Option<String>,
-    /// %t topic, %p partition, %o offset, %k key, %s value, %h headers, %T timestamp, %K %S sizes; {hex}, {base64} or {json} after %k %s %h; {iso} or {local} after %T.
+    /// The output format: %t topic, %p partition, %o offset, %k key, %s value, %h headers, %T timestamp, %K
+    /// key size, %S value size. Add {hex}, {base64} or {json} after %k, %s or %h, and {iso} or {local} after
+    /// %T.
     #[arg(short, long, group = "form")]
     pub(super) format: Option<Format>,
-    /// A line of JSON for each record, with all that it has.
+    /// Print each record as one line of JSON, with all of its fields.
     #[arg(long, group = "form")]
     pub(super) json: bool,
     /// Decode the records of __consumer_offsets, and print them as JSON.
     #[arg(long, conflicts_with_all = ["key_format", "value_format"])]
     pub(super) decode_offsets: bool,
-    /// Print this for a null key or value, in place of nothing.
+    /// Print TEXT for a null key or value instead of nothing.
     #[arg(short = 'Z', long, value_name = "TEXT")]
     pub(super) null: Option<String>,
-    /// read_committed leaves aborted and open transactions out [default: read_uncommitted]
+    /// With read_committed, skip aborted and open transactions [default: read_uncommitted]
     #[arg(long, value_name = "LEVEL")]
     pub(super) isolation_level: Option<String>,
     #[command(flatten)]

@@ -1,6 +1,7 @@
-//! The records of `__consumer_offsets` as JSON.
+//! Decodes the records of `__consumer_offsets` to JSON.
 //!
-//! Offset commits and the membership of consumer groups are decoded in full. Other records show their type and group.
+//! Offset commits and consumer group membership are decoded in full. Other records show only their type and
+//! group.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::format::{Fields, iso_time};
 
-/// By the number that begins the key.
+/// The record type names, indexed by the number at the start of the key.
 const TYPES: [(i16, &str); 22] = [
     (0, "offset_commit"),
     (1, "offset_commit"),
@@ -36,12 +37,12 @@ const TYPES: [(i16, &str); 22] = [
     (23, "streams_group_topology"),
 ];
 
-/// Replaces the key and the value with JSON. The value repeats the key's fields, so that it makes sense alone, and a
-/// tombstone has `"deleted": true`.
+/// Replaces the key and the value with JSON. The value repeats the key's fields, so that it can be read
+/// without the key. A tombstone has `"deleted": true`.
 pub(super) fn decode(record: &mut Fields<'_>, is_readable: bool) -> Result<()> {
     let key = Bytes::copy_from_slice(record.key.as_deref().unwrap_or_default());
     let record_type = i16::from_be_bytes(*key.first_chunk().context("the key has no record type")?);
-    let key = key_json(record_type, key.slice(2..)).context("the key is not that of a group record")?;
+    let key = key_json(record_type, key.slice(2..)).context("the key is not a valid group record key")?;
     let mut value = match &record.value {
         Some(bytes) => value_json(record_type, Bytes::copy_from_slice(bytes), is_readable)?,
         None => json!({ "deleted": true }),
@@ -58,20 +59,20 @@ fn key_json(record_type: i16, bytes: Bytes) -> Result<Value> {
     let Some((_, name)) = TYPES.iter().find(|it| it.0 == record_type) else {
         return Ok(json!({ "type": "unknown", "record_type": record_type }));
     };
-    // Every key begins with the group. The keys of members then have the member's id.
-    let (group, rest) = string(&bytes).context("it has no group")?;
+    // Every key starts with the group ID. In member records, the member ID follows.
+    let (group, rest) = string(&bytes).context("the key has no group ID")?;
     let mut key = json!({ "type": name, "group": group });
     if *name == "offset_commit" {
         let commit: records::OffsetCommitKey = decode_data(bytes.clone(), 0)?;
         key["topic"] = commit.topic.as_str().into();
         key["partition"] = commit.partition.into();
     } else if name.contains("member") {
-        key["member"] = string(rest).context("it has no member")?.0.into();
+        key["member"] = string(rest).context("the key has no member ID")?.0.into();
     }
     Ok(key)
 }
 
-/// A string after a 16-bit length, and the bytes that follow it.
+/// Reads a string with a 16-bit length prefix. Returns it and the remaining bytes.
 fn string(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (text, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
@@ -132,7 +133,7 @@ fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value
 }
 
 fn versioned<M: Message>(bytes: Bytes) -> Result<M> {
-    Ok(decode_versioned(bytes).context("the value is not that of a group record")?.1)
+    Ok(decode_versioned(bytes).context("the value is not a valid group record value")?.1)
 }
 
 #[cfg(test)]
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_and_its_tombstone_name_the_partition() {
+    fn offset_commit_and_its_tombstone_include_the_partition() {
         let key = b"\0\x01\0\x01g\0\x01t\0\0\0\x02";
         let value = records::OffsetCommitValue { offset: 7, commit_timestamp: 1_500, ..Default::default() };
         let commit = decoded(key, Some(&encode_versioned(&value, 3).unwrap())).unwrap();

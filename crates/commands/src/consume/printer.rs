@@ -1,4 +1,5 @@
-//! What `klamm consume` makes of a record: by its schemas, through `--grep`, in the format.
+//! The output pipeline of `klamm consume`: decodes each record with its schemas, filters it with `--grep`,
+//! and formats it.
 
 use std::io::{IsTerminal, Write};
 use std::os::fd::AsFd;
@@ -21,26 +22,26 @@ pub(super) struct Printer {
     format: Format,
     schemas: Option<Schemas>,
     decodes_offsets: bool,
-    /// With `--exec`, records go to the command instead.
+    /// False with `--exec`, where records go to the command instead.
     writes_to_stdout: bool,
     grep: Option<regex::bytes::Regex>,
     pub(super) progress: Progress,
     read_count: u64,
-    /// Without std's buffer, which looks for line ends.
+    /// A raw handle that bypasses the standard library's line buffering, which scans for newlines.
     stdout: std::fs::File,
     is_terminal: bool,
-    /// Not yet written.
+    /// Formatted output that has not been written yet.
     pub(super) text: Vec<u8>,
-    /// Of `--max-records`.
+    /// How many more records `--max-records` allows.
     pub(super) records_left: u64,
 }
 
-/// What has become of a record.
+/// The outcome of processing one record.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Taken {
     Printed,
     PassedOver,
-    /// That is reported.
+    /// The record could not be decoded. The failure has been reported.
     Unreadable,
 }
 
@@ -56,12 +57,13 @@ impl Printer {
             && !(args.json || session.report.is_json || args.decode_offsets)
         {
             return Err(wrong_use(
-                "--readable is for --value-format, --key-format, --json or --decode-offsets",
+                "--readable requires --value-format, --key-format, --json or --decode-offsets",
             ));
         }
         let stdout: std::fs::File = std::io::stdout().as_fd().try_clone_to_owned()?.into();
         let is_terminal = stdout.is_terminal();
-        // Records on the terminal show progress themselves, and a program behind a pipe may be writing to it.
+        // Progress is hidden when records go to the terminal, where they show progress themselves, and when
+        // they go to a pipe, because the reading program may be writing to the terminal.
         let is_quiet_output = !is_terminal && !is_pipe(&stdout) && args.exec.is_none();
         let is_search = args.grep.is_some() && is_terminal;
         Ok(Self {
@@ -83,7 +85,7 @@ impl Printer {
         })
     }
 
-    /// Adds a record to the text. It fails if the registry does.
+    /// Decodes, filters and formats a record, and appends it to `text`. Fails if the schema registry fails.
     pub(super) async fn take(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Taken> {
         let mut fields = fields(record);
         self.read_count += 1;
@@ -94,7 +96,8 @@ impl Printer {
             None => Ok(()),
         };
         if let Err(why) = decoded {
-            let (partition, offset) = (record.topic_partition().clone(), record.offset());
+            let partition = record.topic_partition().clone();
+            let offset = record.offset();
             let error = Error::Record { partition, offset, reason: told(&why) };
             session.report.fail_in_stream(record.topic_partition(), &error);
             return Ok(Taken::Unreadable);
@@ -110,7 +113,7 @@ impl Printer {
     }
 
     pub(super) fn flush(&mut self) -> std::io::Result<()> {
-        // The progress line would overwrite a line that is not finished.
+        // The progress line would overwrite an unfinished line of output.
         if self.is_terminal && self.text.last().is_some_and(|byte| *byte != b'\n') {
             self.progress = Progress::hidden();
         }
@@ -123,11 +126,12 @@ impl Printer {
         written
     }
 
-    /// Calls `stop` at Ctrl-C or SIGTERM, or when the reader of stdout has closed its pipe, as `head` does.
+    /// Calls `stop` on Ctrl-C or SIGTERM, or when the reader of stdout closes its pipe, as `head` does.
     pub(super) fn stop_when_unwanted(&self, stop: impl FnOnce() + Send + 'static) {
         let interrupted = interruption();
         let pipe = self.stdout.try_clone().ok().filter(|file| self.writes_to_stdout && is_pipe(file));
-        // Registered as a receiver, the writing end wakes the runtime for an error only, not whenever it has room.
+        // The write end is registered as a receiver, so that it wakes the runtime only on an error and not
+        // whenever it is writable.
         let pipe = pipe.and_then(|file| pipe::Receiver::from_file_unchecked(file).ok());
         tokio::spawn(async move {
             tokio::select! {

@@ -1,6 +1,7 @@
 //! `klamm consume --share`.
 //!
-//! **Invariant:** what is accepted has been written to stdout, done by `--exec`, or passed over by `--grep`.
+//! **Invariant:** A record is accepted only after it has been written to stdout, processed by `--exec`, or
+//! filtered out by `--grep`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -18,24 +19,25 @@ use super::printer::{Printer, Taken};
 use crate::exit::{interruption, wrong_use};
 use crate::session::{Selection, Session, partitions_of};
 
-/// EX_DATAERR of `sysexits.h`.
+/// The exit code with which the `--exec` command rejects a record. It is `EX_DATAERR` from `sysexits.h`.
 const REJECTED: i32 = 65;
-/// A shell's codes for a command that cannot be run.
+/// The exit codes that a shell returns for a command that it cannot run.
 const NOT_RUN: [i32; 2] = [126, 127];
 /// The default of `max.poll.records`.
 const POLL_RECORDS: u64 = 500;
-/// After so long without a record, who is to end asks how the group stands.
+/// With `--exit` or `--idle`, the worker checks the group's lag after this long without a record.
 const SILENCE: Duration = Duration::from_secs(1);
-/// So long a partition of unknown lag may be about to begin; Kafka knows none before the first acknowledgement.
+/// For this long, a partition with unknown lag is assumed to have records. Kafka reports no lag before the
+/// first acknowledgement.
 const UNKNOWN_LAG: Duration = Duration::from_secs(10);
-/// The pause after a failure of `--exec` grows with each attempt, and fourfold with each further record that
-/// fails in a row. Without it, a short outage would use up the attempts of every record. A few bad records
-/// cost only seconds.
+/// The base pause after `--exec` fails. The pause grows with each delivery attempt, and fourfold with each
+/// additional record that fails in a row. Without it, a short outage would use up the delivery attempts of
+/// every record. A few bad records cost only seconds.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// With `--exit`, the command ends when so many different records have failed in a row.
+/// With `--exit`, the command exits once this many different records have failed in a row.
 const FAILURE_STREAK_MAX: usize = 4;
-/// Bounds the memory of a worker that runs for months.
+/// The limit on remembered failures. It bounds the memory of a worker that runs for months.
 const FAILED_RECORDS_MAX: usize = 100_000;
 
 struct Worker {
@@ -46,7 +48,7 @@ struct Worker {
     partitions: Partitions,
     /// The records that have failed since the last success, up to the number at which the pause stops growing.
     failure_streak: BTreeSet<(TopicPartition, i64)>,
-    /// The records for which `--exec` has failed, and has not succeeded since.
+    /// The records for which `--exec` has failed and has not succeeded since.
     failed: BTreeSet<(TopicPartition, i64)>,
 }
 
@@ -62,14 +64,15 @@ pub(super) async fn run(
     ] {
         if is_given {
             return Err(wrong_use(format!(
-                "a share group decides that for all its members: leave {flag} out, and see klamm config set group {group} {setting}"
+                "this is a group-wide setting in a share group; remove {flag} and use klamm config \
+                 set group {group} {setting}"
             )));
         }
     }
     let mut properties = (defaults.set("klamm.share.auto.renew", true).and(&session.properties))
         .set("group.id", &group)
         .set("share.acknowledgement.mode", "explicit");
-    // A record that is acquired and not taken loses one of its attempts.
+    // A record that is acquired but not processed loses one of its delivery attempts.
     if args.exec.is_some() || args.max_records.is_some() {
         properties = properties.set("share.acquire.mode", "record_limit");
     }
@@ -82,7 +85,8 @@ pub(super) async fn run(
         args.topics.iter().map(|topic| Selection { topic: topic.clone(), partitions: Vec::new() });
     let partitions = partitions_of(&consumer.admin(), &Vec::from_iter(selections)).await?;
     session.hint(format_args!(
-        "reading what {group} has left; a new share group begins at the end, unless its share.auto.offset.reset says otherwise"
+        "reading the remaining records of {group}; a new share group starts at the end unless its \
+         share.auto.offset.reset is set otherwise"
     ));
     let handle = consumer.handle();
     printer.stop_when_unwanted(move || handle.stop());
@@ -125,7 +129,8 @@ impl Worker {
             }
             if self.gives_up() {
                 tracing::warn!(
-                    "--exec has failed for {FAILURE_STREAK_MAX} records in a row; the others stay in the queue"
+                    "--exec failed for {FAILURE_STREAK_MAX} records in a row; leaving the remaining \
+                     records in the queue"
                 );
                 break;
             }
@@ -133,7 +138,7 @@ impl Worker {
         Ok(())
     }
 
-    /// `None` when it is to end.
+    /// Returns the next records, or `None` when the worker should exit.
     async fn next(&mut self) -> Result<Option<Records>, Error> {
         let Consume { idle, exit, .. } = self.args;
         if idle.is_none() && !exit {
@@ -147,13 +152,13 @@ impl Worker {
             if let Ok(polled) = tokio::time::timeout(left, self.consumer.poll()).await {
                 return polled;
             }
-            // It also fails if the brokers are gone, which must not be taken for a queue that is empty.
+            // This also fails if the brokers are unreachable, which must not be mistaken for an empty queue.
             let offsets = self.consumer.admin().share_group_offsets([&self.group]).await?.one()?;
             let has_lag = |at| {
                 offsets.get(at).is_none_or(|it| it.lag.map_or(busy_at.elapsed() < UNKNOWN_LAG, |lag| lag > 0))
             };
             if !had_partitions {
-                // To join a group is not to be idle.
+                // Time spent joining the group does not count as idle.
                 busy_at = Instant::now();
             } else if idle.is_some_and(|idle| busy_at.elapsed() >= idle)
                 || exit && !self.partitions.iter().any(has_lag)
@@ -164,7 +169,8 @@ impl Worker {
     }
 
     async fn handle(&mut self, records: &Records, session: &mut Session) -> Result<()> {
-        let (mut verdicts, mut failure) = (Vec::with_capacity(records.len()), None);
+        let mut verdicts = Vec::with_capacity(records.len());
+        let mut failure = None;
         for record in records {
             match self.take(&record, session).await {
                 Ok(verdict) => verdicts.push(verdict),
@@ -179,7 +185,7 @@ impl Worker {
         for (record, verdict) in records.iter().zip(verdicts) {
             late = self.consumer.acknowledge(&record, verdict).err().or(late);
         }
-        late.into_iter().for_each(|error| tracing::warn!("records may come again: {error}"));
+        late.into_iter().for_each(|error| tracing::warn!("records may be redelivered: {error}"));
         failure.map_or(Ok(()), Err)
     }
 
@@ -199,7 +205,8 @@ impl Worker {
         }
     }
 
-    /// After a failure it pauses while it still holds the record, so that no other member gets that at once.
+    /// Records the outcome of `--exec`. After a failure, the worker pauses while it still holds the record,
+    /// so that the record is not immediately redelivered to another member.
     async fn note_verdict(&mut self, record: &ConsumedRecord<'_>, verdict: Acknowledge) {
         let place = (record.topic_partition().clone(), record.offset());
         if verdict != Acknowledge::Release {
@@ -207,7 +214,7 @@ impl Worker {
             self.failed.remove(&place);
             return;
         }
-        // Ctrl-C also kills the command, which is not the record's failure.
+        // Ctrl-C also kills the command, and that must not count as a failure of the record.
         if tokio::time::timeout(FAILURE_PAUSE, interruption()).await.is_ok() {
             return;
         }
@@ -234,7 +241,8 @@ impl Worker {
     }
 }
 
-/// Blocks; the consumer's own task renews the lock meanwhile.
+/// Runs the `--exec` command for one record. This blocks, while the consumer's background task keeps renewing
+/// the record's lock.
 fn execute(command: &str, record: &ConsumedRecord<'_>, input: &[u8]) -> Result<Acknowledge> {
     let count = record.delivery_count().unwrap_or(1);
     let mut child = Command::new("sh")
@@ -245,19 +253,19 @@ fn execute(command: &str, record: &ConsumedRecord<'_>, input: &[u8]) -> Result<A
         .env("KLAMM_DELIVERY_COUNT", count.to_string())
         .stdin(Stdio::piped())
         .spawn()
-        .context("start sh for --exec")?;
-    // It need not read.
-    let _ = child.stdin.take().expect("piped").write_all(input);
+        .context("cannot start sh for --exec")?;
+    // The command is not required to read its input.
+    let _ = child.stdin.take().expect("stdin is piped").write_all(input);
     let status = child.wait()?;
     let (verdict, word) = match status.code() {
         Some(0) => return Ok(Acknowledge::Accept),
-        // Going on would spend the attempts of the whole queue.
-        Some(code) if NOT_RUN.contains(&code) => bail!("the command of --exec cannot be run ({status})"),
+        // Continuing would use up the delivery attempts of the whole queue.
+        Some(code) if NOT_RUN.contains(&code) => bail!("cannot run the --exec command ({status})"),
         Some(REJECTED) => (Acknowledge::Reject, "rejected"),
         _ => (Acknowledge::Release, "released"),
     };
     tracing::warn!(
-        "{word} {}, offset {}, in attempt {count} ({status})",
+        "{word} {}, offset {}, on attempt {count} ({status})",
         record.topic_partition(),
         record.offset()
     );

@@ -1,7 +1,7 @@
-//! `klamm consume` alone, or in a consumer group.
+//! `klamm consume` without a group or in a consumer group.
 //!
-//! **Invariant:** in a group, what is committed has been written to stdout, passed over by `--grep`, or named as
-//! unreadable.
+//! **Invariant:** In a group, a record's offset is committed only after the record has been written to
+//! stdout, filtered out by `--grep`, or reported as unreadable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,21 +19,22 @@ use crate::exit::wrong_use;
 use crate::session::{Selection, Session, partitions_of, with_flags};
 use crate::spec::Spec;
 
-/// A first assignment may be empty while other members still give partitions up, which takes them a heartbeat or two.
+/// How long to wait for partitions after an empty assignment. The first assignment may be empty while other
+/// members are still revoking partitions, which takes a heartbeat or two.
 const EMPTY_HANDED: Duration = Duration::from_secs(12);
 
-/// After so long without a record, who reads up to an end asks whether the brokers are there.
+/// With `--exit`, the reader checks that the brokers are reachable after this long without a record.
 const SILENCE: Duration = Duration::from_secs(2);
 
 struct Reader {
     args: Consume,
     consumer: Consumer,
     printer: Printer,
-    /// Of each partition that it ever had.
+    /// The offset at which to stop, for every partition that has ever been assigned.
     ends: BTreeMap<TopicPartition, i64>,
     unfinished: Partitions,
     is_placed: bool,
-    /// The offsets between the starts and the ends, where both are known.
+    /// The number of offsets between start and end, summed over the partitions for which both are known.
     total_count: u64,
 }
 
@@ -48,7 +49,8 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
     args.group = properties.get("group.id").filter(|id| !id.is_empty()).map(str::to_owned);
     if args.group.is_some() && args.offset.is_some() {
         return Err(wrong_use(
-            "a group begins at its offsets: leave --offset or --group out, or move them by klamm group reset",
+            "a group starts at its committed offsets; remove --offset or --group, or move the offsets \
+             with klamm group reset",
         ));
     }
     args.exit |= args.offset.is_some_and(|range| range.to.is_some());
@@ -66,12 +68,17 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
     match properties.get("auto.offset.reset") {
         None if reader.args.exit && !is_in_group => {
             tracing::warn!(
-                "reading begins at the end, so --exit prints nothing; add --from-beginning or --offset"
+                "reading starts at the end, so --exit prints nothing; add --from-beginning or --offset"
             );
         }
         None => {
-            let start = if is_in_group { "the group's offsets, or else the end" } else { "the end" };
-            session.hint(format_args!("reading from {start}; --from-beginning shows what is there already"));
+            let start = if is_in_group {
+                "the group's committed offsets, or the end if it has none"
+            } else {
+                "the end"
+            };
+            session
+                .hint(format_args!("reading from {start}; use --from-beginning to include existing records"));
         }
         Some(_) => {}
     }
@@ -79,7 +86,8 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
         && properties.get("enable.auto.commit").is_some_and(|it| it.trim().eq_ignore_ascii_case("false"))
     {
         tracing::warn!(
-            "enable.auto.commit is false, so nothing is committed; -X enable.auto.commit=true commits"
+            "enable.auto.commit is false, so no offsets are committed; use -X enable.auto.commit=true \
+             to commit them"
         );
     }
     let handle = reader.consumer.handle();
@@ -110,7 +118,7 @@ impl Reader {
     async fn read(&mut self, session: &mut Session) -> Result<()> {
         let idle = self.args.idle;
         let idle_end = || Instant::now().checked_add(idle?);
-        // To join a group is not to be idle.
+        // Time spent joining the group does not count as idle.
         let mut deadline = idle_end().filter(|_| !self.args.partitions.is_empty());
         while self.printer.records_left > 0 {
             let event = self.next(deadline).await;
@@ -145,7 +153,8 @@ impl Reader {
         Ok(())
     }
 
-    /// `None` at the deadline. Who is to end must not take a broker that is gone for a topic that is quiet.
+    /// Returns the next event, or `None` at the deadline. A reader that is going to exit first checks that
+    /// the brokers are reachable, so that it does not mistake an outage for a quiet topic.
     async fn next(&mut self, deadline: Option<Instant>) -> Result<Option<Event>, Error> {
         loop {
             let Some(until) = deadline.or(self.args.exit.then(|| Instant::now() + SILENCE)) else {
@@ -161,13 +170,13 @@ impl Reader {
         }
     }
 
-    /// Gives partitions their beginning, once, and their end.
+    /// Sets the start position of each partition the first time it is assigned, and sets its end offset.
     async fn place(&mut self, assigned: Partitions) -> Result<()> {
-        let (admin, new) = (
-            self.consumer.admin(),
-            assigned.iter().filter(|at| !self.ends.contains_key(at)).cloned().collect_ordered::<Partitions>(),
-        );
-        // All of a partition that was made while reading is new.
+        let admin = self.consumer.admin();
+        let new =
+            assigned.iter().filter(|at| !self.ends.contains_key(at)).cloned().collect_ordered::<Partitions>();
+        // A partition that was created after reading began contains only new records, so it is read from the
+        // beginning.
         let is_late = self.args.group.is_none() && std::mem::replace(&mut self.is_placed, true);
         let from =
             is_late.then_some(Spec::At(Position::Beginning)).or(self.args.offset.map(|range| range.from));
@@ -195,7 +204,8 @@ impl Reader {
     }
 
     async fn print(&mut self, records: &Records, session: &mut Session) -> Result<()> {
-        let (mut rest, mut failure) = (records.iter(), None);
+        let mut rest = records.iter();
+        let mut failure = None;
         while self.printer.records_left > 0
             && failure.is_none()
             && let Some(record) = rest.next()
@@ -215,11 +225,11 @@ impl Reader {
     }
 }
 
-/// Takes the consumer back to the first of these in each partition, so that they are not committed.
+/// Seeks back to the first of `records` in each partition, so that these records are not committed.
 pub(crate) fn unread<'a>(consumer: &mut Consumer, records: impl Iterator<Item = ConsumedRecord<'a>>) {
     let mut seen = Partitions::new();
     for record in records.filter(|record| seen.insert(record.topic_partition().clone())) {
-        // Nothing is committed for a partition that is lost.
+        // The seek fails only for a lost partition, for which nothing is committed anyway.
         let _ = consumer.seek(record.topic_partition(), Position::Offset(record.offset()));
     }
 }
