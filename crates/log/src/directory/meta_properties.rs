@@ -1,7 +1,7 @@
-//! `meta.properties`: whose log directory this is.
+//! The `meta.properties` file, which identifies the cluster and node that own a log directory.
 //!
-//! Java's properties format. Version 1, as KRaft writes it, is read and written; keys that
-//! are not known are kept.
+//! The file uses Java's properties format. This module reads and writes version 1, which KRaft uses, and
+//! preserves unknown keys.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,20 +16,20 @@ use crate::error::LogError;
 const NAME: &str = "meta.properties";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Whose log directory this is.
+/// The identity of a log directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaProperties {
     /// `cluster.id`.
     pub cluster_id: String,
     /// `node.id`.
     pub node_id: NodeId,
-    /// `directory.id` (KIP-858); Kafka before 3.7 wrote none.
+    /// `directory.id` (KIP-858). Kafka versions before 3.7 did not write it.
     pub directory_id: Option<DirectoryId>,
-    /// Everything else in the file.
+    /// All other properties in the file.
     pub others: BTreeMap<String, String>,
 }
 
-/// Reads it; `None` if the directory has none yet.
+/// Reads `meta.properties`. Returns `None` if the directory does not have one yet.
 pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogError> {
     let path = dir.join(NAME);
     let bytes = match disk.read_file(&path, FILE_BYTES_MAX) {
@@ -53,7 +53,7 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
     };
     let (line, version) = required("version", take("version"))?;
     if version != "1" {
-        return Err(malformed(line, format!("version {version} is not supported, only 1")));
+        return Err(malformed(line, format!("version {version} is not supported; only version 1 is")));
     }
     let (_, cluster_id) = required("cluster.id", take("cluster.id"))?;
     let (line, node) = required("node.id", take("node.id"))?;
@@ -69,7 +69,7 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
     Ok(Some(MetaProperties { cluster_id, node_id, directory_id, others }))
 }
 
-/// Replaces it, durably.
+/// Durably replaces `meta.properties`.
 pub fn write(disk: &dyn Disk, dir: &Path, properties: &MetaProperties) -> Result<(), LogError> {
     let mut pairs = properties.others.clone();
     pairs.insert("version".to_owned(), "1".to_owned());
@@ -86,9 +86,10 @@ pub fn write(disk: &dyn Disk, dir: &Path, properties: &MetaProperties) -> Result
     disk.write_file_atomically(&path, text.as_bytes()).map_err(LogError::io("replace", &path))
 }
 
-/// Key and value of a line, with Java's backslashes taken off.
+/// Splits a line into its key and value, and removes Java's backslash escapes.
 fn split(line: &str) -> (String, String) {
-    let (mut key, mut value) = (String::new(), String::new());
+    let mut key = String::new();
+    let mut value = String::new();
     let mut in_value = false;
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
@@ -119,7 +120,7 @@ mod tests {
     use crate::disk::{MemoryDisk, OpenMode, write_all_at};
 
     #[test]
-    fn kafkas_file_is_read_and_ours_is_read_back() {
+    fn reads_kafkas_file_and_round_trips_it() {
         let disk = MemoryDisk::new();
         let dir = Path::new("/d");
         disk.create_dir_all(dir).unwrap();
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_names_its_line() {
+    fn unsupported_version_error_reports_the_line() {
         let disk = MemoryDisk::new();
         disk.create_dir_all(Path::new("/d")).unwrap();
         let file = disk.open(Path::new("/d/meta.properties"), OpenMode::Create).unwrap();

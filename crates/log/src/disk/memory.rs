@@ -1,13 +1,17 @@
-//! A disk in memory for tests and the simulation: deterministic, with a journal of what
-//! was done, faults that a test arms beforehand, and power cuts.
+//! A deterministic in-memory disk for tests and the simulation. It keeps a journal of its operations and
+//! supports fault injection and power cuts.
 //!
-//! Bytes and names are kept twice, as everybody sees them and as the device has them
-//! ([`content`], [`names`]); [`MemoryDisk::after_power_cut`] draws what a start would find. After a kill
-//! a start finds the disk itself: what a failed flush lost is still read then, and gone after the next cut.
-//! What it deliberately does not do: threads, time (who simulates threads is told where they wait, see
-//! [`simulate_waits`](super::simulate_waits); for others it is only counted).
-//! An open handle keeps its bytes after removal or replacement, as on a real disk. Every directory may be a disk of
-//! its own: capacity, and a sync of the file system, are those of a path.
+//! File contents and directory entries are each kept in two versions: the one that reads see and the one that
+//! is on the device (see [`content`] and [`names`]). [`MemoryDisk::after_power_cut`] picks a random state
+//! that a restart could find. After a process is only killed, the restart uses the same disk, so data lost by
+//! a failed flush is still readable until the next power cut.
+//!
+//! An open handle keeps its content after the file is deleted or replaced, as on a real disk. Every directory
+//! can act as a separate disk, because capacity limits and file system syncs apply to a path.
+//!
+//! The disk deliberately has no threads and no clock. A simulation of threads is notified whenever a call
+//! would block (see [`simulate_waits`](super::simulate_waits)). Without a simulation, the waiting time is
+//! only added up.
 
 mod content;
 mod draw;
@@ -29,38 +33,38 @@ use self::names::{Names, Node};
 use super::waiting::simulated;
 use super::{DirectoryEntry, Disk, DiskFile, DiskLock, FileSystem, Metadata, OpenMode};
 
-/// Something that happened to the disk, in order.
+/// An operation in the disk's journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskOperation {
-    /// A file came into being.
+    /// A file was created.
     Create(PathBuf),
-    /// One write call: where and how much was written.
+    /// One write call.
     Write {
-        /// The name the file was opened by.
+        /// The path with which the file was opened.
         path: PathBuf,
-        /// Position in the file.
+        /// The position in the file.
         position: u64,
-        /// Bytes really written.
+        /// The number of bytes actually written.
         len_bytes: u64,
-        /// How many slices the call brought.
+        /// The number of slices passed to the call.
         slice_count: usize,
     },
     /// One read call.
     Read {
-        /// The name the file was opened by.
+        /// The path with which the file was opened.
         path: PathBuf,
-        /// Position in the file.
+        /// The position in the file.
         position: u64,
-        /// Bytes really read.
+        /// The number of bytes actually read.
         len_bytes: u64,
     },
-    /// One `write_out`.
+    /// One `write_out` call.
     WriteOut {
-        /// The name the file was opened by.
+        /// The path with which the file was opened.
         path: PathBuf,
-        /// Position in the file.
+        /// The position in the file.
         position: u64,
-        /// Bytes asked for.
+        /// The number of bytes requested.
         len_bytes: u64,
     },
     /// `sync_data` or `sync_all`.
@@ -73,13 +77,13 @@ pub enum DiskOperation {
     SetLen(PathBuf, u64),
     /// `rename`.
     Rename(PathBuf, PathBuf),
-    /// A file or directory went away.
+    /// A file or directory was deleted.
     Remove(PathBuf),
-    /// A directory came into being.
+    /// A directory was created.
     CreateDir(PathBuf),
 }
 
-/// The disk; clones share it.
+/// An in-memory disk. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 
@@ -90,21 +94,21 @@ struct State {
     journal: Vec<DiskOperation>,
     faults: Faults,
     busy_ms: u64,
-    /// Bytes all files below a path may hold together; without end where there is none.
+    /// The maximum total size of the files below each path. Paths without an entry are unlimited.
     capacities: BTreeMap<PathBuf, u64>,
-    /// Changing calls until the power goes; `None` is for ever.
+    /// The number of mutating calls until the power fails, or `None` if it never does.
     steps_left: Option<u64>,
     steps_done: u64,
     is_off: bool,
-    /// The sync of a directory failed.
+    /// Whether a directory sync has failed.
     has_lost_names: bool,
-    /// Files that were taken out of memory, and their pages that came back since.
+    /// The files that were evicted from the page cache, each with the pages that have been read back since.
     evicted: BTreeMap<PathBuf, BTreeSet<u64>>,
-    /// Who reads must not wait for the device.
+    /// Whether reads that would block on the device fail instead.
     is_wait_forbidden: bool,
 }
 
-/// The file system that a path lies on: all below.
+/// The file system of a path, which consists of everything below that path.
 struct MemoryFileSystem {
     disk: MemoryDisk,
     path: PathBuf,
@@ -116,48 +120,50 @@ struct MemoryLock {
 }
 
 impl MemoryDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Arms a fault for the next call that it can strike.
+    /// Injects a fault into the next call that it applies to.
     pub fn inject(&self, fault: Fault) {
         self.inject_after(0, fault);
     }
 
-    /// Arms a fault that lets so many calls of its kind pass.
+    /// Injects a fault after `calls` calls of its kind have succeeded.
     pub fn inject_after(&self, calls: u32, fault: Fault) {
         self.inject_at("", calls, fault);
     }
 
-    /// As [`MemoryDisk::inject_after`], for calls on paths with `part` in them.
+    /// Like [`MemoryDisk::inject_after`], but only for calls on paths that contain `part`.
     pub fn inject_at(&self, part: &str, calls: u32, fault: Fault) {
         self.state().faults.arm(part, calls, fault);
     }
 
-    /// From now on every sync and every cold read of a path with `part` in it takes so many milliseconds; 0 ends that.
+    /// Makes every sync and every cold read of a path that contains `part` take `ms` milliseconds. A value of
+    /// 0 removes the delay.
     pub fn set_slow(&self, part: &str, ms: u64) {
         self.state().faults.set_slow(part, ms);
     }
 
-    /// From now on no file and no directory can be opened, or they can again: the process has no descriptors left.
+    /// Simulates running out of file descriptors. While `is_denied` is set, no file or directory can be
+    /// opened.
     pub fn deny_descriptors(&self, is_denied: bool) {
         self.state().faults.deny_descriptors(is_denied);
     }
 
-    /// Forgets the faults that were not used, and ends those that last.
+    /// Removes all faults, both unused one-time faults and persistent ones.
     pub fn clear_faults(&self) {
         self.state().faults = Faults::default();
     }
 
-    /// Limits what all files may hold together: writes beyond fail with `StorageFull`.
+    /// Limits the total size of all files. Writes beyond the limit fail with `StorageFull`.
     pub fn set_capacity_bytes(&self, bytes: Option<u64>) {
         self.set_capacity_bytes_of(Path::new("/"), bytes);
     }
 
-    /// The same for the files below a directory.
+    /// Limits the total size of the files below `dir`.
     pub fn set_capacity_bytes_of(&self, dir: &Path, bytes: Option<u64>) {
         let capacities = &mut self.state().capacities;
         match bytes {
@@ -166,77 +172,80 @@ impl MemoryDisk {
         }
     }
 
-    /// Bytes all files hold together.
+    /// Returns the total size of all files.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes_of(Path::new("/"))
     }
 
-    /// Bytes the files below a directory hold together.
+    /// Returns the total size of the files below `dir`.
     #[must_use]
     pub fn used_bytes_of(&self, dir: &Path) -> u64 {
         self.state().names.used_bytes(dir)
     }
 
-    /// Takes a file out of memory; each page until somebody waits for a read of it.
+    /// Evicts a file from the page cache. Each page stays evicted until a blocking read fetches it.
     pub fn evict(&self, path: &Path) {
         self.state().evicted.insert(path.to_owned(), BTreeSet::new());
     }
 
-    /// From now on who waits for a read of an evicted file gets an error, or no longer does.
+    /// Sets whether a blocking read of evicted pages fails with an error.
     pub fn forbid_waits(&self, is_forbidden: bool) {
         self.state().is_wait_forbidden = is_forbidden;
     }
 
-    /// Takes the journal of everything done since it was last taken.
+    /// Returns the operations since the previous call and clears the journal.
     #[must_use]
     pub fn take_journal(&self) -> Vec<DiskOperation> {
         std::mem::take(&mut self.state().journal)
     }
 
-    /// How long slow calls took since this was last asked, where no simulation let the time pass.
+    /// Returns the time that slow calls have taken since the previous call. Only time that no simulation
+    /// accounted for is counted.
     #[must_use]
     pub fn take_busy_ms(&self) -> u64 {
         std::mem::take(&mut self.state().busy_ms)
     }
 
-    /// Lets the power go at the changing call (write, length, name, sync) behind so many
-    /// more: it may have happened or not, and every call from there on fails.
+    /// Cuts the power during the mutating call (a write, a length change, a directory change or a sync) that
+    /// follows `steps` more such calls. That call may or may not take effect, and every call from then on
+    /// fails.
     pub fn cut_power_after(&self, steps: u64) {
         self.state().steps_left = Some(steps);
     }
 
-    /// Changing calls so far.
+    /// Returns the number of mutating calls so far.
     #[must_use]
     pub fn steps_done(&self) -> u64 {
         self.state().steps_done
     }
 
-    /// True once the power is gone.
+    /// Returns whether the power has been cut.
     #[must_use]
     pub fn is_off(&self) -> bool {
         self.state().is_off
     }
 
-    /// True once the sync of a directory failed: a file system with a journal takes nothing more then, until it is
-    /// mounted anew.
+    /// Returns whether a directory sync has failed. After such a failure, a journaling file system accepts no
+    /// more changes until it is remounted.
     #[must_use]
     pub fn has_lost_names(&self) -> bool {
         self.state().has_lost_names
     }
 
-    /// The device has refused what waited of a file, and nobody was told yet.
+    /// Simulates a failed background write-back of a file's dirty pages that has not been reported to any
+    /// handle yet.
     ///
     /// # Errors
-    /// `NotFound` without such a file.
+    /// Returns `NotFound` if the file does not exist.
     pub fn fail_write_back(&self, path: &Path) -> io::Result<()> {
         let file = self.state().names.file(path).ok_or(io::ErrorKind::NotFound)?;
-        file.lock().expect("no holder panics").fail_sync();
+        file.lock().expect("mutex poisoned").fail_sync();
         Ok(())
     }
 
-    /// The disk as a start finds it after the power went now: unsynced bytes and names kept,
-    /// lost, torn or reordered as `seed` wants it. This disk stays as it is.
+    /// Returns the disk that a restart would find if the power failed now. `seed` determines which unsynced
+    /// bytes and directory entries are kept, lost, torn or reordered. This disk is not changed.
     #[must_use]
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let state = self.state();
@@ -245,17 +254,19 @@ impl MemoryDisk {
         Self(Arc::new(Mutex::new(State { names, capacities, ..State::default() })))
     }
 
-    /// Changes a file's bytes on the device, behind everybody's back; `NotFound` without such a file.
+    /// Changes a file's bytes directly on the device, bypassing the disk API. Returns `NotFound` if the file
+    /// does not exist.
     pub fn tamper(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let file = self.state().names.file(path).ok_or(io::ErrorKind::NotFound)?;
-        let mut content = file.lock().expect("no holder panics");
+        let mut content = file.lock().expect("mutex poisoned");
         let mut bytes = content.bytes().to_vec();
         change(&mut bytes);
         *content = Content::durable(bytes);
         Ok(())
     }
 
-    /// A disk with the same files, as durable as here; none of the handles, locks, faults or journal.
+    /// Returns a disk with the same files in the same state of durability. Handles, locks, faults and the
+    /// journal are not copied.
     #[must_use]
     pub fn fork(&self) -> Self {
         let names = self.state().names.fork();
@@ -263,10 +274,10 @@ impl MemoryDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("mutex poisoned")
     }
 
-    /// Before every changing call: others may go on here.
+    /// Called before every mutating call. Other simulated threads may run at this point.
     fn wait(&self, ms: u64) -> io::Result<()> {
         match simulated() {
             Some(waits) => waits.wait_for_device(ms),
@@ -283,7 +294,7 @@ impl MemoryDisk {
     }
 }
 
-/// The pages that a range touches.
+/// Returns the pages that a byte range touches.
 fn pages_of(position: u64, len_bytes: u64) -> std::ops::Range<u64> {
     const PAGE_BYTES: u64 = 4096;
     position / PAGE_BYTES..(position + len_bytes).div_ceil(PAGE_BYTES)
@@ -295,7 +306,7 @@ impl State {
         len_bytes > 0 && hot.is_some_and(|hot| !pages_of(position, len_bytes).all(|page| hot.contains(&page)))
     }
 
-    /// A fault of a call that can only fail or not.
+    /// Applies an injected fault, if there is one, to a call that either fails or succeeds as a whole.
     fn failure(&mut self, call: Call, path: &Path) -> io::Result<()> {
         match self.faults.take(call, path) {
             Some(
@@ -315,7 +326,7 @@ impl State {
         }
     }
 
-    /// Refuses a write where there is no room for what the file would grow by.
+    /// Fails if there is not enough disk space for the file to grow by `growth_bytes`.
     fn refuse_if_full(&self, path: &Path, growth_bytes: u64) -> io::Result<()> {
         let is_full = |(dir, capacity): (&PathBuf, &u64)| {
             path.starts_with(dir) && self.names.used_bytes(dir) + growth_bytes > *capacity
@@ -327,7 +338,7 @@ impl State {
         if self.is_off { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
-    /// Before every changing call; true if the power goes during this one.
+    /// Begins a mutating call. Returns `true` if the power fails during this call.
     fn step(&mut self) -> io::Result<bool> {
         self.refuse_if_off()?;
         self.steps_done += 1;
@@ -339,7 +350,7 @@ impl State {
         Ok(self.is_off)
     }
 
-    /// The end of a changing call: an error if the power went during it.
+    /// Ends a mutating call. Returns an error if the power failed during it.
     fn done(&mut self, operation: DiskOperation) -> io::Result<()> {
         self.journal.push(operation);
         self.refuse_if_off()
@@ -368,7 +379,7 @@ impl Disk for MemoryDisk {
             }
         };
         let writable = mode != OpenMode::Read;
-        let heard = content.lock().expect("no holder panics").told_failures().into();
+        let heard = content.lock().expect("mutex poisoned").told_failures().into();
         Ok(Arc::new(MemoryFile { disk: self.clone(), path: path.to_owned(), content, writable, heard }))
     }
 
@@ -516,7 +527,7 @@ mod tests {
     use crate::disk::{read_full_at, write_all_at};
 
     #[test]
-    fn faults_strike_once_and_short_writes_are_continued() {
+    fn faults_fire_once_and_short_writes_are_continued() {
         let disk = MemoryDisk::new();
         let file = disk.open(Path::new("/f"), OpenMode::Create).unwrap();
         disk.inject(Fault::ShortWrite(2));
@@ -532,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handle_outlives_its_name_and_directories_move_whole() {
+    fn open_handle_survives_rename_and_deletion_of_its_directory() {
         let disk = MemoryDisk::new();
         disk.create_dir_all(Path::new("/d/t-0")).unwrap();
         let file = disk.open(Path::new("/d/t-0/log"), OpenMode::Create).unwrap();
@@ -546,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_nothing_of_a_write() {
+    fn write_to_a_full_disk_stores_nothing() {
         let disk = MemoryDisk::new();
         disk.set_capacity_bytes(Some(4));
         let file = disk.open(Path::new("/f"), OpenMode::Create).unwrap();
@@ -556,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn the_power_goes_at_a_step_and_a_start_finds_what_was_synced() {
+    fn power_cut_preserves_synced_data() {
         let disk = MemoryDisk::new();
         let path = Path::new("/f");
         let file = disk.open(path, OpenMode::Create).unwrap();

@@ -1,10 +1,12 @@
-//! The only way to files: [`Disk`] and [`DiskFile`], with the real one and one in memory.
+//! All file access goes through the [`Disk`] and [`DiskFile`] traits, which have a real and an in-memory
+//! implementation.
 //!
-//! Synchronous by design: who must not block calls it from a place that may. What it
-//! deliberately does not do: buffering, retrying a failed flush, memory maps, O_APPEND.
+//! The API is synchronous by design. Code that must not block calls it from a thread that may block. It
+//! deliberately does not buffer, retry a failed flush, map files into memory or use `O_APPEND`.
 //!
-//! **Invariants:** a write names its position; a new or renamed name is durable only after
-//! [`Disk::sync_dir`] on its directory, the bytes of a file only after its `sync_*`.
+//! **Invariants:** every write specifies its position. A created or renamed directory entry is durable only
+//! after [`Disk::sync_dir`] on its directory, and the content of a file is durable only after one of its
+//! `sync_*` methods.
 
 mod memory;
 mod real;
@@ -19,107 +21,108 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The longest vector one `pwritev` takes (IOV_MAX of Linux).
+/// The maximum number of slices in one `pwritev` call (`IOV_MAX` on Linux).
 pub const IO_SLICES_MAX: usize = 1024;
 
-/// What position, length and memory of [`DiskFile::read_past_cache`] are multiples of. A device
-/// that wants more refuses, and is read through the cache.
+/// The alignment of the position, the length and the buffer in [`DiskFile::read_direct`]. A device that needs
+/// a larger alignment rejects the read, and is then read through the page cache.
 pub const DIRECT_ALIGN_BYTES: usize = 4096;
 
-/// What room is filled with beforehand.
+/// A block of zeros for prefilling disk space.
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// How [`Disk::open`] opens a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, for reading alone.
+    /// Opens an existing file for reading only.
     Read,
-    /// An existing file, for reading and writing.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// For reading and writing; created if absent, kept as it is otherwise.
+    /// Opens a file for reading and writing, and creates it if it does not exist. Existing content is kept.
     Create,
-    /// For reading and writing; fails if the name exists.
+    /// Creates a file for reading and writing. Fails if it already exists.
     CreateNew,
 }
 
-/// Whether a range of a file lies in memory.
+/// Whether a range of a file is in the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Residency {
-    /// Reading it needs no device.
+    /// The range can be read without accessing the device.
     Hot,
-    /// At least one page must come from the device.
+    /// At least one page must be read from the device.
     Cold,
-    /// The system cannot tell.
+    /// The operating system cannot provide this information.
     Unknown,
 }
 
-/// Whether a reader may wait for the device.
+/// Whether a read may block on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// It runs where it may block.
+    /// The caller runs on a thread that may block.
     Waits,
-    /// What does not lie in memory is `WouldBlock`, and so is a file that is not open: a network
-    /// worker looks like this.
+    /// The read fails with `WouldBlock` if the data is not in memory or the file is not open. Network workers
+    /// read in this mode.
     OnlyMemory,
 }
 
-/// A file for a reader of this patience.
+/// Reads a file in the given [`BlockingMode`].
 pub(crate) struct Patient<'a>(pub(crate) &'a dyn DiskFile, pub(crate) Patience);
 
-/// One name in a directory.
+/// An entry in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryEntry {
-    /// The last part of the path.
+    /// The last component of the path.
     pub name: String,
-    /// True for a directory.
+    /// Whether the entry is a directory.
     pub is_dir: bool,
 }
 
-/// What is known of a path without opening it.
+/// Information about a path that is available without opening it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
-    /// The size; meaningless for a directory.
+    /// The size of the file. It is meaningless for a directory.
     pub len_bytes: u64,
-    /// True for a directory.
+    /// Whether the path is a directory.
     pub is_dir: bool,
-    /// When the content last changed, in milliseconds since 1970; 0 if unknown.
+    /// The modification time in milliseconds since the Unix epoch, or 0 if it is unknown.
     pub modified_ms: i64,
 }
 
-/// A held lock file; dropping it releases the lock.
+/// A lock on a lock file. Dropping it releases the lock.
 pub trait DiskLock: Send + Sync {}
 
-/// Files and directories.
+/// Operations on files and directories.
 pub trait Disk: Send + Sync + 'static {
     /// Opens the file `path`.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates a directory and its missing parents; fine if it exists.
+    /// Creates a directory and its missing parents. Succeeds if the directory already exists.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Renames, replacing `to` if it is a file.
+    /// Renames `from` to `to`, replacing `to` if it is a file.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory and everything in it.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// The names in a directory, sorted. Names that are not UTF-8 are left out.
+    /// Lists the entries of a directory, sorted by name. Names that are not valid UTF-8 are omitted.
     fn list_dir(&self, path: &Path) -> io::Result<Vec<DirectoryEntry>>;
-    /// Size and kind; `NotFound` if nothing has this name.
+    /// Returns the metadata of `path`, or a `NotFound` error if it does not exist.
     fn metadata(&self, path: &Path) -> io::Result<Metadata>;
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// A handle for syncing all of the file system that `path` lies on. It tells only of
-    /// writes that failed since it was made: make it before the first write. `Unsupported`
-    /// where the system has no such call.
+    /// Returns a handle for syncing the whole file system that contains `path`. The handle only reports write
+    /// failures that occur after it was created, so create it before the first write. Fails with
+    /// `Unsupported` if the operating system has no such call.
     fn file_system(&self, path: &Path) -> io::Result<Arc<dyn FileSystem>>;
-    /// Takes an exclusive lock that other processes, Java's among them, see.
-    /// `WouldBlock` if somebody holds it.
+    /// Takes an exclusive lock that is visible to other processes, including Java processes. Fails with
+    /// `WouldBlock` if the lock is already held.
     fn lock_file(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
-    /// How much the file system of `path` holds in all.
+    /// Returns the total capacity of the file system that contains `path`.
     fn total_bytes(&self, path: &Path) -> io::Result<u64>;
-    /// What an unprivileged process may still write on the file system of `path`.
+    /// Returns the space that is available to an unprivileged process on the file system that contains
+    /// `path`.
     fn available_bytes(&self, path: &Path) -> io::Result<u64>;
 
-    /// True if anything has this name.
+    /// Returns whether `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool> {
         match self.metadata(path) {
             Ok(_) => Ok(true),
@@ -128,14 +131,14 @@ pub trait Disk: Send + Sync + 'static {
         }
     }
 
-    /// A whole file of at most `bytes_max`; `FileTooLarge` beyond.
+    /// Reads a whole file. Fails with `FileTooLarge` if it is larger than `bytes_max`.
     fn read_file(&self, path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
         let file = self.open(path, OpenMode::Read)?;
         let len = file.len()?;
         if len > bytes_max {
             return Err(io::Error::new(
                 io::ErrorKind::FileTooLarge,
-                format!("{} has {len} bytes, at most {bytes_max} are read", path.display()),
+                format!("{} has {len} bytes, which exceeds the limit of {bytes_max}", path.display()),
             ));
         }
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
@@ -144,8 +147,8 @@ pub trait Disk: Send + Sync + 'static {
         Ok(bytes)
     }
 
-    /// Replaces a whole file so that a crash leaves the old or the new content:
-    /// `<path>.tmp`, sync, rename, sync of the directory.
+    /// Replaces a whole file so that a crash leaves either the old or the new content. This writes
+    /// `<path>.tmp`, syncs it, renames it and syncs the directory.
     fn write_file_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let temporary = with_suffix(path, ".tmp");
         let write = || {
@@ -155,7 +158,7 @@ pub trait Disk: Send + Sync + 'static {
             file.sync_all()
         };
         if let Err(error) = write() {
-            // On a full disk it would keep what little there was.
+            // On a full disk, a leftover temporary file would take up the little space that remained.
             let _ = self.remove_file(&temporary);
             return Err(error);
         }
@@ -169,16 +172,18 @@ pub trait Disk: Send + Sync + 'static {
 
 /// A whole file system.
 pub trait FileSystem: Send + Sync {
-    /// Makes every file and name on it durable, also those of strangers (`syncfs`).
+    /// Makes every file and directory entry on the file system durable, including those of other processes
+    /// (`syncfs`).
     fn sync(&self) -> io::Result<()>;
 }
 
-/// Bytes at positions.
+/// A source of bytes that can be read at any position.
 pub trait ReadAt: Send + Sync {
-    /// Reads at most `buf.len()` bytes; 0 at the end.
+    /// Reads up to `buf.len()` bytes. Returns 0 at the end of the file.
     fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
 
-    /// What lies from here on in memory of this process, and need not be copied; it may be less than there is.
+    /// Returns the bytes from `position` that are already buffered in this process and can be used without
+    /// copying. The slice may end before the file does.
     fn held_from(&self, _position: u64) -> Option<&[u8]> {
         None
     }
@@ -186,38 +191,41 @@ pub trait ReadAt: Send + Sync {
 
 /// One open file. Dropping the last handle closes it.
 pub trait DiskFile: ReadAt {
-    /// As [`ReadAt::read_at`] of what lies in memory; `WouldBlock` where the device would be
-    /// waited for. Where the system cannot tell, it waits.
+    /// Like [`ReadAt::read_at`], but fails with `WouldBlock` instead of waiting for the device. If the
+    /// operating system cannot tell whether the data is in memory, this blocks.
     fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
-    /// As [`ReadAt::read_at`], with nothing left behind in the page cache. All aligned to
-    /// [`DIRECT_ALIGN_BYTES`]; an error where the system or the file system has no such reads.
+    /// Like [`ReadAt::read_at`], but uses direct I/O, which leaves nothing in the page cache. The buffer, its
+    /// length and the position must be aligned to [`DIRECT_ALIGN_BYTES`]. Fails if the operating system or
+    /// the file system does not support direct reads.
     fn read_past_cache(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
-    /// Writes with one system call, possibly less than all; at most
-    /// [`IO_SLICES_MAX`] slices.
+    /// Writes up to [`IO_SLICES_MAX`] slices with one system call. The write may be partial.
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
-    /// Has the device take what is written in this range, and waits for it. That makes nothing durable, but leaves a
-    /// later sync less to do. A failure is told once, here or by a sync, and means the same.
+    /// Writes the dirty pages in the range back to the device and waits for that. This makes nothing durable,
+    /// but leaves less work for a later sync. A failure is reported only once, either here or by a sync, and
+    /// means the same in both cases.
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()>;
     /// Makes the content durable.
     fn sync_data(&self) -> io::Result<()>;
     /// Makes content and metadata durable.
     fn sync_all(&self) -> io::Result<()>;
-    /// Cuts or extends (with zeros).
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len_bytes: u64) -> io::Result<()>;
-    /// The current size.
+    /// Returns the current size of the file.
     fn len(&self) -> io::Result<u64>;
-    /// True if the file holds nothing.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// The descriptor for sendfile; `None` where there is no real file.
+    /// Returns the file descriptor for `sendfile`, or `None` if this is not a real file.
     fn fd(&self) -> Option<BorrowedFd<'_>>;
-    /// Whether reading the range would go to the device.
+    /// Returns whether reading the range would access the device.
     fn residency(&self, position: u64, len_bytes: u64) -> Residency;
-    /// True if no page of the range lies in memory, so that who reads it is told what the device has.
+    /// Returns whether no page of the range is in the page cache, so that a read returns the device's
+    /// content.
     fn is_on_device_alone(&self, position: u64, len_bytes: u64) -> bool;
-    /// Drops from memory the whole pages in the range that are as they were last written or read. After a failed
-    /// flush they may never have reached the device; what is written there again does so only from then on (ext4).
+    /// Evicts the clean pages that lie entirely within the range from the page cache. After a failed flush,
+    /// clean pages may never have reached the device. On ext4, data that is written to them again only
+    /// reaches the device once they have been evicted.
     fn forget_clean(&self, position: u64, len_bytes: u64) -> io::Result<()>;
 }
 
@@ -230,7 +238,7 @@ impl ReadAt for Patient<'_> {
     }
 }
 
-/// Reads until `buf` is full or the file ends; tells how many bytes came.
+/// Reads until `buf` is full or the file ends, and returns the number of bytes read.
 pub fn read_full_at(file: &dyn ReadAt, buf: &mut [u8], position: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < buf.len() {
@@ -244,7 +252,7 @@ pub fn read_full_at(file: &dyn ReadAt, buf: &mut [u8], position: u64) -> io::Res
     Ok(read)
 }
 
-/// As [`read_full_at`], with [`DiskFile::read_past_cache`].
+/// Like [`read_full_at`], but uses [`DiskFile::read_direct`].
 pub(crate) fn read_full_past_cache(file: &dyn DiskFile, buf: &mut [u8], position: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < buf.len() {
@@ -254,7 +262,7 @@ pub(crate) fn read_full_past_cache(file: &dyn DiskFile, buf: &mut [u8], position
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         }
-        // Only the end of the file is not aligned.
+        // An unaligned length can only mean that the file has ended.
         if !read.is_multiple_of(DIRECT_ALIGN_BYTES) {
             break;
         }
@@ -267,8 +275,8 @@ pub fn write_all_at(file: &dyn DiskFile, bytes: &[u8], position: u64) -> io::Res
     write_all_vectored_at(file, &mut [IoSlice::new(bytes)], position)
 }
 
-/// Writes all of `slices` one after the other: one system call unless the system
-/// writes less or there are more than [`IO_SLICES_MAX`].
+/// Writes all of `slices` in order. This takes one system call, unless the write is partial or there are more
+/// than [`IO_SLICES_MAX`] slices.
 pub fn write_all_vectored_at(
     file: &dyn DiskFile,
     mut slices: &mut [IoSlice<'_>],
@@ -290,7 +298,7 @@ pub fn write_all_vectored_at(
     Ok(())
 }
 
-/// `path` with `suffix` appended to its last part.
+/// Returns `path` with `suffix` appended to its last component.
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut text = path.as_os_str().to_owned();
     text.push(suffix);

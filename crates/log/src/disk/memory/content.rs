@@ -1,11 +1,13 @@
-//! One file's bytes twice: as everybody reads them, and as the device has them.
+//! The content of one file in two versions: the one that reads see and the one that is on the device.
 //!
-//! Between two flushes the device may have written any of the changes, sector by sector and
-//! in any order; the length follows the changes in order, and a sector that a shortening
-//! took away does not come back with what it held before. A failed flush forgets what it
-//! should have written: reads still show it, a later flush succeeds, the device never has it.
-//! Nor has it what is written there again: ext4 takes such a page for one that has its place on the
-//! device, until it was out of memory or cut off.
+//! Between two flushes, the device may have written any of the changes, sector by sector and in any order.
+//! The file length follows the changes in order, and a sector that was removed by truncation does not come
+//! back with its old content.
+//!
+//! A failed flush loses the data that it should have written. Reads still return the data and a later flush
+//! succeeds, but the data never reaches the device. Neither does data that is written to the same pages
+//! again, because ext4 assumes that such a page is already allocated on the device until the page is evicted
+//! or truncated.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,9 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::draw::Draw;
 
-/// What a device writes as a whole.
+/// The unit that a device writes atomically.
 const SECTOR_BYTES: usize = 512;
-/// What memory keeps and drops as a whole.
+/// The unit in which the page cache holds and evicts data.
 pub(super) const PAGE_BYTES: usize = 4096;
 
 #[derive(Clone, Default)]
@@ -23,10 +25,10 @@ pub(super) struct Content {
     bytes: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Change>,
-    /// Pages that a failed flush has lost and memory still shows.
+    /// The pages that a failed flush lost but that are still in the page cache.
     lost_pages: BTreeSet<usize>,
-    /// How often the device has refused something. Each handle is told of the last time once; one that is opened later
-    /// only if nobody was told.
+    /// The number of write failures on the device. Each handle reports the latest failure once. A handle that
+    /// is opened after the failure reports it only if no other handle has.
     failures: u64,
     is_failure_told: bool,
 }
@@ -36,14 +38,15 @@ enum Change {
     Write {
         position: usize,
         bytes: Vec<u8>,
-        /// A failed flush dropped it: the file has the length, the device never the bytes.
+        /// Whether a failed flush dropped this write. The file gets the new length, but the bytes never reach
+        /// the device.
         is_lost: bool,
     },
     SetLen(usize),
 }
 
 impl Content {
-    /// As it lies on the device.
+    /// Creates content that is already durable.
     pub(super) fn durable(bytes: Vec<u8>) -> Self {
         Self { durable: bytes.clone(), bytes, ..Self::default() }
     }
@@ -52,12 +55,13 @@ impl Content {
         &self.bytes
     }
 
-    /// What a new handle has heard of.
+    /// Returns the number of failures that a new handle treats as already reported.
     pub(super) fn told_failures(&self) -> u64 {
         self.failures - u64::from(self.failures > 0 && !self.is_failure_told)
     }
 
-    /// Tells a handle of a failure, if there was one since it `heard` of the last.
+    /// Returns whether a failure has occurred since the handle last checked, and marks it as reported.
+    /// `seen_failures` is the handle's counter.
     pub(super) fn tell_failure(&mut self, heard: &AtomicU64) -> bool {
         let is_new = heard.swap(self.failures, Ordering::Relaxed) < self.failures;
         self.is_failure_told |= is_new;
@@ -65,13 +69,14 @@ impl Content {
     }
 
     pub(super) fn write(&mut self, mut position: usize, mut bytes: Vec<u8>) {
-        // One change of all, unless some of its pages are lost.
+        // Record the write as one change. If the file has lost pages, record one change per page instead.
         while !self.lost_pages.is_empty() && !bytes.is_empty() {
             let rest = bytes.split_off(bytes.len().min(PAGE_BYTES - position % PAGE_BYTES));
             let is_lost = self.lost_pages.contains(&(position / PAGE_BYTES));
             let next = position + bytes.len();
             self.change(Change::Write { position, bytes, is_lost });
-            (position, bytes) = (next, rest);
+            position = next;
+            bytes = rest;
         }
         if !bytes.is_empty() {
             self.change(Change::Write { position, bytes, is_lost: false });
@@ -79,7 +84,7 @@ impl Content {
     }
 
     fn change(&mut self, change: Change) {
-        // Everybody sees also what the device will not have.
+        // Reads also see changes that will never reach the device.
         let is_seen = match &change {
             Change::Write { position, bytes, .. } => {
                 Change::Write { position: *position, bytes: bytes.clone(), is_lost: false }
@@ -95,7 +100,8 @@ impl Content {
         self.change(Change::SetLen(len));
     }
 
-    /// Memory lets go of the whole pages in a range that nobody has to write: what the device has is seen then.
+    /// Evicts the clean pages that lie entirely within `range`. Reads of these pages then return the device's
+    /// content.
     pub(super) fn forget_clean(&mut self, range: Range<usize>) {
         let pages = range.start.div_ceil(PAGE_BYTES)..match range.end >= self.bytes.len() {
             true => self.bytes.len().div_ceil(PAGE_BYTES),
@@ -124,7 +130,8 @@ impl Content {
         }
     }
 
-    /// The device has refused the bytes. A length that was cut is the file system's own, and it has its journal for that.
+    /// Simulates a flush in which the device rejects the data. A truncation still takes effect, because the
+    /// file system records it in its own journal.
     pub(super) fn fail_sync(&mut self) {
         self.failures += 1;
         self.is_failure_told = false;
@@ -152,7 +159,7 @@ impl Content {
         self.pending = waiting;
     }
 
-    /// What the device has after the power went: nothing but the flushed bytes is certain.
+    /// Returns a possible content of the device after a power cut. Only flushed bytes are certain to survive.
     pub(super) fn after_power_cut(&self, draw: &mut Draw) -> Vec<u8> {
         let count = self.pending.len();
         if count == 0 {
@@ -164,7 +171,7 @@ impl Content {
             1 => high,
             _ => low + draw.below((high - low + 1) as u64) as usize,
         };
-        // Version k of anything is what the first k changes make of it.
+        // Version k of the length or of a sector is the result of the first k changes.
         let len_version = versions(draw, 0, count);
         let mut len = self.durable.len();
         let mut longest = len;
@@ -208,7 +215,8 @@ impl Change {
         }
     }
 
-    /// Changes only the chosen sectors; `target` is as long as the file ever was.
+    /// Applies the change to the chosen sectors only. `target` has the greatest length that the file ever
+    /// had.
     fn apply_where(&self, target: &mut [u8], is_chosen: impl Fn(usize) -> bool) {
         let (start, end) = match self {
             Self::Write { is_lost: true, .. } => return,
@@ -245,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_flushed_is_certain_and_sectors_tear() {
+    fn only_flushed_data_is_certain_and_writes_tear_at_sectors() {
         let mut content = Content::default();
         content.write(0, vec![1; 600]);
         content.sync();
@@ -260,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_shortening_took_away_does_not_come_back() {
+    fn truncated_data_does_not_reappear_in_the_new_content() {
         let mut content = Content::durable(vec![1; 2048]);
         content.set_len(0);
         content.write(0, vec![2; 1024]);
@@ -273,8 +281,11 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_flush_the_next_one_succeeds_without_the_bytes() {
-        let (page, old, lost, new) = (PAGE_BYTES, [1; 4], vec![2; PAGE_BYTES], [3; 4]);
+    fn flush_after_a_failed_flush_succeeds_without_the_lost_bytes() {
+        let page = PAGE_BYTES;
+        let old = [1; 4];
+        let lost = vec![2; PAGE_BYTES];
+        let new = [3; 4];
         let mut content = Content::durable(old.to_vec());
         content.write(4, lost.clone());
         content.fail_sync();
@@ -285,7 +296,11 @@ mod tests {
         assert_eq!((content.bytes(), cuts(&content)), (&seen[..], vec![kept.clone()]));
         content.write(4, lost.clone());
         content.sync();
-        assert_eq!((content.bytes(), cuts(&content)), (&seen[..], vec![kept.clone()]), "written in vain");
+        assert_eq!(
+            (content.bytes(), cuts(&content)),
+            (&seen[..], vec![kept.clone()]),
+            "rewriting lost pages does not make them durable"
+        );
         content.forget_clean(0..page + 5);
         assert_eq!(content.bytes()[..page], kept[..page]);
         content.forget_clean(page..3 * page);
@@ -296,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_the_device_is_not_forgotten() {
+    fn dirty_pages_are_not_evicted() {
         let mut content = Content::durable(vec![1; 3 * PAGE_BYTES]);
         content.write(PAGE_BYTES, vec![2]);
         content.forget_clean(0..3 * PAGE_BYTES);

@@ -1,17 +1,18 @@
-//! The dice of simulations: SplitMix64, one seed gives one sequence.
+//! The random number generator for simulations. It is SplitMix64, so the same seed always yields the same
+//! sequence.
 
-/// Draws numbers; small, and good enough to vary faults and workloads.
+/// A small random number generator that is good enough for varying faults and workloads.
 #[derive(Clone, Debug)]
 pub struct Draw(u64);
 
 impl Draw {
-    /// The sequence of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Any number.
+    /// Returns the next random number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -20,7 +21,8 @@ impl Draw {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is not 0; the bias is far below what a test could see.
+    /// Returns a random number below `bound`, which must not be 0. The modulo bias is far too small for a
+    /// test to detect.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }

@@ -1,35 +1,36 @@
-//! What goes wrong with the disk in memory: for one call, or for a while.
+//! Fault injection for the in-memory disk. A fault either affects one call or persists until it is cleared.
 
 use std::io;
 use std::path::Path;
 
-/// A fault for one coming call; of several for the same call the one armed first strikes.
+/// A fault that affects one future call. If several faults apply to the same call, the one that was injected
+/// first fires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The write fails and writes nothing.
     Write(io::ErrorKind),
-    /// The write stores at most so many bytes and says so.
+    /// The write stores at most this many bytes and returns the count.
     ShortWrite(usize),
-    /// The sync of whatever kind, or the `write_out`, fails. What it should have made durable is
-    /// lost, and a later one succeeds nevertheless, as with Linux.
+    /// A sync of any kind, or a `write_out`, fails. As on Linux, the data that it should have made durable is
+    /// lost, and a later sync still succeeds.
     Sync(io::ErrorKind),
-    /// The same for the sync of a directory, whose path ends with what it is armed for.
+    /// Like `Sync`, but for the sync of a directory whose path ends with the fault's path filter.
     SyncDir(io::ErrorKind),
     /// The `set_len` fails.
     SetLen(io::ErrorKind),
     /// The read fails.
     Read(io::ErrorKind),
-    /// The read past the cache has one bit wrong, which the disk has right.
+    /// A direct read returns one flipped bit, although the data on the disk is correct.
     FlippedPastCache,
     /// The `open` that creates a file fails.
     Create(io::ErrorKind),
     /// The rename fails.
     Rename(io::ErrorKind),
-    /// The sync takes so many milliseconds of [`MemoryDisk::take_busy_ms`].
+    /// The sync takes this many milliseconds, which are counted in [`MemoryDisk::take_busy_ms`].
     Slow(u64),
 }
 
-/// What a fault strikes.
+/// The kind of call that a fault applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
     Write,
@@ -42,20 +43,20 @@ pub(super) enum Call {
     Rename,
 }
 
-/// A fault that waits for its call.
+/// An injected fault that has not fired yet.
 struct Armed {
-    /// How many calls of its kind it lets pass.
+    /// The number of matching calls that succeed before the fault fires.
     calls_left: u32,
-    /// Strikes only paths with this in them.
+    /// The fault only applies to paths that contain this string.
     part: String,
     fault: Fault,
 }
 
-/// Everything that is armed or lasts.
+/// All one-time and persistent faults.
 #[derive(Default)]
 pub(super) struct Faults {
     armed: Vec<Armed>,
-    /// Parts of paths whose syncs take so many milliseconds.
+    /// Path substrings, each with the number of milliseconds that a sync of a matching path takes.
     slow: Vec<(String, u64)>,
     has_no_descriptors: bool,
 }
@@ -99,9 +100,9 @@ impl Faults {
         self.has_no_descriptors = is_denied;
     }
 
-    /// Before every call that needs a descriptor.
+    /// Fails if the process has no file descriptors left. Called before every call that needs one.
     pub(super) fn refuse_without_descriptor(&self) -> io::Result<()> {
-        /// Too many open files, on every Unix.
+        /// The error code for "too many open files" on every Unix.
         const EMFILE: i32 = 24;
         if self.has_no_descriptors { Err(io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
     }
@@ -135,13 +136,15 @@ mod tests {
     use crate::disk::{Disk, OpenMode, write_all_at};
 
     #[test]
-    fn what_lasts_strikes_its_paths_until_it_ends() {
+    fn faults_affect_only_matching_paths_until_cleared() {
         let disk = MemoryDisk::new();
         disk.create_dir_all(Path::new("/a")).unwrap();
         disk.create_dir_all(Path::new("/b")).unwrap();
-        let (here, there) = (Path::new("/a/f"), Path::new("/b/f"));
+        let here = Path::new("/a/f");
+        let there = Path::new("/b/f");
         let open = |path| disk.open(path, OpenMode::Create);
-        let (one, other) = (open(here).unwrap(), open(there).unwrap());
+        let one = open(here).unwrap();
+        let other = open(there).unwrap();
         disk.set_slow("/a", 7);
         disk.inject_at("/a", 0, Fault::Sync(io::ErrorKind::Other));
         other.sync_data().unwrap();

@@ -1,6 +1,6 @@
-//! An open file of the disk in memory: what a call does, and which faults strike it.
+//! An open file on the in-memory disk, including the faults that affect each call.
 //!
-//! It keeps its bytes whatever becomes of its name.
+//! The handle keeps its content even if the file is renamed or deleted.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
@@ -16,7 +16,7 @@ pub(super) struct MemoryFile {
     pub(super) path: PathBuf,
     pub(super) content: File,
     pub(super) writable: bool,
-    /// Failures of the device that this handle was told of, or that came before it.
+    /// The number of device failures that this handle has reported or that occurred before it was opened.
     pub(super) heard: AtomicU64,
 }
 
@@ -29,14 +29,14 @@ impl MemoryFile {
         let mut state = self.disk.state();
         state.refuse_if_off()?;
         state.failure(Call::Read, &self.path)?;
-        let content = self.content.lock().expect("no holder panics");
+        let content = self.content.lock().expect("mutex poisoned");
         let bytes = content.bytes();
         let start = usize::try_from(position).unwrap_or(usize::MAX).min(bytes.len());
         let count = buf.len().min(bytes.len() - start);
         buf[..count].copy_from_slice(&bytes[start..start + count]);
         let path = self.path.clone();
         if state.is_cold(&path, position, count as u64) && state.is_wait_forbidden {
-            return Err(io::Error::other("the reader would wait for the device, and must not"));
+            return Err(io::Error::other("the read would block on the device, but blocking is forbidden"));
         }
         if leaves_hot && let Some(hot) = state.evicted.get_mut(&path) {
             hot.extend(pages_of(position, count as u64));
@@ -56,7 +56,7 @@ impl DiskFile for MemoryFile {
     fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         match self.residency(position, buf.len() as u64) {
             Residency::Cold => {
-                // The kernel has the device begin all the same.
+                // The kernel starts the device read even though the call fails.
                 let path = self.path.clone();
                 self.disk.state().journal.push(DiskOperation::Read { path, position, len_bytes: 0 });
                 Err(io::ErrorKind::WouldBlock.into())
@@ -79,7 +79,7 @@ impl DiskFile for MemoryFile {
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        assert!(slices.len() <= IO_SLICES_MAX, "the system refuses longer vectors");
+        assert!(slices.len() <= IO_SLICES_MAX, "a vectored write must not exceed `IOV_MAX` slices");
         self.disk.wait(0)?;
         let mut state = self.disk.state();
         state.step()?;
@@ -93,7 +93,7 @@ impl DiskFile for MemoryFile {
         let growth = (start + bytes.len()).saturating_sub(names::len_of(&self.content) as usize) as u64;
         state.refuse_if_full(&self.path, growth)?;
         let len = bytes.len();
-        self.content.lock().expect("no holder panics").write(start, bytes);
+        self.content.lock().expect("mutex poisoned").write(start, bytes);
         state.done(DiskOperation::Write {
             path: self.path.clone(),
             position,
@@ -107,10 +107,10 @@ impl DiskFile for MemoryFile {
         self.disk.wait_for_sync(&self.path)?;
         let mut state = self.disk.state();
         state.step()?;
-        // The device may keep all of it or nothing: a power cut draws that anyway.
+        // The device may keep all or none of the data. A power cut chooses that at random anyway.
         state
             .failure(Call::Sync, &self.path)
-            .inspect_err(|_| self.content.lock().expect("no holder panics").fail_sync())?;
+            .inspect_err(|_| self.content.lock().expect("mutex poisoned").fail_sync())?;
         state.done(DiskOperation::WriteOut { path: self.path.clone(), position, len_bytes })
     }
 
@@ -121,7 +121,7 @@ impl DiskFile for MemoryFile {
             return state.done(DiskOperation::Sync(self.path.clone()));
         }
         let failure = state.failure(Call::Sync, &self.path);
-        let mut content = self.content.lock().expect("no holder panics");
+        let mut content = self.content.lock().expect("mutex poisoned");
         match failure {
             Err(_) => content.fail_sync(),
             Ok(()) => content.sync(),
@@ -129,7 +129,7 @@ impl DiskFile for MemoryFile {
         let has_failed = content.tell_failure(&self.heard);
         failure?;
         if has_failed {
-            return Err(io::Error::other("an earlier write has failed"));
+            return Err(io::Error::other("an earlier write failed"));
         }
         state.done(DiskOperation::Sync(self.path.clone()))
     }
@@ -144,8 +144,9 @@ impl DiskFile for MemoryFile {
 
     fn forget_clean(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         self.disk.state().refuse_if_off()?;
-        let (start, end) = (position as usize, (position + len_bytes) as usize);
-        self.content.lock().expect("no holder panics").forget_clean(start..end);
+        let start = position as usize;
+        let end = (position + len_bytes) as usize;
+        self.content.lock().expect("mutex poisoned").forget_clean(start..end);
         Ok(())
     }
 
@@ -155,7 +156,7 @@ impl DiskFile for MemoryFile {
         state.step()?;
         state.failure(Call::SetLen, &self.path)?;
         let len = usize::try_from(len_bytes).map_err(io::Error::other)?;
-        self.content.lock().expect("no holder panics").set_len(len);
+        self.content.lock().expect("mutex poisoned").set_len(len);
         state.done(DiskOperation::SetLen(self.path.clone(), len_bytes))
     }
 
