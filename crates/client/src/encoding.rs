@@ -1,29 +1,46 @@
-//! Keys and values to and from bytes, as Kafka's own serializers have them.
+//! Converts keys and values to and from bytes, in the same formats as Kafka's built-in serializers.
 
 use bytes::Bytes;
 
-/// Why a key or value could not be encoded or decoded.
+/// The error returned when a key or value cannot be encoded or decoded.
 pub type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What can be a key or a value: bytes, text, numbers (big-endian), [`Json`]; `None` and `()` are null.
+/// A type that can be written as the key or value of a record.
+///
+/// This crate implements it for these types:
+///
+/// - Byte slices, arrays and buffers are written unchanged, and strings are written as UTF-8.
+/// - Numbers are written in big-endian byte order.
+/// - [`Json`] serializes the value that it wraps.
+/// - `None` and `()` are written as null.
+///
+/// Implement it for your own types to use another format.
 pub trait Encode {
-    /// Its bytes, or `None` for null. What has none of its own writes them to `scratch`, which is empty.
+    /// Returns the encoded bytes, or `None` for null.
+    ///
+    /// A type that already holds its bytes can return them directly. Any other type writes them to `scratch`,
+    /// which is empty on entry, and returns that.
     ///
     /// # Errors
-    /// Any; the record is not sent.
+    ///
+    /// An implementation may return any error. The record is then not sent.
     fn encode<'a>(&'a self, scratch: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, EncodingError>;
 }
 
-/// What a key or a value can be read as. Null is an error, except for an `Option`.
+/// A type that the key or value of a record can be read as.
+///
+/// The lifetime lets a type such as `&str` borrow from the record instead of copying. The implementations in
+/// this crate fail on a null key or value, unless you decode into an `Option`.
 pub trait Decode<'a>: Sized {
-    /// Reads `bytes`, which are `None` for null.
+    /// Decodes `bytes`, which is `None` for a null key or value.
     ///
     /// # Errors
-    /// Any; it concerns that record alone.
+    ///
+    /// An implementation may return any error. It affects only that record.
     fn decode(bytes: Option<&'a [u8]>) -> Result<Self, EncodingError>;
 }
 
-macro_rules! as_they_are {
+macro_rules! raw_bytes {
     ($($type:ty),*) => {$(
         impl Encode for $type {
             #[inline]
@@ -33,7 +50,7 @@ macro_rules! as_they_are {
         }
     )*};
 }
-as_they_are!([u8], Vec<u8>, Bytes, str, String);
+raw_bytes!([u8], Vec<u8>, Bytes, str, String);
 
 macro_rules! big_endian {
     ($($type:ty),*) => {$(
@@ -47,7 +64,7 @@ macro_rules! big_endian {
         impl Decode<'_> for $type {
             fn decode(bytes: Option<&[u8]>) -> Result<Self, EncodingError> {
                 let bytes = <&[u8]>::decode(bytes)?;
-                let wrong = |_| format!("{} bytes are no {}", bytes.len(), stringify!($type));
+                let wrong = |_| format!("cannot decode {} bytes as {}", bytes.len(), stringify!($type));
                 Ok(Self::from_be_bytes(bytes.try_into().map_err(wrong)?))
             }
         }
@@ -82,7 +99,7 @@ impl<T: Encode> Encode for Option<T> {
 
 impl<'a> Decode<'a> for &'a [u8] {
     fn decode(bytes: Option<&'a [u8]>) -> Result<Self, EncodingError> {
-        Ok(bytes.ok_or("it is null; an Option takes that")?)
+        Ok(bytes.ok_or("the data is null; decode it as an Option to accept null")?)
     }
 }
 
@@ -110,7 +127,7 @@ impl<'a, T: Decode<'a>> Decode<'a> for Option<T> {
     }
 }
 
-/// A key or value as JSON, by serde.
+/// A wrapper that encodes or decodes a key or value as JSON, using serde.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Json<T>(pub T);
 

@@ -1,4 +1,4 @@
-//! What can go wrong, and what to do then.
+//! The client's error types, and how they are classified.
 
 use std::fmt;
 
@@ -6,129 +6,139 @@ use klamm_protocol::error_code::ErrorCode as Code;
 
 use crate::partition::TopicPartition;
 
-/// What to do about an error.
+/// The kind of an [`Error`], which tells you how to respond to it. [`Error::class`] returns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// The client has tried for as long as it may; the same call can succeed later.
+    /// The failure is temporary. The client has retried for as long as its settings allow, but the same call
+    /// may succeed later.
     Retriable,
-    /// This transaction is lost, the producer is not: abort, and begin the next.
+    /// The current transaction has failed, but the producer is still usable. Abort the transaction and begin
+    /// a new one.
     Abortable,
-    /// Make a new client, or grant what is missing.
+    /// Retrying will not help. Create a new client, or grant the missing permission.
     Fatal,
-    /// The input is wrong: a record, a name, a property, a position.
+    /// The caller's input is invalid, for example a record, a name, a property or a position.
     Caller,
 }
 
-/// Why a call failed; [`Error::class`] says what to do.
+/// The error returned by the client's operations.
 ///
-/// The message is complete by itself. An error that wraps another includes its text, and also returns it as its `source`.
+/// Use [`Error::class`] to decide how to respond, and [`Error::code`] to check for a specific Kafka error.
+///
+/// The message is self-contained. An error that wraps another includes that error's text, and also returns it
+/// from `source`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
-    /// A broker said no.
+    /// A broker responded with an error code.
     Refused {
-        /// Kafka's code.
+        /// The Kafka error code.
         code: ErrorCode,
-        /// The topic, partition, group or whatever else was asked about.
+        /// The topic, partition, group or other resource that the error applies to.
         about: String,
-        /// The broker's own words.
+        /// The broker's error message, if it sent one.
         message: Option<String>,
     },
-    /// No connection could be made, or it ended.
+    /// A connection could not be established, or it was closed.
     Network {
-        /// `host:port`.
+        /// The peer's address, as `host:port`.
         address: String,
-        /// What happened, and what to look at.
+        /// A description of the failure, with advice on what to check.
         reason: String,
     },
-    /// The port speaks another protocol, its certificate is not accepted, or the login is not.
+    /// The security handshake failed: the port uses another protocol, a certificate was rejected, or
+    /// authentication failed.
     NotLetIn {
-        /// `host:port`.
+        /// The peer's address, as `host:port`.
         address: String,
-        /// Which of them, and the property to set.
+        /// A description of the failure, including the property to change.
         reason: String,
     },
-    /// An answer that no broker gives; its connection was closed.
+    /// The peer sent a response that violates the Kafka protocol. The client has closed the connection.
     Malformed {
-        /// `host:port`.
+        /// The peer's address, as `host:port`.
         address: String,
-        /// What was wrong with it.
+        /// A description of the violation.
         reason: String,
     },
-    /// The broker is too old for this.
+    /// The broker is too old for this operation.
     Unsupported {
-        /// Kafka's name of the request.
+        /// The name of the Kafka API.
         api: &'static str,
-        /// What of it is missing, and since when Kafka has it.
+        /// The version or field that the broker lacks, or the Kafka release that introduced the API.
         reason: String,
     },
-    /// A time limit has passed.
+    /// The operation did not complete within its time limit.
     TimedOut {
-        /// What sets the limit.
+        /// The property that sets the limit.
         property: &'static str,
-        /// Its value.
+        /// The limit, in milliseconds.
         after_ms: u64,
-        /// What stood in the way last.
+        /// The last error that occurred before the timeout, if any.
         last: Option<Box<Error>>,
     },
-    /// `buffer.memory` is taken by records that are not yet acknowledged.
+    /// The producer's buffer (`buffer.memory`) is full of records that are not yet acknowledged.
     BufferFull,
-    /// One record is larger than a request or the buffer may be.
+    /// A single record is larger than the request size limit or the producer's buffer.
     RecordTooLarge {
-        /// With key, headers and the head of a batch.
+        /// The size of the record, including its key, its headers and the batch header.
         size_bytes: usize,
-        /// What sets the limit.
+        /// The property that sets the limit.
         property: &'static str,
-        /// Its value.
+        /// The limit, in bytes.
         limit_bytes: usize,
     },
-    /// A property is unknown, or its value impossible.
+    /// A property is unknown or has an invalid value.
     Config {
-        /// `file:line`, if it came from a file.
+        /// The location of the property as `file:line`, if it was read from a file.
         origin: Option<String>,
-        /// The property.
+        /// The name of the property.
         key: String,
-        /// The value, and what is allowed.
+        /// What is wrong with the value, and which values are allowed.
         problem: String,
     },
-    /// A call that makes no sense as it is, or a key or value that cannot be encoded.
+    /// The arguments of a call are invalid, or a key or value cannot be encoded.
     Invalid(String),
-    /// One record could not be decoded or handled; its neighbours are not affected.
+    /// A single record could not be decoded or processed. Other records are not affected.
     Record {
-        /// Where it is.
+        /// The record's partition.
         partition: TopicPartition,
-        /// Its offset.
+        /// The record's offset.
         offset: i64,
-        /// What the decoder or the handler said.
+        /// The error message from the decoder or the handler.
         reason: String,
     },
-    /// A batch cannot be read. Its partition stands still until `seek`; the others go on.
+    /// A record batch cannot be read. Its partition returns no more records until you call `seek`. Other
+    /// partitions are not affected.
     Corrupt {
-        /// Where it is.
+        /// The partition that contains the batch.
         partition: TopicPartition,
-        /// The first offset that was not handed out.
+        /// The first offset that was not returned to the application.
         offset: i64,
-        /// The first one behind the batch.
+        /// The first offset after the batch. Seek to it to skip the batch.
         next_offset: i64,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
     },
-    /// Records that were read are gone (KIP-320), and `auto.offset.reset` is `none`. The partition waits for `seek`.
+    /// The log was truncated, so records that the consumer has already read no longer exist (KIP-320), and
+    /// `auto.offset.reset` is `none`. The partition returns no more records until you call `seek`.
     Truncated {
-        /// Which one.
+        /// The partition that was truncated.
         partition: TopicPartition,
-        /// Where the logs part.
+        /// The first offset at which the log differs from the records that were read.
         offset: i64,
     },
-    /// Nothing is committed, and `auto.offset.reset` is `none`. The partition waits for `seek`.
+    /// The partition has no committed offset, and `auto.offset.reset` is `none`. The partition returns no
+    /// records until you call `seek`.
     NoOffset(TopicPartition),
-    /// The group has gone on without this consumer, or has given the partition or the record to another. Poll again.
+    /// The consumer is no longer a current member of its group, or the partition or record now belongs to
+    /// another member. Poll again to continue.
     NotAssigned(String),
-    /// The transaction cannot be committed any more.
+    /// The transaction can no longer be committed. The inner error is the cause.
     TransactionLost(Box<Error>),
-    /// The client has met an error that it cannot go on from.
+    /// The client has hit an unrecoverable error and cannot be used any more. The inner error is the cause.
     Failed(Box<Error>),
-    /// The client was closed.
+    /// The client has been closed.
     Closed,
 }
 
@@ -139,40 +149,45 @@ impl fmt::Display for Error {
             Self::Network { address, reason } | Self::NotLetIn { address, reason } => {
                 write!(f, "{address}: {reason}")
             }
-            Self::Malformed { address, reason } => write!(f, "{address} sent a malformed answer: {reason}"),
-            Self::Unsupported { api, reason } => write!(f, "the broker does not serve {api}{reason}"),
+            Self::Malformed { address, reason } => write!(f, "{address} sent a malformed response: {reason}"),
+            Self::Unsupported { api, reason } => write!(f, "the broker does not support {api}{reason}"),
             Self::TimedOut { property, after_ms, last } => {
-                write!(f, "gave up after {after_ms} ms ({property}){}", after(": ", last))
+                write!(f, "timed out after {after_ms} ms ({property}){}", after(": ", last))
             }
             Self::BufferFull => f.write_str("buffer.memory is full"),
             Self::RecordTooLarge { size_bytes, property, limit_bytes } => {
-                write!(f, "the record takes {size_bytes} bytes, {property} allows {limit_bytes}")
+                write!(f, "the record is {size_bytes} bytes, but {property} allows at most {limit_bytes}")
             }
             Self::Config { origin: Some(origin), key, problem } => write!(f, "{origin}: {key}: {problem}"),
             Self::Config { origin: None, key, problem } => write!(f, "{key}: {problem}"),
             Self::Invalid(message) => f.write_str(message),
             Self::Record { partition, offset, reason } => write!(f, "{partition}, offset {offset}: {reason}"),
             Self::Corrupt { partition, offset, next_offset, reason } => {
-                write!(f, "{partition}, offset {offset}: {reason}; reading can go on at offset {next_offset}")
+                write!(
+                    f,
+                    "{partition}, offset {offset}: {reason}; the next batch starts at offset {next_offset}"
+                )
             }
             Self::Truncated { partition, offset } => {
                 write!(
                     f,
-                    "{partition} was cut: from offset {offset} on it holds other records than were read"
+                    "{partition} was truncated: from offset {offset} onwards, the log differs from \
+                     the records already read"
                 )
             }
             Self::NoOffset(partition) => {
                 write!(f, "{partition} has no committed offset, and auto.offset.reset is none")
             }
             Self::NotAssigned(message) => write!(f, "{message}; poll again"),
-            Self::TransactionLost(cause) => write!(f, "the transaction is lost: {cause}"),
+            Self::TransactionLost(cause) => write!(f, "the transaction cannot be committed: {cause}"),
             Self::Failed(cause) => write!(f, "{cause}"),
             Self::Closed => f.write_str("the client is closed"),
         }
     }
 }
 
-/// Written by hand because a derived `source` would return the `Box`, which does not downcast to `Error`.
+/// Implemented manually because a derived `source` would return the `Box`, which does not downcast to
+/// `Error`.
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
@@ -189,8 +204,15 @@ fn after(separator: &str, text: &Option<impl fmt::Display>) -> String {
 }
 
 impl Error {
-    /// What to do. Retriable are timeouts, the network, a full buffer and `NotAssigned`; fatal are `NotLetIn`, `Unsupported`,
-    /// `Failed` and `Closed`; a refusal goes by its code; `TransactionLost` is abortable; the rest is the caller's.
+    /// Returns the class of this error, which tells you how to respond to it.
+    ///
+    /// | Error | Class |
+    /// |---|---|
+    /// | `Network`, `Malformed`, `TimedOut`, `BufferFull`, `NotAssigned` | [`Class::Retriable`] |
+    /// | `TransactionLost` | [`Class::Abortable`] |
+    /// | `NotLetIn`, `Unsupported`, `Failed`, `Closed` | [`Class::Fatal`] |
+    /// | `Refused` | Depends on the error code. |
+    /// | All others | [`Class::Caller`] |
     #[must_use]
     pub fn class(&self) -> Class {
         match self {
@@ -212,7 +234,8 @@ impl Error {
         }
     }
 
-    /// What lies behind a timeout, a lost transaction or a failed client; else this error.
+    /// Returns the underlying cause of a timeout, a failed transaction or a failed client. For any other
+    /// error, returns the error itself.
     #[must_use]
     pub fn root(&self) -> &Self {
         match self {
@@ -223,7 +246,7 @@ impl Error {
         }
     }
 
-    /// Kafka's code, where a broker's refusal is at the root.
+    /// Returns the Kafka error code if the [root cause](Self::root) is an error response from a broker.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self.root() {
@@ -241,12 +264,13 @@ impl Error {
         if code == 0 { Ok(()) } else { Err(Self::refused(code, about, message)) }
     }
 
-    /// For what was asked about and is missing in the answer.
+    /// Returns the error for an item that was in the request but is missing from the response.
     pub(crate) fn left_out(about: impl fmt::Display) -> Self {
-        Self::refused(Code::NetworkException, about, Some("the answer leaves it out"))
+        Self::refused(Code::NetworkException, about, Some("missing from the response"))
     }
 
-    /// `advice` is added if the peer simply closed the connection.
+    /// Returns the error for a connection that ended. `advice` is appended if the peer simply closed the
+    /// connection.
     pub(crate) fn connection_ended(address: &str, error: &std::io::Error, advice: &str) -> Self {
         use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         let reason = match error.kind() {
@@ -264,13 +288,17 @@ impl Error {
         self.class() == Class::Retriable
     }
 
-    /// To match on; `None` for what no broker said.
+    /// Returns the protocol's error code for use in a `match`, or `Code::None` if the error did not come from
+    /// a broker.
     pub(crate) fn wire_code(&self) -> Code {
         self.code().map_or(Code::None, |code| Code::of(code.0))
     }
 }
 
-/// One of Kafka's error codes; prints as Kafka names it. Those that programs act on have constants.
+/// A Kafka error code.
+///
+/// It is displayed under its Kafka name, such as `UNKNOWN_TOPIC_OR_PARTITION`. The codes that applications
+/// commonly handle are available as constants.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ErrorCode(pub i16);
 
@@ -301,7 +329,8 @@ impl ErrorCode {
         INVALID_RECORD_STATE = InvalidRecordState,
     }
 
-    /// One table for all APIs; where an API gives a code a meaning of its own, its core looks for that first.
+    /// Classifies the code in the same way for all APIs. If an API gives a code a special meaning, its state
+    /// machine checks for that code first.
     fn class(self) -> Class {
         match Code::of(self.0) {
             Code::CorruptMessage
@@ -372,15 +401,18 @@ impl fmt::Debug for ErrorCode {
     }
 }
 
-/// A record that was not acknowledged.
+/// The error for a record that the broker did not acknowledge.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}")]
 #[non_exhaustive]
 pub struct DeliveryError {
-    /// Why not.
+    /// The reason for the failure.
     #[source]
     pub cause: Error,
-    /// False only if it was never sent, or refused each time: then sending it again makes no duplicate.
+    /// Whether the record may have been written despite the error.
+    ///
+    /// This is `false` only if the record was never sent, or if the broker rejected every attempt. In that
+    /// case, sending the record again cannot create a duplicate.
     pub may_be_written: bool,
 }
 
@@ -390,16 +422,17 @@ impl From<Error> for DeliveryError {
     }
 }
 
-/// Records that failed since the last flush, and whose [`Delivery`](crate::Delivery) has not told so.
+/// The error for records that have failed since the last flush, and whose [`Delivery`](crate::Delivery) has
+/// not reported the failure.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{count} of the records failed, the first for {partition}: {cause}")]
+#[error("{count} of the records failed; the first failure was for {partition}: {cause}")]
 #[non_exhaustive]
 pub struct FlushError {
-    /// How many.
+    /// The number of records that failed.
     pub count: usize,
-    /// Where the first of them was to go.
+    /// The destination of the first record that failed.
     pub partition: TopicPartition,
-    /// Why it did not.
+    /// The reason why the first record failed.
     #[source]
     pub cause: Error,
 }

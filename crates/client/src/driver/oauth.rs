@@ -1,4 +1,5 @@
-//! Tokens for OAUTHBEARER: from the user's code, an endpoint (KIP-768), a file, or unsigned as for Kafka's own tests.
+//! Token providers for OAUTHBEARER: a callback from the application, a token endpoint (KIP-768), a file, or
+//! an unsigned token like those in Kafka's own tests.
 
 use std::collections::BTreeMap;
 
@@ -25,17 +26,17 @@ pub(super) struct Endpoint {
     http: Http,
     authorization: String,
     form: String,
-    /// The last token, and until when it is used.
+    /// The most recent token, and the time until which it is reused.
     kept: tokio::sync::Mutex<(String, MonoMs)>,
 }
 
 impl Tokens {
-    /// `options` are those of `sasl.jaas.config`.
+    /// Creates the provider that the properties select. `options` are the options in `sasl.jaas.config`.
     pub(super) fn of(values: &Values, options: &BTreeMap<String, String>) -> Result<Self, Error> {
         let Some(url) = values.optional(URL) else {
             let subject = options.get("unsecuredLoginStringClaim_sub").cloned();
             let subject =
-                subject.ok_or_else(|| values.error(URL, "is not set, and OAUTHBEARER needs a token"))?;
+                subject.ok_or_else(|| values.error(URL, "is not set, but OAUTHBEARER requires a token"))?;
             let lifetime_s = options.get("unsecuredLoginLifetimeSeconds").and_then(|text| text.parse().ok());
             return Ok(Self::Unsigned { subject, lifetime_s: lifetime_s.unwrap_or(3_600) });
         };
@@ -45,7 +46,8 @@ impl Tokens {
         let either =
             |key: &str, option: &str| values.optional(key).or(options.get(option).map(String::as_str));
         let needed = |key, option| {
-            either(key, option).ok_or_else(|| values.error(key, "is not set, and the endpoint needs it"))
+            either(key, option)
+                .ok_or_else(|| values.error(key, "is not set, but the token endpoint requires it"))
         };
         let id = needed("sasl.oauthbearer.client.credentials.client.id", "clientId")?;
         let secret = needed("sasl.oauthbearer.client.credentials.client.secret", "clientSecret")?;
@@ -54,7 +56,8 @@ impl Tokens {
         };
         let scope = either("sasl.oauthbearer.scope", "scope")
             .map(|scope| format!("&scope={}", scope.bytes().map(escape).collect::<String>()));
-        // As in Java, the endpoint's trust is not the brokers': it is the system's, or stands among the options.
+        // As in the Java client, the endpoint does not use the brokers' trust store. It uses the `ssl.*` JAAS
+        // options, or else the system's trust store.
         let own = options
             .iter()
             .filter(|(key, _)| key.starts_with("ssl."))
@@ -68,7 +71,7 @@ impl Tokens {
     }
 
     pub(super) async fn get(&self, runtime: &dyn Runtime) -> Result<String, Error> {
-        let failed = |reason: String| Error::Network { address: "the source of tokens".to_owned(), reason };
+        let failed = |reason: String| Error::Network { address: "the token provider".to_owned(), reason };
         match self {
             Self::Own(source) => source().await.map_err(|error| failed(error.to_string())),
             Self::Endpoint(endpoint) => endpoint.token(runtime).await,
@@ -89,7 +92,8 @@ impl Tokens {
 impl Endpoint {
     async fn token(&self, runtime: &dyn Runtime) -> Result<String, Error> {
         let mut kept = self.kept.lock().await;
-        let (asked_at, address) = (runtime.mono(), self.http.address.to_string());
+        let asked_at = runtime.mono();
+        let address = self.http.address.to_string();
         if asked_at < kept.1 {
             return Ok(kept.0.clone());
         }
@@ -102,18 +106,19 @@ impl Endpoint {
         let answer: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let Some(token) = answer["access_token"].as_str() else {
             let reason = format!(
-                "status {status} and no token: {}",
+                "the token endpoint returned status {status} and no token: {}",
                 answer["error"].as_str().unwrap_or("no reason given")
             );
             return Err(match status {
                 400 | 401 | 403 => Error::NotLetIn {
                     address,
-                    reason: format!("{reason}; see sasl.oauthbearer.client.credentials.client.secret"),
+                    reason: format!("{reason}; check sasl.oauthbearer.client.credentials.client.secret"),
                 },
                 _ => Error::Network { address, reason },
             });
         };
-        // For four fifths of its life, as Java's sasl.login.refresh.window.factor has it.
+        // Reuse the token for 80% of its lifetime, which is the default of Java's
+        // `sasl.login.refresh.window.factor`.
         *kept = (
             token.to_owned(),
             asked_at.plus_ms(answer["expires_in"].as_u64().unwrap_or(0).saturating_mul(800)),

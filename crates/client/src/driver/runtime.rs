@@ -1,5 +1,6 @@
-//! The world: time, tasks, randomness and connections. [`Tokio`] is the real one; `klamm-testing` has a simulated one.
-#![allow(clippy::disallowed_methods, reason = "implements Runtime on the real machine")]
+//! The [`Runtime`] trait, through which the client gets time, tasks, randomness and connections.
+//! [`TokioRuntime`] is the real implementation, and `klamm-testing` has a simulated one.
+#![allow(clippy::disallowed_methods, reason = "implements Runtime with the real clock and network")]
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,58 +16,61 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::core::promise::lock;
 
-/// Returns a valid OAUTHBEARER token. It is called for each login.
+/// A callback that returns a valid OAUTHBEARER token. It is called for each authentication.
 pub(crate) type TokenSource = Arc<
     dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + Sync,
 >;
 
-/// Work for [`Runtime::run_after_shutdown`]. It receives the runtime that it runs on.
+/// A task for [`Runtime::run_after_shutdown`]. It receives the runtime that it runs on.
 pub type LastWork = Box<dyn FnOnce(Arc<dyn Runtime>) -> BoxFuture<'static, ()> + Send>;
 
 /// How long dropping a client, or shutting down its runtime, may block a thread.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The sizes of a socket's buffers; `None` leaves one to the system.
+/// The sizes of a socket's buffers. `None` keeps the operating system's default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SocketBuffers {
-    /// `send.buffer.bytes`.
+    /// The size of the send buffer, from `send.buffer.bytes`.
     pub send_bytes: Option<u32>,
-    /// `receive.buffer.bytes`.
+    /// The size of the receive buffer, from `receive.buffer.bytes`.
     pub receive_bytes: Option<u32>,
 }
 
-/// All that a client needs of the world. Boxed futures cost a request, not a record.
+/// Everything that a client needs from its environment: clocks, randomness, tasks and connections.
+///
+/// The methods return boxed futures. That costs allocations for each request, but not for each record.
 pub trait Runtime: Send + Sync + 'static {
-    /// A clock that never goes back.
+    /// Returns the time on a monotonic clock.
     fn mono(&self) -> MonoMs;
-    /// The time of day.
+    /// Returns the wall-clock time.
     fn wall(&self) -> WallMs;
-    /// Good enough for nonces.
+    /// Returns a random number that is suitable for use as a nonce.
     fn random(&self) -> u128;
-    /// Runs a task to its end.
+    /// Spawns a task that runs to completion in the background.
     fn spawn(&self, task: BoxFuture<'static, ()>);
-    /// Ends at that time; one that is more than a year ahead may end sooner.
+    /// Returns a future that completes at `at`. If `at` is more than a year away, it may complete earlier.
     fn sleep_until(&self, at: MonoMs) -> BoxFuture<'static, ()>;
-    /// Resolves the name and connects to one of its addresses.
+    /// Resolves `host` and connects to one of its addresses.
     fn connect<'a>(
         &'a self,
         host: &'a str,
         port: u16,
         buffers: SocketBuffers,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
-    /// Runs `work` on another runtime, because this one is shutting down, and waits briefly for it. The default drops it.
+    /// Runs `work` on another runtime because this one is shutting down, and waits briefly for it to finish.
+    /// The default implementation drops `work`.
     fn run_after_shutdown(&self, _work: LastWork) {}
-    /// Waits briefly for `done` if the calling thread is outside the runtime, and may be about to end the process. The default
-    /// returns at once.
+    /// Blocks briefly until `done` completes if the calling thread is outside the runtime, because that
+    /// thread may be about to exit the process. The default implementation returns immediately.
     fn block_if_outside(&self, _done: BoxFuture<'_, ()>) {}
 }
 
 impl dyn Runtime {
-    /// What `work` gives, or `None` at the deadline.
+    /// Awaits `work` and returns its output, or returns `None` if `deadline` passes first.
     pub async fn until<T>(&self, deadline: MonoMs, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -75,13 +79,13 @@ impl dyn Runtime {
         }
     }
 
-    /// The time when `duration` has passed.
+    /// Returns the time that is `duration` from now.
     pub fn after(&self, duration: Duration) -> MonoMs {
         self.mono().plus_ms(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
-/// The real machine, by a runtime of tokio's.
+/// The [`Runtime`] that uses tokio with the real clock and network.
 pub struct Tokio {
     handle: tokio::runtime::Handle,
     started: tokio::time::Instant,
@@ -90,15 +94,17 @@ pub struct Tokio {
 
 type Connector = Box<dyn Fn(&str, u16) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync>;
 
-/// The head start of each address of a name before the next (RFC 8305): one that is silent must not hide the others.
+/// The delay between connection attempts to the addresses of one host (RFC 8305). The attempts overlap, so an
+/// unresponsive address does not block the others.
 const HEAD_START: Duration = Duration::from_millis(250);
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 impl Tokio {
-    /// The one that the caller runs on.
+    /// Returns a runtime that uses the current tokio runtime.
     ///
     /// # Panics
-    /// Outside of one.
+    ///
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn current() -> Self {
         Self {
@@ -108,7 +114,7 @@ impl Tokio {
         }
     }
 
-    /// With another way to a host and port than TCP, such as to a broker in the same process.
+    /// Replaces TCP with a custom connector, for example to reach a broker in the same process.
     #[cfg(feature = "wire")]
     #[must_use]
     pub fn connecting_by<F>(self, connect: impl Fn(&str, u16) -> F + Send + Sync + 'static) -> Self
@@ -130,7 +136,7 @@ impl Runtime for Tokio {
 
     fn random(&self) -> u128 {
         let mut bytes = [0; 16];
-        getrandom::fill(&mut bytes).expect("the system gives random bytes");
+        getrandom::fill(&mut bytes).expect("the operating system failed to provide random bytes");
         u128::from_ne_bytes(bytes)
     }
 
@@ -154,8 +160,8 @@ impl Runtime for Tokio {
         }
         Box::pin(async move {
             let mut addresses = tokio::net::lookup_host((host, port)).await?;
-            let (mut tries, mut failure) =
-                (FuturesUnordered::new(), io::Error::other("the name has no address"));
+            let mut tries = FuturesUnordered::new();
+            let mut failure = io::Error::other("the host name did not resolve to any address");
             loop {
                 tries.extend(addresses.next().map(|address| connected(address, buffers)));
                 match tokio::time::timeout(HEAD_START, tries.next()).await {
@@ -169,11 +175,12 @@ impl Runtime for Tokio {
     }
 
     fn run_after_shutdown(&self, work: LastWork) {
-        // A custom connector leads to something in this process, which is shutting down too.
+        // A custom connector leads to a peer in this process, which is shutting down too.
         if self.connector.is_some() {
             return;
         }
-        // The clients of a runtime end one after the other, and must not each wait for a broker that is silent.
+        // A runtime's clients are dropped one after another. They must not each wait for the same
+        // unresponsive broker.
         static GAVE_UP_AT: Mutex<Option<Instant>> = Mutex::new(None);
         if lock(&GAVE_UP_AT).is_some_and(|at| at.elapsed() < BLOCK_TIME_MAX) {
             return;
@@ -188,7 +195,7 @@ impl Runtime for Tokio {
             if outcome.is_err() {
                 *lock(&GAVE_UP_AT) = Some(Instant::now());
             }
-            // A name lookup that is still running must not be waited for.
+            // Do not wait for a DNS lookup that is still running.
             runtime.shutdown_background();
         };
         if let Ok(thread) = std::thread::Builder::new().name("klamm-client-exit".to_owned()).spawn(run) {
@@ -212,7 +219,7 @@ impl Runtime for Tokio {
 
 impl std::fmt::Debug for Tokio {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tokio").finish_non_exhaustive()
+        f.debug_struct("TokioRuntime").finish_non_exhaustive()
     }
 }
 
@@ -231,6 +238,7 @@ async fn connected(address: SocketAddr, buffers: SocketBuffers) -> io::Result<Tc
     socket.set_keepalive(true)?;
     socket.set_nodelay(true)?;
     let stream = socket.connect(address).await?;
-    // A port of this machine that nobody listens on can be connected to itself.
+    // When nothing listens on a local port, TCP can connect a socket to itself. Treat that as a refused
+    // connection.
     if stream.local_addr()? == address { Err(io::ErrorKind::ConnectionRefused.into()) } else { Ok(stream) }
 }

@@ -1,4 +1,5 @@
-//! TLS by Kafka's properties, and its failures in words that name the property to set.
+//! Configures TLS from Kafka's properties, and turns TLS failures into errors that name the property to
+//! change.
 
 use std::io;
 
@@ -15,7 +16,7 @@ use crate::config::Values;
 use crate::core::metadata::Address;
 use crate::error::Error;
 
-/// Where Debian, Red Hat, SUSE, and Alpine with macOS keep the authorities that the system trusts.
+/// The locations of the system's CA bundle on Debian, on Red Hat, on SUSE, and on Alpine and macOS.
 const SYSTEM_STORES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -27,14 +28,15 @@ pub(super) struct Tls(TlsConnector);
 
 impl Tls {
     pub(super) fn of(values: &Values, now: WallMs) -> Result<Self, Error> {
-        // Old files list versions beside these that Java has switched off as well.
+        // Old configuration files also list earlier TLS versions. They are ignored, because Java has disabled
+        // them too.
         let is_allowed = |name: &&str| {
             *name == "TLSv1.2" || *name == "TLSv1.3" && values.text("ssl.protocol") != "TLSv1.2"
         };
         let protocols: Vec<_> =
             values.list("ssl.enabled.protocols").filter(is_allowed).map(str::to_owned).collect();
         if protocols.is_empty() {
-            return Err(values.error("ssl.enabled.protocols", "leaves neither TLSv1.2 nor TLSv1.3"));
+            return Err(values.error("ssl.enabled.protocols", "must enable TLSv1.2 or TLSv1.3"));
         }
         let suites: Vec<_> = values.list("ssl.cipher.suites").map(str::to_owned).collect();
         let ciphers =
@@ -42,7 +44,8 @@ impl Tls {
         let checks_name = values.text("ssl.endpoint.identification.algorithm") == "https";
         if !checks_name {
             tracing::warn!(
-                "ssl.endpoint.identification.algorithm is empty: any trusted certificate passes for any broker"
+                "ssl.endpoint.identification.algorithm is empty, so host names are not verified and \
+                 any trusted certificate is accepted for any broker"
             );
         }
         let config = ciphers.client(identity(values, now)?.as_ref(), &trust(values)?, checks_name);
@@ -54,7 +57,8 @@ impl Tls {
         stream: Box<dyn Stream>,
         address: &Address,
     ) -> Result<Box<dyn Stream>, Error> {
-        let advice = " during the TLS handshake; if the port speaks plaintext, set security.protocol to PLAINTEXT or SASL_PLAINTEXT";
+        let advice = " during the TLS handshake; if the port uses plaintext, set security.protocol to PLAINTEXT or \
+             SASL_PLAINTEXT";
         let explained = |error| explain(&address.to_string(), &error, advice);
         let name =
             ServerName::try_from(address.host.to_string()).map_err(io::Error::other).map_err(explained)?;
@@ -62,7 +66,8 @@ impl Tls {
     }
 }
 
-/// The first of `keys` that is given, and what all of them hold or name.
+/// Concatenates the values of all `keys` that are set, reading the file for each `.location` key. Returns the
+/// bytes together with the first key that is set.
 fn content<'a>(values: &Values, keys: &[&'a str]) -> Result<Option<(&'a str, Vec<u8>)>, Error> {
     let mut found: Option<(&str, Vec<u8>)> = None;
     for (key, value) in keys.iter().filter_map(|key| Some((*key, values.optional(key)?))) {
@@ -83,8 +88,8 @@ fn trust(values: &Values) -> Result<Store, Error> {
         Some((location, paths.find_map(|path| files::read(path).ok())?))
     };
     let found = content(values, &[location, "ssl.truststore.certificates"])?.or_else(of_system);
-    let (key, bytes) = found
-        .ok_or_else(|| values.error(location, "is not set, and the system has no list of authorities"))?;
+    let (key, bytes) =
+        found.ok_or_else(|| values.error(location, "is not set, and no system CA bundle was found"))?;
     Store::read(&bytes, values.optional("ssl.truststore.password"), None)
         .map_err(|error| values.error(key, error))
 }
@@ -105,7 +110,8 @@ fn identity(values: &Values, now: WallMs) -> Result<Option<Identity>, Error> {
     Identity::of(&store, now).map(Some).map_err(|problem| values.error(key, problem))
 }
 
-/// Why a connection ended; `advice` is for one that was just closed.
+/// Converts the I/O error that ended a connection into an [`Error`]. `advice` is appended if the peer simply
+/// closed the connection.
 pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
     use AlertDescription::{
         BadCertificate, CertificateExpired, CertificateRequired, CertificateUnknown, DecryptError, UnknownCA,
@@ -115,28 +121,35 @@ pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
     let address = address.to_owned();
     let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(InvalidCertificate(UnknownIssuer | BadSignature | Other(_))) => {
-            "its certificate is not trusted: name its authority in ssl.truststore.location".to_owned()
+            "the server's certificate is not trusted; add its certificate authority to \
+             ssl.truststore.location"
+                .to_owned()
         }
         Some(InvalidCertificate(why @ (NotValidForName | NotValidForNameContext { .. }))) => {
             format!(
-                "{why}: connect by a name that it has, or set ssl.endpoint.identification.algorithm empty"
+                "{why}; connect with a host name that the certificate lists, or set \
+                 ssl.endpoint.identification.algorithm to an empty value"
             )
         }
-        Some(InvalidCertificate(why)) => format!("its certificate is not accepted: {why}"),
+        Some(InvalidCertificate(why)) => format!("the server's certificate is invalid: {why}"),
         Some(AlertReceived(
             why @ (BadCertificate | CertificateExpired | CertificateRequired | CertificateUnknown
             | DecryptError | UnknownCA),
         )) => {
-            format!("it wants a client certificate that it trusts ({why:?}): see ssl.keystore.location")
+            format!(
+                "the server requires a client certificate that it trusts ({why:?}); check \
+                 ssl.keystore.location"
+            )
         }
         Some(
             PeerIncompatible(_)
             | AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::ProtocolVersion),
         ) => {
-            format!("{error}: see ssl.enabled.protocols, ssl.cipher.suites and ssl.keystore.location")
+            format!("{error}; check ssl.enabled.protocols, ssl.cipher.suites and ssl.keystore.location")
         }
         Some(InvalidMessage(_)) if !advice.is_empty() => {
-            "the port speaks no TLS, but HTTP or other plaintext: see bootstrap.servers and security.protocol"
+            "the port responded with HTTP or another plaintext protocol instead of TLS; check \
+             bootstrap.servers and security.protocol"
                 .to_owned()
         }
         _ => return Error::connection_ended(&address, error, advice),

@@ -1,8 +1,11 @@
-//! How a handler says no, and how often it is asked again.
+//! The errors that a handler returns, and the retry policy.
 
 use std::time::Duration;
 
-/// Why a record was not handled. Any error turns into one by `?`, and is retried.
+/// The error that a [`Parallel`](crate::Parallel) handler returns when it cannot process a record.
+///
+/// The `?` operator converts any error into a `Failure`, which is retried according to the [`Retry`] policy.
+/// Use [`Failure::reject`] if a retry cannot help.
 #[derive(Debug)]
 pub struct Failure {
     pub(super) message: String,
@@ -10,7 +13,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// No retry will help: the record has failed for good.
+    /// Creates a permanent failure. The record is not retried.
     pub fn reject(why: impl ToString) -> Self {
         Self { message: why.to_string(), is_final: true }
     }
@@ -22,7 +25,7 @@ impl<E: std::fmt::Display> From<E> for Failure {
     }
 }
 
-/// Where a batch has failed.
+/// The error that a batch handler returns. It identifies the record that failed.
 #[derive(Debug)]
 pub struct BatchFailure {
     pub(super) index: usize,
@@ -30,13 +33,14 @@ pub struct BatchFailure {
 }
 
 impl BatchFailure {
-    /// The records before `index` are done, that one has failed, and those behind it come again.
+    /// Reports that the record at `index` has failed. The records before it are complete, and the records
+    /// after it are passed to a handler again.
     pub fn at(index: usize, failure: impl Into<Failure>) -> Self {
         Self { index, failure: failure.into() }
     }
 }
 
-/// How often a record is tried, and the pauses between.
+/// A retry policy: how many times a record is attempted, and how long to pause between attempts.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct Retry {
@@ -46,17 +50,18 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// So many attempts in all, with pauses that double from 100 ms to 30 s.
+    /// Creates a policy that makes `attempts` attempts in total, including the first. The pause starts at 100
+    /// ms and doubles up to 30 s.
     pub fn exponential(attempts: u32) -> Self {
         Self { attempts, first: Duration::from_millis(100), longest: Duration::from_secs(30) }
     }
 
-    /// Other pauses; the same twice for a fixed one.
+    /// Sets the first pause and the longest pause. Pass the same duration twice for a fixed pause.
     pub fn pauses(self, first: Duration, longest: Duration) -> Self {
         Self { first, longest, ..self }
     }
 
-    /// `None` when the attempts are spent.
+    /// Returns the pause before the next attempt, or `None` if no attempts are left.
     pub(super) fn pause_after(&self, failures: u32) -> Option<Duration> {
         (failures < self.attempts)
             .then(|| self.first.saturating_mul(1 << (failures - 1).min(31)).min(self.longest))

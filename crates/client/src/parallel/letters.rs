@@ -1,4 +1,4 @@
-//! Records that go on to a retry topic or a dead-letter topic, and the headers that say why.
+//! Forwards failed records to a retry topic or a dead-letter topic, with headers that describe the failure.
 
 use crate::error::Error;
 use crate::producer::Producer;
@@ -6,11 +6,12 @@ use crate::record::Record;
 use crate::records::{ConsumedRecord, OwnedRecord};
 
 const PREFIX: &str = "__dlq.errors.";
-/// In milliseconds since 1970.
+/// The header with the time at which a retry is due, in milliseconds since the Unix epoch.
 const DUE: &str = "__klamm.retry.due";
-/// The timestamp of the record in the topic where it first failed.
+/// The header with the record's timestamp in the topic where it first failed.
 const ORIGINAL_TIMESTAMP: &str = "__klamm.original.timestamp";
-/// A message may quote the whole record, and the letter must still fit.
+/// The length limit for the error message. A message may quote the whole record, and the forwarded record
+/// must still fit the size limit.
 const MESSAGE_CHARS_MAX: usize = 1_000;
 
 pub(super) fn retry_topic(topic: &str, step: usize) -> String {
@@ -27,7 +28,7 @@ pub(super) fn due_ms(record: &ConsumedRecord<'_>) -> Option<i64> {
 
 pub(super) struct Letter {
     pub(super) record: OwnedRecord,
-    /// It is from a retry topic, and its headers have where it was first.
+    /// Whether the record comes from a retry topic, in which case its headers hold its original location.
     pub(super) is_retry: bool,
     pub(super) group: String,
     pub(super) failures: u32,
@@ -39,7 +40,7 @@ impl Letter {
     pub(super) async fn send(self, producer: Producer, topic: String) -> Result<(), Error> {
         let record = self.record.get();
         let before = |name| told(&record, name).filter(|_| self.is_retry);
-        let first = |name, own: String| (name, before(name).map_or(own, str::to_owned));
+        let first = |name, current: String| (name, before(name).map_or(current, str::to_owned));
         let count = self
             .failures
             .saturating_add(before("delivery.count").and_then(|count| count.parse().ok()).unwrap_or(0));
@@ -67,10 +68,11 @@ impl Letter {
             .filter(|(name, _)| ![DUE.as_bytes(), ORIGINAL_TIMESTAMP.as_bytes()].contains(name))
             .collect();
         headers.extend(own.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))));
-        // It gets the time of writing. With an old record's own timestamp, retention could delete it before anybody reads it.
+        // The copy gets the current time. With the timestamp of an old record, retention could delete it
+        // before it is read.
         let letter = Record::to(&topic).key(record.key()).value(record.value()).headers(&headers);
         producer.send(letter).await.map(drop).map_err(|error| {
-            record.error(format!("{}; and it could not be written to {topic}: {error}", self.message))
+            record.error(format!("{}; writing the record to {topic} also failed: {error}", self.message))
         })
     }
 }

@@ -1,4 +1,5 @@
-//! The parallel consumer: many records of one partition at a time, each acknowledged by itself.
+//! The parallel consumer, which processes many records of one partition concurrently and acknowledges each
+//! one individually.
 
 mod failure;
 mod letters;
@@ -16,23 +17,35 @@ use crate::producer::Producer;
 use crate::records::OwnedRecord;
 use crate::share::ShareConsumer;
 
-/// What is handled one after the other.
+/// The ordering guarantee of a [`Parallel`] consumer: which records are processed one at a time, in offset
+/// order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
-    /// The records of one key in one partition. Those without a key have no order to keep.
+    /// Records with the same key in the same partition are processed in order. Records without a key are
+    /// unordered.
     #[default]
     Key,
-    /// The records of one partition.
+    /// All records of a partition are processed in order.
     Partition,
-    /// Nothing.
+    /// Records are processed in any order.
     None,
 }
 
-/// Handles the records of a [`Consumer`] in a group, or of a [`ShareConsumer`], side by side, each at least once.
+/// Processes the records of a consumer concurrently, each at least once.
 ///
-/// It commits in a `Consumer`'s place, every `auto.commit.interval.ms`, before a partition goes, and at its end: the first
-/// offset that is not done, and in the commit's metadata what is done above it. Of that as much as fits 4096 bytes; the
-/// consumer's metric `parallel-unrecorded-records` counts the rest, which the next owner handles again.
+/// The records come from a [`Consumer`] in a group ([`new`](Self::new)) or from a [`ShareConsumer`]
+/// ([`shared`](Self::shared)). Choose the ordering, the concurrency and the handling of failures with the
+/// builder methods, and then call [`run`](Self::run) with your handler.
+///
+/// # Offset commits
+///
+/// `Parallel` takes over committing from the `Consumer`. It commits every `auto.commit.interval.ms`, before a
+/// partition is revoked, and when it stops.
+///
+/// Records complete out of order, so it commits the first offset that is not yet complete, and lists the
+/// completed records above that offset in the commit's metadata. The metadata is limited to 4096 bytes.
+/// Completed records that do not fit are processed again by the partition's next owner, and the consumer's
+/// `parallel-unrecorded-records` metric counts them.
 #[must_use]
 pub struct Parallel {
     source: Source,
@@ -69,18 +82,28 @@ impl std::fmt::Debug for Parallel {
 }
 
 impl Parallel {
-    /// In order by key, 16 at a time; the first record that fails stops it. Keep a [`Consumer::handle`] to stop it by.
+    /// Creates a parallel consumer for a [`Consumer`] in a group.
+    ///
+    /// By default, it keeps the records of each key in order, runs 16 handlers at a time, and stops at the
+    /// first record that fails. To be able to stop it yourself, call [`Consumer::handle`] first and keep the
+    /// handle.
     pub fn new(consumer: Consumer) -> Self {
         Self::of(Source::Consumer(consumer), Order::Key)
     }
 
-    /// The same in a share group, which remembers each record by itself; in no order, since the group keeps none. A record
-    /// that is done is accepted. Without [`dead_letter`](Self::dead_letter) or [`skip`](Self::skip) one that fails is
-    /// released, and one that is [rejected](Failure::reject) goes to the group's dead letters; neither stops it. The pause
-    /// before a release doubles with each delivery, from 1 to 30 seconds, so that a short outage does not use up the attempts.
+    /// Creates a parallel consumer for a share group, where the broker tracks each record individually.
     ///
-    /// It acquires twice as many records as its handlers take at once, or [`buffer_records`](Self::buffer_records) if that is
-    /// less, and renews their locks for up to `max.poll.interval.ms`.
+    /// The default is [`Order::None`], because a share group does not preserve order. A record whose handler
+    /// succeeds is accepted.
+    ///
+    /// A failed record does not stop the consumer. Unless you use [`dead_letter`](Self::dead_letter) or
+    /// [`skip`](Self::skip), it is released for redelivery, or goes to the group's dead-letter topic if the
+    /// handler [rejected](Failure::reject) it. The pause before a release doubles with each delivery, from 1
+    /// to 30 seconds, so that a short outage does not use up the record's delivery attempts.
+    ///
+    /// The consumer acquires twice as many records as its handlers can process at once, or
+    /// [`buffer_records`](Self::buffer_records) if that is less. It renews their locks for up to
+    /// `max.poll.interval.ms`.
     pub fn shared(consumer: ShareConsumer) -> Self {
         Self::of(Source::Share(consumer), Order::None)
     }
@@ -97,30 +120,40 @@ impl Parallel {
         Self { source, plan }
     }
 
-    /// What stays in order.
+    /// Sets which records are processed in order.
     pub fn order(self, order: Order) -> Self {
         Self { plan: Plan { order, ..self.plan }, ..self }
     }
 
-    /// How many handlers run at a time; a record that waits for its retry is not counted.
+    /// Sets the maximum number of handlers that run at the same time. The default is 16.
+    ///
+    /// A record that is waiting for a retry does not count towards this limit.
     pub fn concurrency(self, handlers: usize) -> Self {
         Self { plan: Plan { concurrency: handlers.max(1), ..self.plan }, ..self }
     }
 
-    /// So many records are held at most (10,000), and one poll more: a partition pauses at its share of them.
-    /// Bytes are not counted: lower it for large records.
+    /// Sets the maximum number of records held in memory. The default is 10,000.
+    ///
+    /// A partition is paused when it has used its share of the limit, which can be exceeded by the records of
+    /// one poll. The limit does not consider the size of the records, so lower it if they are large.
     pub fn buffer_records(self, count: usize) -> Self {
         Self { plan: Plan { buffer_records: count.max(1), ..self.plan }, ..self }
     }
 
-    /// Tries again in place, which holds up the record's key and nothing else.
+    /// Sets how a failed record is retried in this process. By default it is not retried.
+    ///
+    /// While a record waits for its retry, it delays only the records that are ordered after it.
     pub fn retry(self, retry: Retry) -> Self {
         Self { plan: Plan { retry, ..self.plan }, ..self }
     }
 
-    /// What has failed in place goes on to `<topic>-retry-0`, `<topic>-retry-1` and so on, one for each delay, and is
-    /// handled from there when it is due. **The order of its key is lost.** The consumer must subscribe by names,
-    /// and be of no share group.
+    /// Forwards records that have used up their [retries](Self::retry) to retry topics.
+    ///
+    /// There is one topic for each of the `delays`, named `<topic>-retry-0`, `<topic>-retry-1` and so on. The
+    /// consumer also reads these topics, and processes each record again when its delay has passed.
+    ///
+    /// **A forwarded record loses its order relative to other records with the same key.** The consumer must
+    /// subscribe to topics by name, and must not be a share consumer.
     pub fn retry_topics(self, producer: &Producer, delays: impl IntoIterator<Item = Duration>) -> Self {
         Self {
             plan: Plan { retry_topics: Some((producer.clone(), delays.into_iter().collect())), ..self.plan },
@@ -128,11 +161,15 @@ impl Parallel {
         }
     }
 
-    /// What has failed for good is written to `topic` as it is, with the headers `__dlq.errors.topic`, `partition`,
-    /// `offset`, `group`, `delivery.count` and `message` (KIP-1191), and is done when that is acknowledged.
+    /// Writes records that have failed permanently to the dead-letter topic `topic`.
     ///
-    /// Dead letters and the records of retry topics carry the time at which they were written. The header
-    /// `__klamm.original.timestamp` has the original time, in milliseconds since 1970.
+    /// The record is copied unchanged, with these additional headers (KIP-1191): `__dlq.errors.topic`,
+    /// `__dlq.errors.partition`, `__dlq.errors.offset`, `__dlq.errors.group`, `__dlq.errors.delivery.count`
+    /// and `__dlq.errors.message`. The original record is complete once the broker has acknowledged the copy.
+    ///
+    /// Records in dead-letter and retry topics have the timestamp at which they were written there. The
+    /// header `__klamm.original.timestamp` holds the original timestamp, in milliseconds since the Unix
+    /// epoch.
     pub fn dead_letter(self, producer: &Producer, topic: &str) -> Self {
         Self {
             plan: Plan {
@@ -143,19 +180,23 @@ impl Parallel {
         }
     }
 
-    /// What has failed for good is logged, and done.
+    /// Logs records that have failed permanently and treats them as complete.
     pub fn skip(self) -> Self {
         Self { plan: Plan { last_resort: LastResort::Skip, ..self.plan }, ..self }
     }
 
-    /// Runs `handler`, each call as a task, until the consumer is stopped; then waits for those that run (30 s, at most half
-    /// of `max.poll.interval.ms`), commits, and closes the consumer.
+    /// Calls `handler` for each record until the consumer is stopped. Each call runs as a separate task.
     ///
-    /// Dropping the future cancels the handlers that are running, commits what is done, and leaves the group.
+    /// When the consumer is stopped, this waits for the running handlers, commits, and closes the consumer.
+    /// It waits for up to 30 seconds, or half of `max.poll.interval.ms` if that is less.
+    ///
+    /// Dropping the future cancels the running handlers, commits the completed records, and leaves the group.
     ///
     /// # Errors
-    /// A record has failed for good and has nowhere to go; one of the consumer's that is not retriable. What is done is
-    /// committed then too.
+    ///
+    /// Fails if a record has failed permanently and can be neither skipped nor written to a dead-letter
+    /// topic, or if the consumer returns an error that is not retriable. The completed records are committed
+    /// in these cases too.
     pub async fn run<F>(self, handler: impl Fn(OwnedRecord) -> F + Send + Sync + 'static) -> Result<(), Error>
     where
         F: Future<Output = Result<(), Failure>> + Send + 'static,
@@ -167,10 +208,12 @@ impl Parallel {
         .await
     }
 
-    /// The same with up to `count_max` records a call, as many as are there.
+    /// Like [`run`](Self::run), but passes up to `count_max` records to each call of `handler`. It does not
+    /// wait for a batch to fill.
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    ///
+    /// Fails in the same cases as [`run`](Self::run).
     pub async fn run_batches<F>(
         self,
         count_max: usize,

@@ -1,4 +1,5 @@
-//! The parallel consumer's loop in a consumer group: it polls, pauses partitions that are full, and commits.
+//! The parallel consumer's loop for a consumer group. It polls, pauses partitions whose buffer is full, and
+//! commits.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +16,18 @@ use crate::error::{Error, ErrorCode};
 use crate::partition::{Offsets, Partitions, TopicPartition};
 use crate::records::ConsumedRecord;
 
-/// Kafka's default of `offset.metadata.max.bytes`.
+/// Kafka's default for `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4_096;
 
 pub(super) struct Run {
     consumer: Consumer,
     work: Work,
-    /// The consumer has a partition a little longer, and its position says nothing of what is done once the lane is forgotten.
+    /// The partitions to commit. A revoked partition stays in the consumer's assignment a little longer, but
+    /// once the scheduler has dropped it, its position no longer shows which records are complete.
     owned: Partitions,
     commits: FuturesUnordered<Commit>,
-    /// With the first open offset at the last commit, and for how many commits that has been so.
+    /// The paused partitions, each with its first incomplete offset at the last commit and the number of
+    /// commits for which that offset has not changed.
     paused: BTreeMap<TopicPartition, (i64, u32)>,
     metadata_bytes_max: usize,
     commit_interval_ms: u64,
@@ -40,7 +43,7 @@ impl Run {
         let mut work = Work::new(plan, handler, cluster.runtime.clone(), group?.to_string());
         if let Some((_, delays)) = &work.plan.retry_topics {
             topics.first().ok_or_else(|| {
-                Error::Invalid("retry topics need a consumer that subscribes by names".to_owned())
+                Error::Invalid("retry topics require a consumer that subscribes to topics by name".to_owned())
             })?;
             work.steps.extend(topics.iter().flat_map(|topic| {
                 (0..delays.len()).map(|step| (letters::retry_topic(topic, step), (topic.clone(), step + 1)))
@@ -94,7 +97,8 @@ impl Run {
     async fn handle_event(&mut self, event: Event) {
         match event {
             Event::Records(records) => records.iter().for_each(|record| self.take_in(&record)),
-            // A letter may be written before its partition is read.
+            // A record may be written to a retry topic before its partition is first read, so start from the
+            // beginning.
             Event::Assigned(new) => self.consumer.change(|core, _| {
                 self.owned.extend(new.iter().cloned());
                 for at in new.iter().filter(|at| self.work.steps.contains_key(&*at.topic)) {
@@ -111,12 +115,14 @@ impl Run {
     }
 
     fn take_in(&mut self, record: &ConsumedRecord<'_>) {
-        let (at, offset, mut due) = (record.topic_partition(), record.offset(), self.work.runtime.mono());
+        let at = record.topic_partition();
+        let offset = record.offset();
+        let mut due = self.work.runtime.mono();
         self.work.scheduler.reach(at, offset, || {
             self.consumer.0.quietly(|core| core.positions().cursor(at).ok()?.committed.clone())
         });
         if self.work.steps.contains_key(record.topic()) {
-            // Groups that read one topic share its retry topics.
+            // Groups that read the same topic share its retry topics, so skip the records of other groups.
             if letters::told(record, "group").is_some_and(|group| group != self.work.group) {
                 return;
             }
@@ -128,16 +134,21 @@ impl Run {
         self.work.push(record, due);
     }
 
-    /// A partition pauses at its share of the buffer, so that one which is stuck leaves room for the others.
+    /// Pauses and resumes partitions. A partition is paused when it fills its share of the buffer, so a stuck
+    /// partition leaves space for the others.
     fn regulate(&mut self, timer: &mut Timer) {
         let share = self.work.plan.buffer_records.div_ceil(self.work.scheduler.lanes.len().max(1));
         for (at, lane) in &self.work.scheduler.lanes {
-            match (
-                lane.progress.open.len() >= share || !timer.is_due(lane.rests_until),
-                self.paused.contains_key(at),
-            ) {
-                (true, false) => _ = (self.consumer.pause(at), self.paused.insert(at.clone(), (-1, 0))),
-                (false, true) => _ = (self.consumer.resume(at), self.paused.remove(at)),
+            let should_pause = lane.progress.open.len() >= share || !timer.is_due(lane.rests_until);
+            match (should_pause, self.paused.contains_key(at)) {
+                (true, false) => {
+                    _ = self.consumer.pause(at);
+                    self.paused.insert(at.clone(), (-1, 0));
+                }
+                (false, true) => {
+                    _ = self.consumer.resume(at);
+                    self.paused.remove(at);
+                }
                 _ => {}
             }
         }
@@ -148,18 +159,22 @@ impl Run {
             let first = self.work.scheduler.lanes[at].progress.open.first().copied().unwrap_or(-1);
             *seen = (first, if seen.0 == first { seen.1 + 1 } else { 0 });
             if seen.1 == 1 {
-                tracing::warn!("{at} is paused with a full buffer: the record at offset {first} is not done");
+                tracing::warn!(
+                    "{at} is paused because its buffer is full; the record at offset {first} has not \
+                     completed"
+                );
             }
         }
     }
 
     fn handle_committed(&mut self, committed: Result<(), Error>) {
         if let Some(error) = committed.err().filter(|error| !self.shrinks_metadata(error)) {
-            tracing::warn!("offsets were not committed: {error}");
+            tracing::warn!("failed to commit offsets: {error}");
         }
     }
 
-    /// Starts nothing more of these, waits for what runs, commits, and forgets them.
+    /// Stops starting handlers for these partitions, waits for the running ones, commits, and drops the
+    /// partitions.
     async fn drain(&mut self, going: &Partitions) -> Result<(), Error> {
         self.work.drain(|at| going.contains(at), self.consumer.0.settings.poll_interval_ms_max).await;
         let mut committed = self.commit().await;
@@ -176,6 +191,8 @@ impl Run {
         self.paused.retain(|at, _| !partitions.contains(at));
     }
 
+    /// Halves the metadata limit and returns `true` if the broker rejected the commit's metadata as too
+    /// large.
     fn shrinks_metadata(&mut self, error: &Error) -> bool {
         let is_too_large =
             error.code() == Some(ErrorCode::OFFSET_METADATA_TOO_LARGE) && self.metadata_bytes_max > 0;
@@ -185,8 +202,10 @@ impl Run {
 
     fn commit(&mut self) -> Commit {
         let offsets = self.consumer.0.quietly(|core| {
-            let (mut offsets, mut unrecorded) = (Offsets::new(), 0);
-            // By the position, which passes markers too, and has a value before the first record.
+            let mut offsets = Offsets::new();
+            let mut unrecorded = 0;
+            // Use the consumer's position, because it also advances past transaction markers and is known
+            // before the first record arrives.
             for (at, cursor) in
                 core.fetcher.positions.cursors.iter().filter(|(at, _)| self.owned.contains(at))
             {
@@ -207,7 +226,8 @@ impl Run {
     }
 }
 
-/// A run that is cancelled still commits what is done. The consumer sends that commit before it leaves its group.
+/// A cancelled run still commits the completed records. The consumer sends that commit before it leaves its
+/// group.
 impl Drop for Run {
     fn drop(&mut self) {
         if !self.owned.is_empty() {

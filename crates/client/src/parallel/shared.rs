@@ -1,4 +1,5 @@
-//! The parallel consumer's loop in a share group: it acquires what its handlers will soon have room for, and no more.
+//! The parallel consumer's loop for a share group. It acquires only as many records as its handlers can
+//! process soon.
 
 use futures_util::stream::StreamExt;
 
@@ -17,11 +18,17 @@ pub(super) fn run(
     Box::pin(async move {
         if plan.retry_topics.is_some() {
             return Err(Error::Invalid(
-                "a share group delivers a record again by itself: leave retry topics out".to_owned(),
+                "retry topics cannot be used with a share group, which redelivers failed records itself"
+                    .to_owned(),
             ));
         }
-        let (shared, handle) = (consumer.0.clone(), consumer.handle());
-        shared.change(|core, _| (core.is_implicit, core.is_strict, core.renews) = (false, true, true));
+        let shared = consumer.0.clone();
+        let handle = consumer.handle();
+        shared.change(|core, _| {
+            core.is_implicit = false;
+            core.is_strict = true;
+            core.renews = true;
+        });
         let mut work =
             Work::new(plan, handler, shared.cluster.runtime.clone(), shared.settings.group_id.to_string());
         work.share = Some(handle.clone());
@@ -33,7 +40,8 @@ pub(super) fn run(
             work.start_handlers(&mut timer);
             let open: usize = work.scheduler.lanes.values().map(|lane| lane.progress.open.len()).sum();
             let held = open.saturating_sub(work.set_aside_count.min(buffer_records - held_max));
-            // While handlers are busy and have as much waiting, a fetch for each record that is done would be a waste.
+            // While all handlers are busy and a full round of records is waiting, a fetch after each
+            // completed record would be wasteful.
             let has_room = held < held_max && (held <= at_once || work.running < concurrency);
             consumer.set_max_poll_records(
                 held_max.saturating_sub(held).min(shared.settings.consumer.poll_records_max),
@@ -45,7 +53,8 @@ pub(super) fn run(
                 polled = consumer.poll(), if has_room => match polled {
                     Ok(Some(records)) => {
                         for record in &records {
-                            // Offsets come in any order. One that comes again while it is at work here is not begun twice.
+                            // Offsets arrive in any order. A record that is redelivered while it is being
+                            // processed here is not started twice.
                             if !work.scheduler.lanes.contains_key(record.topic_partition()) {
                                 work.scheduler.reach(record.topic_partition(), 0, || None);
                             }
@@ -53,7 +62,8 @@ pub(super) fn run(
                         }
                     }
                     Ok(None) => break,
-                    // What cannot be read is released, and given up when its attempts are spent.
+                    // An unreadable record is released, and the broker discards it when it reaches the
+                    // delivery count limit.
                     Err(error) if error.is_retriable() || matches!(error, Error::Record { .. }) => tracing::warn!("{error}"),
                     Err(error) => work.failure = Some(error),
                 },
