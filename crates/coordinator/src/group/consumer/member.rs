@@ -1,9 +1,9 @@
-//! A member of a consumer group: what its records say.
+//! The durable state of a consumer group member.
 //!
-//! Deliberately absent: deadlines, which are soft state of the group, and the target assignment, which
-//! has records of its own.
+//! Deadlines are deliberately not stored here, because they are soft state of the group. Neither is the
+//! target assignment, which has separate records.
 //!
-//! Invariant: all that grows is shared, so that a copy of a member costs the same whatever it has.
+//! Invariant: every variable-size field is behind an `Arc`, so cloning a member takes constant time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,24 +16,24 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::Client;
 
-/// A member leaves.
+/// The member epoch with which a member leaves the group.
 pub(super) const LEAVE_EPOCH: i32 = -1;
-/// A static member leaves and will come back.
+/// The member epoch with which a static member leaves temporarily.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
 /// The epoch at which each partition was assigned (KIP-1251), by topic.
 pub(super) type Partitions = BTreeMap<TopicId, BTreeMap<i32, i32>>;
 
-/// How far a member is on the way to its target.
+/// A member's progress towards its target assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemberState {
-    /// It has what its epoch's target says.
+    /// The member has the full target assignment of its epoch.
     Stable,
-    /// It must give up partitions before it may go on to a newer epoch.
+    /// The member must revoke partitions before it can move to a newer epoch.
     UnrevokedPartitions,
-    /// It waits for partitions that others still have.
+    /// The member is waiting for partitions that other members still hold.
     UnreleasedPartitions,
-    /// A later version knows it.
+    /// A state written by a newer version.
     Unknown(i8),
 }
 
@@ -57,16 +57,16 @@ impl MemberState {
     }
 }
 
-/// What a member that speaks the classic protocol told when it joined.
+/// The JoinGroup metadata of a member that uses the classic protocol.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ClassicMember {
-    /// Its own session timeout.
+    /// The session timeout that the member requested.
     pub session_timeout_ms: i32,
-    /// Names and subscriptions, the preferred first.
+    /// Protocol names with their subscriptions, in order of preference.
     pub protocols: Vec<(Arc<str>, Box<[u8]>)>,
 }
 
-/// A member.
+/// A member of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Member {
     pub member_epoch: i32,
@@ -78,7 +78,8 @@ pub(super) struct Member {
     pub client_id: Arc<str>,
     pub client_host: Arc<str>,
     pub subscribed: Arc<BTreeSet<Arc<str>>>,
-    /// Empty without one; Kafka's records may have null, which means the same.
+    /// The subscribed regular expression, or an empty string if there is none. Kafka's records may contain
+    /// null, which means the same.
     pub regex: Option<Arc<str>>,
     pub assignor: Option<Arc<str>>,
     pub assigned: Arc<Partitions>,
@@ -108,28 +109,30 @@ impl Default for Member {
 }
 
 impl Member {
-    /// Whether it has all that the target assignment of `epoch` says.
+    /// Returns whether the member has the full target assignment of `epoch`.
     pub fn is_reconciled_to(&self, epoch: i32) -> bool {
         self.state == MemberState::Stable && self.member_epoch == epoch
     }
 
-    /// Its regular expression, if it has one.
+    /// Returns the member's regular expression, if it has one.
     pub fn regex(&self) -> Option<&Arc<str>> {
         self.regex.as_ref().filter(|regex| !regex.is_empty())
     }
 
-    /// Whether it speaks the classic protocol.
+    /// Returns whether the member uses the classic protocol.
     pub fn is_classic(&self) -> bool {
         self.classic.is_some()
     }
 
-    /// The epoch at which it got the partition; `None` if it has nothing to do with it.
+    /// Returns the epoch at which the partition was assigned to the member, or `None` if the member does not
+    /// hold it.
     pub fn assignment_epoch(&self, topic: TopicId, partition: i32) -> Option<i32> {
         let of = |partitions: &Partitions| partitions.get(&topic)?.get(&partition).copied();
         of(&self.assigned).or_else(|| of(&self.pending_revocation))
     }
 
-    /// Partitions that it holds: no other member may have them.
+    /// Returns the partitions that are assigned to the member or pending revocation. No other member may be
+    /// given these.
     pub fn held(&self) -> impl Iterator<Item = (TopicId, i32)> + '_ {
         [&self.assigned, &self.pending_revocation].into_iter().flat_map(|partitions| {
             partitions
@@ -138,7 +141,7 @@ impl Member {
         })
     }
 
-    /// Notes who speaks for it.
+    /// Records the member's client id and host.
     pub fn set_client(&mut self, client: &Client) {
         if *self.client_id != *client.id {
             self.client_id = Arc::from(&*client.id);
@@ -148,14 +151,14 @@ impl Member {
         }
     }
 
-    /// Moves on to `epoch`, which may be the same.
+    /// Moves the member to `epoch`, which may equal its current epoch.
     pub fn at_epoch(mut self, epoch: i32) -> Self {
         self.previous_member_epoch = self.member_epoch;
         self.member_epoch = epoch;
         self
     }
 
-    /// Takes in what a record says about its subscription.
+    /// Applies a member metadata record.
     pub fn subscribe(&mut self, value: &ConsumerGroupMemberMetadataValue) {
         self.instance_id = value.instance_id.as_deref().map(Arc::from);
         self.rack_id = value.rack_id.as_deref().map(Arc::from);
@@ -178,7 +181,7 @@ impl Member {
         });
     }
 
-    /// Takes in what a record says it has.
+    /// Applies a current assignment record.
     pub fn assign(&mut self, value: &ConsumerGroupCurrentMemberAssignmentValue) {
         self.member_epoch = value.member_epoch;
         self.previous_member_epoch = value.previous_member_epoch;
@@ -188,7 +191,7 @@ impl Member {
             Arc::new(partitions_of(&value.partitions_pending_revocation, value.member_epoch));
     }
 
-    /// What its record of current assignment says.
+    /// Returns the value of the member's current assignment record.
     pub fn current_assignment(&self) -> ConsumerGroupCurrentMemberAssignmentValue {
         ConsumerGroupCurrentMemberAssignmentValue {
             member_epoch: self.member_epoch,
@@ -200,7 +203,9 @@ impl Member {
     }
 }
 
-/// Before Kafka 4.3 there were no assignment epochs, and -2 of a static member that left is none.
+/// Reads partitions from a record. Records written before Kafka 4.3 have no assignment epochs, so the member
+/// epoch is used instead. The -2 of a static member that has left is not a valid assignment epoch and becomes
+/// 0.
 fn partitions_of(topics: &[TopicPartitions], member_epoch: i32) -> Partitions {
     let default = member_epoch.max(0);
     topics
@@ -236,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_epochs_of_their_own_partitions_have_the_members() {
+    fn assignment_epochs_default_to_the_member_epoch() {
         let topic = |assignment_epochs| TopicPartitions {
             topic_id: Uuid(7),
             partitions: vec![0, 1],
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_assignment_survives_as_a_record() {
+    fn assignment_round_trips_through_its_record() {
         for state in [MemberState::Stable, MemberState::UnrevokedPartitions, MemberState::Unknown(127)] {
             let member = Member {
                 member_epoch: 4,

@@ -1,11 +1,15 @@
-//! A classic group becomes a consumer group, and back, while its members go on.
+//! Online migration from a classic group to a consumer group and back.
 //!
-//! The first member of the new protocol upgrades a classic group of consumers; when the last one goes, what
-//! is left is a classic group again. Nobody loses what it reads: the assignment is taken over.
+//! The first member that uses the consumer protocol upgrades a classic group of consumers. When the last such
+//! member leaves, the group is downgraded to a classic group again. The assignment is carried over, so no
+//! member loses its partitions.
 //!
-//! Invariants: one batch holds the old group's tombstones and the new group's records. `apply` makes
-//! the change; a timer that fires at once starts a downgraded group as a load would. Where its members have to
-//! join again the record says so by naming no leader, so that a crash forgets nothing.
+//! Invariants:
+//! - One batch contains both the old group's tombstones and the new group's records.
+//! - `apply` performs the change. A timer that fires immediately then starts a downgraded group in the same
+//!   way as a load would.
+//! - If the members of a downgraded group must rejoin, its record names no leader, so this requirement
+//!   survives a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +30,8 @@ use super::member::{ClassicMember, Member};
 use super::{ConsumerTimer, Refusal, embedded, records, set_timer};
 
 impl GroupCoordinator {
-    /// The consumer group that a joining member makes: a new one, or one that takes over from a classic
-    /// group. `None` if there is one already.
+    /// Returns the consumer group that a joining member creates, either from scratch or by upgrading a
+    /// classic group. Returns `None` if the consumer group already exists.
     pub(super) fn become_consumer_group(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -51,7 +55,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// The members of a classic group as those of a consumer group, and the epoch they are at.
+    /// Converts the members of a classic group into consumer group members, and returns their epoch with
+    /// them.
     fn taken_over(
         &self,
         cx: &GroupCtx<'_>,
@@ -80,7 +85,7 @@ impl GroupCoordinator {
                 return Err(refuse("the embedded consumer protocol is malformed."));
             };
             let subscription = embedded::subscription(metadata).map_err(malformed)?;
-            // Who has not fetched an assignment yet has none.
+            // A member that has not fetched an assignment yet has none.
             let assigned = if member.assignment.is_empty() {
                 Assignment::new()
             } else {
@@ -122,7 +127,8 @@ impl GroupCoordinator {
         Ok((generation, upgraded))
     }
 
-    /// Writes a consumer group of these members. Its state is what the records say.
+    /// Writes the records of a consumer group with these members, and returns the group that those records
+    /// describe.
     fn upgrade(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -161,8 +167,8 @@ impl GroupCoordinator {
     }
 }
 
-/// Makes a group a classic one when those who leave are its last members of the new protocol. False if it
-/// stays as it is, and nothing is written.
+/// Downgrades the group to a classic group if the leaving members are the last that use the consumer
+/// protocol. Returns `false`, without writing anything, if the group is not downgraded.
 pub(super) fn downgrade_without(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
@@ -179,7 +185,7 @@ pub(super) fn downgrade_without(
         return false;
     }
     let members = stay().map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id)));
-    // Members whose subscriptions cannot be read stay where they are.
+    // If a subscription cannot be decoded, the group stays a consumer group.
     let Ok(record) = classic_group(cx, id, group, members.collect(), true) else { return false };
     out.records.extend(records::group_tombstones(id, group, None));
     out.write(record);
@@ -187,7 +193,7 @@ pub(super) fn downgrade_without(
     true
 }
 
-/// Whether a classic member in the place of this static one would be the last that the group waited for.
+/// Returns whether the group can be downgraded once a classic member replaces this static member.
 pub(super) fn may_downgrade_with(cx: &GroupCtx<'_>, group: &ConsumerGroup, replaced: &Member) -> bool {
     !replaced.is_classic()
         && group.classic_count() + 1 == group.members().len()
@@ -195,7 +201,7 @@ pub(super) fn may_downgrade_with(cx: &GroupCtx<'_>, group: &ConsumerGroup, repla
         && group.members().len() <= cx.settings.max_size
 }
 
-/// Makes a group a classic one, where a classic member has just replaced the last of the new protocol.
+/// Downgrades the group after a classic member has replaced the last member that used the consumer protocol.
 pub(super) fn downgrade_with(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
@@ -225,7 +231,7 @@ fn finish(cx: &GroupCtx<'_>, id: &Arc<str>, group: &ConsumerGroup, out: &mut Gro
     out.set_timer(GroupTimer::Consumer(id.clone(), ConsumerTimer::Downgraded), cx.mono);
 }
 
-/// The record of a classic group of these members, each with its target.
+/// Builds the record of a classic group with these members, each of which is assigned its target.
 fn classic_group(
     cx: &GroupCtx<'_>,
     id: &str,
@@ -262,7 +268,7 @@ fn classic_group(
     Ok((GroupMetadataKey { group: records::wire(id) }, Some(value)).into())
 }
 
-/// Of the protocols that all know, the one that most prefer.
+/// Selects the protocol that most members prefer among those that all members support.
 fn select_protocol<'a>(members: &[(&str, &'a Member, Option<&Assignment>)]) -> Option<&'a str> {
     let classic = || members.iter().filter_map(|(_, member, _)| member.classic.as_deref());
     let knows =

@@ -1,11 +1,11 @@
-//! How a member moves from what it has to what it shall have (KIP-848): one step.
+//! One step of reconciling a member's current assignment with its target assignment (KIP-848).
 //!
-//! A member that must give up partitions keeps its epoch until it has; then it gets at once all
-//! partitions of its target that nobody holds, and the others when they become free.
+//! A member that must revoke partitions stays at its epoch until it has done so. It then immediately receives
+//! all target partitions that no other member holds, and the rest as they are released.
 //!
-//! A pure function: who holds what, and what the member subscribes to, are arguments.
+//! The step is a pure function: partition ownership and the member's subscription are passed in.
 //!
-//! Invariant: a partition is only assigned when nobody else holds it.
+//! Invariant: a partition is only assigned when no other member holds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,24 +19,24 @@ use super::super::assignor::Assignment;
 use super::Refusal;
 use super::member::{Member, MemberState, Partitions};
 
-/// What a step depends on beside the member.
+/// The inputs to a reconciliation step, apart from the member.
 pub(super) struct Step<'a> {
     /// The epoch of the target assignment.
     pub target_epoch: i32,
-    /// What the member shall have.
+    /// The member's target assignment.
     pub target: &'a Assignment,
-    /// The member changed its subscription just now.
+    /// Whether this request changed the member's subscription.
     pub has_subscription_changed: bool,
-    /// What the member says it has; `None` if it does not say.
+    /// The partitions that the member reports as owned, or `None` if it did not report them.
     pub owned: Option<&'a [RequestTopicPartitions]>,
     /// Whether the member subscribes to the topic.
     pub is_subscribed: &'a dyn Fn(TopicId) -> bool,
-    /// Whether some member holds the partition.
+    /// Whether any member holds the partition.
     pub is_held: &'a dyn Fn(TopicId, i32) -> bool,
 }
 
 impl Step<'_> {
-    /// The member after the step; the same if there is nothing to do.
+    /// Returns the member after the step, which is unchanged if there is nothing to do.
     pub fn take(&self, member: &Member) -> Result<Member, Refusal> {
         match member.state {
             MemberState::Stable if member.member_epoch != self.target_epoch => {
@@ -49,7 +49,7 @@ impl Step<'_> {
             MemberState::UnrevokedPartitions | MemberState::UnreleasedPartitions => {
                 Ok(self.advance(member, member.member_epoch))
             }
-            // Nothing is known of it, so it begins again, with nothing.
+            // The member's state cannot be interpreted, so it must start over without any partitions.
             MemberState::Unknown(_) if self.owned.is_some_and(<[_]>::is_empty) => {
                 Ok(self.advance(member, self.target_epoch))
             }
@@ -60,7 +60,8 @@ impl Step<'_> {
         }
     }
 
-    /// A member that does not say what it has may have all.
+    /// Returns whether the member still owns any of `partitions`. A member that did not report its partitions
+    /// may own all of them.
     fn owns_any_of(&self, partitions: &Partitions) -> bool {
         let Some(owned) = self.owned else { return true };
         owned.iter().any(|topic| {
@@ -69,7 +70,8 @@ impl Step<'_> {
         })
     }
 
-    /// Takes topics from the member that it does not subscribe to any more, without a new target.
+    /// Removes the topics that the member no longer subscribes to, without waiting for a new target
+    /// assignment.
     fn unsubscribe_if_changed(&self, member: &Member) -> Member {
         let is_gone = |topic: &TopicId| !(self.is_subscribed)(*topic);
         if !self.has_subscription_changed || !member.assigned.keys().any(is_gone) {
@@ -93,27 +95,28 @@ impl Step<'_> {
         member.at_epoch(epoch)
     }
 
-    /// Towards the target. A member that has to revoke stays at `epoch`.
+    /// Moves the member towards its target. A member that must revoke partitions stays at `epoch`.
     fn advance(&self, member: &Member, epoch: i32) -> Member {
         let mut assigned = Partitions::new();
         let mut revoked = Partitions::new();
         let mut added = BTreeMap::<TopicId, BTreeSet<i32>>::new();
         let mut has_unreleased = false;
-        let nothing = (BTreeSet::new(), BTreeMap::new());
+        let no_target = BTreeSet::new();
+        let no_partitions = BTreeMap::new();
         let topics: BTreeSet<TopicId> =
             self.target.keys().chain(member.assigned.keys()).copied().collect_ordered();
         for topic in topics {
             let target =
-                self.target.get(&topic).filter(|_| (self.is_subscribed)(topic)).unwrap_or(&nothing.0);
-            let current = member.assigned.get(&topic).unwrap_or(&nothing.1);
+                self.target.get(&topic).filter(|_| (self.is_subscribed)(topic)).unwrap_or(&no_target);
+            let current = member.assigned.get(&topic).unwrap_or(&no_partitions);
             for (partition, epoch) in current {
                 let stays = target.contains(partition);
                 let of = if stays { &mut assigned } else { &mut revoked };
                 of.entry(topic).or_default().insert(*partition, *epoch);
             }
-            let pending = member.pending_revocation.get(&topic).unwrap_or(&nothing.1);
+            let pending = member.pending_revocation.get(&topic).unwrap_or(&no_partitions);
             for partition in target.iter().filter(|partition| !current.contains_key(partition)) {
-                // What the member itself was to revoke is its own to have again.
+                // A partition that this member was about to revoke can be reassigned to it immediately.
                 if (self.is_held)(topic, *partition) && !pending.contains_key(partition) {
                     has_unreleased = true;
                 } else {
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn free_partitions_come_at_once_and_held_ones_later() {
+    fn free_partitions_are_assigned_immediately_and_held_ones_later() {
         let fresh = member(0, MemberState::Stable, &[]);
         let mut case = case(5, &[(A, &[0, 1, 2])]);
         case.held = &[(A, 1)];
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_revoked_holds_the_member_back() {
+    fn member_keeps_its_epoch_until_it_has_revoked() {
         let full = member(5, MemberState::Stable, &[(A, &[(0, 3), (1, 5)]), (B, &[(0, 4)])]);
         let mut case = case(6, &[(A, &[0]), (B, &[1])]);
         let revoking = case.take(&full).unwrap();
@@ -231,7 +234,8 @@ mod tests {
         assert_eq!(revoking.assigned, partitions(&[(A, &[(0, 3)])]));
         assert_eq!(revoking.pending_revocation, partitions(&[(A, &[(1, 5)]), (B, &[(0, 4)])]));
 
-        // A heartbeat that says nothing, and one that says it still has one of them.
+        // Neither a heartbeat without owned partitions nor one that still owns a revoked partition changes
+        // anything.
         assert_eq!(case.take(&revoking).unwrap(), revoking);
         case.owned = Some(owned(&[(A, &[0, 1])]));
         assert_eq!(case.take(&revoking).unwrap(), revoking);
@@ -255,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_comes_back_while_it_is_revoked_is_not_waited_for() {
+    fn partition_reassigned_during_revocation_is_not_waited_for() {
         let mut revoking = member(5, MemberState::UnrevokedPartitions, &[]);
         revoking.pending_revocation = partitions(&[(A, &[(0, 4)])]);
         let mut case = case(7, &[(A, &[0])]);
@@ -267,11 +271,15 @@ mod tests {
     }
 
     #[test]
-    fn topics_without_a_subscription_go_before_the_next_target() {
+    fn unsubscribed_topics_are_revoked_before_the_next_target() {
         let full = member(5, MemberState::Stable, &[(A, &[(0, 5)]), (B, &[(0, 5)])]);
         let mut case = case(5, &[(A, &[0]), (B, &[0])]);
         case.subscribed = &[A];
-        assert_eq!(case.take(&full).unwrap(), full, "only a heartbeat that changes it is looked at");
+        assert_eq!(
+            case.take(&full).unwrap(),
+            full,
+            "only a heartbeat that changes the subscription triggers the revocation"
+        );
         case.changed = true;
         let revoking = case.take(&full).unwrap();
         assert_eq!(revoking.state, MemberState::UnrevokedPartitions);
@@ -284,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_state_begins_again_with_nothing() {
+    fn member_in_an_unknown_state_must_start_over_without_partitions() {
         let strange = member(5, MemberState::Unknown(127), &[]);
         let mut case = case(6, &[(A, &[0])]);
         assert_eq!(case.take(&strange).unwrap_err().error, ErrorCode::FencedMemberEpoch);

@@ -17,7 +17,8 @@ pub(super) use super::super::record::wire;
 use super::group::{ConsumerGroup, ResolvedRegex};
 use super::member::Member;
 
-/// The member that a record says something of itself about; `None` of all that others decide for it.
+/// Returns the member id of a member metadata or current assignment record. Returns `None` for all other
+/// records, including a member's target assignment, which other members' requests can cause to be written.
 pub(in crate::group) fn member_of(record: &GroupRecord) -> Option<&str> {
     match record {
         GroupRecord::ConsumerGroupMemberMetadata(key, _) => Some(&key.member_id),
@@ -90,13 +91,14 @@ pub(super) fn regex_tombstone(group: &str, regex: &str) -> GroupRecord {
     (regex_key(group, regex), None::<ConsumerGroupRegularExpressionValue>).into()
 }
 
-/// Kafka 4.0 kept there what the metadata's hash says since.
+/// Returns the tombstone for the partition metadata record of Kafka 4.0, which the metadata hash replaces in
+/// later versions.
 pub(super) fn partition_metadata_tombstone(group: &str) -> GroupRecord {
     let key = ConsumerGroupPartitionMetadataKey { group_id: wire(group) };
     (key, None::<ConsumerGroupPartitionMetadataValue>).into()
 }
 
-/// Tombstones of one member. Kafka refuses to load them in another order.
+/// Returns the tombstones of one member. Kafka fails to load them in any other order.
 pub(super) fn member_tombstones(group: &str, member_id: &str) -> [GroupRecord; 3] {
     [
         (current_key(group, member_id), None::<ConsumerGroupCurrentMemberAssignmentValue>).into(),
@@ -105,7 +107,8 @@ pub(super) fn member_tombstones(group: &str, member_id: &str) -> [GroupRecord; 3
     ]
 }
 
-/// Tombstones of a group and all it has, where `renamed` is the new id of a member that was just replaced.
+/// Returns the tombstones of a group and all of its records. `renamed` holds the old and new id of a member
+/// that has just been replaced.
 pub(super) fn group_tombstones(
     id: &str,
     group: &ConsumerGroup,

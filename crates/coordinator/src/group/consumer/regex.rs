@@ -1,10 +1,11 @@
-//! Regular expressions that members subscribe to: which topics they stand for, found on the server.
+//! Server-side resolution of the regular expressions that members subscribe to.
 //!
-//! A heartbeat only notes that expressions must be resolved; a timer that fires at once does it for all of
-//! a group's, so that a heartbeat never looks at all topics. They are resolved again when topics were
-//! created since, and now and then.
+//! A heartbeat only detects that resolution is needed, so that it never has to scan all topics. A timer that
+//! fires immediately then resolves all of the group's expressions. They are resolved again after topics have
+//! been created, and periodically.
 //!
-//! They stand only for topics that the member whose heartbeat had them resolved may describe.
+//! An expression only matches topics that the member whose heartbeat triggered the resolution is authorized
+//! to describe.
 
 use std::sync::Arc;
 
@@ -21,20 +22,22 @@ use super::topics::version_of;
 use super::{ConsumerTimer, Refusal, records};
 use crate::re2::compile_whole;
 
-/// Between two resolutions of a group's expressions; Kafka's `REGEX_BATCH_REFRESH_MIN_INTERVAL_MS`.
+/// The minimum time between two resolutions of a group's expressions. This is Kafka's
+/// `REGEX_BATCH_REFRESH_MIN_INTERVAL_MS`.
 const REFRESH_INTERVAL_MS_MIN: i64 = 10_000;
 
-/// What a heartbeat did to a member's expression.
+/// How a heartbeat changed a member's regular expression.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RegexChange {
-    /// It is another one.
+    /// Whether the expression changed.
     pub is_updated: bool,
-    /// And its topics are known already.
+    /// Whether it changed and its matching topics are already known.
     pub is_resolved: bool,
 }
 
 impl Visit<'_, '_> {
-    /// Looks at a member's expression, and has the group's resolved if it is time to.
+    /// Handles a change to a member's regular expression, and schedules the resolution of the group's
+    /// expressions if that is due.
     pub fn update_regex(
         &mut self,
         group: &ConsumerGroup,
@@ -88,11 +91,12 @@ impl Visit<'_, '_> {
 }
 
 impl GroupCoordinator {
-    /// Resolves all expressions of a group.
+    /// Resolves all regular expressions of a group.
     pub(super) fn resolve_regexes(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(Group::Consumer(group)) = self.groups.get_mut(id) else { return };
         if group.soft.sight.is_none() && !cx.image.acls().is_empty() {
-            // The group is new or was just loaded, and nobody knows what is hidden: the next heartbeat brings it about.
+            // The group is new or was just loaded, so it is unknown which topics the ACLs hide. The next
+            // heartbeat triggers the resolution.
             return;
         }
         let mut names = group.topic_names().clone();
@@ -116,8 +120,8 @@ impl GroupCoordinator {
     }
 }
 
-/// The topics whose whole name matches. An expression of another implementation, which this one cannot
-/// read, finds none.
+/// Returns the topics whose entire name matches. An expression that another implementation accepted but this
+/// one cannot compile matches nothing.
 fn resolve(image: &MetadataImage, regex: &str, now: i64) -> ResolvedRegex {
     let topics = match compile(regex) {
         Ok(regex) => image.topic_ids().keys().filter(|name| regex.is_match(name)).cloned().collect_ordered(),
@@ -126,7 +130,7 @@ fn resolve(image: &MetadataImage, regex: &str, now: i64) -> ResolvedRegex {
     ResolvedRegex { topics, version: version_of(image), timestamp: now }
 }
 
-/// The expression for whole names.
+/// Compiles the expression so that it must match an entire name.
 fn compile(regex: &str) -> Result<Regex, Refusal> {
     compile_whole(regex).map_err(|reason| {
         let message = format!("SubscribedTopicRegex `{regex}` is not a valid regular expression: {reason}.");
@@ -139,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_is_for_whole_names() {
+    fn regex_must_match_the_entire_name() {
         let matches = |regex: &str, name: &str| compile(regex).unwrap().is_match(name);
         assert!(matches("foo.*", "foobar"));
         assert!(!matches("foo.*", "afoo"));
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_expression_is_refused_in_kafkas_words() {
+    fn invalid_regex_is_rejected_with_kafkas_message() {
         for (regex, reason) in [
             ("[", "missing closing ]"),
             ("[b-a]", "invalid character class range"),

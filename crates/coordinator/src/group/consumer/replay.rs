@@ -1,7 +1,7 @@
-//! Records of consumer groups become state: live, and from the log.
+//! Applies consumer group records to the state, both live and during replay.
 //!
-//! Total: what Kafka's coordinator refuses to load (a group's tombstone before its members') is taken as
-//! it is meant.
+//! This is total. A sequence that Kafka's coordinator fails to load, such as a group's tombstone before those
+//! of its members, is applied as it was intended.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::member::{LEAVE_EPOCH, Member};
 use klamm_protocol::ids::TopicId;
 
 impl GroupCoordinator {
-    /// Takes in a record of a consumer group; of others nothing.
+    /// Applies a consumer group record. Records of other group types are ignored.
     pub(in super::super) fn apply_consumer(&mut self, record: &GroupRecord) {
         match record {
             GroupRecord::ConsumerGroupMetadata(key, None) => {
@@ -98,8 +98,10 @@ impl GroupCoordinator {
         }
     }
 
-    /// Changes a consumer group. Without one a tombstone means nothing, and a value makes it, in
-    /// the place of a group of another kind that it follows in the log.
+    /// Applies `change` to a consumer group.
+    ///
+    /// If there is no such group, a tombstone has no effect. A record with a value creates the group,
+    /// replacing any group of another type that precedes it in the log.
     fn consumer(&mut self, id: &str, makes_it: bool, change: impl FnOnce(&mut ConsumerGroup)) {
         if !matches!(self.groups.get(id), Some(Group::Consumer(_))) {
             if !makes_it {

@@ -1,5 +1,5 @@
-//! What a ConsumerGroupHeartbeat says by itself: whether it makes sense, which epoch it has, what the
-//! member becomes by it.
+//! The interpretation of a ConsumerGroupHeartbeat request: validation, the epoch check, and the resulting
+//! changes to the member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use super::super::{Client, GroupCtx};
 use super::Refusal;
 use super::member::{LEAVE_EPOCH, Member, Partitions, STATIC_LEAVE_EPOCH};
 
-/// From this version on the member chooses its id.
+/// The first version in which the member generates its own id.
 const MEMBER_ID_VERSION_MIN: i16 = 1;
-/// No timeout is given.
+/// The value of a timeout that the request does not set.
 pub(super) const NO_TIMEOUT: i32 = -1;
 
-/// What can be said without looking at the group.
+/// Performs the checks that do not depend on the group's state.
 pub(super) fn validate(
     cx: &GroupCtx<'_>,
     request: &ConsumerGroupHeartbeatRequest,
@@ -77,9 +77,11 @@ pub(super) fn validate(
     }
 }
 
-/// Whether the epoch is the member's, or the one before it, whose answer may have been lost.
+/// Checks that the request has the member's current epoch. The previous epoch is also accepted, because the
+/// response that bumped it may have been lost.
 pub(super) fn check_epoch(member: &Member, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Refusal> {
-    let (received, known) = (request.member_epoch, member.member_epoch);
+    let received = request.member_epoch;
+    let known = member.member_epoch;
     if received == 0 || received == known {
         return Ok(());
     }
@@ -90,7 +92,8 @@ pub(super) fn check_epoch(member: &Member, request: &ConsumerGroupHeartbeatReque
     Err(Refusal::fenced_epoch("consumer", received, known))
 }
 
-/// A member that does not say what it has may have more.
+/// Returns whether `owned` is a subset of `assigned`. A member that did not report its partitions may own
+/// more.
 fn owns_no_more(owned: Option<&[RequestTopicPartitions]>, assigned: &Partitions) -> bool {
     owned.is_some_and(|owned| {
         owned.iter().all(|topic| {
@@ -100,7 +103,7 @@ fn owns_no_more(owned: Option<&[RequestTopicPartitions]>, assigned: &Partitions)
     })
 }
 
-/// The member as the request makes it, but for its assignment.
+/// Returns the member as updated by the request, with its assignment unchanged.
 pub(super) fn updated_member(
     old: &Member,
     request: &ConsumerGroupHeartbeatRequest,

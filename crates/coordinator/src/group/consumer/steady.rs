@@ -1,9 +1,11 @@
-//! A heartbeat with nothing new, of a member that has all that its target says: what nearly all of them are.
+//! The fast path for a heartbeat that changes nothing, from a member that is fully reconciled. Nearly all
+//! heartbeats are of this kind.
 //!
-//! What it deliberately does not do: judge. Whatever is not plainly so goes the long way (`heartbeat`).
+//! This module deliberately handles only the obvious case. Everything else takes the slow path in
+//! `heartbeat`.
 //!
-//! Invariant: the answer is the one that the long way would give, which would write nothing and set no timer; a build
-//! with debug assertions asks both.
+//! Invariant: the response equals that of the slow path, which would write no records and set no timers.
+//! Builds with debug assertions run both paths and compare them.
 
 use std::ops::Bound;
 
@@ -27,7 +29,8 @@ impl GroupCoordinator {
         if !says_nothing_new(request) {
             return None;
         }
-        // One walk gives the key and what may change; an upper bound would be a second one.
+        // A single tree walk yields both the key and a mutable value. An upper bound would cost a second
+        // walk.
         let from = (Bound::Included(&*request.group_id), Bound::Unbounded);
         let (id, Group::Consumer(group)) = self.groups.range_mut::<str, _>(from).next()? else { return None };
         if **id != *request.group_id {
@@ -66,7 +69,8 @@ fn says_nothing_new(request: &ConsumerGroupHeartbeatRequest) -> bool {
         && request.server_assignor.is_none()
 }
 
-/// Expressions are resolved again now and then, by whoever comes.
+/// Returns whether the group and the member have no work pending. Groups with regular expressions never
+/// qualify, because any heartbeat may have to trigger their periodic refresh.
 fn is_settled(group: &ConsumerGroup, member: &Member) -> bool {
     group.epoch == group.assignment_epoch
         && member.is_reconciled_to(group.assignment_epoch)

@@ -1,6 +1,7 @@
-//! What every member shall have: asks the assignor when it is time.
+//! The target assignment, which is recomputed by the assignor when it is due.
 //!
-//! Invariant: the target assignment's epoch never passes the group's, and its members are the group's.
+//! Invariant: the epoch of the target assignment never exceeds the group epoch, and the target assignment
+//! only contains members of the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,37 +17,37 @@ use super::group::ConsumerGroup;
 use super::member::Member;
 use super::records;
 
-/// The target of one member.
+/// The target assignment of one member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Target {
-    /// Of the assignment.
+    /// The assignment epoch.
     pub epoch: i32,
-    /// What it shall have.
+    /// The partitions that the member should own.
     pub assignment: Assignment,
 }
 
-/// The one who sent a heartbeat, as the heartbeat made it; it may not be in the group yet.
+/// The member that sent a heartbeat, before and after the update. It may not be in the group yet.
 #[derive(Clone, Copy)]
 pub(super) struct Updated<'a> {
-    /// Its id.
+    /// The member id.
     pub id: &'a Arc<str>,
-    /// What the group has of it.
+    /// The member as the group currently stores it.
     pub old: Option<&'a Member>,
-    /// What becomes of it.
+    /// The member after the update.
     pub member: &'a Member,
 }
 
-/// Why and when a target assignment is computed.
+/// The inputs that determine whether and how a target assignment is computed.
 pub(super) struct Computation<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub group_id: &'a str,
-    /// As it is after this heartbeat.
+    /// The group epoch after this heartbeat.
     pub group_epoch: i32,
     pub interval_ms: i32,
 }
 
 impl Computation<'_, '_> {
-    /// The target of the member, computed for the whole group if it is time to.
+    /// Returns the member's target assignment, first recomputing it for the whole group if that is due.
     pub fn target_of(
         &self,
         group: &ConsumerGroup,
@@ -86,15 +87,17 @@ impl Computation<'_, '_> {
         Target { epoch: self.group_epoch, assignment: assignment.remove(updated.id).unwrap_or_default() }
     }
 
-    /// Not sooner than the interval after the last one; changes gather until then.
+    /// Returns whether the assignment interval has elapsed since the last computation. Until then, changes
+    /// accumulate.
     fn is_due(&self, group: &ConsumerGroup) -> bool {
         let since = self.cx.ms_since(group.assignment_timestamp);
         group.is_empty() || since.is_none_or(|ms| ms >= i64::from(self.interval_ms))
     }
 }
 
-/// The assignor of a group in which `old`, as it counts already, becomes `new`: the one that most members ask for,
-/// without any the first of the configuration.
+/// Returns the assignor that the group would use if `old`, which its counts already include, were replaced by
+/// `new`. This is the one that most members request, or the first configured one if no member has a
+/// preference.
 pub(super) fn assignor_with<'a>(
     configured: &'a [String],
     group: &ConsumerGroup,
@@ -107,7 +110,7 @@ pub(super) fn assignor_with<'a>(
     })
 }
 
-/// The assignor with the most votes; among equals the one that is configured first.
+/// Returns the assignor with the most votes. Ties go to the one that is configured first.
 pub(super) fn preferred(assignors: &[String], votes: impl Fn(&str) -> usize) -> &str {
     let mut best = assignors.first().map_or(Assignor::ALL[0].name(), String::as_str);
     for name in assignors {
@@ -118,15 +121,15 @@ pub(super) fn preferred(assignors: &[String], votes: impl Fn(&str) -> usize) -> 
     best
 }
 
-/// Topic ids of subscriptions, each looked up once.
+/// Resolves subscriptions to topic ids, looking up each distinct subscription once.
 struct Subscriptions<'a> {
     image: &'a MetadataImage,
     group: &'a ConsumerGroup,
-    /// By the address of the shared names, and the expression.
+    /// Keyed by the address of the shared set of names and by the regular expression.
     known: BTreeMap<(usize, Option<Arc<str>>), TopicIds>,
 }
 
-/// As assignors take them.
+/// A subscription in the form that assignors take.
 type TopicIds = Arc<BTreeSet<TopicId>>;
 
 impl Subscriptions<'_> {
