@@ -1,4 +1,6 @@
-//! Incidents as webhooks, one after the other. The URL holds a token, so no message shows more of it than its host.
+//! Sends incidents to a webhook, one at a time.
+//!
+//! The URL contains a token, so messages never show more of it than the host.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -18,13 +20,13 @@ const QUEUE_MAX: usize = 1_000;
 const PARTITIONS_MAX: usize = 50;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 const TRY_MS_MAX: u64 = 5_000;
-/// Before each try.
+/// The delay before each attempt.
 const PAUSES_MS: [u64; 3] = [0, 1_000, 5_000];
 const YEAR_MS: i64 = 365 * 86_400_000;
 
 pub(crate) struct Notifier {
     webhook: Webhook,
-    /// Where the routes are, as `http://host:port`.
+    /// The console's URL, as `http://host:port`.
     base_url: Option<String>,
     repeat_ms: i64,
     queue: Mutex<VecDeque<String>>,
@@ -37,8 +39,8 @@ impl Notifier {
     }
 
     pub(crate) fn tell(&self, cluster: &str, lag: &ClusterLag, notice: &Notice, failed: &AtomicU64) {
-        let (body, mut queue) =
-            (self.body(cluster, lag, notice).to_string(), self.queue.lock().expect("no holder panics"));
+        let body = self.body(cluster, lag, notice).to_string();
+        let mut queue = self.queue.lock().expect("the lock is not poisoned");
         if queue.len() == QUEUE_MAX {
             queue.pop_front();
             failed.fetch_add(1, Relaxed);
@@ -49,13 +51,14 @@ impl Notifier {
 
     fn body(&self, cluster: &str, lag: &ClusterLag, Notice { id, group, since, is_open }: &Notice) -> Value {
         let of = burrow::status(cluster, group, lag.group(group), false);
-        let [status, reason] = ["status", "reason"].map(|key| of[key].as_str().unwrap_or_default());
+        let status = of["status"].as_str().unwrap_or_default();
+        let reason = of["reason"].as_str().unwrap_or_default();
         let url = self
             .base_url
             .as_ref()
             .map(|base| format!("{base}{}", Link::to(["c", cluster, "groups", group]).as_str()));
-        let (summary, state) =
-            (format!("{status}: group {group} in {cluster}"), if *is_open { "open" } else { "closed" });
+        let summary = format!("{status}: group {group} in {cluster}");
+        let state = if *is_open { "open" } else { "closed" };
         let time = |ms| jiff::Timestamp::from_millisecond(ms).unwrap_or_default().to_string();
         match self.webhook.format {
             Format::Json => json!({
@@ -63,13 +66,13 @@ impl Notifier {
                 "lag": of["totallag"], "lag_seconds": of["lag_seconds"], "reason": reason, "url": url,
                 "partitions": Vec::from_iter(of["partitions"].as_array().into_iter().flatten().take(PARTITIONS_MAX)),
             }),
-            // A group's name is anybody's text, and must call no channel.
+            // A group name is untrusted text, so escape it to prevent mentions such as `<!channel>`.
             Format::Slack => {
                 let text = format!("{summary}: {reason} (incident {id}, {state})");
                 json!({"text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"), "mrkdwn": false})
             }
             Format::Alertmanager => {
-                // Without an end of its own an alert is taken for resolved after five minutes.
+                // Alertmanager resolves an alert after five minutes unless it has an explicit end time.
                 let lasts_ms =
                     if self.repeat_ms > 0 { 3 * self.repeat_ms.max(lag.grain.interval_ms) } else { YEAR_MS };
                 json!([{
@@ -90,13 +93,14 @@ impl Notifier {
         }
     }
 
-    /// A notice stays in the queue while it is under way, so that a stop in between can still send it.
+    /// Sends all queued notifications. A notification stays in the queue while it is being sent, so that
+    /// shutdown can send it again if the attempt is cancelled.
     pub(crate) async fn drain(&self, runtime: &dyn Runtime, failed: &AtomicU64) {
-        let queue = || self.queue.lock().expect("no holder panics");
+        let queue = || self.queue.lock().expect("the lock is not poisoned");
         while let Some(body) = { queue().front().cloned() } {
             if let Err(why) = self.send(runtime, &body).await {
                 failed.fetch_add(1, Relaxed);
-                tracing::warn!("a notice did not reach klamm.lag.notify.url: {why}");
+                tracing::warn!("failed to send a notification to klamm.lag.notify.url: {why}");
             }
             queue().pop_front_if(|first| *first == body);
         }
@@ -104,8 +108,8 @@ impl Notifier {
 
     async fn send(&self, runtime: &dyn Runtime, body: &str) -> Result<(), String> {
         let own = self.webhook.headers.iter().map(|(name, value)| (&**name, &**value));
-        let (headers, mut why) =
-            (Vec::from_iter([("content-type", "application/json")].into_iter().chain(own)), String::new());
+        let headers = Vec::from_iter([("content-type", "application/json")].into_iter().chain(own));
+        let mut why = String::new();
         for pause_ms in PAUSES_MS {
             runtime.sleep_until(runtime.mono().plus_ms(pause_ms)).await;
             why = match runtime
@@ -116,9 +120,9 @@ impl Notifier {
                 .await
             {
                 Some(Ok((200..300, _))) => return Ok(()),
-                Some(Ok((status, _))) => format!("it answers with status {status}"),
+                Some(Ok((status, _))) => format!("the server responded with status {status}"),
                 Some(Err(error)) => error.to_string(),
-                None => format!("no answer within {TRY_MS_MAX} ms"),
+                None => format!("no response within {TRY_MS_MAX} ms"),
             };
         }
         Err(why)
@@ -130,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_stays_text_in_slack_and_an_alert_lasts_until_it_is_closed() {
+    fn slack_names_are_escaped_and_alertmanager_alerts_last_until_closed() {
         let body = |format, is_open| {
             let http = klamm_client::wire::Http::new("http://localhost", &Default::default()).unwrap();
             let notice = Notice { id: "7".to_owned(), group: "<!channel>".to_owned(), since: 0, is_open };

@@ -1,4 +1,4 @@
-//! The monitor on a real broker, in virtual time.
+//! Tests of the monitor against a real broker, in virtual time.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl Watched {
             .unwrap();
     }
 
-    /// What is said of the group after so many rounds.
+    /// Runs `rounds` rounds, and returns the group's status and its description.
     async fn after(&mut self, rounds: usize) -> String {
         for _ in 0..rounds {
             pass(10).await;
@@ -66,28 +66,29 @@ impl Watched {
 }
 
 #[test]
-fn three_hours_behind_and_a_producer_whose_clock_is_wrong() {
+fn record_age_is_correct_for_old_records_and_wrong_producer_clocks() {
     watch(async |it| {
         it.commit(it.write(-3 * 3_600_000).await).await;
-        assert_eq!(it.after(1).await, "Ok t-0: 1 record waits, the oldest for 3 h");
+        assert_eq!(it.after(1).await, "Ok t-0: 1 record is waiting, the oldest for 3 h");
         it.commit(it.write(-86_400_000).await).await;
-        assert_eq!(it.after(3).await, "Ok t-0: 1 record waits, the oldest for 30 s");
+        assert_eq!(it.after(3).await, "Ok t-0: 1 record is waiting, the oldest for 30 s");
         it.commit(it.write(3_000_000).await).await;
         assert_eq!(
             it.after(10).await,
-            "Stop t-0: no commit for 90 s while 1 record waits, the oldest for 90 s; no member has the partition"
+            "Stop t-0: no commit for 90 s while 1 record is waiting, the oldest for 90 s; the \
+             partition is not assigned to any member"
         );
         it.commit(2).await;
         assert_eq!(
             it.after(1).await.starts_with("Stall"),
             it.monitor.follows_log,
-            "only the log shows a commit that changes nothing"
+            "only the offsets topic shows a commit that does not change the offset"
         );
     });
 }
 
 #[test]
-fn an_open_transaction_is_named_and_an_aborted_one_is_no_lag() {
+fn an_open_transaction_is_reported_and_an_aborted_one_is_not_lag() {
     watch(async |it| {
         it.commit(0).await;
         let mut producer = TransactionalProducer::connect(
@@ -100,15 +101,19 @@ fn an_open_transaction_is_named_and_an_aborted_one_is_no_lag() {
         transaction.enqueue(Record::to("t")).await.unwrap();
         assert!(it.after(12).await.starts_with("Warn t-0: an open transaction"));
         transaction.abort().await.unwrap();
-        assert_eq!(it.after(1).await, "Ok nothing is left to read");
+        assert_eq!(it.after(1).await, "Ok no records left to read");
     });
 }
 
 #[test]
-fn a_cluster_that_is_down_is_told_with_since_when_and_is_no_alarm_afterwards() {
+fn an_outage_is_reported_with_its_start_time_and_causes_no_alarm_afterwards() {
     watch(async |it| {
         it.after(1).await;
-        assert_eq!(it.cluster.admin().list_topics().await.unwrap().len(), 1, "to watch makes no topic");
+        assert_eq!(
+            it.cluster.admin().list_topics().await.unwrap().len(),
+            1,
+            "monitoring does not create a topic"
+        );
         it.commit(it.write(0).await).await;
         it.after(2).await;
         it.cluster.kill(1);
@@ -119,7 +124,7 @@ fn a_cluster_that_is_down_is_told_with_since_when_and_is_no_alarm_afterwards() {
         );
         it.cluster.restart(1).await;
         assert!(
-            it.after(3).await.starts_with("Ok t-0: 1 record waits, the oldest for 5 min")
+            it.after(3).await.starts_with("Ok t-0: 1 record is waiting, the oldest for 5 min")
                 && it.monitor.lag.get().missing.is_empty()
         );
         it.cluster
@@ -129,14 +134,14 @@ fn a_cluster_that_is_down_is_told_with_since_when_and_is_no_alarm_afterwards() {
             .unwrap()
             .all()
             .unwrap();
-        assert_eq!(it.after(6).await, "Warn t-0: 1 deleted unread; nothing is left to read");
+        assert_eq!(it.after(6).await, "Warn t-0: 1 deleted before being read; no records left to read");
         it.cluster.admin().delete_groups(["g"]).await.unwrap().all().unwrap();
         assert_eq!(it.after(3).await, "gone");
     });
 }
 
 #[test]
-fn the_rhythm_of_a_job_is_known_from_before_the_start() {
+fn the_schedule_of_a_job_is_learned_from_commits_before_the_monitor_started() {
     watch(async |it| {
         it.commit(it.write(0).await).await;
         pass(600).await;
@@ -146,18 +151,18 @@ fn the_rhythm_of_a_job_is_known_from_before_the_start() {
 }
 
 #[test]
-fn a_share_group_whose_members_are_gone_is_watched_by_its_start() {
+fn a_share_group_without_members_is_evaluated_by_its_start_offset() {
     watch(async |it| {
         let start = [(TopicPartition::new("t", 0), it.write(0).await)].into();
         it.cluster.admin().alter_share_group_offsets("g", start).await.unwrap().all().unwrap();
-        assert!(it.after(1).await.starts_with("Ok t-0: 1 record waits"));
+        assert!(it.after(1).await.starts_with("Ok t-0: 1 record is waiting"));
         let said = it.after(12).await;
         assert!(said.starts_with("Stop "), "{said}");
     });
 }
 
 #[test]
-fn a_share_group_goes_by_its_lag_where_its_start_is_behind_and_back_only_when_it_is_reset() {
+fn share_position_follows_the_lag_and_moves_back_only_on_a_reset() {
     let done_to =
         |start, open, ends: [i64; 2], before| super::done_to(start, Some(open), ends.map(Some), Some(before));
     assert_eq!([done_to(3, 0, [8, 8], 3), done_to(3, 1, [8, 9], 8), done_to(0, 9, [9, 9], 8)], [8, 8, 0]);

@@ -1,4 +1,5 @@
-//! The files of a browser's. Each has a hash of itself in its address, so it can be kept for ever.
+//! The static files for the browser. Each path contains a hash of the file, so browsers can cache it
+//! indefinitely.
 
 use std::sync::LazyLock;
 
@@ -8,7 +9,7 @@ pub(crate) struct Asset {
     pub(crate) text: &'static str,
 }
 
-/// Style, script, icon.
+/// The style sheet, the script and the icon, in that order.
 pub(crate) static ASSETS: LazyLock<[Asset; 3]> = LazyLock::new(|| {
     [
         ("css", "text/css; charset=utf-8", include_str!("../../assets/console.css")),

@@ -1,14 +1,16 @@
-//! A value over time as SVG. Its labels stand outside the drawing, which stretches with the window.
+//! Renders a time series as SVG. The labels are outside the drawing, because the drawing stretches with the
+//! window.
 
 use maud::{Markup, html};
 
 use super::model::{Cell, Chart};
 
-/// Of the table under it, each with the highest of its stretch.
+/// The row limit of the table below the chart. Each row shows the maximum of its time range.
 const ROWS_MAX: usize = 30;
 
 pub(super) fn render(Chart { title, unit, step_ms, points }: &Chart) -> Markup {
-    let (Some(&(first, _)), Some(&(last, value))) = (points.first(), points.last()) else { return html! {} };
+    let Some(&(first, _)) = points.first() else { return html! {} };
+    let Some(&(last, value)) = points.last() else { return html! {} };
     let highest = |points: &[(i64, i64)]| points.iter().map(|point| point.1).max().unwrap_or(0);
     let top = highest(points);
     let x = |time: i64| (time - first) * 1_000 / (last + step_ms - first);
@@ -20,18 +22,18 @@ pub(super) fn render(Chart { title, unit, step_ms, points }: &Chart) -> Markup {
     });
     html! {
         figure {
-            figcaption { b { (title) } " " (unit(value)) ", at most " (unit(top)) }
+            figcaption { b { (title) } " " (unit(value)) ", peak " (unit(top)) }
             svg role="img" viewBox="0 0 1000 101" preserveAspectRatio="none" {
                 title { (title) }
-                desc { "From 0 at the bottom to " (unit(top)) " at the top. The numbers follow as a table." }
+                desc { "The vertical axis runs from 0 to " (unit(top)) ". A table of the values follows." }
                 path d=(stretches.collect::<String>()) {}
             }
             p.axis { (Cell::Time(first)) (Cell::Time(last)) }
             details {
-                summary { "The numbers" }
+                summary { "Show as a table" }
                 table aria-label=(title) {
-                    thead { tr { th { "From" } th.n { "At most" } } }
-                    tbody { @for some in points.chunks(points.len().div_ceil(ROWS_MAX)) { tr { td { (Cell::Time(some[0].0)) } td.n { (unit(highest(some))) } } } }
+                    thead { tr { th { "From" } th.n { "Maximum" } } }
+                    tbody { @for chunk in points.chunks(points.len().div_ceil(ROWS_MAX)) { tr { td { (Cell::Time(chunk[0].0)) } td.n { (unit(highest(chunk))) } } } }
                 }
             }
         }

@@ -1,4 +1,7 @@
-//! Forms. A field shows what the request has brought under its name, so input is kept without a page's doing.
+//! HTML forms.
+//!
+//! Each field shows the value that the request has for its name, so a user's input is preserved without any
+//! code in the page.
 
 use super::link::Link;
 
@@ -11,7 +14,7 @@ pub(crate) struct Form {
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Purpose {
-    /// By GET.
+    /// A form that changes nothing and is submitted with GET.
     Ask,
     Change,
     Destroy,
@@ -22,14 +25,15 @@ pub(super) struct Field {
     pub(super) label: &'static str,
     pub(super) kind: Kind,
     pub(super) hint: &'static str,
-    /// Before anything is typed.
+    /// The initial value, shown until the user has entered one.
     pub(super) value: String,
 }
 
 pub(super) enum Kind {
     Line,
     Lines,
-    /// With its `autocomplete`. It is never sent back.
+    /// A password field with its `autocomplete` attribute. The entered value is never sent back to the
+    /// browser.
     Password(&'static str),
     Choice(Vec<String>),
     Check,
@@ -66,7 +70,7 @@ impl Form {
         self.field(name, label, Kind::Password(autocomplete))
     }
 
-    /// An empty option reads "any".
+    /// Adds a drop-down list. An empty option is displayed as "any".
     pub(crate) fn choice(
         self,
         name: &'static str,
@@ -84,15 +88,15 @@ impl Form {
         self.field(name, name, Kind::Hidden).value(value)
     }
 
-    /// Of the last field.
+    /// Sets the hint of the last field.
     pub(crate) fn hint(mut self, hint: &'static str) -> Self {
-        self.fields.last_mut().expect("a field comes first").hint = hint;
+        self.fields.last_mut().expect("a field has been added").hint = hint;
         self
     }
 
-    /// Of the last field.
+    /// Sets the initial value of the last field.
     pub(crate) fn value(mut self, value: impl ToString) -> Self {
-        self.fields.last_mut().expect("a field comes first").value = value.to_string();
+        self.fields.last_mut().expect("a field has been added").value = value.to_string();
         self
     }
 

@@ -1,4 +1,5 @@
-//! A page for people. All text goes through `maud`, which escapes it; nothing here needs a script.
+//! Renders a page as HTML. All text goes through `maud`, which escapes it, and everything works without
+//! JavaScript.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use super::link::Link;
 use super::model::{Block, Cell, Page, Table, Tone};
 use crate::words::{grouped, size, span};
 
-/// Path, name, and the key that leads there after `g`.
+/// The path and name of each section, and the key that opens it after `g`.
 const SECTIONS: [(&str, &str, &str); 7] = [
     ("", "Overview", "o"),
     ("topics", "Topics", "t"),
@@ -25,18 +26,19 @@ const SECTIONS: [(&str, &str, &str); 7] = [
     ("users", "Users", "u"),
 ];
 
-/// What is around a page.
+/// The request context that is needed to render a page and its header.
 pub(crate) struct Frame<'a> {
     pub(crate) path: &'a [&'a str],
     pub(crate) cluster: Option<&'a str>,
-    /// Who can log out.
+    /// The logged-in user, who is offered a logout button.
     pub(crate) user: Option<&'a str>,
     pub(crate) token: &'a str,
     pub(crate) input: &'a Input,
 }
 
 pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
-    let ([style, script, icon], here) = (&*ASSETS, Link::to(frame.path.iter().copied()));
+    let [style, script, icon] = &*ASSETS;
+    let here = Link::to(frame.path.iter().copied());
     let document = html! {
         (DOCTYPE)
         html lang="en" {
@@ -49,15 +51,15 @@ pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
                 script src=(script.path) {}
             }
             body {
-                a.skip href="#main" { "Skip to the content" }
+                a.skip href="#main" { "Skip to content" }
                 (header(frame))
                 main #main tabindex="-1" data-live[page.is_live] {
                     @if !page.trail.is_empty() {
-                        nav.trail aria-label="Above this page" { @for step in &page.trail { (step) " / " } }
+                        nav.trail aria-label="Breadcrumb" { @for step in &page.trail { (step) " / " } }
                     }
                     h1 { (visible(&page.title)) }
                     @if !page.tabs.is_empty() {
-                        nav.tabs aria-label="Beside this page" {
+                        nav.tabs aria-label="Related pages" {
                             @for (name, link) in &page.tabs { a href=(link) aria-current=[(*link == here).then_some("page")] { (name) } }
                         }
                     }
@@ -120,7 +122,7 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
         Block::Table(it) if it.rows.is_empty() => html! {},
         Block::Table(it) => table(it),
         Block::Form(it) => form(it, index, page, frame),
-        // A line break that opens `pre` or `textarea` is dropped by the browser.
+        // Browsers drop a line break at the start of `pre` or `textarea`, so add one.
         Block::Listing(name, text) => html! { pre data-copy=(name) { "\n" (visible(text)) } },
         Block::Difference(old, new) => difference(&format!("{old}\n"), &format!("{new}\n")),
         Block::Chart(it) => chart::render(it),
@@ -161,10 +163,10 @@ fn table(Table { name, columns, rows, orders, part }: &Table) -> Markup {
                 @for ((cell, column), class) in row.iter().zip(columns).zip(&classes) { td class=[class] data-of=(column) { (cell) } }
             } } }
         }
-        @if let Some((before, count, ways)) = part {
+        @if let Some((before, count, links)) = part {
             p.actions {
                 span { (Cell::from(before + 1)) " to " (Cell::from(before + rows.len())) " of " (Cell::from(*count)) }
-                @for (way, name) in ways.iter().zip(["Previous", "Next"]) { @if let Some(way) = way { a href=(way) { (name) } } }
+                @for (link, name) in links.iter().zip(["Previous", "Next"]) { @if let Some(link) = link { a href=(link) { (name) } } }
             }
         }
     }
@@ -180,25 +182,24 @@ fn is_number(cell: &Cell) -> bool {
 }
 
 fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
-    let asks = form.purpose == Purpose::Ask;
+    let is_query = form.purpose == Purpose::Ask;
     html! {
-        form method=(if asks { "get" } else { "post" }) action=(form.action) {
-            @if !asks { input type="hidden" name="token" value=(frame.token); }
+        form method=(if is_query { "get" } else { "post" }) action=(form.action) {
+            @if !is_query { input type="hidden" name="token" value=(frame.token); }
             @for it in &form.fields {
-                @let mistake = page.problem.as_ref().filter(|problem| problem.0 == Some(it.name));
-                (field(it, &format!("{}-{index}", it.name), mistake.map(|it| &*it.1), frame.input))
+                @let error = page.problem.as_ref().filter(|problem| problem.0 == Some(it.name));
+                (field(it, &format!("{}-{index}", it.name), error.map(|it| &*it.1), frame.input))
             }
             button.danger[form.purpose == Purpose::Destroy] { (visible(&form.button)) }
         }
     }
 }
 
-fn field(field: &Field, id: &str, mistake: Option<&str>, input: &Input) -> Markup {
-    let (Field { name, label, kind, hint, value }, invalid) = (field, mistake.map(|_| "true"));
-    let (typed, about) = (
-        input.given(name).unwrap_or(value),
-        (mistake.is_some() || !hint.is_empty()).then(|| format!("{id}-about")),
-    );
+fn field(field: &Field, id: &str, error: Option<&str>, input: &Input) -> Markup {
+    let Field { name, label, kind, hint, value } = field;
+    let invalid = error.map(|_| "true");
+    let typed = input.given(name).unwrap_or(value);
+    let about = (error.is_some() || !hint.is_empty()).then(|| format!("{id}-about"));
     let control = match kind {
         Kind::Hidden => return html! { input type="hidden" name=(name) value=(value); },
         Kind::Check => {
@@ -226,12 +227,12 @@ fn field(field: &Field, id: &str, mistake: Option<&str>, input: &Input) -> Marku
         div.field {
             label for=(id) { (label) }
             (control)
-            @if let Some(about) = about { small id=(about) { (mistake.unwrap_or(hint)) } }
+            @if let Some(about) = about { small id=(about) { (error.unwrap_or(hint)) } }
         }
     }
 }
 
-/// With a picture for each character that would not be seen, or would turn its neighbours around.
+/// Replaces control characters and bidirectional overrides with visible symbols.
 fn visible(text: &str) -> Cow<'_, str> {
     let picture = |letter| match letter {
         '\n' | '\t' => None,

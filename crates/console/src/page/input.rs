@@ -1,4 +1,4 @@
-//! The parameters of a request, from its query and its form.
+//! The parameters of a request, from its query string and its form body.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -8,16 +8,16 @@ use klamm_protocol::ordered::CollectOrdered;
 #[derive(Default)]
 pub(crate) struct Input(BTreeMap<String, String>);
 
-/// The name of a parameter, and what is wrong with it.
+/// The name of an invalid parameter, and a message that says what is wrong with it.
 #[derive(Debug)]
 pub(crate) struct Mistake(pub(crate) &'static str, pub(crate) String);
 
-/// More than any form has.
+/// The limit on parameters per request. No form has this many.
 const PARAMETERS_MAX: usize = 32;
 
 impl Input {
     pub(crate) fn of(query: &str, form: &[u8]) -> Self {
-        // Browsers end each line of a form with CR LF, whatever was typed.
+        // Browsers submit every line break in a form as CR LF.
         let form = form_urlencoded::parse(form)
             .map(|(name, value)| (name.into_owned(), value.replace("\r\n", "\n")));
         Self(
@@ -33,7 +33,7 @@ impl Input {
         self.0.iter().map(|(name, value)| (&**name, &**value))
     }
 
-    /// As it came, if it came.
+    /// Returns the value exactly as it was sent, if it is present.
     pub(crate) fn given(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
@@ -42,7 +42,7 @@ impl Input {
         self.given(name).unwrap_or_default()
     }
 
-    /// Trimmed, unless that leaves nothing.
+    /// Returns the trimmed value, or `None` if it is missing or blank.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         Some(self.exact(name).trim()).filter(|text| !text.is_empty())
     }
@@ -52,7 +52,7 @@ impl Input {
     }
 
     pub(crate) fn needed(&self, name: &'static str) -> Result<&str, Mistake> {
-        self.text(name).ok_or_else(|| Mistake(name, "this is needed".to_owned()))
+        self.text(name).ok_or_else(|| Mistake(name, "this field is required".to_owned()))
     }
 
     pub(crate) fn parsed<T, E: ToString>(
@@ -71,7 +71,7 @@ impl Input {
         self.parsed(name, |text| {
             number(text)
                 .filter(|it| range.contains(it))
-                .ok_or_else(|| format!("write a whole number from {} to {}", range.start(), range.end()))
+                .ok_or_else(|| format!("enter a whole number from {} to {}", range.start(), range.end()))
         })
     }
 
@@ -83,7 +83,7 @@ impl Input {
         self.needed(name).and(self.number(name, range)).map(Option::unwrap_or_default)
     }
 
-    /// The first if none is given.
+    /// Returns the selected option, or the first option if the parameter is missing.
     pub(crate) fn one_of<'a>(&self, name: &'static str, all: &[&'a str]) -> Result<&'a str, Mistake> {
         let found = |text: &str| {
             all.iter()
@@ -93,24 +93,24 @@ impl Input {
         Ok(self.parsed(name, found)?.unwrap_or(&all[0]))
     }
 
-    /// Lines of `NAME=VALUE`.
+    /// Parses lines of the form `NAME=VALUE`.
     pub(crate) fn pairs(&self, name: &'static str) -> Result<Vec<(&str, &str)>, Mistake> {
         let lines = self.exact(name).lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
         lines
             .map(|(line, number)| {
                 let pair = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
-                pair.ok_or_else(|| Mistake(name, format!("write line {number} as NAME=VALUE")))
+                pair.ok_or_else(|| Mistake(name, format!("line {number} must have the form NAME=VALUE")))
             })
             .collect()
     }
 }
 
-/// Also as the pages write it: `1,200`.
+/// Parses an integer. Thousands separators are accepted, because the pages display numbers as `1,200`.
 pub(crate) fn number(text: &str) -> Option<i64> {
     text.split(',').skip(1).all(|group| group.len() == 3).then(|| text.replace(',', "").parse().ok())?
 }
 
-/// A moment, in UTC unless it names an offset; milliseconds since 1970; or an age.
+/// Parses a date and time (in UTC unless it has an offset), milliseconds since the Unix epoch, or an age.
 pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
     let text = text.to_lowercase().trim_end_matches("utc").trim().replace(" +", "+").replace(" -", "-");
     let moment = || ["", "Z", "T00:00Z"].iter().find_map(|rest| format!("{text}{rest}").parse().ok());
@@ -123,14 +123,15 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
             .ok()?;
         jiff::Timestamp::now().checked_sub(age).ok()
     };
-    // A year, or seconds, would mean the first days of 1970.
+    // Reject small numbers. A year or a time in seconds would be read as a time in the first days of 1970.
     let ms = text
         .parse()
         .ok()
         .filter(|ms| *ms >= 100_000_000_000)
         .or_else(|| Some(moment().or_else(age)?.as_millisecond().max(0)));
     ms.ok_or(
-        "a time is 2026-01-31 12:00 (in UTC, or with +01:00), an age such as 2h, or milliseconds since 1970",
+        "enter a time such as 2026-01-31 12:00 (in UTC, or with an offset such as +01:00), an age \
+         such as 2h, or milliseconds since 1970",
     )
 }
 
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_page_shows_can_be_pasted() {
+    fn displayed_times_and_numbers_are_accepted_as_input() {
         for text in [
             "2026-01-31",
             "2026-01-31 00:00:00 UTC",

@@ -1,11 +1,15 @@
-//! A page for programs: its facts and tables under their names, with bytes, milliseconds and counts as plain numbers.
+//! Renders a page as JSON.
+//!
+//! The keys are derived from the displayed names of facts, tables, columns and links. Sizes, durations and
+//! counts are plain numbers.
 
 use serde_json::{Map, Value, json};
 
 use super::model::{Block, Cell, Page};
 
 pub(crate) fn render(page: &Page) -> String {
-    let (mut all, mut notes) = (json!({"title": page.title, "links": {}}), Vec::new());
+    let mut all = json!({"title": page.title, "links": {}});
+    let mut notes = Vec::new();
     for block in &page.blocks {
         match block {
             Block::Heading(_) | Block::Form(_) => {}

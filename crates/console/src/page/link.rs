@@ -1,10 +1,10 @@
-//! Every address in a page is made here, since names can hold anything.
+//! Builds every URL in a page. Names can contain any character, so the escaping is done in this one place.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// A path of this site, perhaps with a query.
+/// A path on this site, with an optional query string.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Link(String);
 
@@ -12,7 +12,7 @@ impl Link {
     pub(crate) fn to<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let mut path = String::new();
         for name in names {
-            // Browsers drop or resolve these, however they are escaped.
+            // Browsers drop or resolve these segments however they are escaped, so prefix them with `~`.
             path += if matches!(name, "" | "." | "..") || name.starts_with('~') { "/~" } else { "/" };
             path.extend(utf8_percent_encode(name, ESCAPED));
         }
@@ -29,7 +29,7 @@ impl Link {
         self
     }
 
-    /// Whatever the text, the link stays on this site.
+    /// Parses untrusted text. The resulting link always stays on this site.
     pub(crate) fn parse(text: &str) -> Self {
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
         form_urlencoded::parse(query.as_bytes())
@@ -43,7 +43,7 @@ impl Link {
     }
 }
 
-/// The reverse of [`Link::to`].
+/// Splits a path into its decoded segments. This is the inverse of [`Link::to`].
 pub(crate) fn names(path: &str) -> Vec<String> {
     let parts = path
         .split('/')
@@ -58,7 +58,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_name_comes_back_and_no_text_leads_elsewhere(name in r"[~./\\%?#:a ä\n]{0,4}") {
+        fn any_name_round_trips_and_no_link_leaves_the_site(name in r"[~./\\%?#:a ä\n]{0,4}") {
             let link = Link::to([&*name, "x"]);
             assert_eq!(names(link.as_str()), [&*name, "x"]);
             assert!(link.0[1..].split('/').all(|part| !["", ".", ".."].contains(&part)));

@@ -1,4 +1,5 @@
-//! What a page is made of. The pages of `web` say what is shown; `html` and `json` alone know how.
+//! The building blocks of a page. The handlers in `web` decide what a page shows, and only `html` and `json`
+//! know how to render it.
 
 pub(crate) mod assets;
 mod chart;

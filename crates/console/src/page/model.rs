@@ -1,4 +1,5 @@
-//! A page as data. Values keep their kind until they are written: people get `1.5 GiB`, programs the number.
+//! The data model of a page. Values keep their type until they are rendered, so that HTML can show `1.5 GiB`
+//! while JSON has the number.
 
 use super::form::Form;
 use super::link::Link;
@@ -6,13 +7,13 @@ use super::link::Link;
 #[derive(Default)]
 pub(crate) struct Page {
     pub(crate) title: String,
-    /// The pages above it.
+    /// Links to the parent pages.
     pub(crate) trail: Vec<Cell>,
-    /// The pages beside it.
+    /// Links to the sibling pages.
     pub(crate) tabs: Vec<(&'static str, Link)>,
-    /// A browser fetches it again now and then.
+    /// Whether the browser refreshes the page periodically.
     pub(crate) is_live: bool,
-    /// What has gone wrong, perhaps with a parameter.
+    /// An error message, and the parameter that caused it if there is one.
     pub(crate) problem: Option<(Option<&'static str>, String)>,
     pub(super) blocks: Vec<Block>,
 }
@@ -26,9 +27,9 @@ pub(crate) enum Block {
     Facts(Vec<(&'static str, Cell)>),
     Table(Table),
     Form(Form),
-    /// A name, and lines as they are.
+    /// A name and preformatted text.
     Listing(&'static str, String),
-    /// The old text and the new.
+    /// A diff between an old and a new text.
     Difference(String, String),
     Chart(Chart),
 }
@@ -46,13 +47,13 @@ pub(crate) enum Cell {
     Unknown,
     Text(String),
     Code(String),
-    /// An offset or an id: it is copied rather than read.
+    /// An offset or an id. It has no thousands separators, because users copy it.
     Number(i64),
     Count(i64),
     Bytes(i64),
     Span(i64),
     Time(i64),
-    /// In a second.
+    /// A rate per second.
     Rate(f64),
     Badge(Tone, String),
     Link(Box<Cell>, Link),
@@ -63,22 +64,23 @@ pub(crate) struct Table {
     pub(crate) name: &'static str,
     pub(crate) columns: Vec<&'static str>,
     pub(crate) rows: Vec<Vec<Cell>>,
-    /// Columns to sort by, each with its `aria-sort` if the table is so.
+    /// The sortable columns. The column that the table is sorted by has an `aria-sort` value.
     pub(crate) orders: Vec<(&'static str, Link, Option<&'static str>)>,
-    /// Of a part of a long one: how many rows come before it, how many there are, the way back and on.
+    /// For one page of a long table: the number of rows before it, the total number of rows, and the links to
+    /// the previous and the next page.
     pub(crate) part: Option<(usize, usize, [Option<Link>; 2])>,
 }
 
 pub(crate) struct Chart {
     pub(crate) title: &'static str,
     pub(crate) unit: fn(i64) -> Cell,
-    /// Points that are further apart are not joined.
+    /// Points that are further apart than this are not connected.
     pub(crate) step_ms: i64,
-    /// Times and values, the oldest first.
+    /// Times and values, oldest first.
     pub(crate) points: Vec<(i64, i64)>,
 }
 
-/// A list of whatever turns into cells.
+/// Builds a `Vec<Cell>` from values that convert into cells.
 macro_rules! cells {
     ($($cell:expr),* $(,)?) => { vec![$($crate::page::model::Cell::from($cell)),*] };
 }

@@ -1,4 +1,7 @@
-//! A key or a value as text, by the first that fits: Kafka's own topics, a registry's schema, JSON, UTF-8, hex.
+//! Decodes a key or a value as text.
+//!
+//! The first format that matches is used: that of Kafka's internal topics, a schema from the registry, JSON,
+//! UTF-8, or hex.
 
 use std::borrow::Cow;
 
@@ -10,7 +13,7 @@ use klamm_registry::{KEY_SCHEMA_ID_HEADER, Remote, VALUE_SCHEMA_ID_HEADER};
 
 use crate::words::{beginning, size};
 
-/// Larger ones are not taken apart: a tree of values is many times its text.
+/// Larger keys and values are not parsed, because the parsed tree takes many times the memory of the text.
 pub(crate) const PARSED_BYTES_MAX: usize = 2 << 20;
 const INDENTS_MAX: usize = 16;
 
@@ -22,11 +25,11 @@ pub(crate) enum Part {
 
 pub(crate) struct Decoded<'a> {
     pub(crate) bytes: &'a [u8],
-    /// `None` for what is no text.
+    /// `None` if the bytes are not text.
     pub(crate) text: Option<Cow<'a, str>>,
-    /// What has made text of it, unless it was text.
+    /// The format that was used to decode the bytes, or `None` if they were already text.
     pub(crate) by: Option<String>,
-    /// Why it is not what it seems to be.
+    /// Why decoding failed, if the bytes appear to be in a known format.
     pub(crate) problem: Option<String>,
 }
 
@@ -35,16 +38,17 @@ impl Part {
         if self == Self::Key { record.key() } else { record.value() }
     }
 
-    /// `None` for null.
+    /// Returns `None` if the key or value is null.
     pub(crate) async fn decode<'a>(
         self,
         record: &ConsumedRecord<'a>,
         registry: Option<&Remote>,
     ) -> Option<Decoded<'a>> {
-        let (plain, is_key) = (Decoded::plain(self.of(record)?), self == Self::Key);
+        let plain = Decoded::plain(self.of(record)?);
+        let is_key = self == Self::Key;
         let header = record.header(if is_key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER });
         let found = match (internal(record, self), registry) {
-            (Some(text), _) => Some(Ok((text, "Kafka's own format".to_owned()))),
+            (Some(text), _) => Some(Ok((text, "Kafka's internal format".to_owned()))),
             _ if header.is_none() && !matches!(plain.bytes, [0 | 1, ..]) => None,
             (_, Some(_)) if plain.bytes.len() > PARSED_BYTES_MAX => {
                 Some(Err(format!("it is larger than {}", size(PARSED_BYTES_MAX as i64))))
@@ -52,7 +56,7 @@ impl Part {
             (_, Some(registry)) => {
                 let found = registry.decode(record.topic(), is_key, header, plain.bytes).await;
                 found.map(|it| {
-                    it.map(|it| (it.json, format!("{} by schema {}", it.schema_type.name(), it.id)))
+                    it.map(|it| (it.json, format!("{} with schema {}", it.schema_type.name(), it.id)))
                 })
             }
             (_, None) => None,
@@ -67,7 +71,7 @@ impl Part {
 
 impl<'a> Decoded<'a> {
     pub(crate) fn plain(bytes: &'a [u8]) -> Self {
-        // Small numbers are valid UTF-8 too.
+        // Small binary integers are also valid UTF-8, so check for control bytes.
         let is_binary = bytes.iter().take(64).any(|byte| *byte < b'\t');
         Self {
             bytes,
@@ -77,7 +81,7 @@ impl<'a> Decoded<'a> {
         }
     }
 
-    /// For a table.
+    /// Returns the start of the text, or of the bytes in hex, for a table cell.
     pub(crate) fn line(&self, bytes_max: usize) -> String {
         let hex = || {
             format!(
@@ -136,14 +140,17 @@ fn internal(record: &ConsumedRecord<'_>, part: Part) -> Option<String> {
     text(part, Bytes::copy_from_slice(part.of(record).filter(|it| it.len() <= PARSED_BYTES_MAX)?))
 }
 
-/// An object or an array with a line for each member. Order, numbers and escapes stay as written, which a parser's tree
-/// would not keep.
+/// Pretty-prints a JSON object or array with one line per member.
+///
+/// Key order, numbers and escapes stay as they were written, which parsing into a tree would not preserve.
 pub(crate) fn indented(json: &str) -> Option<String> {
     if json.len() > PARSED_BYTES_MAX || !json.trim_start().starts_with(['{', '[']) {
         return None;
     }
     serde_json::from_str::<serde::de::IgnoredAny>(json).ok()?;
-    let (mut out, mut letters, mut depth) = (String::new(), json.chars(), 0);
+    let mut out = String::new();
+    let mut letters = json.chars();
+    let mut depth = 0;
     while let Some(letter) = letters.find(|it| !it.is_ascii_whitespace()) {
         let closes = matches!(letter, '}' | ']');
         depth -= usize::from(closes);
@@ -171,7 +178,7 @@ pub(crate) fn indented(json: &str) -> Option<String> {
     Some(out)
 }
 
-/// Lines of position, sixteen bytes, and those of them that are letters.
+/// Returns a hex dump. Each line has a position, sixteen bytes, and their printable ASCII characters.
 pub(crate) fn dump(bytes: &[u8]) -> String {
     let lines = bytes.chunks(16).enumerate().map(|(index, line)| {
         let letters: String =

@@ -1,4 +1,4 @@
-//! Which records are looked for. A filter is data, never a script.
+//! The criteria of a message search. A filter is plain data and never runs a script.
 
 use klamm_client::ConsumedRecord;
 use klamm_registry::Remote;
@@ -8,12 +8,12 @@ use serde_json::Value;
 use super::decode::{Decoded, PARSED_BYTES_MAX, Part};
 use crate::page::input::{Input, Mistake};
 
-/// All that is given must fit.
+/// A record matches if it meets every criterion that is set.
 #[derive(Default)]
 pub(crate) struct Filter {
     pub(crate) key: Option<String>,
     text: Option<Regex>,
-    /// As a JSON pointer, and what must be there if not just anything.
+    /// A JSON pointer and the value that it must have. Without a value, the field only has to exist.
     field: Option<(String, Option<String>)>,
 }
 
@@ -24,7 +24,7 @@ impl Filter {
                 .case_insensitive(true)
                 .size_limit(1 << 20)
                 .build()
-                .map_err(|_| "this is too long")
+                .map_err(|_| "the search text is too long")
         };
         let equals = input.text("equals").map(str::to_owned);
         equals.as_ref().map(|_| input.needed("path")).transpose()?;
@@ -32,19 +32,22 @@ impl Filter {
             key: input.given("key").filter(|key| !key.is_empty()).map(str::to_owned),
             text: input.parsed("text", text)?,
             field: input
-                .parsed("path", |path| pointer(path).ok_or("write it as $.order.items[0].name or $['a.b']"))?
+                .parsed("path", |path| {
+                    pointer(path).ok_or("enter a path such as $.order.items[0].name or $['a.b']")
+                })?
                 .map(|it| (it, equals)),
         })
     }
 
-    /// Fails for a record that might fit if it could be decoded, with the reason.
+    /// Returns whether the record matches. Fails with the reason if the record cannot be decoded and might
+    /// otherwise have matched.
     pub(super) async fn fits(
         &self,
         record: &ConsumedRecord<'_>,
         registry: Option<&Remote>,
     ) -> Result<bool, String> {
         let key = Part::Key.decode(record, registry).await;
-        // As a page shows it, or as it is.
+        // Accept the key either as a page displays it or as raw bytes.
         let is_key = |wanted: &String| {
             key.as_ref().is_some_and(|key| {
                 key.bytes == wanted.as_bytes()
@@ -79,7 +82,7 @@ impl Filter {
         }
         let too_large = |it: &Decoded<'_>| {
             (self.field.is_some() && it.text.as_ref()?.len() > PARSED_BYTES_MAX)
-                .then(|| "it is too large for a path".to_owned())
+                .then(|| "it is too large to search by path".to_owned())
         };
         value.and_then(|it| too_large(&it).or(it.problem)).map_or(Ok(false), Err)
     }
@@ -93,7 +96,8 @@ fn equals(found: &Value, wanted: &str) -> bool {
 }
 
 pub(super) fn pointer(path: &str) -> Option<String> {
-    let (mut rest, mut pointer) = (path.strip_prefix('$').unwrap_or(path), String::new());
+    let mut rest = path.strip_prefix('$').unwrap_or(path);
+    let mut pointer = String::new();
     while !rest.is_empty() {
         let name;
         (name, rest) = match rest.as_bytes() {

@@ -1,4 +1,4 @@
-//! Finds records, and makes text of them.
+//! Searches for records and decodes them for display.
 
 pub(crate) mod decode;
 pub(crate) mod filter;

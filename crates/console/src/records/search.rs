@@ -1,9 +1,14 @@
-//! One page of a search through a topic, forwards or backwards, with its partitions merged by time.
+//! Computes one page of a search through a topic, forwards or backwards, with the partitions merged by
+//! timestamp.
 //!
-//! Logs are read forwards only, so the way back goes by windows that grow with what they turn out to hold.
+//! A log can only be read forwards, so a backward search reads it in windows. The size of each window adapts
+//! to the data in the previous one.
 //!
-//! **Invariants:** what is neither shown nor found to be no hit stays in `rest`, so pages in a row give each hit once;
-//! each page gets further, however small its budget.
+//! # Invariants
+//!
+//! - Every offset that has been neither shown nor ruled out stays in `remaining`, so consecutive pages return
+//!   each hit exactly once.
+//! - Every page makes progress, however small its budget is.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -18,12 +23,12 @@ use super::decode::Part;
 use super::filter::Filter;
 
 const FETCH_BYTES: Range<i32> = 32 << 10..2 << 20;
-/// Of all partitions in one step.
+/// The limit on bytes fetched from all partitions in one step.
 const STEP_BYTES_MAX: i32 = 8 << 20;
 const WINDOW_BYTES: i64 = 4 << 20;
-/// What a record costs beside its key and value.
+/// The cost of a record in addition to its key and value.
 const RECORD_BYTES: i64 = 16;
-/// The thread is that of all pages and monitors.
+/// How long a search runs before it yields. It shares its thread with all pages and monitors.
 const TURN: Duration = Duration::from_millis(1);
 const KEY_SHOWN_BYTES: usize = 60;
 const VALUE_SHOWN_BYTES: usize = 200;
@@ -35,7 +40,7 @@ pub(crate) struct Search<'a> {
     pub(crate) filter: Filter,
     pub(crate) goes_back: bool,
     pub(crate) reads_committed: bool,
-    /// It is read to its end before any other.
+    /// A partition to search completely before any other.
     pub(crate) first: Option<i32>,
     pub(crate) hits_max: usize,
     pub(crate) bytes_max: i64,
@@ -48,33 +53,33 @@ pub(crate) struct Hit {
     pub(crate) time: i64,
     pub(crate) key: Option<String>,
     pub(crate) value: Option<String>,
-    /// Why the value is not decoded.
+    /// Why the value could not be decoded.
     pub(crate) problem: Option<String>,
 }
 
 #[derive(Default)]
 pub(crate) struct Found {
     pub(crate) hits: Vec<Hit>,
-    /// The offsets that are left for the next page.
+    /// The offsets that remain for the next page.
     pub(crate) rest: BTreeMap<i32, Range<i64>>,
-    /// The time up to which all partitions are read.
+    /// The timestamp up to which all partitions have been read.
     pub(crate) reached: Option<i64>,
-    /// The last of each partition.
+    /// The last error in each partition.
     pub(crate) errors: BTreeMap<i32, Error>,
-    /// How many could be searched as bytes only, and why the first.
+    /// How many records could only be searched as raw bytes, and the reason for the first of them.
     pub(crate) undecoded: Option<(usize, String)>,
     bytes: i64,
     has_moved: bool,
 }
 
-/// One partition.
+/// The state of the search in one partition.
 #[derive(Default)]
 struct Lane {
     partition: i32,
     rest: Range<i64>,
-    /// In the direction of the search.
+    /// The hits that have not been returned yet, in the direction of the search.
     hits: VecDeque<Hit>,
-    /// Of the last record in that direction.
+    /// The timestamp of the last record that was read, in the direction of the search.
     time: Option<i64>,
     window: Option<Window>,
     window_length: i64,
@@ -82,7 +87,7 @@ struct Lane {
     has_failed: bool,
 }
 
-/// What is read of the offsets from `start` to the end of a lane's rest.
+/// The progress in reading the offsets from `start` to the end of a cursor's remaining range.
 #[derive(Default)]
 struct Window {
     start: i64,
@@ -107,7 +112,8 @@ impl Search<'_> {
             fetch_bytes: FETCH_BYTES.start,
             ..Lane::default()
         };
-        let (mut lanes, mut found): (Vec<_>, _) = (offsets.into_iter().map(lane).collect(), Found::default());
+        let mut lanes: Vec<_> = offsets.into_iter().map(lane).collect();
+        let mut found = Found::default();
         let order = |time: i64| if self.goes_back { !time } else { time };
         while found.hits.len() < self.hits_max {
             let first = lanes
@@ -158,7 +164,8 @@ impl Search<'_> {
     }
 
     async fn step(&self, mut lanes: Vec<&mut Lane>, found: &mut Found) -> Result<(), Error> {
-        let (mut wanted, mut room) = (BTreeMap::new(), STEP_BYTES_MAX);
+        let mut wanted = BTreeMap::new();
+        let mut room = STEP_BYTES_MAX;
         for lane in &mut lanes {
             room -= lane.fetch_bytes;
             if room < 0 {
@@ -192,7 +199,7 @@ impl Search<'_> {
     }
 
     async fn read(&self, lane: &mut Lane, mut fetched: Fetched, found: &mut Found) {
-        let mut window = lane.window.take().expect("it was asked for");
+        let mut window = lane.window.take().expect("every fetched partition has a window");
         let is_full = |window: &Window| !self.goes_back && window.hits.len() >= self.hits_max;
         let mut turn = Instant::now();
         window.next = 'reading: loop {
@@ -214,7 +221,8 @@ impl Search<'_> {
             lane.window = Some(window);
             return;
         }
-        (lane.time, lane.hits) = (window.time.or(lane.time), window.hits);
+        lane.time = window.time.or(lane.time);
+        lane.hits = window.hits;
         found.has_moved |= window.next > window.start;
         if self.goes_back {
             lane.hits.make_contiguous().reverse();
@@ -230,7 +238,8 @@ impl Search<'_> {
     async fn look_at(&self, record: &ConsumedRecord<'_>, window: &mut Window, found: &mut Found) {
         let bytes = RECORD_BYTES
             + record.key().into_iter().chain(record.value()).map(|it| it.len() as i64).sum::<i64>();
-        (window.bytes, found.bytes) = (window.bytes + bytes, found.bytes + bytes);
+        window.bytes += bytes;
+        found.bytes += bytes;
         window.time = window.time.filter(|_| self.goes_back).or(Some(record.timestamp()));
         found.has_moved |= !self.goes_back;
         match self.filter.fits(record, self.registry).await {
@@ -238,7 +247,7 @@ impl Search<'_> {
             Ok(false) => {}
             Err(why) => found.undecoded.get_or_insert((0, why)).0 += 1,
         }
-        // One more than a page marks where the next begins.
+        // Keep one hit more than a page holds, to mark where the next page starts.
         if window.hits.len() > self.hits_max + 1 {
             window.hits.pop_front();
         }

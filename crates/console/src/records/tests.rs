@@ -1,4 +1,4 @@
-//! Searches on a real broker in virtual time, against the list of what was written.
+//! Runs searches against a real broker in virtual time, and compares the results with what was produced.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,19 @@ use super::filter::{Filter, pointer};
 use super::search::Search;
 use crate::page::input::Input;
 
-/// Whether it commits; and of each record the partition, whether it is a hit, and its size.
+/// Whether the transaction commits, and for each record its partition, whether it is a hit, and its size.
 type Transaction = (bool, Vec<(i32, bool, usize)>);
 
-/// Gives time, partition and offset of each hit, and whether it is committed.
+/// Produces the transactions. Returns the timestamp, partition and offset of each hit, and whether it was
+/// committed.
 async fn write(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, i32, i64), bool)> {
     cluster.admin().create_topics([NewTopic::new("t").partitions(3)]).await.unwrap().all().unwrap();
     let mut producer = TransactionalProducer::connect(Bootstrap::from(cluster), "x").await.unwrap();
-    let (mut hits, mut time) = (Vec::new(), cluster.runtime().wall().0);
+    let mut hits = Vec::new();
+    let mut time = cluster.runtime().wall().0;
     for (commits, records) in transactions {
-        let (transaction, mut sent) = (producer.begin().await.unwrap(), Vec::new());
+        let transaction = producer.begin().await.unwrap();
+        let mut sent = Vec::new();
         for &(partition, is_hit, bytes) in records {
             time += 1;
             let record = Record::to("t")
@@ -41,7 +44,7 @@ async fn write(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, i3
             transaction.abort().await.is_ok()
         });
     }
-    // Virtual time, for the last markers.
+    // Wait, in virtual time, for the last transaction markers.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     hits
 }
@@ -50,18 +53,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 16))]
 
     #[test]
-    fn pages_in_a_row_have_each_hit_once_whatever_their_budget(
+    fn consecutive_pages_return_each_hit_once_with_any_budget(
         transactions in vec((any::<bool>(), vec((0..3, any::<bool>(), prop_oneof![20 => Just(5), 1 => Just(70_000)]), 1..40)), 0..6),
         searches in vec((any::<[bool; 2]>(), proptest::option::of(0..3), 1..12_usize, prop_oneof![0..300_i64, Just(i64::MAX)]), 8),
     ) {
         Cluster::builder().simulate(1, async |cluster| {
-            let (written, admin) = (write(&cluster, &transactions).await, cluster.admin());
+            let written = write(&cluster, &transactions).await;
+            let admin = cluster.admin();
             let ends = admin.offsets((0..3).map(|it| TopicPartition::new("t", it)), Position::End).await.unwrap().all().unwrap();
             for &([goes_back, reads_committed], first, hits_max, bytes_max) in &searches {
                 let filter = Filter::of(&Input::of("key=true", &[])).unwrap();
                 let deadline = tokio::time::Instant::now() + std::time::Duration::from_hours(1);
                 let search = Search { admin, registry: None, topic: "t", filter, goes_back, reads_committed, first, hits_max, bytes_max, deadline };
-                let (mut rest, mut seen) = (BTreeMap::from_iter(ends.iter().map(|(at, end)| (at.partition, 0..*end))), Vec::new());
+                let mut rest = BTreeMap::from_iter(ends.iter().map(|(at, end)| (at.partition, 0..*end)));
+                let mut seen = Vec::new();
                 while !rest.is_empty() {
                     let found = search.run(rest.clone()).await.unwrap();
                     assert!(found.rest != rest && found.errors.is_empty() && found.hits.len() <= hits_max);
@@ -70,7 +75,7 @@ proptest! {
                 }
                 let mut expected = Vec::from_iter(written.iter().filter(|it| it.1 || !reads_committed).map(|it| it.0));
                 expected.sort_by_key(|it| (Some(it.1) != first, if goes_back { -it.0 } else { it.0 }));
-                // Between partitions only a search that may read on keeps the order of time.
+                // Only a search with an unlimited budget keeps timestamp order across partitions.
                 if bytes_max < i64::MAX {
                     [&mut seen, &mut expected].into_iter().for_each(|all| all.sort_by_key(|it| it.1));
                 }
@@ -81,7 +86,7 @@ proptest! {
 }
 
 #[test]
-fn json_keeps_its_order_its_numbers_and_its_strings() {
+fn pretty_printing_preserves_key_order_numbers_and_strings() {
     let shown = indented(r#" {"b": 1.50e400,"a":[ ], "\",{ ":[{},"\\"]}"#).unwrap();
     assert_eq!(
         shown.replace('\n', "|"),
@@ -91,7 +96,7 @@ fn json_keeps_its_order_its_numbers_and_its_strings() {
 }
 
 #[test]
-fn a_path_names_one_place() {
+fn a_path_selects_exactly_one_field() {
     assert_eq!(
         ["$.a[0].b", "ä.b", "$['a./'][\"b\"]", "$"].map(|it| pointer(it).unwrap()),
         ["/a/0/b", "/ä/b", "/a.~1/b", ""]
@@ -101,7 +106,7 @@ fn a_path_names_one_place() {
 
 proptest! {
     #[test]
-    fn no_text_breaks_a_reader_and_indenting_changes_no_value(text in r#"[\[{$]([\[\]{},:.'"\\ ä1]|"a"){0,6}[\]}]?"#) {
+    fn parsers_never_panic_and_pretty_printing_preserves_values(text in r#"[\[{$]([\[\]{},:.'"\\ ä1]|"a"){0,6}[\]}]?"#) {
         let _ = (pointer(&text), crate::page::input::time_ms(&text));
         let value = |text: &str| text.parse::<serde_json::Value>().ok();
         assert_eq!(indented(&text).and_then(|it| value(&it)), value(&text));
