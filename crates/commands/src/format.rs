@@ -1,6 +1,6 @@
-//! Records as text and back: kcat's format strings, and a line of JSON for each.
+//! Converts records to and from text, using either kcat's format strings or one line of JSON per record.
 //!
-//! Bytes in are bytes out: nothing is trimmed, and nothing needs to be UTF-8.
+//! Bytes are passed through unchanged: nothing is trimmed, and nothing needs to be UTF-8.
 
 mod json;
 
@@ -10,12 +10,12 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 
-/// Bytes, or null.
+/// A nullable byte string: a key, a value or a header value.
 pub type Field<'a> = Option<Cow<'a, [u8]>>;
 
-/// A record on either side of a format.
+/// A record as a [`Format`] reads or writes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "a record's own parts")]
+#[allow(missing_docs, reason = "the fields are the standard parts of a Kafka record")]
 pub struct Fields<'a> {
     pub topic: &'a str,
     pub partition: Option<i32>,
@@ -26,20 +26,20 @@ pub struct Fields<'a> {
     pub headers: Vec<(Cow<'a, [u8]>, Field<'a>)>,
 }
 
-/// How records are written.
+/// A parsed format string, which describes how records are written and read.
 #[derive(Clone, Debug, Default)]
 pub struct Format {
     prefix: Vec<u8>,
     pieces: Vec<Piece>,
-    /// What stands for a null key or value.
+    /// The text that represents a null key or value.
     pub null: Option<Vec<u8>>,
-    /// Whether a line of JSON has its timestamp as text.
+    /// Whether JSON lines show the timestamp as text instead of milliseconds.
     pub is_readable: bool,
-    /// A line without its separator has no key, as in kcat.
+    /// Whether a line that lacks the key separator is read as a record without a key, as kcat does.
     is_key_optional: bool,
 }
 
-/// A `%` with the text behind it.
+/// A `%` specifier and the literal text that follows it.
 #[derive(Clone, Debug)]
 struct Piece {
     letter: u8,
@@ -53,13 +53,13 @@ enum Coding {
     Hex,
     Base64,
     Json,
-    /// Of a timestamp: ISO 8601 in UTC.
+    /// For timestamps: ISO 8601 in UTC.
     Iso,
-    /// The same in this machine's time zone.
+    /// For timestamps: ISO 8601 in the local time zone.
     Local,
 }
 
-/// Each with the letters that it may follow.
+/// Each modifier, with its encoding and the specifier letters that it may follow.
 const CODINGS: [(&str, Coding, &[u8]); 5] = [
     ("{hex}", Coding::Hex, b"tksh"),
     ("{base64}", Coding::Base64, b"tksh"),
@@ -68,7 +68,7 @@ const CODINGS: [(&str, Coding, &[u8]); 5] = [
     ("{local}", Coding::Local, b"T"),
 ];
 
-/// The letter of the whole record as JSON.
+/// The internal specifier letter for the whole record as JSON.
 const WHOLE: u8 = b'J';
 
 impl FromStr for Format {
@@ -94,7 +94,8 @@ impl FromStr for Format {
                         }
                         _ => {
                             return Err(format!(
-                                "{rest:.2} does not take that; %t %k %s %h take {{hex}}, {{base64}} or {{json}}, and %T takes {{iso}} or {{local}}"
+                                "{rest:.2} does not accept that modifier; %t %k %s %h accept {{hex}}, \
+                                 {{base64}} or {{json}}, and %T accepts {{iso}} or {{local}}"
                             ));
                         }
                     };
@@ -107,9 +108,10 @@ impl FromStr for Format {
     }
 }
 
-/// `\n`, `\t`, `\r`, `\0`, `\\` and `\xNN`; any other backslash stays.
+/// Replaces the escapes `\n`, `\t`, `\r`, `\0`, `\\` and `\xNN`. Any other backslash is kept.
 pub(crate) fn unescape(text: &str) -> Vec<u8> {
-    let (mut rest, mut out) = (text.as_bytes(), Vec::new());
+    let mut rest = text.as_bytes();
+    let mut out = Vec::new();
     while let [first, ..] = rest {
         let (byte, count) = match rest {
             [b'\\', b'x', high, low, ..] => unhex(&[*high, *low]).map_or((*first, 1), |byte| (byte, 4)),
@@ -130,7 +132,7 @@ fn starts_with_word_in_braces(text: &str) -> bool {
     word.is_some_and(|(word, _)| word.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
-/// `None` for a record without a timestamp, or with one that is out of range.
+/// Returns `None` if the record has no timestamp or its timestamp is out of range.
 fn record_time(timestamp_ms: i64) -> Option<jiff::Timestamp> {
     jiff::Timestamp::from_millisecond(timestamp_ms).ok().filter(|_| timestamp_ms >= 0)
 }
@@ -145,10 +147,12 @@ fn local_time(timestamp_ms: i64) -> Option<String> {
     Some(format!("{:.3}", time.display_with_offset(jiff::tz::TimeZone::system().to_offset(time))))
 }
 
-/// A time with an offset, as milliseconds since 1970.
+/// Parses a time with a UTC offset into milliseconds since the Unix epoch.
 fn parse_time(text: &str) -> Result<i64, String> {
     let time = text.trim().parse().map(jiff::Timestamp::as_millisecond);
-    time.map_err(|_| format!("\"{text:.40}\" is not a time such as 2026-01-31T12:00:00Z"))
+    time.map_err(|_| {
+        format!("\"{text:.40}\" is not a valid time; expected a value such as 2026-01-31T12:00:00Z")
+    })
 }
 
 fn unhex(pair: &[u8]) -> Option<u8> {
@@ -165,7 +169,8 @@ fn find(bytes: &[u8], text: &[u8]) -> Option<usize> {
 }
 
 impl Format {
-    /// A value a line, with its key in front if there is a separator; or a line of JSON.
+    /// Returns the format with one record per line. A line holds the value, preceded by the key if
+    /// `key_separator` is set, or the whole record as JSON if `is_json` is set.
     #[must_use]
     pub fn lines(key_separator: Option<&str>, is_json: bool) -> Self {
         let piece = |letter, then| Piece { letter, coding: Coding::Plain, then: unescape(then) };
@@ -177,7 +182,7 @@ impl Format {
         }
     }
 
-    /// Appends one record.
+    /// Appends one formatted record to `out`.
     pub fn write(&self, record: &Fields<'_>, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.prefix);
         for Piece { letter, coding, then } in &self.pieces {
@@ -231,29 +236,30 @@ impl Format {
         }
     }
 
-    /// The first record of `input` and the bytes that it takes; `None` while it is not whole. A field ends at the text behind
-    /// it, or by a `%K` or `%S` before it; the last may end with the input. `%t` and `%o` are passed over.
+    /// Parses the first record in `input`. Returns the record and the number of bytes consumed, or `None` if
+    /// the record is incomplete.
+    ///
+    /// A field ends at the literal text that follows it, unless a preceding `%K` or `%S` gave its size. If
+    /// `is_eof` is set, the last field may also end at the end of the input. `%t` and `%o` are skipped.
     ///
     /// # Errors
-    /// What does not fit.
+    /// Returns a description of the problem if the input does not match the format.
     pub fn read<'a>(&self, input: &'a [u8], is_all: bool) -> Result<Option<(Fields<'a>, usize)>, String> {
         let lacks = |text: &[u8]| format!("\"{}\" is missing", text.escape_ascii());
-        let last = self.pieces.last().ok_or("the format has no field")?;
+        let last = self.pieces.last().ok_or("the format has no fields")?;
         if input.is_empty() || input.len() < self.prefix.len() && !is_all {
             return Ok(None);
         }
-        let (mut rest, mut record, mut sizes) = (
-            input.strip_prefix(&*self.prefix).ok_or_else(|| lacks(&self.prefix))?,
-            Fields::default(),
-            [None; 2],
-        );
+        let mut rest = input.strip_prefix(&*self.prefix).ok_or_else(|| lacks(&self.prefix))?;
+        let mut record = Fields::default();
+        let mut sizes = [None; 2];
         for piece in &self.pieces {
             let is_last = std::ptr::eq(piece, last);
             let size: Option<i64> = b"ks"
                 .iter()
                 .position(|it| *it == piece.letter && matches!(piece.coding, Coding::Plain))
                 .and_then(|index| sizes[index]);
-            // A separator of the next line is not this line's.
+            // The search for a separator must not run into the next line.
             let line_end = find(rest, &last.then).filter(|_| size.is_none());
             let end = match size {
                 Some(size) => Some(usize::try_from(size).unwrap_or(self.null.as_ref().map_or(0, Vec::len)))
@@ -295,7 +301,7 @@ impl Format {
     ) -> Result<(), String> {
         fn number<T: FromStr>(field: &[u8]) -> Result<Option<T>, String> {
             let text = String::from_utf8_lossy(field);
-            text.trim().parse().map(Some).map_err(|_| format!("\"{text:.40}\" is no number"))
+            text.trim().parse().map(Some).map_err(|_| format!("\"{text:.40}\" is not a number"))
         }
         match (piece.letter, piece.coding) {
             (b'k', coding) => record.key = self.decode(field, coding)?,
@@ -336,8 +342,10 @@ impl Format {
                 .chunks(2)
                 .map(unhex)
                 .collect::<Option<_>>()
-                .ok_or("it is not hexadecimal")?,
-            Coding::Base64 => BASE64.decode(field.trim_ascii()).map_err(|_| "it is not base64")?.into(),
+                .ok_or("the field is not valid hexadecimal")?,
+            Coding::Base64 => {
+                BASE64.decode(field.trim_ascii()).map_err(|_| "the field is not valid base64")?.into()
+            }
         }))
     }
 }
@@ -349,13 +357,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_separator_counts_within_its_line() {
+    fn key_separator_is_only_matched_within_its_line() {
         let read = |format: &Format, input: &'static str| {
             format
                 .read(input.as_bytes(), false)
                 .map(|it| it.map(|(it, count)| (it.key.map(|key| key.len()), count)))
         };
-        let (lenient, strict) = (Format::lines(Some(r"\t"), false), r"%k\t%s\n".parse().unwrap());
+        let lenient = Format::lines(Some(r"\t"), false);
+        let strict = r"%k\t%s\n".parse().unwrap();
         assert_eq!(
             ["ab\tc\td\n", "a\nb\tc\n", "a\tb"].map(|input| read(&lenient, input)),
             [Ok(Some((Some(2), 7))), Ok(Some((None, 2))), Ok(None)]
@@ -365,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_text_on_request_and_a_modifier_in_the_wrong_place_is_refused() {
+    fn timestamp_modifiers_work_and_misplaced_modifiers_are_rejected() {
         let mut text = Vec::new();
         "%T %T{iso}"
             .parse::<Format>()
@@ -379,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_field_of_a_json_line_is_refused() {
+    fn misspelled_json_field_is_rejected() {
         let read = |line: &'static str| Format::lines(None, true).read(line.as_bytes(), true).map(drop);
         assert!(read(r#"{"Key":"k","value":"v"}"#).unwrap_err().contains("did you mean \"key\""));
         assert!(read(r#"{"value":"v","header":[]}"#).unwrap_err().contains("did you mean \"headers\""));
@@ -389,15 +398,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back_and_no_part_of_it_is(key: Option<Vec<u8>>, value: Option<String>, header: Option<Vec<u8>>, cut: prop::sample::Index) {
+        fn records_round_trip_and_truncated_input_is_incomplete(
+            key: Option<Vec<u8>>,
+            value: Option<String>,
+            header: Option<Vec<u8>>,
+            truncate_at: prop::sample::Index
+        ) {
             let headers = vec![(b"h".into(), header.map(Cow::from))];
-            let record = Fields { partition: Some(3), timestamp: Some(9), key: key.map(Cow::from), value: value.map(|it| it.into_bytes().into()), headers, ..Fields::default() };
-            let formats = [r"%%%p %T %K %S %k%s|%h{hex}\r\n", r"%p\n%T{iso} %k{base64}\t%s{json}\t%h{json}\n"].map(|text| text.parse().unwrap());
+            let record = Fields {
+                partition: Some(3),
+                timestamp: Some(9),
+                key: key.map(Cow::from),
+                value: value.map(|it| it.into_bytes().into()),
+                headers,
+                ..Fields::default()
+            };
+            let formats = [r"%%%p %T %K %S %k%s|%h{hex}\r\n", r"%p\n%T{iso} %k{base64}\t%s{json}\t%h{json}\n"]
+                .map(|text| text.parse().unwrap());
             for format in formats.into_iter().chain([Format::lines(None, true)]) {
-                let (format, mut text) = (Format { null: Some(b"<null>".into()), ..format }, Vec::new());
+                let format = Format { null: Some(b"<null>".into()), ..format };
+                let mut text = Vec::new();
                 format.write(&record, &mut text);
                 prop_assert_eq!(format.read(&text, false), Ok(Some((record.clone(), text.len()))));
-                prop_assert_eq!(format.read(&text[..cut.index(text.len())], false), Ok(None));
+                prop_assert_eq!(format.read(&text[..truncate_at.index(text.len())], false), Ok(None));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! `klamm group`. Lag in seconds is the age of the first record that a group has not committed; of a share group the start
-//! offset stands for the committed one.
+//! `klamm group`. The lag in seconds is the age of the first record that a group has not committed. For a
+//! share group, the start offset takes the place of the committed offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -19,33 +19,33 @@ use crate::{monitor, offsets_file};
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// A line for each group, with its lag in records and in seconds.
+    /// List groups, with their lag in records and in seconds.
     List(Filter),
-    /// Groups with the lag and the member of each partition.
+    /// Show the lag and the assigned member of each partition of a group.
     Describe {
-        /// [default: all]
+        /// The groups to describe [default: all]
         #[arg(value_name = "GROUP")]
         groups: Vec<String>,
         #[command(flatten)]
         filter: Filter,
-        /// A line for each member instead.
+        /// Show one line per member instead.
         #[arg(long)]
         members: bool,
     },
-    /// Print a group's offsets as lines of TOPIC,PARTITION,OFFSET, which `reset --from-file` reads.
+    /// Print a group's offsets as TOPIC,PARTITION,OFFSET lines, which `reset --from-file` can read.
     Export {
         group: String,
-        /// Only the offsets of this topic.
+        /// Export only the offsets of this topic.
         #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
         topics: Vec<Selection>,
     },
-    /// Move the offsets of a group that has no members; shows the plan first.
+    /// Reset the offsets of a group that has no active members. Shows the plan first.
     Reset(Reset),
-    /// Delete groups that have no members, or some of their offsets.
+    /// Delete groups that have no active members, or some of their offsets.
     Delete {
         #[arg(value_name = "GROUP", required = true)]
         groups: Vec<String>,
-        /// Only the offsets of this topic.
+        /// Delete only the offsets of this topic.
         #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
         topics: Vec<Selection>,
         #[command(flatten)]
@@ -55,13 +55,14 @@ pub enum Verb {
 
 #[derive(Args)]
 pub struct Filter {
-    /// Only groups of these types.
+    /// Show only groups of these types.
     #[arg(long = "type", value_name = "TYPE", value_delimiter = ',', ignore_case = true, value_parser = ["classic", "consumer", "share", "streams"])]
     types: Vec<String>,
-    /// Only groups in these states.
+    /// Show only groups in these states.
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',', ignore_case = true, value_parser = STATES)]
     states: Vec<String>,
-    /// Show each group's status too, from the HTTP port of `klamm serve` or `klamm console` [default: klamm.monitor of the context]
+    /// Also show each group's status, read from the HTTP port of `klamm serve` or `klamm console` [default:
+    /// klamm.monitor in the context]
     #[arg(long, value_name = "URL")]
     monitor: Option<String>,
 }
@@ -81,19 +82,19 @@ const STATES: [&str; 8] = [
 #[command(group = ArgGroup::new("goal").required(true))]
 pub struct Reset {
     group: String,
-    /// beginning, end, an offset, -N before the end, @TIME.
+    /// The new position: beginning, end, an offset, -N (before the end) or @TIME.
     #[arg(long, value_name = "SPEC", allow_hyphen_values = true, group = "goal")]
     to: Option<Spec>,
-    /// Forward by so many offsets, or back.
+    /// Move the offsets forward by N, or back if N is negative.
     #[arg(long, value_name = "N", allow_negative_numbers = true, group = "goal")]
     shift: Option<i64>,
-    /// Lines of TOPIC,PARTITION,OFFSET.
+    /// Read the new offsets from a file of TOPIC,PARTITION,OFFSET lines.
     #[arg(long, value_name = "FILE", group = "goal", conflicts_with = "topics")]
     from_file: Option<PathBuf>,
-    /// If the group is not there yet, make it a share group.
+    /// If the group does not exist yet, create it as a share group.
     #[arg(long)]
     share: bool,
-    /// [default: all that the group has offsets for]
+    /// The topics or partitions to reset [default: all that the group has offsets for]
     #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
     topics: Vec<Selection>,
     #[command(flatten)]
@@ -123,7 +124,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 "group",
                 groups.iter().filter(|_| !consent.yes).map(|group| row![group]),
             );
-            if session.may(consent, "delete these groups with their offsets")? {
+            if session.may(consent, "delete these groups and their offsets")? {
                 session.report.done("deleted", admin.delete_groups(groups).await?);
             }
             Ok(())
@@ -136,7 +137,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 shared.keys().next().filter(|_| topics.iter().any(|it| !it.partitions.is_empty()))
             {
                 return Err(wrong_use(format!(
-                    "{group} is a share group, which forgets whole topics: name no partitions"
+                    "{group} is a share group, whose offsets can only be deleted for whole topics; \
+                     omit the partitions"
                 )));
             }
             session.report.table(
@@ -171,7 +173,8 @@ impl Filter {
     }
 }
 
-/// `by_member` is `None` for the first table alone.
+/// Shows the table of groups. Unless `by_member` is `None`, also shows a table of members (`true`) or of
+/// partitions (`false`).
 async fn show(
     names: &[String],
     filter: &Filter,
@@ -190,15 +193,13 @@ async fn show(
     let groups = session.report.sift(groups);
     let lags = lags(&groups, admin, session).await?;
     let rows = groups.iter().map(|(name, it)| {
-        let (records, seconds) = (
-            lags[name].values().filter_map(|it| it.records),
-            lags[name].values().filter(|it| it.records.is_some()).map(|it| it.seconds),
-        );
+        let records = lags[name].values().filter_map(|it| it.records);
+        let seconds = lags[name].values().filter(|it| it.records.is_some()).map(|it| it.seconds);
         let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
         row![name, it.group_type, it.state, it.members.len(), records.reduce(|sum, more| sum + more), seconds]
     });
-    let (mut rows, mut columns) =
-        (Vec::from_iter(rows), "group type state members lag lag_seconds".to_owned());
+    let mut rows = Vec::from_iter(rows);
+    let mut columns = "group type state members lag lag_seconds".to_owned();
     if let Some(url) = filter.monitor.as_deref().or(session.properties.get(monitor::KEY)) {
         let statuses = monitor::statuses(url, admin, &session.properties)
             .await
@@ -230,7 +231,7 @@ async fn show(
         let rows = lags.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it))).map(
             |(name, (at, lag))| {
                 let members = groups[name].members.iter().filter(|member| member.assignment.contains(at));
-                // A share group may have hundreds on one partition.
+                // A share group may have hundreds of members on one partition, so duplicates are removed.
                 let of_all = |field: fn(&GroupMember) -> &str| {
                     let all = Vec::from_iter(members.clone().map(field).collect_ordered::<BTreeSet<_>>());
                     (!all.is_empty()).then(|| all.join(","))
@@ -285,8 +286,9 @@ async fn lags(
         admin.offsets(partitions.clone(), Position::Beginning),
         admin.offsets(partitions, Position::End)
     )?;
-    let (starts, ends) = (starts.successes(), session.report.sift(ends));
-    // What retention has taken is not waited for.
+    let starts = starts.successes();
+    let ends = session.report.sift(ends);
+    // Records that retention has already deleted do not count towards the lag in seconds.
     let first_unread = |at: &TopicPartition, lag: &Lag| {
         Some((at.clone(), lag.committed?.max(*starts.get(at)?)))
             .filter(|(_, first)| Some(first) < ends.get(at) && lag.records != Some(0))
@@ -310,16 +312,17 @@ async fn lags(
 
 impl Reset {
     async fn run(self, admin: &Admin, session: &mut Session) -> Result<()> {
-        let (group, described) = (&self.group, admin.describe_groups([&self.group]).await?.one());
+        let group = &self.group;
+        let described = admin.describe_groups([&self.group]).await?.one();
         if let Some(other) = described.as_ref().ok().filter(|it| self.share && !is_share(it)) {
-            bail!("{group} is a {} group, and no share group", other.group_type);
+            bail!("{group} is a {} group, not a share group", other.group_type);
         }
         let is_share = self.share || described.as_ref().is_ok_and(is_share);
         if let Some(member) =
             described.ok().filter(|_| !self.consent.dry_run).and_then(|it| it.members.into_iter().next())
         {
             bail!(
-                "group {group} has members, such as {:?} at {}; stop them first",
+                "group {group} has active members, such as {:?} at {}; stop them first",
                 member.client_id,
                 member.host
             );
@@ -337,7 +340,10 @@ impl Reset {
         if partitions.is_empty()
             || self.shift.is_some() && !partitions.iter().all(|at| current.contains_key(at))
         {
-            bail!("group {group} has no offsets there; --topic with --to gives it some");
+            bail!(
+                "group {group} has no offsets for the selected partitions; use --topic with --to to set \
+                 them"
+            );
         }
         let wanted = |at: &TopicPartition, _| {
             of_file
@@ -390,7 +396,7 @@ async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut 
     Ok(std::io::stdout().write_all(lines.as_bytes())?)
 }
 
-/// The committed offsets of a group, or the start offsets of a share group.
+/// Returns the committed offsets of a group, or the start offsets of a share group.
 async fn offsets(admin: &Admin, group: &str, is_share: bool) -> Result<BTreeMap<TopicPartition, i64>> {
     if is_share {
         let all = admin.share_group_offsets([group]).await?.one()?;
@@ -405,7 +411,8 @@ fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64
     if let [first, ..] = file.other_lines[..] {
         let count = file.other_lines.len();
         tracing::warn!(
-            "{}: skipped {count} of the rows, which name other groups; the first is line {first}",
+            "{}: skipped {count} of the rows because they belong to other groups; the first is on \
+             line {first}",
             path.display()
         );
     }

@@ -1,4 +1,5 @@
-//! A record as one line of JSON. Bytes that are not UTF-8 are `{"base64": ".."}`.
+//! Reads and writes a record as one line of JSON. Bytes that are not valid UTF-8 are represented as
+//! `{"base64": ".."}`.
 
 use std::io::Write;
 use std::sync::Once;
@@ -9,7 +10,7 @@ use serde_json::Value;
 
 use super::{Field, Fields, iso_time, parse_time};
 
-/// The topic and the offset are printed, and skipped when they are read.
+/// The fields of a JSON record. `topic` and `offset` are written, but ignored when reading.
 const FIELDS: [&str; 7] = ["topic", "partition", "offset", "timestamp", "key", "value", "headers"];
 
 pub(super) fn write(record: &Fields<'_>, is_readable: bool, out: &mut Vec<u8>) {
@@ -28,7 +29,7 @@ pub(super) fn write(record: &Fields<'_>, is_readable: bool, out: &mut Vec<u8>) {
     out.push(b'}');
 }
 
-/// A list, since a name may come twice.
+/// Writes the headers as an array, because a header name may occur more than once.
 pub(super) fn write_headers(record: &Fields<'_>, out: &mut Vec<u8>) {
     out.push(b'[');
     for (index, (name, value)) in record.headers.iter().enumerate() {
@@ -55,25 +56,28 @@ pub(super) fn write_field(field: Option<&[u8]>, out: &mut Vec<u8>) {
 
 pub(super) fn parse(text: &[u8]) -> Result<Value, String> {
     serde_json::from_slice(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))
-        .map_err(|error| format!("it is no JSON, from column {} on", error.column()))
+        .map_err(|error| format!("invalid JSON at column {}", error.column()))
 }
 
 pub(super) fn read(mut json: Value, record: &mut Fields<'_>) -> Result<(), String> {
-    // A document that was meant as the value would become a tombstone.
-    json.get("value")
-        .ok_or("--json wants {\"key\": .., \"value\": ..}; to send JSON as it is, leave --json out")?;
+    // Without this check, a JSON document that was meant to be the value would be sent as a tombstone.
+    json.get("value").ok_or(
+        "--json expects {\"key\": .., \"value\": ..}; omit --json to send a JSON document as the value",
+    )?;
     check_fields(&json)?;
     record.partition =
-        serde_json::from_value(json["partition"].take()).map_err(|_| "partition is no number")?;
+        serde_json::from_value(json["partition"].take()).map_err(|_| "partition is not a number")?;
     record.timestamp = match json["timestamp"].take() {
         Value::String(text) => Some(parse_time(&text)?),
-        other => serde_json::from_value(other).map_err(|_| "timestamp is no number")?,
+        other => serde_json::from_value(other).map_err(|_| "timestamp is not a number")?,
     };
-    (record.key, record.value) = (read_field(json["key"].take())?, read_field(json["value"].take())?);
+    record.key = read_field(json["key"].take())?;
+    record.value = read_field(json["value"].take())?;
     read_headers(json["headers"].take(), record)
 }
 
-/// Refuses a field that looks misspelt. Other tools add fields of their own, so any other unknown field only gets a warning.
+/// Rejects a field that looks like a misspelling of a known one. Any other unknown field only causes a
+/// warning, because other tools add extra fields.
 fn check_fields(json: &Value) -> Result<(), String> {
     static WARNING: Once = Once::new();
     for name in
@@ -84,14 +88,15 @@ fn check_fields(json: &Value) -> Result<(), String> {
         {
             Some(known) => return Err(format!("the field \"{name}\" is unknown; did you mean \"{known}\"?")),
             None => WARNING
-                .call_once(|| tracing::warn!("the field {name:?} is not part of a record, and is skipped")),
+                .call_once(|| tracing::warn!("ignoring the field {name:?}, which is not part of a record")),
         }
     }
     Ok(())
 }
 
 pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), String> {
-    // Other tools add fields of their own. One that stands in place of the value is a mistake.
+    // Extra fields are allowed, because other tools add them. An unknown field in a header that has no
+    // `value` is probably a mistake.
     let without_value = json
         .as_array()
         .into_iter()
@@ -99,7 +104,7 @@ pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), S
         .filter_map(Value::as_object)
         .filter(|it| !it.contains_key("value"));
     if let Some(name) = without_value.flat_map(|it| it.keys()).find(|name| *name != "key") {
-        return Err(format!("a header has \"key\" and \"value\", not \"{name}\""));
+        return Err(format!("a header must have the fields \"key\" and \"value\", not \"{name}\""));
     }
     let pairs = match json {
         Value::Null => Vec::new(),
@@ -109,7 +114,7 @@ pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), S
     };
     for (name, value) in pairs {
         record.headers.push((
-            read_field(name)?.ok_or("headers are [{\"key\": .., \"value\": ..}]")?,
+            read_field(name)?.ok_or("headers must have the form [{\"key\": .., \"value\": ..}]")?,
             read_field(value)?,
         ));
     }
@@ -120,10 +125,11 @@ pub(super) fn read_field<'a>(json: Value) -> Result<Field<'a>, String> {
     match json {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text.into_bytes().into())),
-        // To write a number or an object out again would not give the bytes that came.
+        // Numbers and other objects are rejected, because serializing them again would not reproduce the
+        // input bytes.
         other => match other["base64"].as_str().map(|text| BASE64.decode(text)) {
             Some(Ok(bytes)) => Ok(Some(bytes.into())),
-            _ => Err("a key or value is a string, null, or {\"base64\": \"..\"}".to_owned()),
+            _ => Err("a key or value must be a string, null, or {\"base64\": \"..\"}".to_owned()),
         },
     }
 }

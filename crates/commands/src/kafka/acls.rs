@@ -1,4 +1,5 @@
-//! `kafka-acls`. Resources and entries are sorted: Kafka's order comes from the addresses of Java objects.
+//! `kafka-acls`. Resources and entries are sorted, because Kafka's own order depends on the addresses of Java
+//! objects.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -23,32 +24,32 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --list: print ACLs
-    --add: add them
-    --remove: remove them; without a principal all of a resource
-    --force: do not ask; needed to remove without a terminal
-    --topic NAME...: a resource; * is all of its type
-    --group ID...: the same for a group
-    --transactional-id ID...: a transactional id
-    --delegation-token ID...: a token
-    --user-principal User:NAME...: a user, for whom tokens are made
-    --cluster: the cluster
-    --resource-pattern-type TYPE: literal or prefixed; to list and remove also any or match
-    --allow-principal User:NAME...: who may
-    --deny-principal User:NAME...: who may not
-    --allow-host ADDRESS...: from where it is allowed; else from anywhere
-    --deny-host ADDRESS...: from where it is denied; else from anywhere
-    --operation NAME...: Read, Write, Describe and so on; else All
-    --producer: the operations that a producer needs
-    --idempotent: and IdempotentWrite on the cluster
-    --consumer: those that a consumer needs
-    --principal User:NAME...: list only what names this one";
+    --list: list ACLs
+    --add: add ACLs
+    --remove: remove ACLs; without a principal, remove all ACLs of the resource
+    --force: skip the confirmation; required to remove ACLs without a terminal
+    --topic NAME...: a topic resource; * means all topics
+    --group ID...: a group resource; * means all groups
+    --transactional-id ID...: a transactional ID resource
+    --delegation-token ID...: a delegation token resource
+    --user-principal User:NAME...: a user resource, for creating tokens on behalf of that user
+    --cluster: the cluster resource
+    --resource-pattern-type TYPE: literal or prefixed; --list and --remove also accept any or match
+    --allow-principal User:NAME...: the principal to allow
+    --deny-principal User:NAME...: the principal to deny
+    --allow-host ADDRESS...: the host to allow access from (default: any)
+    --deny-host ADDRESS...: the host to deny access from (default: any)
+    --operation NAME...: Read, Write, Describe and so on (default: All)
+    --producer: use the operations that a producer needs
+    --idempotent: with --producer, add IdempotentWrite on the cluster
+    --consumer: use the operations that a consumer needs
+    --principal User:NAME...: list only the ACLs of this principal";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Resource<'a> {
     resource_type: ResourceType,
     name: &'a str,
-    /// `None` is any.
+    /// `None` matches any pattern type.
     pattern_type: Option<PatternType>,
 }
 
@@ -84,7 +85,8 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 async fn act(options: &Options) -> Result<()> {
-    let (action, resources) = (check(options)?, resources(options)?);
+    let action = check(options)?;
+    let resources = resources(options)?;
     if action == "list" {
         return list(options, &options.admin().await?, &resources).await;
     }
@@ -107,7 +109,7 @@ async fn act(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Gives the action.
+/// Validates the combination of options and returns the action.
 fn check(options: &Options) -> Result<&'static str> {
     options.excludes("list", &["producer", "consumer", "allow-principal", "deny-principal"])?;
     options.excludes("operation", &["producer", "consumer"])?;
@@ -116,7 +118,8 @@ fn check(options: &Options) -> Result<&'static str> {
     options.only_with("topic", &["producer", "consumer"])?;
     options.only_with("group", &["consumer"])?;
     options.only_with("producer", &["idempotent"])?;
-    // Without a principal Kafka passes over these, and `--remove` then takes all that the resource has.
+    // Kafka ignores these options if no principal is given, so `--remove` would delete all ACLs of the
+    // resource.
     options.only_with("allow-principal", &["allow-host", "producer", "consumer"])?;
     options.only_with("deny-principal", &["deny-host"])?;
     if !options.has("deny-principal") {
@@ -138,7 +141,7 @@ fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
         let (resource_type, name, pattern_type) = match *option {
             "cluster" | "idempotent" => (ResourceType::Cluster, "kafka-cluster", Some(PatternType::Literal)),
             "user-principal" => (ResourceType::User, name.trim(), pattern_type),
-            // The other options are named as their types are.
+            // The other resource options have the same names as their resource types.
             other => (other.parse().ok()?, name.trim(), pattern_type),
         };
         Some(Resource { resource_type, name, pattern_type })
@@ -154,7 +157,7 @@ fn operations(options: &Options, on: ResourceType) -> Result<Vec<Operation>> {
             .filter(|it| options.has(it.0));
         let mut all: Vec<_> = roles.flat_map(|it| it.1.operations(on)).copied().collect();
         all.extend((on == ResourceType::Cluster && options.has("idempotent")).then_some(IdempotentWrite));
-        ensure!(!all.is_empty(), wrong_use(format!("that role has no operation on a {on}")));
+        ensure!(!all.is_empty(), wrong_use(format!("that role has no operations on a {on} resource")));
         return Ok(all);
     }
     let valid: &[_] = match on {
@@ -179,7 +182,8 @@ fn operations(options: &Options, on: ResourceType) -> Result<Vec<Operation>> {
 }
 
 fn acls(options: &Options, resource: &Resource<'_>) -> Result<BTreeSet<Acl>> {
-    let (operations, mut all) = (operations(options, resource.resource_type)?, BTreeSet::new());
+    let operations = operations(options, resource.resource_type)?;
+    let mut all = BTreeSet::new();
     for (side, permission) in [("allow", Permission::Allow), ("deny", Permission::Deny)] {
         let hosts =
             Some(options.all(&format!("{side}-host"))).filter(|it| !it.is_empty()).unwrap_or(vec!["*"]);

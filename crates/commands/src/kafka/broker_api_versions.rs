@@ -16,7 +16,7 @@ pub(super) const TOOL: Tool = Tool {
     run: |options| Box::pin(run(options)),
 };
 
-/// Health checks call this tool: unlike the others it does not wait for a broker to come up.
+/// Unlike the other tools, this one does not wait for a broker to start, because health checks call it.
 async fn run(options: &Options) -> Result<()> {
     print(&Admin::connect(options.client_properties(&[])?).await?).await
 }

@@ -20,8 +20,8 @@ pub(super) const TOOL: Tool = Tool {
         deprecated: &[("config", "command-config")],
         refused: &[
             NO_CONTROLLERS,
-            ("--include-fenced-brokers", "only brokers that live are listed"),
-            ("unregister-controller", "only brokers are unregistered"),
+            ("--include-fenced-brokers", "only live brokers are listed"),
+            ("unregister-controller", "only brokers can be unregistered"),
         ],
         ..Syntax::new("klamm cluster", GRAMMAR)
     },
@@ -30,11 +30,11 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    cluster-id: the cluster's id
-    list-endpoints: the brokers that live
-    api-versions: the requests that they serve
-    unregister: forget a broker that is gone for good
-    --id ID: which one";
+    cluster-id: print the cluster ID
+    list-endpoints: list the live brokers
+    api-versions: list the APIs that each broker supports
+    unregister: unregister a broker that has been removed permanently
+    --id ID: the ID of the broker";
 
 async fn run(options: &Options) -> Result<()> {
     match options.subcommand {

@@ -1,9 +1,11 @@
-//! The commands under the names of Kafka's tools, one file a tool.
+//! Replacements for Kafka's command-line tools, which run when the binary is invoked under a tool's name.
+//! Each tool has its own module.
 //!
-//! Scripts read them, so options, stdout and exit codes are those of Kafka 4.4.0, down to trailing blanks and to failures
-//! that end with 0. Java's log lines and stack traces are not imitated.
+//! Scripts depend on these tools, so the options, stdout and exit codes match Kafka 4.4.0. That includes
+//! trailing spaces and failures that exit with 0. Java's log lines and stack traces are not imitated.
 //!
-//! **Invariant:** an option of Kafka's is honoured, or is an error that names the counterpart among our commands.
+//! **Invariant:** Each of Kafka's options is either honoured or rejected with an error that names the
+//! equivalent `klamm` command.
 
 mod connect;
 mod exception;
@@ -45,7 +47,7 @@ use self::options::{Options, Syntax};
 use self::print::out;
 use crate::exit::{self, Interrupted, WrongUse, say, wrong_use};
 
-/// The release whose tools these stand in for.
+/// The Kafka release whose tools are imitated.
 const KAFKA_VERSION: &str = "4.4.0";
 
 const TOOLS: &[Tool] = &[
@@ -71,7 +73,8 @@ const TOOLS: &[Tool] = &[
     transactions::TOOL,
 ];
 
-/// Runs the tool that the first argument names, with or without `.sh`; `None` if it names none of Kafka's.
+/// Runs the tool that the program name (the first argument) refers to, with or without `.sh`. Returns `None`
+/// if it is not the name of a Kafka tool.
 #[must_use]
 pub fn run(arguments: Vec<OsString>) -> Option<ExitCode> {
     let (program, arguments) = arguments.split_first()?;
@@ -80,13 +83,16 @@ pub fn run(arguments: Vec<OsString>) -> Option<ExitCode> {
     Some(tool.start(arguments).map_or_else(|error| tool.fail(error), |()| ExitCode::SUCCESS))
 }
 
-/// Makes a link to this executable in `directory` for each tool, with and without `.sh`. Links that are there stay.
+/// Creates a symlink to this executable in `directory` for each tool, with and without `.sh`. Existing links
+/// to this executable are kept.
 ///
 /// # Errors
-/// One of the names is taken by anything else, and then no link is made; the directory cannot be written.
+/// Fails without creating any link if another file already has one of the names. Also fails if the directory
+/// is not writable.
 pub fn links(directory: &Path) -> Result<()> {
-    let executable =
-        std::env::current_exe().and_then(std::fs::canonicalize).context("find this executable")?;
+    let executable = std::env::current_exe()
+        .and_then(std::fs::canonicalize)
+        .context("cannot find the path of this executable")?;
     let paths =
         TOOLS.iter().flat_map(|tool| ["", ".sh"].map(|end| directory.join(format!("{}{end}", tool.name))));
     let missing: Vec<_> =
@@ -94,21 +100,22 @@ pub fn links(directory: &Path) -> Result<()> {
     for path in &missing {
         ensure!(
             path.symlink_metadata().is_err(),
-            "{} exists and is no link to {}: remove it, or name another directory",
+            "{} exists and is not a link to {}; remove it or choose another directory",
             path.display(),
             executable.display()
         );
     }
-    std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     missing.iter().try_for_each(|path| {
-        std::os::unix::fs::symlink(&executable, path).with_context(|| format!("create {}", path.display()))
+        std::os::unix::fs::symlink(&executable, path)
+            .with_context(|| format!("cannot create {}", path.display()))
     })
 }
 
 struct Tool {
     name: &'static str,
     syntax: Syntax,
-    /// What Kafka's tool prints of a failure on stdout.
+    /// Formats the text that Kafka's tool prints on stdout when it fails.
     failure_text: Option<fn(&Exception) -> String>,
     run: fn(&Options) -> LocalBoxFuture<'_, Result<()>>,
 }
@@ -126,9 +133,9 @@ impl Tool {
         } else {
             options.deprecations.iter().for_each(|warning| out!("{warning}"));
             if !options.operands.is_empty() && !self.syntax.takes_operands {
-                // Keys alone: a value may be a password.
+                // Only the keys are shown, because a value may be a password.
                 let words = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
-                say(format_args!("WARN passed over, as no option takes it: {words}"));
+                say(format_args!("WARN ignoring arguments that belong to no option: {words}"));
             }
             crate::session::log_to_stderr(0);
             exit::block_on((self.run)(&options))?;
@@ -156,14 +163,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_names_are_left_alone() {
+    fn other_program_names_do_not_run_a_tool() {
         for name in ["klamm", "/opt/kafka-topics/klamm", "kafka-topics.sh.sh", "kafka-storage.sh", ""] {
             assert!(run(vec![name.into(), "--version".into()]).is_none());
         }
     }
 
     #[test]
-    fn links_can_be_made_again_and_replace_nothing() {
+    fn creating_links_is_idempotent_and_overwrites_nothing() {
         let directory = std::env::temp_dir().join(format!("klamm-links-{}", std::process::id()));
         (0..2).for_each(|_| links(&directory).unwrap());
         assert_eq!(directory.read_dir().unwrap().count(), 2 * TOOLS.len());
