@@ -1,7 +1,11 @@
-//! One connection: frames out, frames in, which answer is whose, and when it has been silent for too long.
+//! The state machine of one connection. It queues outgoing frames, matches responses to requests, and detects
+//! timeouts.
 //!
-//! **Invariants:** every request gets its answer or the error that ended the connection, once; no length from the wire
-//! sizes an allocation.
+//! **Invariants:**
+//!
+//! - Every request completes exactly once, either with its response or with the error that ended the
+//!   connection.
+//! - A length read from the wire never determines the size of an allocation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,12 +17,15 @@ use super::promise::Promise;
 use super::timing::Timer;
 use crate::error::Error;
 
-/// As bytes two line ends: a server of lines, such as HTTP, answers the first request at once and so gives itself away.
+/// The bytes of this ID are two line endings. A line-based server, such as an HTTP server, therefore responds
+/// to the first request immediately, which reveals its protocol.
 const FIRST_CORRELATION_ID: i32 = i32::from_be_bytes(*b"\r\n\r\n");
-/// Room for a read when nothing is known of what comes.
+/// The buffer space for a read when the size of the next frame is unknown.
 const READ_BYTES: usize = 16 << 10;
 
-/// An answer's frame without its length; empty for a request that has none, once it is written.
+/// The promise of a response frame, without its length prefix.
+///
+/// For a request that has no response, it resolves to an empty frame once the request has been written.
 pub(crate) type Reply = Arc<Promise<Result<Bytes, Error>>>;
 
 #[derive(Clone, Copy)]
@@ -31,7 +38,7 @@ pub(crate) struct Connection {
     address: String,
     limits: Limits,
     next_correlation_id: i32,
-    /// Parts of frames that the socket's task has not taken yet.
+    /// The frame parts that the socket's task has not taken yet.
     out: Vec<Bytes>,
     queued_bytes: u64,
     written_bytes: u64,
@@ -40,13 +47,14 @@ pub(crate) struct Connection {
     throttled_until: MonoMs,
     used_at: MonoMs,
     ended: Option<Error>,
-    /// The longest frame that has come whole: so much is believed of the next.
+    /// The size of the largest frame received in full. It determines how far the length prefix of the next
+    /// frame is trusted.
     proven_bytes: usize,
 }
 
 struct InFlight {
     correlation_id: i32,
-    /// Of a request without an answer: the count of written bytes at which it is done.
+    /// For a request without a response, the value of `written_bytes` at which it is complete.
     done_at_bytes: Option<u64>,
     deadline: MonoMs,
     reply: Reply,
@@ -78,7 +86,7 @@ impl Connection {
         self.answer_count
     }
 
-    /// Queues the frame that `encode` makes for a correlation id.
+    /// Assigns a correlation ID, and queues the frame that `encode` builds for it.
     pub(crate) fn send(
         &mut self,
         now: MonoMs,
@@ -92,19 +100,21 @@ impl Connection {
         self.next_correlation_id = correlation_id.wrapping_add(1) & i32::MAX;
         self.queued_bytes += parts.iter().map(|part| part.len() as u64).sum::<u64>();
         self.out.extend(parts);
-        // A broker answers in order, so nobody is late while the one before is not.
+        // A broker responds in order, so a request must not time out before the previous one does.
         let before = self.in_flight.back().map_or(now, |before| before.deadline);
         let deadline = now.max(self.throttled_until).plus_ms(timeout_ms).max(before);
-        let (reply, done_at_bytes) = (Reply::default(), (!has_answer).then_some(self.queued_bytes));
+        let reply = Reply::default();
+        let done_at_bytes = (!has_answer).then_some(self.queued_bytes);
         self.in_flight.push_back(InFlight { correlation_id, done_at_bytes, deadline, reply: reply.clone() });
         self.used_at = now;
         Ok(reply)
     }
 
-    /// Hands out what is to be written, and ends what has waited for too long.
+    /// Moves the bytes that are ready to be written to `out`. Closes the connection if a request has timed
+    /// out or the connection has been idle for too long.
     pub(crate) fn poll(&mut self, timer: &mut Timer, out: &mut VecDeque<Bytes>) {
         match self.in_flight.front() {
-            Some(first) if timer.is_due(first.deadline) => self.lose("no answer within request.timeout.ms"),
+            Some(first) if timer.is_due(first.deadline) => self.lose("no response within request.timeout.ms"),
             None if timer.is_due(self.used_at.plus_ms(self.limits.idle_ms_max)) => self.lose("idle"),
             _ if timer.is_due(self.throttled_until) => out.extend(self.out.drain(..)),
             _ => {}
@@ -119,7 +129,7 @@ impl Connection {
         }
     }
 
-    /// Takes the whole frames out of `input`, and says how much room the next read is to have.
+    /// Removes the complete frames from `input`, and returns how much buffer space the next read needs.
     pub(crate) fn handle_read(&mut self, now: MonoMs, input: &mut BytesMut) -> usize {
         while let Some(head) = input.first_chunk::<4>() {
             let length = u32::from_be_bytes(*head) as usize;
@@ -132,9 +142,10 @@ impl Connection {
                 return believed.min(4 + length - input.len());
             }
             input.advance(4);
-            let asked = self.in_flight.pop_front().expect("checked");
+            let asked = self.in_flight.pop_front().expect("`check` has verified that a request is in flight");
             asked.reply.keep(Ok(input.split_to(length).freeze()));
-            (self.answer_count, self.used_at) = (self.answer_count + 1, now);
+            self.answer_count += 1;
+            self.used_at = now;
             self.proven_bytes = self.proven_bytes.max(length);
             self.handle_written(0);
         }
@@ -146,7 +157,7 @@ impl Connection {
             _ if self.answer_count > 0 => None,
             [0x15 | 0x16, 0x03, ..] => Some("the port speaks TLS: set security.protocol to SSL or SASL_SSL"),
             [b'H', b'T', b'T', b'P', ..] | [b'<', ..] => {
-                Some("the port speaks HTTP: bootstrap.servers wants Kafka's port, usually 9092")
+                Some("the port speaks HTTP: set bootstrap.servers to the Kafka port, usually 9092")
             }
             _ => None,
         };
@@ -155,13 +166,13 @@ impl Connection {
         }
         let most = self.limits.frame_bytes_max;
         if !(4..=most).contains(&length) {
-            return Err(
-                self.malformed(format!("a length of {length} bytes; receive.message.max.bytes is {most}"))
-            );
+            return Err(self.malformed(format!(
+                "invalid frame length of {length} bytes; receive.message.max.bytes is {most}"
+            )));
         }
         match (self.in_flight.front(), input.get(4..8)) {
             (Some(asked), id) if id.is_none_or(|id| id == asked.correlation_id.to_be_bytes()) => Ok(()),
-            _ => Err(self.malformed("it belongs to no request, or to another".to_owned())),
+            _ => Err(self.malformed("the response does not match the oldest request in flight".to_owned())),
         }
     }
 
@@ -169,7 +180,8 @@ impl Connection {
         Error::Malformed { address: self.address.clone(), reason }
     }
 
-    /// The broker reads nothing for so long: what waits behind the throttled request is not late by it.
+    /// Records that the broker will not read from the connection for `ms`, and extends the deadlines of the
+    /// requests in flight by the same time.
     pub(crate) fn handle_throttle(&mut self, now: MonoMs, ms: u64) {
         self.throttled_until = now.plus_ms(ms);
         self.in_flight.iter_mut().for_each(|asked| asked.deadline = asked.deadline.plus_ms(ms));
@@ -205,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn first_bytes_tell_what_a_port_speaks_and_size_nothing() {
+    fn first_bytes_reveal_the_wrong_protocol_and_never_size_an_allocation() {
         let cases: [(&[u8], _); 5] = [
             (b"\x15\x03\x03\0\x02", "speaks TLS"),
             (b"HTTP/1.1", "speaks HTTP"),
-            (b"\xff\xff\xff\xff", "a length of"),
-            (b"\0\0\0\x01", "a length of"),
-            (b"\0\0\0\x09\0\0\0\0", "to another"),
+            (b"\xff\xff\xff\xff", "invalid frame length"),
+            (b"\0\0\0\x01", "invalid frame length"),
+            (b"\0\0\0\x09\0\0\0\0", "does not match"),
         ];
         for (bytes, words) in cases {
             let (mut connection, replies) = asking(1);
@@ -222,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_throttle_holds_requests_back_and_makes_none_late() {
+    fn throttling_delays_requests_without_timing_them_out() {
         let (mut connection, _) = asking(1);
         connection.handle_throttle(MonoMs(0), 500);
         let mut out = VecDeque::new();
@@ -238,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn answers_find_their_requests_however_they_are_cut(bodies: Vec<Vec<u8>>, piece in 1..200_usize) {
+        fn responses_match_their_requests_however_the_bytes_are_split(bodies: Vec<Vec<u8>>, piece in 1..200_usize) {
             let (mut connection, replies) = asking(bodies.len());
             let frames = bodies.iter().zip(FIRST_CORRELATION_ID..);
             let frames = frames.flat_map(|(body, id)| [&(body.len() as i32 + 4).to_be_bytes(), &id.to_be_bytes(), &body[..]].concat());

@@ -1,6 +1,8 @@
-//! How the leader of a classic group shares the partitions out. Racks are not looked at (KIP-881).
+//! The assignors with which the leader of a classic group distributes partitions. They are not rack aware
+//! (KIP-881).
 //!
-//! Range and round robin give what Java's give. The sticky ones keep as much and are as even, and may pick other partitions.
+//! The range and round-robin assignors produce the same results as Java's. The sticky assignors are as sticky
+//! and as balanced as Java's, but may choose different partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,13 +19,13 @@ pub(crate) enum Assignor {
     CooperativeSticky,
 }
 
-/// A member, as it joined.
+/// A member's subscription, as it was sent in `JoinGroup`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Applicant {
     pub(crate) member_id: String,
     pub(crate) instance_id: Option<String>,
     pub(crate) topics: BTreeSet<Arc<str>>,
-    /// What it has, or had, and from which generation.
+    /// The partitions that the member owns or last owned, as of `generation`.
     pub(crate) claims: Partitions,
     pub(crate) generation: i32,
 }
@@ -46,7 +48,9 @@ impl Assignor {
         Self::ALL.into_iter().find(|it| it.name() == name)
     }
 
-    /// Sorts the members, static ones first so that a restart changes nothing, and gives the share of each.
+    /// Sorts `members`, and returns their assignments in the same order.
+    ///
+    /// Static members sort first, by instance ID, so that restarting one does not change the assignment.
     pub(crate) fn assign(self, members: &mut [Applicant], counts: &Counts) -> Vec<Partitions> {
         members.sort_by_cached_key(|it| {
             (it.instance_id.is_none(), it.instance_id.clone(), it.member_id.clone())
@@ -57,7 +61,8 @@ impl Assignor {
         let topics =
             counts.iter().map(|(topic, count)| (of_topic(topic, 0..*count).collect(), takers(topic)));
         let topics: Vec<(Vec<_>, Vec<_>)> = topics.filter(|(_, takers)| !takers.is_empty()).collect();
-        let (mut shares, mut turn) = (vec![Partitions::new(); members.len()], 0);
+        let mut shares = vec![Partitions::new(); members.len()];
+        let mut turn = 0;
         for (partitions, takers) in &topics {
             let mut rest = partitions.iter().cloned();
             match self {
@@ -88,7 +93,8 @@ fn sticky(
     mut topics: Vec<(Vec<TopicPartition>, Vec<usize>)>,
     is_cooperative: bool,
 ) -> Vec<Partitions> {
-    // Claims of an older generation do not count (KIP-792); of two equal ones neither does.
+    // Claims from an older generation are ignored (KIP-792). If two members claim a partition in the same
+    // generation, neither claim counts.
     let mut claims = BTreeMap::<&TopicPartition, (i32, Option<usize>)>::new();
     for (index, member) in members.iter().enumerate() {
         for at in &member.claims {
@@ -98,7 +104,7 @@ fn sticky(
             }
         }
     }
-    // What few can take is given first.
+    // Assign the topics with the fewest subscribers first.
     topics.sort_by_key(|(_, takers)| takers.len());
     let all = topics.iter().flat_map(|(partitions, takers)| partitions.iter().map(move |at| (at, takers)));
     let mut seats: Vec<_> = all
@@ -110,7 +116,7 @@ fn sticky(
     seats.iter().filter_map(|seat| seat.2).for_each(|owner| loads[owner] += 1);
     seats.sort_by_key(|seat| seat.2.is_none());
     let idlest = |takers: &[usize], loads: &[usize]| {
-        *takers.iter().min_by_key(|taker| loads[**taker]).expect("there are some")
+        *takers.iter().min_by_key(|taker| loads[**taker]).expect("every topic has at least one subscriber")
     };
     let mut shares = vec![Vec::new(); members.len()];
     for (at, takers, owner) in seats {
@@ -118,7 +124,8 @@ fn sticky(
         loads[taker] += usize::from(owner.is_none());
         shares[taker].push((at, takers));
     }
-    // From the busiest who can give, what it got last, until no move makes it more even.
+    // Balance the load. Repeatedly take the busiest member that can give up a partition, and move the last
+    // such partition that it received, until no move improves the balance.
     let mut givers: Vec<_> = (0..members.len()).collect();
     while let Some((giver, index)) = {
         givers.sort_by_key(|giver| std::cmp::Reverse(loads[*giver]));
@@ -131,10 +138,12 @@ fn sticky(
     } {
         let seat = shares[giver].remove(index);
         let taker = idlest(seat.1, &loads);
-        (loads[giver], loads[taker]) = (loads[giver] - 1, loads[taker] + 1);
+        loads[giver] -= 1;
+        loads[taker] += 1;
         shares[taker].push(seat);
     }
-    // What another still has goes to nobody in this round (KIP-429).
+    // In a cooperative rebalance, a partition that another member still owns stays unassigned in this round
+    // (KIP-429).
     let is_free = |at, taker| !is_cooperative || claims.get(at).is_none_or(|claim| claim.1 == Some(taker));
     shares
         .iter()

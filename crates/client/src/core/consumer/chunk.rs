@@ -1,6 +1,7 @@
-//! What one answer brought for one partition, and how it becomes records: CRC, aborted transactions, decompression.
+//! The fetched bytes of one partition from one response, and their decoding into records.
 //!
-//! This runs on the task that polls, one batch at a time and outside the consumer's lock.
+//! Decoding checks CRCs, skips aborted transactions and decompresses batches. It runs on the task that polls,
+//! one batch at a time and outside the consumer's lock.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::records::Run;
 
-/// An offset, with the leader epoch of the record before it or -1.
+/// An offset, with the leader epoch of the preceding record, or -1 if that is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) offset: i64,
@@ -23,7 +24,8 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Behind the batch, also where compaction or a marker has left nothing to hand out.
+    /// Advances past the batch, even if it yields no records because it was compacted or is a transaction
+    /// marker.
     fn pass(&mut self, header: &BatchHeader, end: i64) {
         if header.next_offset().0 > self.offset {
             *self = Self { offset: header.next_offset().0.min(end), epoch: header.leader_epoch.0 };
@@ -33,14 +35,15 @@ impl Mark {
 
 pub(crate) struct Chunk {
     pub(crate) partition: TopicPartition,
-    /// The broker, and the number of the fetch.
+    /// The broker ID and the request ID of the fetch.
     pub(crate) source: (i32, u64),
     pub(crate) size_bytes: usize,
     rest: Bytes,
-    /// Those that have not begun yet, the first last; then the producers of those that have.
+    /// The aborted transactions that have not been reached yet, sorted so that the earliest is last.
     aborted: Vec<AbortedTransaction>,
+    /// The producers whose aborted transaction has been reached and has not ended yet.
     aborting: BTreeSet<i64>,
-    /// What is left of the batch that is being handed out.
+    /// The unread part of the batch that is being returned.
     open: Option<(BatchHeader, Bytes)>,
 }
 
@@ -63,7 +66,7 @@ impl Chunk {
         }
     }
 
-    /// Moves `mark` behind the last whole batch, by their headers alone.
+    /// Advances `position` past the last complete batch, reading only the batch headers.
     pub(crate) fn skim(&self, mark: &mut Mark) {
         for entry in records::scan_batches(&self.rest) {
             let Ok(Scanned::Batch(batch)) = entry else { break };
@@ -75,7 +78,8 @@ impl Chunk {
         self.rest.is_empty() && self.open.is_none()
     }
 
-    /// Up to `count_max` records from `next` on and below `end`, out of one batch; moves `next` behind them.
+    /// Reads up to `count_max` records from one batch, starting at `next` and stopping before `end`, and
+    /// advances `next` past them.
     pub(crate) fn read(
         &mut self,
         next: &mut Mark,
@@ -88,21 +92,27 @@ impl Chunk {
             self.open = self.unpack(next, end, settings, scratch)?;
         }
         let Some((mut header, mut payload)) = self.open.take() else { return Ok(None) };
-        let (mut records, mut span, mut count, mut offset) =
-            (RecordIter::new(&header, &payload), 0..0, 0, next.offset);
+        let mut records = RecordIter::new(&header, &payload);
+        let mut span = 0..0;
+        let mut count = 0;
+        let mut offset = next.offset;
         while header.record_count > 0 && count < count_max {
             let record = records
                 .next()
-                .expect("as many as the header counts")
+                .expect("the iterator yields as many records as the header counts")
                 .map_err(|error| self.corrupt(*next, &header, error))?;
             if record.offset.0 >= end {
                 offset = offset.max(end);
                 break;
             }
-            (header.record_count, span.end) = (header.record_count - 1, records.position());
+            header.record_count -= 1;
+            span.end = records.position();
             match record.offset.0 < offset && count == 0 {
                 true => span.start = span.end,
-                false => (count, offset) = (count + 1, offset.max(record.offset.0 + 1)),
+                false => {
+                    count += 1;
+                    offset = offset.max(record.offset.0 + 1);
+                }
             }
         }
         let run = Run {
@@ -121,7 +131,7 @@ impl Chunk {
         Ok((count > 0).then_some(run))
     }
 
-    /// The next batch, if it has records for this reader.
+    /// Validates and decompresses the next batch. Returns `None` if it has no records for this consumer.
     fn unpack(
         &mut self,
         next: &mut Mark,
@@ -140,11 +150,12 @@ impl Chunk {
             Some(Ok(Scanned::Legacy(entry))) => {
                 return Err(unreadable(
                     entry.offset.0,
-                    "the format from before Kafka 0.11 is not read".to_owned(),
+                    "the batch uses a message format older than Kafka 0.11, which is not supported"
+                        .to_owned(),
                 ));
             }
             Some(Err(error @ ScanError::Invalid { .. })) => return Err(unreadable(0, error.to_string())),
-            // A broker cuts its answer by bytes, but never within the first batch.
+            // A broker may truncate its response at the size limit, but never within the first batch.
             Some(Err(error)) if self.rest.len() == self.size_bytes => {
                 return Err(unreadable(0, error.to_string()));
             }
@@ -155,7 +166,7 @@ impl Chunk {
         };
         let mut batch = self.rest.split_to(header.batch_bytes as usize);
         if settings.checks_crcs && !records::check_crc(&batch) {
-            return Err(self.corrupt(*next, &header, "the batch's CRC is wrong"));
+            return Err(self.corrupt(*next, &header, "the batch failed its CRC check"));
         }
         batch.advance(BATCH_HEADER_BYTES);
         if self.is_hidden(&header, &batch) || header.next_offset().0 <= next.offset {
@@ -167,13 +178,14 @@ impl Chunk {
         Ok(Some((header, payload.map_err(|error| self.corrupt(*next, &header, error))?)))
     }
 
-    /// A marker, an empty batch, or one of an aborted transaction.
+    /// Returns whether the batch must be skipped because it is a transaction marker, is empty, or belongs to
+    /// an aborted transaction.
     fn is_hidden(&mut self, header: &BatchHeader, payload: &[u8]) -> bool {
         while let Some(begun) = self.aborted.pop_if(|it| it.first_offset <= header.last_offset().0) {
             self.aborting.insert(begun.producer_id);
         }
         if header.attributes.is_control() {
-            // The key is a version and a type; type 0 aborts.
+            // A marker's key consists of a version and a type. Type 0 is an abort marker.
             if let Some([_, _, 0, 0, ..]) =
                 RecordIter::new(header, payload).next().and_then(|record| record.ok()?.key)
             {
@@ -186,7 +198,7 @@ impl Chunk {
     }
 
     fn corrupt(&self, next: Mark, header: &BatchHeader, reason: impl ToString) -> Error {
-        // The damage may be in this header, so the next one is asked first.
+        // This header may itself be damaged, so prefer the base offset of the next batch.
         let behind = BatchHeader::parse(&self.rest).map_or(header.next_offset(), |next| next.base_offset).0;
         Error::Corrupt {
             partition: self.partition.clone(),

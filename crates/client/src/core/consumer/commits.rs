@@ -1,6 +1,7 @@
-//! Offsets on their way to the group, and the requests and answers that carry them.
+//! The queue of offset commits, and helpers for `OffsetCommit` and `OffsetFetch` messages.
 //!
-//! **Invariant:** one commit is in flight; later ones merge by partition, so that a retry never takes an offset back.
+//! **Invariant:** At most one commit is in flight. Later commits are merged by partition, so that a retry
+//! never moves an offset backwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) type Done = Arc<Promise<Result<(), Error>>>;
 pub(crate) struct Commits {
     waiting: Option<Merged>,
     in_flight: Option<Merged>,
-    /// Also while the one in flight is given up.
+    /// Whether a request is outstanding. This stays true even if its commit has timed out.
     is_busy: bool,
     timeout_ms: u64,
     backoff: Backoff,
@@ -57,7 +58,7 @@ impl Commits {
         Self { waiting: None, in_flight: None, is_busy: false, timeout_ms, backoff, last_error: None }
     }
 
-    /// `None` if there is nothing to wait for.
+    /// Queues a commit. Returns `None` if `offsets` is empty, because there is then nothing to wait for.
     pub(crate) fn push(&mut self, now: MonoMs, offsets: Offsets) -> Option<Done> {
         offsets.first_key_value()?;
         let waiting = self.waiting.get_or_insert_with(|| Merged {
@@ -69,12 +70,12 @@ impl Commits {
         waiting.done.last().cloned()
     }
 
-    /// The partitions with a commit that is not finished.
+    /// Returns the partitions that have an unfinished commit.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = &TopicPartition> {
         self.waiting.iter().chain(&self.in_flight).flat_map(|merged| merged.offsets.keys())
     }
 
-    /// The offsets of all unfinished commits.
+    /// Returns the offsets of all unfinished commits.
     pub(crate) fn merged(&self) -> Offsets {
         let mut all = Offsets::new();
         self.in_flight.iter().chain(&self.waiting).for_each(|merged| all.extend(merged.offsets.clone()));
@@ -96,16 +97,18 @@ impl Commits {
         Some(&self.in_flight.insert(next).offsets)
     }
 
-    /// Gives what is committed.
+    /// Completes the commit in flight, and returns the offsets that were committed.
     pub(crate) fn finish(&mut self, result: Result<(), Error>) -> Offsets {
-        (self.is_busy, self.last_error) = (false, None);
+        self.is_busy = false;
+        self.last_error = None;
         self.backoff.reset();
         self.in_flight.take().map(|merged| merged.finish(result)).unwrap_or_default()
     }
 
     pub(crate) fn retry(&mut self, now: MonoMs, error: Error) {
         tracing::debug!(%error, "retrying a commit");
-        (self.is_busy, self.last_error) = (false, Some(error));
+        self.is_busy = false;
+        self.last_error = Some(error);
         self.backoff.fail(now);
         let Some(mut older) = self.in_flight.take() else { return };
         if let Some(newer) = self.waiting.take() {
@@ -123,7 +126,7 @@ impl Commits {
     }
 }
 
-/// As from outside the group.
+/// Builds a commit request without a member ID or generation, as a client outside the group would send it.
 pub(crate) fn commit_request<'a>(
     group_id: WireStr,
     offsets: impl IntoIterator<Item = (&'a TopicPartition, &'a CommittedOffset)>,
@@ -150,7 +153,8 @@ pub(crate) fn commit_request<'a>(
     }
 }
 
-/// Without `partitions`, for all.
+/// Builds one group's part of an `OffsetFetch` request. If `partitions` is `None`, it requests all
+/// partitions.
 pub(crate) fn lookup(group_id: WireStr, partitions: Option<&Partitions>) -> OffsetFetchRequestGroup {
     let topics = partitions.map(|all| {
         numbers_by_topic(all, |name, partition_indexes| OffsetFetchRequestTopics {
@@ -170,10 +174,8 @@ pub(crate) fn found(group_id: &str, answer: &OffsetFetchResponseGroup) -> Result
         topic.partitions.iter().map(|it| (TopicPartition::new(&topic.name, it.partition_index), it))
     });
     let each = partitions.map(|(at, it)| {
-        let (leader_epoch, metadata) = (
-            Some(it.committed_leader_epoch).filter(|epoch| *epoch >= 0),
-            it.metadata.as_deref().unwrap_or_default().to_owned(),
-        );
+        let leader_epoch = Some(it.committed_leader_epoch).filter(|epoch| *epoch >= 0);
+        let metadata = it.metadata.as_deref().unwrap_or_default().to_owned();
         let offset = Some(CommittedOffset { offset: it.committed_offset, leader_epoch, metadata })
             .filter(|it| it.offset >= 0);
         (at.clone(), Error::check(it.error_code, at, None).map(|()| offset))

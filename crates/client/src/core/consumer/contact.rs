@@ -1,4 +1,7 @@
-//! A consumer waits for a broker that is away. One that never reached any is set up wrongly, and is told.
+//! Detects a consumer that has never reached any broker.
+//!
+//! A consumer normally waits for an unavailable broker without reporting an error. But one that has never
+//! reached a broker is probably misconfigured, so it reports a timeout.
 
 use klamm_protocol::time::MonoMs;
 
@@ -6,7 +9,8 @@ use crate::error::Error;
 
 pub(crate) struct Contact {
     limit_ms: u64,
-    /// Until any broker that the metadata names has answered: since when that fails.
+    /// `None` once any broker from the metadata has responded. Until then, the inner value is the time since
+    /// which requests have been failing.
     unreached: Option<Option<MonoMs>>,
 }
 
@@ -15,7 +19,7 @@ impl Contact {
         Self { limit_ms, unreached: Some(None) }
     }
 
-    /// For each request that has ended; gives what to tell.
+    /// Records the outcome of a request, and returns the error to report to the application, if any.
     pub(crate) fn handle(&mut self, now: MonoMs, failure: Option<&Error>) -> Option<Error> {
         self.unreached = self.unreached.filter(|_| failure.is_some());
         let since = self.unreached.as_mut()?;

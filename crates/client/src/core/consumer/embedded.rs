@@ -1,4 +1,5 @@
-//! What the members of a classic group tell each other through their coordinator: subscriptions and assignments.
+//! The consumer protocol's subscriptions and assignments, which the members of a classic group exchange
+//! through their coordinator.
 
 use bytes::Bytes;
 use klamm_protocol::messages::consumer_protocol::{
@@ -13,7 +14,10 @@ use crate::partition::{Partitions, numbers_by_topic, of_topic, text};
 
 const VERSION: i16 = 3;
 
-/// `me.claims` is the last assignment; `owned` what is left of it.
+/// Encodes a member's subscription.
+///
+/// `member.claimed_partitions` is its last assignment, and `owned` is the part of that assignment that it
+/// still owns.
 pub(crate) fn encode_subscription(
     assignor: Assignor,
     me: &Applicant,
@@ -23,7 +27,8 @@ pub(crate) fn encode_subscription(
     let generation = me.generation.to_be_bytes();
     let user_data = match assignor {
         Assignor::Range | Assignor::RoundRobin => None,
-        // An assignment's partitions, without its version and its user data.
+        // The user data holds the partitions of an encoded assignment, without that assignment's version and
+        // user data.
         Assignor::Sticky => {
             Some(encode_assignment(&me.claims)).map(|all| [&all[2..all.len() - 4], &generation].concat())
         }
@@ -39,7 +44,7 @@ pub(crate) fn encode_subscription(
     encode_versioned(&subscription, VERSION).unwrap_or_default()
 }
 
-/// A member that cannot be understood wants nothing.
+/// Decodes a member's subscription. One that cannot be decoded is treated as empty.
 pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> Applicant {
     let it: Subscription = decode(bytes).unwrap_or_default();
     let mut claims: Partitions =
@@ -48,7 +53,7 @@ pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> Applicant
     if assignor == Assignor::Sticky {
         claims = flat(decoder(data.clone()).array(false, 0).unwrap_or_default());
     }
-    // Before version 2 it ends the user data, in Java's and in librdkafka's.
+    // Before version 2, both Java and librdkafka put the generation at the end of the user data.
     let of_data = data.last_chunk().filter(|_| it.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
     Applicant {
         topics: it.topics.iter().map(|topic| topic.as_str().into()).collect_ordered(),
@@ -64,7 +69,7 @@ pub(crate) fn encode_assignment(partitions: &Partitions) -> Bytes {
     encode_versioned(&Assignment { assigned_partitions, user_data: None }, VERSION).unwrap_or_default()
 }
 
-/// No bytes are no partitions.
+/// Decodes an assignment. Empty bytes mean an empty assignment.
 pub(crate) fn decode_assignment(bytes: Bytes) -> Option<Partitions> {
     if bytes.is_empty() {
         Some(Partitions::new())
@@ -77,7 +82,8 @@ fn flat(topics: Vec<Assigned>) -> Partitions {
     topics.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect_ordered()
 }
 
-/// Later versions only add fields at the end.
+/// Decodes a versioned message. Later versions only append fields, so they are read as the newest known
+/// version.
 fn decode<M: Message>(bytes: Bytes) -> Option<M> {
     let mut decoder = decoder(bytes);
     let version = decoder.i16().ok()?;

@@ -1,4 +1,6 @@
-//! What one broker remembers of a consumer's partitions, so that a request names only what has changed (KIP-227).
+//! An incremental fetch session with one broker (KIP-227).
+//!
+//! The broker remembers the consumer's partitions, so a request only has to name those that have changed.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ pub(crate) struct Wanted {
 #[derive(Default)]
 pub(crate) struct Session {
     pub(crate) id: i32,
-    /// 0 asks for a new session in place of this one.
+    /// The session epoch. Sending 0 requests a new session that replaces this one.
     epoch: i32,
     pub(crate) partitions: BTreeMap<TopicPartition, Wanted>,
     has_ids: bool,
@@ -25,7 +27,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// With the highest version that it may go in: from 13 on topics go by id.
+    /// Builds the next request, and returns it with the highest version in which it may be sent. Versions 13
+    /// and later identify topics by ID.
     pub(crate) fn request(
         &mut self,
         wanted: BTreeMap<TopicPartition, Wanted>,
@@ -38,9 +41,12 @@ impl Session {
             .iter()
             .any(|(at, it)| self.partitions.get(at).is_some_and(|old| old.topic_id != it.topic_id));
         if self.epoch == 0 || is_new_topic || has_ids != self.has_ids {
-            (self.epoch, self.turn, changed) = (0, self.turn + 1, wanted.iter().collect());
+            self.epoch = 0;
+            self.turn += 1;
+            changed = wanted.iter().collect();
             self.partitions.clear();
-            // A broker fills its answer from the front, and without a session it does not rotate by itself.
+            // A broker fills its response in request order, and without a session it does not rotate the
+            // partitions itself.
             changed.rotate_left(self.turn % wanted.len());
         }
         let partition = |(at, it): (&TopicPartition, &Wanted)| FetchPartition {
@@ -61,7 +67,8 @@ impl Session {
             topic_id: all[0].1.topic_id,
             partitions: all.iter().map(|it| it.0.partition).collect(),
         });
-        (self.partitions, self.has_ids) = (wanted, has_ids);
+        self.partitions = wanted;
+        self.has_ids = has_ids;
         let request = FetchRequest {
             session_id: self.id,
             session_epoch: self.epoch,
@@ -72,11 +79,14 @@ impl Session {
         (request, if has_ids { i16::MAX } else { 12 })
     }
 
-    /// `None` for a request that failed.
+    /// Updates the session from a response. `session_id` is `None` if the request failed.
     pub(crate) fn handle_answer(&mut self, session_id: Option<i32>) {
         match session_id {
             None | Some(0) => self.epoch = 0,
-            Some(id) => (self.id, self.epoch) = (id, self.epoch.checked_add(1).unwrap_or(1)),
+            Some(id) => {
+                self.id = id;
+                self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            }
         }
     }
 }
@@ -89,10 +99,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_broker_that_applies_the_changes_knows_what_is_wanted(
+        fn a_broker_that_applies_incremental_requests_has_the_current_fetch_offsets(
             steps in prop::collection::vec((prop::collection::btree_map(0..5, 0..3_i64, 1..5), 1..3_u128, prop::option::of(0..3)), 1..20),
         ) {
-            let (mut session, mut known) = (Session::default(), BTreeMap::new());
+            let mut session = Session::default();
+            let mut known = BTreeMap::new();
             for (offsets, id, answer) in steps {
                 let wanted = offsets.iter().map(|(index, offset)| (TopicPartition::new("t", *index), Wanted { topic_id: Uuid(id), offset: *offset, leader_epoch: 0 }));
                 let (request, _) = session.request(wanted.collect(), 1);

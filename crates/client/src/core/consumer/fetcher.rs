@@ -1,6 +1,7 @@
-//! What to ask the leaders of the consumer's partitions: where to begin, whether the log was cut, and for records.
+//! The requests that a consumer sends to partition leaders: offset lookups, truncation checks and fetches.
 //!
-//! The next fetch leaves when an answer arrives, not when it is consumed; a broker is at most two answers ahead.
+//! The next fetch is sent as soon as a response arrives, without waiting for the application to consume it.
+//! At most two responses from each broker are buffered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,10 +29,12 @@ use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic};
 
 const ANSWERS_AHEAD_MAX: usize = 2;
-/// So often it waits for metadata as new as its position; then the epoch is taken to be another cluster's.
+/// How many times a partition waits for metadata that is as new as the leader epoch of its position. After
+/// that, the epoch is assumed to come from another cluster.
 const WAITS_FOR_AN_EPOCH: u32 = 12;
 
-/// Each for a broker, with the number that its answer goes by.
+/// A request for one broker. `Fetcher::poll` returns each with the broker's ID and a request ID that
+/// identifies the response.
 #[derive(Debug)]
 pub(crate) enum Request {
     Offsets(ListOffsetsRequest),
@@ -50,9 +53,9 @@ pub(crate) struct Fetcher {
     /// Topics that were deleted and recreated, each with the partitions that no longer need to be reset to
     /// the earliest offset.
     recreated: BTreeMap<Arc<str>, BTreeSet<i32>>,
-    /// The bytes that each broker's fetch may bring.
+    /// The maximum size, in bytes, of the response to each broker's outstanding fetch.
     in_flight: BTreeMap<i32, usize>,
-    /// A fetch waits until more is consumed.
+    /// Whether a fetch is waiting for the application to consume buffered data.
     pub(crate) is_held_back: bool,
     pub(crate) fetch_count: u64,
     pub(crate) fetched_bytes: u64,
@@ -90,16 +93,19 @@ impl Fetcher {
         }
     }
 
-    /// For a new view, and for new partitions.
+    /// Updates the leader and topic ID of every partition. Call this when the view changes or partitions are
+    /// added.
     pub(crate) fn find_leaders(&mut self) {
         let mut topics: Vec<Arc<str>> = self.positions.cursors.keys().map(|at| at.topic.clone()).collect();
         topics.dedup();
         topics.iter().for_each(|topic| self.note_topic_id(topic));
         let mut replaced = Vec::new();
         for (at, cursor) in &mut self.positions.cursors {
-            let (leader, id) = (self.view.leader(at), self.view.id_of(&at.topic));
+            let leader = self.view.leader(at);
+            let id = self.view.id_of(&at.topic);
             if std::mem::replace(&mut cursor.leader, leader) != leader && cursor.stage != Stage::Committed {
-                (cursor.asked, cursor.replica) = (None, None);
+                cursor.asked = None;
+                cursor.replica = None;
                 cursor.backoff.reset();
             }
             if id == Uuid::ZERO {
@@ -113,17 +119,19 @@ impl Fetcher {
                 replaced.push(at.clone());
             }
         }
-        // Offsets of the deleted topic mean nothing in its namesake.
+        // The offsets of a deleted topic mean nothing in a new topic of the same name.
         replaced.iter().for_each(|at| self.positions.restart(at, Stage::Reset, None));
     }
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<(i32, u64, Request)> {
         self.reset(wall);
         self.make_room();
-        let (settings, mut requests) = (self.positions.settings.clone(), Vec::new());
+        let settings = self.positions.settings.clone();
+        let mut requests = Vec::new();
         let mut questions: Vec<_> = self.questions(timer).into_iter().collect();
-        let (isolation_level, broker_count) = (settings.reads_committed.into(), questions.len());
-        // Where the buffer has room for one broker only, they take turns.
+        let isolation_level = settings.reads_committed.into();
+        let broker_count = questions.len();
+        // Rotate the brokers, so that they take turns when the buffer has space for only one fetch.
         questions.rotate_left(self.fetch_count as usize % broker_count.max(1));
         self.is_held_back = false;
         for (node, Questions { offsets, epochs, records }) in questions {
@@ -182,7 +190,8 @@ impl Fetcher {
         }
     }
 
-    /// Paused partitions keep what is buffered, but not at the cost of the others.
+    /// Drops the buffered data of paused partitions if it takes up more than half of the buffer, so that it
+    /// cannot starve the other partitions.
     fn make_room(&mut self) {
         let Positions { chunks, cursors, settings, .. } = &self.positions;
         let paused = chunks.iter().filter(|chunk| cursors[&chunk.partition].is_paused);
@@ -200,8 +209,9 @@ impl Fetcher {
         for (at, cursor) in &mut self.positions.cursors {
             self.hints.is_stale |= cursor.leader.is_none();
             let Some(leader) = cursor.leader else { continue };
-            let (of_leader, current_leader_epoch, Mark { offset, epoch }) =
-                (all.entry(leader.node).or_default(), leader.epoch, cursor.fetch);
+            let of_leader = all.entry(leader.node).or_default();
+            let current_leader_epoch = leader.epoch;
+            let Mark { offset, epoch } = cursor.fetch;
             match cursor.stage {
                 _ if cursor.asked.is_some() || !timer.is_due(cursor.backoff.until) => {}
                 Stage::Time(timestamp) => {
@@ -216,7 +226,8 @@ impl Fetcher {
                 }
                 Stage::Committed | Stage::Reset | Stage::Stopped => {}
                 Stage::Reading if cursor.is_paused || offset >= cursor.end => {}
-                // That broker led before the position was written, and would call it out of range.
+                // The metadata is older than the position. The leader that it names would report the offset
+                // as out of range.
                 Stage::Reading
                     if (0..epoch).contains(&leader.epoch)
                         && cursor.checked_epoch < 0
@@ -260,8 +271,8 @@ impl Fetcher {
         if self.in_flight.contains_key(&node) {
             return None;
         }
-        let (Positions { chunks, cursors, .. }, settings) =
-            (&self.positions, self.positions.settings.clone());
+        let Positions { chunks, cursors, .. } = &self.positions;
+        let settings = self.positions.settings.clone();
         let ahead =
             chunks.iter().filter(|chunk| chunk.source.0 == node && !cursors[&chunk.partition].is_paused);
         let taken_bytes =
@@ -274,7 +285,7 @@ impl Fetcher {
             self.is_held_back = true;
             return None;
         }
-        // Nobody waits at the broker while another of its partitions is about to join.
+        // Keep the fetch's wait short if another partition on this broker is about to become fetchable.
         let is_joined = cursors.values().any(|it| {
             it.asked.is_some()
                 && it.backoff.failures() == 0
@@ -282,8 +293,8 @@ impl Fetcher {
                 && it.replica.is_none()
                 && it.leader.is_some_and(|it| it.node == node)
         });
-        let (number, max_bytes) =
-            (self.positions.ask(wanted.iter().map(|it| &it.0)), room_bytes.min(settings.fetch_bytes_max));
+        let number = self.positions.ask(wanted.iter().map(|it| &it.0));
+        let max_bytes = room_bytes.min(settings.fetch_bytes_max);
         let (request, version_max) = self
             .sessions
             .entry(node)
@@ -302,7 +313,8 @@ impl Fetcher {
         Some((node, number, Request::Fetch(request, version_max)))
     }
 
-    /// A broker has few slots for sessions, and keeps an abandoned one for minutes.
+    /// Returns the requests that close the open fetch sessions. A broker has few session slots, and keeps an
+    /// abandoned session for minutes.
     pub(crate) fn farewells(&self) -> impl Iterator<Item = (i32, FetchRequest)> {
         let open = self.sessions.iter().filter(|(_, session)| session.id != 0);
         open.map(|(node, session)| {
@@ -325,9 +337,10 @@ impl Fetcher {
                 Some(it) if it.error_code != 0 => {
                     self.retry(now, &at, Error::refused(it.error_code, &at, None))
                 }
-                // Its epoch is that of the record at the offset, not of the one before.
+                // Ignore the response's leader epoch: it belongs to the record at the offset, not to the
+                // preceding record.
                 Some(it) if it.offset >= 0 => {
-                    tracing::debug!(partition = %at, offset = it.offset, "position found");
+                    tracing::debug!(partition = %at, offset = it.offset, "found the starting offset");
                     self.positions.start(&at, Mark { offset: it.offset, epoch: -1 })
                 }
                 Some(_) if self.positions.cursors[&at].stage != Stage::Time(LATEST) => {
@@ -349,7 +362,11 @@ impl Fetcher {
             .flat_map(|topic| topic.partitions.iter().map(|it| ((&*topic.topic, it.partition), it)))
             .collect_ordered();
         for at in self.positions.answered(number) {
-            let cursor = self.positions.cursors.get_mut(&at).expect("its own");
+            let cursor = self
+                .positions
+                .cursors
+                .get_mut(&at)
+                .expect("a partition with an outstanding request has a cursor");
             match found.get(&(&*at.topic, at.partition)) {
                 Some(it) if it.error_code != 0 => {
                     self.retry(now, &at, Error::refused(it.error_code, &at, None))
@@ -357,11 +374,12 @@ impl Fetcher {
                 Some(it) if (0..cursor.fetch.offset).contains(&it.end_offset) => {
                     let error = Error::Truncated { partition: at.clone(), offset: it.end_offset };
                     match self.positions.settings.reset {
-                        // What was handed out may lie before the cut.
+                        // The records that the application has received may all precede the truncation point,
+                        // so discard the buffer and check again.
                         _ if cursor.next != Some(cursor.fetch) => self.positions.refetch(&at),
                         Reset::None => self.positions.stop(&at, error),
                         _ => {
-                            tracing::warn!("{error}; reading goes on there");
+                            tracing::warn!("{error}; resuming from that offset");
                             self.positions.start(&at, Mark { offset: it.end_offset, epoch: it.leader_epoch });
                         }
                     }
@@ -424,13 +442,14 @@ impl Fetcher {
         data: PartitionData,
     ) {
         let Positions { cursors, settings, chunks, .. } = &mut self.positions;
-        let cursor = cursors.get_mut(at).expect("its own");
-        let (offset, is_consumed) =
-            (cursor.fetch.offset, cursor.next.is_some_and(|next| next.offset >= cursor.fetch.offset));
+        let cursor = cursors.get_mut(at).expect("a partition with an outstanding request has a cursor");
+        let offset = cursor.fetch.offset;
+        let is_consumed = cursor.next.is_some_and(|next| next.offset >= cursor.fetch.offset);
         let error = || Error::refused(data.error_code, format_args!("{at}, offset {offset}"), None);
         match Code::of(data.error_code) {
             Code::None => {}
-            // A follower may lag; and what is buffered is handed out first.
+            // Retry instead of failing, because a follower may be lagging, and buffered records must be
+            // returned first.
             Code::OffsetOutOfRange | Code::CorruptMessage if cursor.replica.is_some() || !is_consumed => {
                 return self.positions.retry(now, at, Error::left_out(at));
             }
@@ -438,12 +457,12 @@ impl Fetcher {
                 return self.positions.stop(at, error());
             }
             Code::OffsetOutOfRange => {
-                tracing::warn!("{}; reading goes on by auto.offset.reset", error());
+                tracing::warn!("{}; resetting the position according to auto.offset.reset", error());
                 cursor.backoff.fail(now);
                 return self.positions.restart(at, Stage::Reset, None);
             }
             Code::CorruptMessage => {
-                let reason = "the broker says CORRUPT_MESSAGE".to_owned();
+                let reason = "the broker returned CORRUPT_MESSAGE".to_owned();
                 return self.positions.stop(
                     at,
                     Error::Corrupt {

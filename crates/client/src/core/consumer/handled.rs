@@ -1,22 +1,22 @@
-//! Which of the records that a consumer has handed out the application has handled.
+//! Tracks which of the records that a consumer has returned the application has handled.
 //!
-//! Iterating [`Records`] leaves a mark in them. A record counts as handled once the iterator has been asked for the next
-//! one, so the record that a cancelled loop was working on is not handled.
+//! Iterating over [`Records`] stores the progress in them. A record counts as handled once the iterator has
+//! advanced to the next one, so the record that a cancelled loop was working on is not handled.
 
 use std::collections::BTreeMap;
 
 use crate::partition::TopicPartition;
 use crate::records::Records;
 
-/// What marks a record as handled.
+/// The event that marks a record as handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Tracking {
-    /// Iteration, or the next poll.
+    /// A record is handled when the iterator moves past it, or when the next poll begins.
     #[default]
     Polls,
-    /// The same, but only once the application has dropped the batch.
+    /// The same as `Polls`, but only once the application has dropped the batch.
     Batches,
-    /// Only its acknowledgement, which is kept in the partition's cursor.
+    /// A record is handled only when it is acknowledged. The partition's cursor tracks the acknowledgements.
     Records,
 }
 
@@ -51,12 +51,12 @@ impl HandedOut {
         self.batches.iter().any(Records::is_shared)
     }
 
-    /// The application has declared all of them handled.
+    /// Marks all batches as handled, because the application has declared them so.
     pub(crate) fn clear(&mut self) {
         self.batches.clear();
     }
 
-    /// The lowest offset that is not handled, for each partition that has one.
+    /// Returns the lowest unhandled offset of each partition that has one.
     pub(crate) fn first_unhandled(&self) -> BTreeMap<&TopicPartition, i64> {
         let mut first = BTreeMap::new();
         // A stream's handler may have started all records of its batch at once, as `join_all` does.

@@ -1,5 +1,11 @@
-//! The consumer: `member` knows which partitions are its own, `positions` where it is in each, `fetcher` gets the bytes,
-//! a `chunk` of them becomes records, `commits` tell the group; `state` puts them in order.
+//! The consumer's state machines.
+//!
+//! - `member` tracks the group membership and the partitions that are assigned to the consumer.
+//! - `positions` tracks the position in each partition.
+//! - `fetcher` fetches the bytes.
+//! - `chunk` decodes fetched bytes into records.
+//! - `commits` sends offsets to the group's coordinator.
+//! - `state` coordinates all of them.
 
 pub(crate) mod assignor;
 pub(crate) mod chunk;
