@@ -1,7 +1,7 @@
-//! Feature levels (KIP-584): their names, what this build supports, and what a finalized
-//! `metadata.version` allows to be written.
+//! Feature levels (KIP-584): their names, the levels that this build supports, and what each finalized
+//! `metadata.version` allows the controller to write.
 //!
-//! The facts are those of Kafka 4.4.0.
+//! The levels match Kafka 4.4.0.
 
 use std::ops::RangeInclusive;
 
@@ -17,11 +17,11 @@ pub const SHARE_VERSION: &str = "share.version";
 pub const STREAMS_VERSION: &str = "streams.version";
 /// Gates transactions, version 2 (KIP-890).
 pub const TRANSACTION_VERSION: &str = "transaction.version";
-/// The quorum's own feature; it lives in control records, never in a `FeatureLevelRecord`.
+/// The quorum's feature. Its level is stored in control records, never in a `FeatureLevelRecord`.
 pub const KRAFT_VERSION: &str = "kraft.version";
-/// Never finalized: a controller that says it supports this is one of ours.
+/// A marker that is never finalized. A controller that advertises it is a Klamm controller.
 pub const KLAMM_CONTROLLER: &str = "klamm.controller";
-/// Never finalized: a broker that registers with this was started with `klamm.durability=flushed`.
+/// A marker that is never finalized. A broker that advertises it was started with `klamm.durability=flushed`.
 pub const KLAMM_FLUSHED: &str = "klamm.flushed";
 
 /// The finalized level of [`METADATA_VERSION`].
@@ -29,74 +29,74 @@ pub const KLAMM_FLUSHED: &str = "klamm.flushed";
 pub struct MetadataVersion(pub i16);
 
 impl MetadataVersion {
-    /// 3.3-IV3, the oldest that Kafka 4 reads; also the level of a log that names none.
+    /// 3.3-IV3, the oldest version that Kafka 4 reads. It is also the version of a log that specifies none.
     pub const MIN: Self = Self(7);
     /// 4.4-IV2.
     pub const LATEST: Self = Self(33);
-    /// 4.3-IV0, with which new directories begin: Kafka 4.3 opens them, too.
+    /// 4.3-IV0, the version of newly formatted directories, so that Kafka 4.3 can open them too.
     pub const OF_NEW_DIRECTORIES: Self = Self(30);
 
-    /// Before 3.6-IV0 a leader whose in-sync replicas become fewer begins another epoch.
+    /// Returns whether shrinking the ISR bumps the leader epoch, which it does before 3.6-IV0.
     #[must_use]
     pub fn raises_epoch_for_shrunk_isr(self) -> bool {
         self.0 < 12
     }
 
-    /// Metadata transactions exist from 3.6-IV1 (KIP-866).
+    /// Returns whether metadata transactions are supported (from 3.6-IV1, KIP-866).
     #[must_use]
     pub fn has_transactions(self) -> bool {
         self.0 >= 13
     }
 
-    /// Controllers register from 3.7-IV0 (KIP-919).
+    /// Returns whether controllers register (from 3.7-IV0, KIP-919).
     #[must_use]
     pub fn has_controller_registration(self) -> bool {
         self.0 >= 15
     }
 
-    /// Partitions and brokers name log directories from 3.7-IV2 (KIP-858).
+    /// Returns whether partition and broker records include log directories (from 3.7-IV2, KIP-858).
     #[must_use]
     pub fn has_directories(self) -> bool {
         self.0 >= 17
     }
 
-    /// Eligible leader replicas may be enabled from 4.0-IV1 (KIP-966).
+    /// Returns whether eligible leader replicas can be enabled (from 4.0-IV1, KIP-966).
     #[must_use]
     pub fn has_eligible_leader_replicas(self) -> bool {
         self.0 >= 23
     }
 
-    /// Log directories may be cordoned from 4.3-IV0 (KIP-1066).
+    /// Returns whether log directories can be cordoned (from 4.3-IV0, KIP-1066).
     #[must_use]
     pub fn has_cordoned_directories(self) -> bool {
         self.0 >= 30
     }
 
-    /// Users of SCRAM stand in the metadata from 3.5-IV2 (KIP-900).
+    /// Returns whether SCRAM credentials are stored in the metadata (from 3.5-IV2, KIP-900).
     #[must_use]
     pub fn has_scram(self) -> bool {
         self.0 >= 11
     }
 
-    /// Delegation tokens (KIP-48).
+    /// Returns whether delegation tokens are supported (KIP-48).
     #[must_use]
     pub fn has_delegation_tokens(self) -> bool {
         self.0 >= 14
     }
 
-    /// ACLs may name ranges of addresses from 4.4-IV1.
+    /// Returns whether ACLs can specify address ranges (from 4.4-IV1).
     #[must_use]
     pub fn has_address_ranges(self) -> bool {
         self.0 >= 32
     }
 
-    /// Whether this level's records may hold what `earlier` has no place for.
+    /// Returns whether records of this version can hold information that `earlier` cannot represent.
     #[must_use]
     pub fn has_more_than(self, earlier: Self) -> bool {
         [8, 11, 13, 14, 15, 17, 23, 30, 32, 33].iter().any(|level| earlier.0 < *level && *level <= self.0)
     }
 
-    /// Version of `RegisterBrokerRecord`.
+    /// Returns the version of `RegisterBrokerRecord` to write.
     #[must_use]
     pub fn register_broker_record_version(self) -> i16 {
         match self.0 {
@@ -107,7 +107,7 @@ impl MetadataVersion {
         }
     }
 
-    /// Version of `PartitionRecord` and of `PartitionChangeRecord`.
+    /// Returns the version of `PartitionRecord` and `PartitionChangeRecord` to write.
     #[must_use]
     pub fn partition_record_version(self) -> i16 {
         match self.0 {
@@ -118,18 +118,18 @@ impl MetadataVersion {
     }
 }
 
-/// A level or a range of levels per feature, as a fresh directory and a registration name them.
+/// A feature and the range of levels that this build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeatureDefinition {
     /// The feature's name.
     pub name: &'static str,
-    /// Lowest level that is understood; 0 is "off".
+    /// The lowest supported level. Level 0 disables the feature.
     pub level_min: i16,
-    /// Highest level that is understood.
+    /// The highest supported level.
     pub level_max: i16,
 }
 
-/// What this build understands, as Kafka 4.4.0 registers it.
+/// The features that this build supports, with the same ranges that Kafka 4.4.0 registers.
 pub const SUPPORTED_FEATURES: &[FeatureDefinition] = &[
     FeatureDefinition {
         name: METADATA_VERSION,
@@ -144,7 +144,8 @@ pub const SUPPORTED_FEATURES: &[FeatureDefinition] = &[
     FeatureDefinition { name: TRANSACTION_VERSION, level_min: 0, level_max: 2 },
 ];
 
-/// The levels which a new directory begins with, in the order in which Kafka writes them: those of 4.3.
+/// The initial feature levels of a new directory. They are those of Kafka 4.3, in the order in which Kafka
+/// writes them.
 pub const BOOTSTRAP_FEATURE_LEVELS: &[(&str, i16)] = &[
     (METADATA_VERSION, MetadataVersion::OF_NEW_DIRECTORIES.0),
     (ELIGIBLE_LEADER_REPLICAS_VERSION, 1),
@@ -154,20 +155,23 @@ pub const BOOTSTRAP_FEATURE_LEVELS: &[(&str, i16)] = &[
     (TRANSACTION_VERSION, 2),
 ];
 
-/// A finalized feature or level which this build does not know: a start refuses.
+/// A finalized feature or level that this build does not support. The node refuses to start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FeatureError {
     /// The feature itself is unknown.
-    #[error("the directory finalizes the feature {name} at level {level}, which this build does not know")]
+    #[error(
+        "the directory has the feature {name} finalized at level {level}, but this build does not know \
+         that feature"
+    )]
     Unknown {
         /// The feature's name.
         name: String,
         /// Its finalized level.
         level: i16,
     },
-    /// The level lies outside the supported range.
+    /// The level is outside the supported range.
     #[error(
-        "the directory finalizes the feature {name} at level {level}; this build supports {} to {}",
+        "the directory has the feature {name} finalized at level {level}; this build supports {} to {}",
         .supported.start(), .supported.end()
     )]
     Unsupported {
@@ -175,18 +179,18 @@ pub enum FeatureError {
         name: String,
         /// Its finalized level.
         level: i16,
-        /// What would be accepted.
+        /// The supported levels.
         supported: RangeInclusive<i16>,
     },
 }
 
-/// Accepts a finalized level, as a start must before its first write.
+/// Checks that this build supports a finalized level. A node must do this at startup, before its first write.
 ///
 /// # Errors
-/// [`FeatureError`] if the feature or its level is unknown.
+/// Returns a [`FeatureError`] if the feature or its level is unknown.
 pub fn check_level(name: &str, level: i16) -> Result<(), FeatureError> {
     let Some(known) = SUPPORTED_FEATURES.iter().find(|feature| feature.name == name) else {
-        // Level 0 is "off": nothing of it can matter.
+        // Level 0 disables a feature, so it does not matter that the feature is unknown.
         return if level == 0 { Ok(()) } else { Err(FeatureError::Unknown { name: name.to_owned(), level }) };
     };
     let supported = known.level_min..=known.level_max;

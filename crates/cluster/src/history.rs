@@ -1,8 +1,9 @@
-//! The identity of a metadata log, and how a log continues after its quorum was rebuilt.
+//! The identity of a metadata log, and the recovery of a log after its quorum is rebuilt.
 //!
-//! A cluster id does not identify a log: controllers that lost their disks and were started with the same id again write
-//! another log with the same offsets and epochs. The first leader therefore writes a random [`HistoryId`] into the log, and
-//! a node never follows a leader that has another one (docs/adr/0027-cluster-safety.md).
+//! A cluster id does not identify a log. If controllers lose their disks and restart with the same cluster
+//! id, they write a different log with the same offsets and epochs. The first leader therefore writes a
+//! random [`HistoryId`] into the log, and a node never follows a leader with a different one
+//! (docs/adr/0027-cluster-safety.md).
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,47 +15,48 @@ use crate::image::{ConfigResource, MetadataImage};
 use crate::record::MetadataRecord;
 use crate::snapshot::records_of;
 
-/// The id is stored as a setting of this broker, which does not exist. Kafka and every release of Klamm carry such a
-/// setting through their snapshots, and never act on it or list it.
+/// The history id is stored as a config of this nonexistent broker. Kafka and every release of Klamm preserve
+/// such a config in their snapshots, but never act on it or list it.
 const HOLDER: NodeId = NodeId(i32::MAX);
 const KEY: &str = "klamm.metadata.history.id";
 const ANCESTORS_KEY: &str = "klamm.metadata.history.ancestors";
 
-/// How far a recovery advances every epoch, so that it is above any that the lost part of the log may have used.
+/// The amount by which a recovery advances every epoch, so that it exceeds any epoch that the lost part of
+/// the log may have used.
 const EPOCH_MARGIN: i32 = 10_000;
-/// The same for offsets, which are also broker epochs, and for producer ids.
+/// The equivalent margin for producer ids and for offsets, which also serve as broker epochs.
 const OFFSET_MARGIN: i64 = 100_000_000;
 
-/// Identifies one metadata log among all that were ever written under a cluster id. It is positive.
+/// A positive number that identifies one metadata log among all logs ever written under a cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryId(i64);
 
 impl HistoryId {
-    /// A new id.
+    /// Creates an id from random bits.
     #[must_use]
     pub fn from_random(random: u64) -> Self {
         Self((random >> 1).cast_signed().max(1))
     }
 
-    /// The id with this number, if the number is positive.
+    /// Returns the id with this number, if the number is positive.
     #[must_use]
     pub fn from_number(number: i64) -> Option<Self> {
         (number > 0).then_some(Self(number))
     }
 
-    /// The id as a number.
+    /// Returns the id as a number.
     #[must_use]
     pub fn number(self) -> i64 {
         self.0
     }
 
-    /// The id of the log that `image` was replayed from.
+    /// Returns the id of the log that `image` was replayed from.
     #[must_use]
     pub fn of_image(image: &MetadataImage) -> Option<Self> {
         image.config_value(&ConfigResource::broker(HOLDER), KEY)?.parse().ok()
     }
 
-    /// The id that `record` sets, if it sets one.
+    /// Returns the id that `record` sets, if it sets one.
     #[must_use]
     pub fn of_record(record: &MetadataRecord) -> Option<Self> {
         let MetadataRecord::Config(config) = record else { return None };
@@ -62,7 +64,7 @@ impl HistoryId {
         config.value.as_deref().filter(|_| is_id)?.parse().ok()
     }
 
-    /// The record that sets this id.
+    /// Returns the record that sets this id.
     #[must_use]
     pub fn record(self) -> MetadataRecord {
         setting(KEY, self.to_string())
@@ -80,17 +82,18 @@ fn setting(key: &'static str, value: String) -> MetadataRecord {
     record.into()
 }
 
-/// A log that a rebuilt quorum continues. A copy of it that reaches further holds decisions that the quorum lacks.
+/// A log from which a rebuilt quorum was recovered. A copy of that log that extends past `end` contains
+/// decisions that the quorum lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ancestor {
-    /// That log's id.
+    /// The history id of that log.
     pub id: HistoryId,
-    /// Where the copy ended from which the quorum was rebuilt.
+    /// The end offset of the copy from which the quorum was rebuilt.
     pub end: Offset,
 }
 
 impl Ancestor {
-    /// The ancestors of the log that `image` was replayed from, the oldest first.
+    /// Returns the ancestors of the log that `image` was replayed from, oldest first.
     #[must_use]
     pub fn all_of(image: &MetadataImage) -> Vec<Self> {
         let parse = |entry: &str| {
@@ -108,9 +111,9 @@ impl fmt::Display for HistoryId {
     }
 }
 
-/// Text that is not a history id.
+/// The error for text that is not a valid history id.
 #[derive(Debug, thiserror::Error)]
-#[error("a history id is a positive hexadecimal number")]
+#[error("a history id must be a positive hexadecimal number")]
 pub struct InvalidHistoryId;
 
 impl FromStr for HistoryId {
@@ -121,7 +124,7 @@ impl FromStr for HistoryId {
     }
 }
 
-/// The state from which a quorum continues after it was rebuilt from one copy of its log.
+/// The state from which a quorum continues after it is rebuilt from one copy of its log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recovered {
     /// The offset at which the log continues.
@@ -133,8 +136,9 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Continues from `image` as the history `id`. The copy may lack the last changes, which brokers and clients have already
-    /// seen, so every counter skips far past the latest known `offset` and `epoch`: no number is used twice.
+    /// Builds the state that continues from `image` under the new history `id`. The copy may lack recent
+    /// changes that brokers and clients have already seen, so every counter skips far past the latest known
+    /// `offset` and `epoch`. This ensures that no number is used twice.
     #[must_use]
     pub fn from_image(image: &MetadataImage, id: HistoryId, offset: Offset, epoch: LeaderEpoch) -> Self {
         let mut records = records_of(image);

@@ -1,6 +1,7 @@
-//! CreatePartitions.
+//! Handles CreatePartitions.
 //!
-//! An internal topic keeps the partitions it has: a group or a transactional id is found by a hash over their number.
+//! Partitions cannot be added to an internal topic, because a group or transactional id is mapped to a
+//! partition by its hash modulo the partition count.
 
 use std::collections::BTreeSet;
 
@@ -57,8 +58,8 @@ impl Controller {
         }
         if is_internal(&asked.name) {
             let message = format!(
-                "The internal topic {} keeps its {count} partition(s): with another number coordinators would not \
-                 find again what they wrote there.",
+                "The internal topic {} must keep its {count} partition(s), because with a different \
+                 partition count the coordinators could not find their state.",
                 asked.name
             );
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
@@ -95,7 +96,7 @@ impl Controller {
         let first = topic.partitions.get(&PartitionIndex(0));
         let replication_factor = first.map_or(1, |partition| partition.replicas.len());
         let Some(assignments) = &asked.assignments else {
-            // Goes on round the brokers where the topic's last partition left off.
+            // Continue the round-robin placement where the topic's last partition left off.
             return place(self.image(), additional, replication_factor, topic.partitions.len() as u64);
         };
         for replicas in assignments {

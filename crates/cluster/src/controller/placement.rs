@@ -1,7 +1,9 @@
-//! Which brokers get a partition's replicas.
+//! Replica placement, which chooses the brokers for a partition's replicas.
 //!
-//! Leaders go round the active brokers from a random start. Each further replica goes to a rack that has the fewest, and
-//! there to the next broker, one further in each round, so that a broker's partitions do not all fall to one other (C11).
+//! Leaders are assigned round-robin over the active brokers, from a random start. Each further replica goes
+//! to a rack with the fewest replicas of the partition, and to the next broker in that rack. The choice of
+//! followers shifts by one in each round, so that a broker's partitions do not all fail over to the same
+//! broker.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
@@ -9,7 +11,7 @@ use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
 use super::ApiError;
 use crate::image::{BrokerRegistration, MetadataImage, PartitionImage, RecoveryState};
 
-/// Replica lists for `partition_count` partitions.
+/// Returns the replica lists for `partition_count` partitions.
 pub(super) fn place(
     image: &MetadataImage,
     partition_count: usize,
@@ -37,7 +39,8 @@ pub(super) fn place(
     let rack = |node: &NodeId| image.broker(*node).and_then(|broker| broker.rack.as_deref());
     let in_rack_of =
         |node: &NodeId, among: &[NodeId]| among.iter().filter(|other| rack(other) == rack(node)).count();
-    // The first of each rack, then the second of each: neighbours are in different racks.
+    // Order the brokers as the first of each rack, then the second of each rack, and so on, so that
+    // neighbours are in different racks.
     let mut ranked: Vec<_> = active
         .iter()
         .enumerate()
@@ -54,17 +57,18 @@ pub(super) fn place(
         others.extend(&inactive);
         while replicas.len() < replication_factor {
             let best = (0..others.len()).min_by_key(|at| in_rack_of(&others[*at], &replicas));
-            replicas.push(others.remove(best.expect("there are enough of them")));
+            replicas.push(others.remove(best.expect("there are at least as many brokers as replicas")));
         }
         replicas
     };
     Ok((0..partition_count).map(replicas_of).collect())
 }
 
-/// Accepts replicas that a client chose.
+/// Validates a manual replica assignment.
 ///
 /// # Errors
-/// INVALID_REPLICA_ASSIGNMENT for none, for one twice, and for a broker that is not registered.
+/// Returns INVALID_REPLICA_ASSIGNMENT if the list is empty, contains a duplicate, or names a broker that is
+/// not registered.
 pub fn check_assignment(image: &MetadataImage, replicas: &[NodeId]) -> Result<(), ApiError> {
     let refuse = |why: String| {
         let message = format!("The manual partition assignment includes {why}");
@@ -86,7 +90,7 @@ pub fn check_assignment(image: &MetadataImage, replicas: &[NodeId]) -> Result<()
     Ok(())
 }
 
-/// A new partition on `replicas`: led by the first that is active.
+/// Builds a new partition on `replicas`. The first active replica is the leader.
 pub(super) fn new_partition(
     image: &MetadataImage,
     partition_id: usize,

@@ -1,4 +1,5 @@
-//! What a controller can be asked, each with the type of its answer: the [`ControllerCommand`] of that name.
+//! Typed requests to the controller. Each function builds the [`ControllerCommand`] of the same name and
+//! pairs it with the type of its response.
 
 use std::sync::Arc;
 
@@ -18,19 +19,19 @@ use crate::image::{AclEntry, ConfigResource, QuotaEntity};
 use crate::question::questions;
 use crate::record::MetadataRecord;
 
-/// What a controller is asked, with the type of its answer.
+/// A controller command whose response has the type `A`.
 pub type Question<A> = crate::question::Question<ControllerCommand, ControllerReply, A>;
 
-/// What became of several things of one request, each under its name.
+/// One result for each item of a request, keyed by the item's name.
 pub type Each<N, T> = Vec<(N, Result<T, ApiError>)>;
 
 questions! {
-    /// Ends the transaction that a predecessor may have left open.
+    /// Aborts a transaction that the previous active controller may have left open.
     abort_open_transaction() -> Result<(), ApiError> {
         ControllerCommand::AbortOpenTransaction;
         ControllerReply::Done(result) => result
     }
-    /// Begins an empty log.
+    /// Initializes an empty log.
     bootstrap(records: Option<Vec<MetadataRecord>>) -> Result<(), ApiError> {
         ControllerCommand::Bootstrap(records);
         ControllerReply::Done(result) => result
@@ -45,22 +46,23 @@ questions! {
         ControllerCommand::RegisterBroker(broker);
         ControllerReply::RegisterBroker(result) => result
     }
-    /// Lets a broker lead.
+    /// Unfences a broker, which allows it to lead partitions.
     unfence_broker(broker: BrokerIdentity) -> Result<(), ApiError> {
         ControllerCommand::UnfenceBroker(broker);
         ControllerReply::Done(result) => result
     }
-    /// Says that a broker wants to stop.
+    /// Begins a broker's controlled shutdown.
     begin_controlled_shutdown(broker: BrokerIdentity) -> Result<(), ApiError> {
         ControllerCommand::BeginControlledShutdown(broker);
         ControllerReply::Done(result) => result
     }
-    /// Says that a broker is gone.
+    /// Fences a broker that is gone.
     fence_broker(broker: BrokerIdentity) -> Result<(), ApiError> {
         ControllerCommand::FenceBroker(broker);
         ControllerReply::Done(result) => result
     }
-    /// Fences a broker that has died or gone silent. `silent` are the brokers that have not been heard from either.
+    /// Fences a broker that has crashed or stopped sending heartbeats. `silent` lists the other brokers that
+    /// are also silent.
     fence_silent_broker(broker: BrokerIdentity, silent: Vec<NodeId>) -> Result<(), ApiError> {
         ControllerCommand::FenceSilentBroker(broker, silent);
         ControllerReply::Done(result) => result
@@ -70,7 +72,7 @@ questions! {
         ControllerCommand::RemoveFencedReplicas(silent);
         ControllerReply::Done(result) => result
     }
-    /// Takes a broker out of the ISRs of partitions that it cannot write.
+    /// Removes a broker from the ISRs of partitions that it cannot write.
     withdraw_replicas(
         broker: BrokerIdentity,
         partitions: Vec<(TopicId, PartitionIndex)>,
@@ -79,22 +81,22 @@ questions! {
         ControllerCommand::WithdrawReplicas(broker, partitions, silent);
         ControllerReply::Done(result) => result
     }
-    /// Forgets a broker.
+    /// Removes a broker's registration.
     unregister_broker(node: NodeId) -> Result<(), ApiError> {
         ControllerCommand::UnregisterBroker(node);
         ControllerReply::Done(result) => result
     }
-    /// Says that log directories of a broker have failed.
+    /// Reports that log directories of a broker have failed.
     offline_directories(broker: BrokerIdentity, failed: Vec<DirectoryId>) -> Result<(), ApiError> {
         ControllerCommand::OfflineDirectories(broker, failed);
         ControllerReply::Done(result) => result
     }
-    /// Says where replicas of a broker lie.
-    assign_replicas(broker: BrokerIdentity, places: Vec<ReplicaPlace>) -> Result<(), ApiError> {
-        ControllerCommand::AssignReplicas(broker, places);
+    /// Reports the log directory that holds each of a broker's replicas.
+    assign_replicas(broker: BrokerIdentity, assignments: Vec<ReplicaPlace>) -> Result<(), ApiError> {
+        ControllerCommand::AssignReplicas(broker, assignments);
         ControllerReply::Done(result) => result
     }
-    /// Says which log directories of a broker take no new replicas.
+    /// Reports which log directories of a broker accept no new replicas.
     cordon_directories(broker: BrokerIdentity, cordoned: Vec<DirectoryId>) -> Result<(), ApiError> {
         ControllerCommand::CordonDirectories(broker, cordoned);
         ControllerReply::Done(result) => result
@@ -114,12 +116,12 @@ questions! {
         ControllerCommand::ElectLeaders(command);
         ControllerReply::ForPartitions(results) => results
     }
-    /// Has leaders return to their preferred brokers.
+    /// Moves leadership back to the preferred replicas.
     balance_leaders() -> Result<(), ApiError> {
         ControllerCommand::BalanceLeaders;
         ControllerReply::Done(result) => result
     }
-    /// Gives partitions without a leader any, where their topic allows it.
+    /// Elects any live replica for leaderless partitions whose topic allows unclean election.
     elect_unclean_leaders() -> Result<(), ApiError> {
         ControllerCommand::ElectUncleanLeaders;
         ControllerReply::Done(result) => result
@@ -174,7 +176,7 @@ questions! {
         ControllerCommand::AlterQuotas { changes, validate_only };
         ControllerReply::AlterQuotas(results) => results
     }
-    /// Creates, renews or expires a delegation token; gives its end.
+    /// Creates, renews or expires a delegation token, and returns its expiry time.
     change_token(id: String, change: TokenChange, now: WallMs) -> Result<WallMs, ErrorCode> {
         ControllerCommand::ChangeToken { id, change, now };
         ControllerReply::ChangeToken(result) => result

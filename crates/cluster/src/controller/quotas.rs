@@ -1,4 +1,5 @@
-//! AlterClientQuotas (KIP-546): each entity changes as a whole or fails alone, with INVALID_REQUEST (L1).
+//! Handles AlterClientQuotas (KIP-546). The changes to one entity are applied atomically. An invalid entity
+//! fails with INVALID_REQUEST without affecting the others.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -13,12 +14,12 @@ use crate::image::QuotaEntity;
 use crate::quota::{CLIENT_ID, IP, Quota, USER};
 use crate::record::MetadataRecord;
 
-/// What is to change for one entity.
+/// The quota changes for one entity.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QuotaChange {
-    /// For whom.
+    /// The entity that the quotas apply to.
     pub entity: QuotaEntity,
-    /// Values by key; `None` removes one.
+    /// The new values by key. `None` removes a quota.
     pub values: Vec<(String, Option<f64>)>,
 }
 
@@ -85,7 +86,8 @@ fn check(QuotaChange { entity, values }: &QuotaChange) -> Result<(), String> {
     Ok(())
 }
 
-/// Those that `entity` can have. A host name that Kafka has stored can lose its quota, and get none.
+/// Returns the quotas that `entity` can have. If Kafka stored a quota for a host name, that quota can be
+/// removed but not set.
 fn quotas_of(entity: &QuotaEntity, is_set: bool) -> Result<&'static [Quota], String> {
     for (kind, name) in entity {
         if ![USER, CLIENT_ID, IP].contains(&&**kind) {
@@ -102,7 +104,7 @@ fn quotas_of(entity: &QuotaEntity, is_set: bool) -> Result<&'static [Quota], Str
                 .to_owned())
         }
         (Some((_, Some(name))), _) if is_set && name.parse::<IpAddr>().is_err() => {
-            Err(format!("{name:.200} is not a valid IP; write an address, not a host name."))
+            Err(format!("{name:.200} is not a valid IP; specify an address, not a host name."))
         }
         _ => Ok(&[Quota::Connection]),
     }

@@ -1,6 +1,8 @@
-//! Where a partition's replicas are, and who leads: what people ask for (KIP-455, KIP-460), and what the controller sees to.
+//! Handles partition reassignments (KIP-455) and leader elections, both those that clients request (KIP-460)
+//! and those that the controller runs periodically.
 //!
-//! A reassignment first adds what is to come, and ends when that is in sync: [`super::election`] sees to it with every change.
+//! A reassignment first adds the new replicas and completes when they are in sync. [`super::election`] checks
+//! for completion on every partition change.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex};
@@ -13,7 +15,7 @@ use super::{ApiError, Controller, ControllerReply, ElectLeaders, NamedPartition,
 use crate::image::{PartitionImage, TopicImage};
 use crate::record::MetadataRecord;
 
-/// Partitions that one look at the balance changes, as in Kafka.
+/// The maximum number of partitions that one periodic election round changes, as in Kafka.
 const BALANCED_MAX: usize = 1_000;
 
 impl Controller {
@@ -107,7 +109,7 @@ impl Controller {
                 }
             };
             let is_idle = matches!(&elected, Err(error) if error.code == ErrorCode::ElectionNotNeeded);
-            // Of all partitions, those that need no election are left out.
+            // A request for all partitions omits the results of those that need no election.
             if !(all && is_idle) {
                 results.push((named, elected.map(|record| records.push(record.into()))));
             }
@@ -115,12 +117,13 @@ impl Controller {
         self.write(records, ControllerReply::ForPartitions(results))
     }
 
-    /// Gives leadership back to first replicas (C6).
+    /// Moves leadership back to the preferred replicas.
     pub(super) fn balance_leaders(&self) -> Decision {
         self.elect_some(|topic, index, partition| preferred_election(self, topic, index, partition))
     }
 
-    /// Gives a leader to partitions whose topic has come to allow any (C6).
+    /// Elects leaders for leaderless partitions whose topic allows unclean election, which may have been
+    /// enabled after the leader was lost.
     pub(super) fn elect_unclean_leaders(&self) -> Decision {
         self.elect_some(|topic, index, partition| unclean_election(self, topic, index, partition, false))
     }
@@ -138,7 +141,7 @@ impl Controller {
         )
     }
 
-    /// A partition, or what there is none of.
+    /// Looks up a partition. The error describes the topic or partition that does not exist.
     fn find_named(&self, named: &NamedPartition) -> Result<(&TopicImage, &PartitionImage), String> {
         let (name, index) = named;
         let topic = self.image().topic_by_name(name).ok_or_else(|| format!("a topic named {name}"))?;

@@ -1,7 +1,7 @@
-//! A broker's process registers: whether it may, and what is left of the process before it.
+//! Handles broker registration: validates the request and cleans up after the broker's previous process.
 //!
-//! **Invariant:** a new process keeps its predecessor's place in an ISR or an ELR only if no committed record can be
-//! missing from its log.
+//! **Invariant:** a new process keeps its predecessor's membership in an ISR or an ELR only if no committed
+//! record can be missing from its log.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ impl Controller {
         }
         let node = &command.node;
         let earlier = self.image().broker(node.node);
-        // A process asks again whose answer was lost (B6).
+        // A process retries its registration if the response was lost. It then keeps its epoch and state.
         let same = earlier.filter(|earlier| earlier.incarnation_id == node.incarnation_id);
         let mut records = match earlier {
             Some(earlier) if same.is_none() => self.end_process(earlier, command),
@@ -45,7 +45,7 @@ impl Controller {
             is_fenced: same.is_none_or(|same| same.is_fenced),
             in_controlled_shutdown: same.is_some_and(|same| same.in_controlled_shutdown),
             is_migrating_zk_broker: false,
-            // An older metadata.version has no field for them.
+            // Older metadata versions have no field for directories.
             directories: if version.has_directories() { command.directories.clone() } else { Vec::new() },
             cordoned_directories: Some(command.cordoned.clone())
                 .filter(|cordoned| version.has_cordoned_directories() && !cordoned.is_empty()),
@@ -54,16 +54,18 @@ impl Controller {
         self.write(records, ControllerReply::RegisterBroker(Ok(broker.epoch)))
     }
 
-    /// In Kafka's order (B4).
+    /// Validates a registration. The checks run in the same order as in Kafka.
     fn check_registration(&self, command: &RegisterBroker) -> Result<(), ApiError> {
-        let (image, node, id) = (self.image(), &command.node, command.node.node);
+        let image = self.image();
+        let node = &command.node;
+        let id = command.node.node;
         let is_taken = image
             .broker(id)
             .is_some_and(|earlier| !earlier.is_fenced && earlier.incarnation_id != node.incarnation_id);
         if is_taken && !command.replaces_dead {
             let message = format!(
-                "Another broker is registered with id {id} and has not been fenced; it may have been restarted \
-                 before its session ended"
+                "Another broker is registered with id {id} and has not been fenced; it may have been \
+                 restarted before its session expired"
             );
             return Err(ApiError::new(ErrorCode::DuplicateBrokerRegistration, message));
         }
@@ -72,15 +74,17 @@ impl Controller {
             self.check_directories(command).map_err(|why| invalid(&why))?;
         }
         if !node.features.contains_key(METADATA_VERSION) {
-            return Err(invalid("does not say which levels of metadata.version it supports"));
+            return Err(invalid("does not list the levels of metadata.version that it supports"));
         }
         let lacks =
             |name: &str, level: i16| !node.features.get(name).is_some_and(|range| range.contains(level));
         match image.features().iter().find(|(name, level)| lacks(name, **level)) {
             None => Ok(()),
             Some((name, level)) => {
-                let message =
-                    format!("Broker {id} does not support {name} at level {level}, which the cluster has");
+                let message = format!(
+                    "Broker {id} does not support {name} at level {level}, which is the cluster's \
+                         finalized level"
+                );
                 Err(ApiError::new(ErrorCode::UnsupportedVersion, message))
             }
         }
@@ -88,25 +92,26 @@ impl Controller {
 
     fn check_directories(&self, command: &RegisterBroker) -> Result<(), String> {
         if command.directories.is_empty() {
-            return Err("names no log directory".to_owned());
+            return Err("lists no log directory".to_owned());
         }
         let mut seen = std::collections::BTreeSet::new();
         for directory in &command.directories {
             if directory.0.is_reserved() || !seen.insert(directory) {
-                return Err(format!("names the directory id {directory}, which is reserved or named twice"));
+                return Err(format!("lists the directory id {directory}, which is reserved or duplicated"));
             }
             let mut others = self.image().brokers().values().filter(|other| other.id != command.node.node);
             if let Some(other) = others.find(|other| other.directories.contains(directory)) {
-                return Err(format!("names the directory {directory}, which is broker {}'s", other.id));
+                return Err(format!("lists the directory {directory}, which belongs to broker {}", other.id));
             }
         }
         Ok(())
     }
 
-    /// What becomes of the partitions of the process that was this broker before.
+    /// Returns the partition changes that result from the end of the broker's previous process.
     fn end_process(&self, earlier: &BrokerRegistration, next: &RegisterBroker) -> Vec<MetadataRecord> {
         if self.image().brokers().len() == 1 && self.image().is_active(earlier.id) {
-            // Nobody else could lead, and a start after a kill has half as much to write.
+            // No other broker could lead. Skipping these changes halves the records written by a restart
+            // after a crash.
             return Vec::new();
         }
         let is_kept = |directory: &DirectoryId| next.directories.contains(directory);
@@ -115,8 +120,9 @@ impl Controller {
         partition_changes_by(self, earlier.id, &next.silent_brokers, |topic, partition| {
             let directory = partition.directory_of(earlier.id);
             let is_unknown = [DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&directory);
-            // A known directory that is missing may only be offline, or its logs may have been moved by hand. Its replicas
-            // cannot lead until the broker has reported them as lost or in another directory.
+            // A known directory that is missing may only be offline, or its logs may have been moved
+            // manually. Its replicas cannot lead until the broker reports them as lost or as being in another
+            // directory.
             let is_emptied = has_lost_all || has_lost_any && is_unknown && partition.replicas.len() > 1;
             let was_clean = next.previous_epoch == Some(earlier.epoch);
             let is_flushed = is_kept(&directory) && self.has_flushed(earlier, &topic.name);
@@ -130,7 +136,8 @@ impl Controller {
         })
     }
 
-    /// Whether a process had on its disk all that it said it had of a topic: then no power cut has taken any of it.
+    /// Returns whether the broker flushed the records of `topic` before acknowledging them, in which case a
+    /// power failure cannot have lost any.
     pub(super) fn has_flushed(&self, broker: &BrokerRegistration, topic: &str) -> bool {
         let places = || {
             [

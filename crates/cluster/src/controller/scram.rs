@@ -1,4 +1,5 @@
-//! AlterUserScramCredentials (KIP-554): each user fails alone, in the order of Kafka's checks (S5).
+//! Handles AlterUserScramCredentials (KIP-554). Each user succeeds or fails independently, and the checks run
+//! in the same order as in Kafka.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -12,22 +13,22 @@ use super::{ApiError, Controller, ControllerReply};
 use crate::image::ScramCredential;
 use crate::record::MetadataRecord;
 
-/// How often a password may have been hashed, as in Kafka.
+/// The allowed range of SCRAM iteration counts, as in Kafka.
 pub const SCRAM_ITERATIONS: RangeInclusive<i32> = 4_096..=16_384;
 
-/// A user's credential for one mechanism is set, or taken away.
+/// A change that sets or deletes a user's credential for one mechanism.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScramChange {
-    /// The name.
+    /// The user name.
     pub user: String,
     /// 1 for SCRAM-SHA-256, 2 for SCRAM-SHA-512.
     pub mechanism: i8,
-    /// `None` takes it away.
+    /// The new credential, or `None` to delete it.
     pub credential: Option<ScramCredential>,
 }
 
 impl ScramChange {
-    /// As the metadata log has it.
+    /// Returns the metadata record for this change.
     #[must_use]
     pub fn record(&self) -> MetadataRecord {
         match &self.credential {
@@ -43,7 +44,8 @@ impl ScramChange {
 impl Controller {
     pub(super) fn alter_scram(&self, changes: &[ScramChange]) -> Decision {
         let twice = duplicates(changes.iter().map(|change| change.user.as_str()));
-        let (mut records, mut results) = (Vec::new(), BTreeMap::new());
+        let mut records = Vec::new();
+        let mut results = BTreeMap::new();
         for change in changes {
             let checked = self.check_scram(change, twice.contains(change.user.as_str()));
             results.insert(change.user.clone(), checked.map(|()| records.push(change.record())));
@@ -62,7 +64,7 @@ impl Controller {
                 (DuplicateResource, "A user credential cannot be altered twice in the same request")
             }
             _ if !self.image().metadata_version().has_scram() => {
-                (UnsupportedVersion, "Users need metadata.version 3.5-IV2")
+                (UnsupportedVersion, "SCRAM credentials require metadata.version 3.5-IV2")
             }
             _ if user.is_empty() => (UnacceptableCredential, "Username must not be empty"),
             _ if !(1..=2).contains(mechanism) => (UnsupportedSaslMechanism, "Unknown SCRAM mechanism"),
@@ -72,9 +74,9 @@ impl Controller {
             Some(new) if new.iterations > *SCRAM_ITERATIONS.end() => {
                 (UnacceptableCredential, "Too many iterations")
             }
-            // It is sent to whoever asks.
+            // The salt is sent to unauthenticated clients, so its size is limited.
             Some(new) if new.salt.0.len() > 1_024 => {
-                (UnacceptableCredential, "A salt has at most 1024 bytes")
+                (UnacceptableCredential, "The salt must not be longer than 1024 bytes")
             }
             None if !self.image().scram().contains_key(&(*mechanism, user.as_str().into())) => {
                 (ResourceNotFound, "Attempt to delete a user credential that does not exist")

@@ -1,4 +1,5 @@
-//! The lives of delegation tokens (KIP-48, D3). Their HMACs are in no record, and not known here.
+//! The lifecycle of delegation tokens (KIP-48). Token HMACs are not stored in any record, and the controller
+//! never sees them.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::metadata_records::RemoveDelegationTokenRecord;
@@ -9,17 +10,18 @@ use super::{Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
 use crate::image::DelegationToken;
 use crate::record::MetadataRecord;
 
-/// Anybody who has logged in can have tokens made, and every node keeps them in memory. Kafka has no limit.
+/// The limit on tokens per requester. Any authenticated user can create tokens, and every node keeps them in
+/// memory. Kafka has no such limit.
 const TOKENS_PER_REQUESTER_MAX: usize = 10_000;
 
-/// What is to become of a token.
+/// A change to a delegation token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
-    /// It begins.
+    /// Creates the token.
     Create(DelegationToken),
-    /// This principal has it live so many milliseconds more.
+    /// The given principal sets the token to expire after the given number of milliseconds.
     Renew(String, i64),
-    /// The same; with fewer than 0 it goes at once.
+    /// Like `Renew`. A negative period removes the token immediately.
     Expire(String, i64),
 }
 

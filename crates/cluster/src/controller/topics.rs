@@ -1,4 +1,4 @@
-//! CreateTopics and DeleteTopics.
+//! Handles CreateTopics and DeleteTopics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ impl Controller {
                 continue;
             }
             let result = names.check(topic).and_then(|()| {
-                // Kafka refuses the request as a whole; each topic carries the news.
+                // Kafka rejects the whole request, so every topic reports the error.
                 if total > RECORDS_PER_BATCH_MAX as i64 {
                     let message = "Excessively large number of partitions per request.";
                     return Err(ApiError::new(ErrorCode::PolicyViolation, message));
@@ -176,7 +176,7 @@ impl Controller {
         }
     }
 
-    /// A topic that is named more than once stays, and is answered once.
+    /// A topic that the request names more than once is not deleted, and gets a single error result.
     pub(super) fn delete_topics(&self, topics: Vec<TopicRef>) -> Decision {
         let mut given = BTreeSet::new();
         let twice: BTreeSet<&TopicRef> = topics.iter().filter(|topic| !given.insert(*topic)).collect();
@@ -197,7 +197,7 @@ impl Controller {
                 (TopicRef::Name(_), Ok(found)) if is_given(TopicRef::Id(found.id)) => {
                     Some("The provided topic name maps to an ID that was already supplied.")
                 }
-                // Its name is answered.
+                // The entry for the topic's name reports the error.
                 (TopicRef::Id(_), Ok(found)) if is_given(TopicRef::Name(found.name.to_string())) => continue,
                 _ => None,
             };
@@ -215,11 +215,11 @@ impl Controller {
     }
 }
 
-/// Checks names against each other and against the topics that exist.
+/// Validates new topic names against each other and against existing topics.
 struct NameCheck<'a> {
     controller: &'a Controller,
     given_twice: BTreeSet<&'a str>,
-    /// Names by their collision key, of topics that exist; filled when first needed.
+    /// The names of existing topics by collision key, built on first use.
     colliding: Option<BTreeMap<String, String>>,
 }
 
