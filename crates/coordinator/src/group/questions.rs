@@ -1,4 +1,5 @@
-//! What a group coordinator can be asked, each with the type of its answer: the [`GroupCommand`] of that name.
+//! Typed requests to the group coordinator. Each function pairs the corresponding [`GroupCommand`] with the
+//! type of its response.
 
 use klamm_cluster::question::questions;
 use klamm_protocol::messages::alter_share_group_offsets::{
@@ -78,7 +79,7 @@ questions! {
         GroupCommand::TxnOffsetCommit { request, version };
         GroupReply::TxnOffsetCommit(response) => response
     }
-    /// One group of OffsetFetch.
+    /// OffsetFetch for one group.
     offset_fetch(group: OffsetFetchRequestGroup, require_stable: bool) -> OffsetFetchResponseGroup {
         GroupCommand::OffsetFetch { group, require_stable };
         GroupReply::OffsetFetch(group) => group
@@ -88,42 +89,42 @@ questions! {
         GroupCommand::OffsetDelete(request);
         GroupReply::OffsetDelete(response) => response
     }
-    /// One group of DescribeGroups.
+    /// DescribeGroups for one group.
     describe_group(group_id: WireStr, version: i16) -> describe_groups::DescribedGroup {
         GroupCommand::DescribeGroup { group_id, version };
         GroupReply::DescribeGroup(group) => group
     }
-    /// One group of ConsumerGroupDescribe.
+    /// ConsumerGroupDescribe for one group.
     consumer_group_describe(group_id: WireStr) -> consumer_group_describe::DescribedGroup {
         GroupCommand::ConsumerGroupDescribe(group_id);
         GroupReply::ConsumerGroupDescribe(group) => group
     }
-    /// ShareGroupHeartbeat; the answer to who joins may take a second.
+    /// ShareGroupHeartbeat. The response to a joining member may be delayed by up to a second.
     share_group_heartbeat(request: ShareGroupHeartbeatRequest, client: Client) -> ShareGroupHeartbeatResponse {
         GroupCommand::ShareGroupHeartbeat { request, client };
-        GroupReply::ShareGroupHeartbeat(answer) => answer
+        GroupReply::ShareGroupHeartbeat(response) => response
     }
-    /// One group of ShareGroupDescribe.
+    /// ShareGroupDescribe for one group.
     share_group_describe(group_id: WireStr) -> share_group_describe::DescribedGroup {
         GroupCommand::ShareGroupDescribe(group_id);
-        GroupReply::ShareGroupDescribe(answer) => answer
+        GroupReply::ShareGroupDescribe(group) => group
     }
-    /// The partitions for which a share group has state; none if there is no such group.
+    /// Lists the partitions for which a share group has state. The list is empty if the group does not exist.
     share_group_partitions(group_id: WireStr) -> Assignment {
         GroupCommand::ShareGroupPartitions(group_id);
-        GroupReply::ShareGroupPartitions(answer) => answer
+        GroupReply::ShareGroupPartitions(partitions) => partitions
     }
-    /// AlterShareGroupOffsets; answered once the state has changed.
+    /// AlterShareGroupOffsets. The response is sent once the share state has changed.
     alter_share_group_offsets(request: AlterShareGroupOffsetsRequest) -> AlterShareGroupOffsetsResponse {
         GroupCommand::AlterShareGroupOffsets(request);
-        GroupReply::AlterShareGroupOffsets(answer) => answer
+        GroupReply::AlterShareGroupOffsets(response) => response
     }
-    /// DeleteShareGroupOffsets; answered once the state is gone.
+    /// DeleteShareGroupOffsets. The response is sent once the share state has been deleted.
     delete_share_group_offsets(request: DeleteShareGroupOffsetsRequest) -> DeleteShareGroupOffsetsResponse {
         GroupCommand::DeleteShareGroupOffsets(request);
-        GroupReply::DeleteShareGroupOffsets(answer) => answer
+        GroupReply::DeleteShareGroupOffsets(response) => response
     }
-    /// What came of an effect.
+    /// Reports the result of an effect.
     share_state_changed(outcome: ShareStateOutcome) -> () {
         GroupCommand::ShareStateChanged(outcome);
         GroupReply::ShareStateChanged => ()
@@ -131,14 +132,14 @@ questions! {
     /// StreamsGroupHeartbeat.
     streams_group_heartbeat(request: StreamsGroupHeartbeatRequest, version: i16, client: Client) -> StreamsHeartbeat {
         GroupCommand::StreamsGroupHeartbeat { request: Box::new(request), version, client };
-        GroupReply::StreamsGroupHeartbeat(answer) => *answer
+        GroupReply::StreamsGroupHeartbeat(response) => *response
     }
-    /// One group of StreamsGroupDescribe.
+    /// StreamsGroupDescribe for one group.
     streams_group_describe(group_id: WireStr) -> streams_group_describe::DescribedGroup {
         GroupCommand::StreamsGroupDescribe(group_id);
         GroupReply::StreamsGroupDescribe(group) => *group
     }
-    /// A streams group's missing topics could not be created.
+    /// Reports that a streams group's missing topics could not be created.
     streams_topics_refused(group_id: WireStr, reason: String) -> () {
         GroupCommand::StreamsTopicsRefused { group_id, reason };
         GroupReply::StreamsTopicsRefused => ()
@@ -148,7 +149,7 @@ questions! {
         GroupCommand::ListGroups { states, types };
         GroupReply::ListGroups(groups) => groups
     }
-    /// One group of DeleteGroups.
+    /// DeleteGroups for one group.
     delete_group(group_id: WireStr) -> DeletableGroupResult {
         GroupCommand::DeleteGroup(group_id);
         GroupReply::DeleteGroup(result) => result

@@ -1,7 +1,7 @@
-//! The records of `__consumer_offsets`, as Kafka 4.3 writes and reads them.
+//! The records of `__consumer_offsets`, in the format of Kafka 4.3.
 //!
-//! A key's version is the kind of record. Kinds 0 and 1 are both an offset commit (0 is what Kafka
-//! 0.8 wrote).
+//! The version of a key identifies the record type. Types 0 and 1 are both offset commits; type 0 was written
+//! by Kafka 0.8.
 
 use bytes::{Buf, Bytes};
 use klamm_protocol::messages::group_records::{
@@ -31,13 +31,13 @@ use klamm_protocol::wire::{self, DecodeError, EncodeError, Message, WireStr};
 
 use crate::record::{Codec, RecordError};
 
-/// What Kafka 0.8 called an offset commit; the same fields.
+/// The record type of an offset commit in Kafka 0.8, which has the same fields.
 const LEGACY_OFFSET_COMMIT: i16 = 0;
 const VERSION_BYTES: usize = 2;
 
 macro_rules! group_records {
     ($($(#[$doc:meta])* $variant:ident($key:ident, $value:ident, $version:expr),)*) => {
-        /// A record: its key, and its value unless it is a tombstone.
+        /// A record's key and its value, which is `None` for a tombstone.
         #[derive(Clone, Debug, PartialEq)]
         pub enum GroupRecord {
             $($(#[$doc])* $variant($key, Option<$value>),)*
@@ -95,11 +95,12 @@ macro_rules! group_records {
 group_records! {
     /// An offset that a group committed for a partition.
     OffsetCommit(OffsetCommitKey, OffsetCommitValue, offset_commit_version),
-    /// A classic group as it is after a rebalance.
+    /// The state of a classic group after a rebalance.
     GroupMetadata(GroupMetadataKey, GroupMetadataValue, group_metadata_version),
-    /// A consumer group (KIP-848): its epoch.
+    /// The epoch of a consumer group (KIP-848).
     ConsumerGroupMetadata(ConsumerGroupMetadataKey, ConsumerGroupMetadataValue, newest),
-    /// What Kafka 4.0 wrote of the topics that a consumer group reads; since then a tombstone.
+    /// The metadata of a consumer group's subscribed topics, as written by Kafka 4.0. Later versions only
+    /// write its tombstone.
     ConsumerGroupPartitionMetadata(
         ConsumerGroupPartitionMetadataKey, ConsumerGroupPartitionMetadataValue, newest
     ),
@@ -109,19 +110,19 @@ group_records! {
     ConsumerGroupTargetAssignmentMetadata(
         ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue, newest
     ),
-    /// What one member shall have.
+    /// The target assignment of one member of a consumer group.
     ConsumerGroupTargetAssignmentMember(
         ConsumerGroupTargetAssignmentMemberKey, ConsumerGroupTargetAssignmentMemberValue, newest
     ),
-    /// What one member has.
+    /// The current assignment of one member of a consumer group.
     ConsumerGroupCurrentMemberAssignment(
         ConsumerGroupCurrentMemberAssignmentKey, ConsumerGroupCurrentMemberAssignmentValue, newest
     ),
-    /// The topics that a regular expression stands for.
+    /// The topics that a regular expression matches.
     ConsumerGroupRegularExpression(
         ConsumerGroupRegularExpressionKey, ConsumerGroupRegularExpressionValue, newest
     ),
-    /// A share group (KIP-932): its epoch.
+    /// The epoch of a share group (KIP-932).
     ShareGroupMetadata(ShareGroupMetadataKey, ShareGroupMetadataValue, newest),
     /// A member of a share group.
     ShareGroupMemberMetadata(
@@ -131,11 +132,11 @@ group_records! {
     ShareGroupTargetAssignmentMetadata(
         ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue, newest
     ),
-    /// What one member of a share group shall have.
+    /// The target assignment of one member of a share group.
     ShareGroupTargetAssignmentMember(
         ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMemberValue, newest
     ),
-    /// What one member of a share group has.
+    /// The current assignment of one member of a share group.
     ShareGroupCurrentMemberAssignment(
         ShareGroupCurrentMemberAssignmentKey, ShareGroupCurrentMemberAssignmentValue, newest
     ),
@@ -143,7 +144,7 @@ group_records! {
     ShareGroupStatePartitionMetadata(
         ShareGroupStatePartitionMetadataKey, ShareGroupStatePartitionMetadataValue, newest
     ),
-    /// A streams group (KIP-1071): its epoch.
+    /// The epoch of a streams group (KIP-1071).
     StreamsGroupMetadata(StreamsGroupMetadataKey, StreamsGroupMetadataValue, newest),
     /// A streams group's topology.
     StreamsGroupTopology(
@@ -157,17 +158,17 @@ group_records! {
     StreamsGroupTargetAssignmentMetadata(
         StreamsGroupTargetAssignmentMetadataKey, StreamsGroupTargetAssignmentMetadataValue, newest
     ),
-    /// The tasks that one member shall have.
+    /// The target tasks of one member of a streams group.
     StreamsGroupTargetAssignmentMember(
         StreamsGroupTargetAssignmentMemberKey, StreamsGroupTargetAssignmentMemberValue, newest
     ),
-    /// The tasks that one member has.
+    /// The current tasks of one member of a streams group.
     StreamsGroupCurrentMemberAssignment(
         StreamsGroupCurrentMemberAssignmentKey, StreamsGroupCurrentMemberAssignmentValue, newest
     ),
 }
 
-/// What a record is about.
+/// Whether a record holds an offset or belongs to a group, and of which type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Offset,
@@ -178,7 +179,7 @@ pub(super) enum Subject {
 }
 
 impl GroupRecord {
-    /// What it is about, and the id of the group.
+    /// Returns the record's category and its group id.
     pub(super) fn subject(&self) -> (Subject, &str) {
         match self {
             Self::OffsetCommit(key, _) => (Subject::Offset, &key.group),
@@ -206,7 +207,7 @@ impl GroupRecord {
     }
 }
 
-/// Copies: what a record holds is its own.
+/// Copies a string, so that a record never shares a request's buffer.
 pub(super) fn wire(text: &str) -> WireStr {
     WireStr::from(text.to_owned())
 }
@@ -219,12 +220,12 @@ fn newest<M: Message>(_: &M) -> i16 {
     *M::VERSIONS.end()
 }
 
-/// Version 1 alone has a time of expiry (OffsetCommit before version 5 could ask for one).
+/// Only version 1 has an expiration timestamp, which OffsetCommit before version 5 could request.
 fn offset_commit_version(value: &OffsetCommitValue) -> i16 {
     if value.expire_timestamp == -1 { newest(value) } else { 1 }
 }
 
-/// What Kafka 4.3 writes; it reads 4 as well.
+/// Kafka 4.3 writes version 3, although it also reads version 4.
 fn group_metadata_version(_: &GroupMetadataValue) -> i16 {
     3
 }
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn records_survive_as_bytes() {
+    fn records_round_trip() {
         for record in [commit(-1), commit(50)] {
             let (key, value) = record.encode().unwrap();
             assert_eq!(GroupRecord::decode(Some(key), value).unwrap(), Some(record));
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_with_an_expiry_has_the_version_that_knows_it() {
+    fn commit_with_an_expiration_timestamp_uses_version_1() {
         for (expire_timestamp, version) in [(-1, 4), (50, 1)] {
             let (key, value) = commit(expire_timestamp).encode().unwrap();
             assert_eq!((&key[..2], &value.unwrap()[..2]), (&[0, 1][..], &[0, version][..]));
@@ -269,14 +270,14 @@ mod tests {
     }
 
     #[test]
-    fn a_legacy_commit_is_a_commit() {
+    fn legacy_commit_decodes_as_an_offset_commit() {
         let (key, value) = commit(-1).encode().unwrap();
         let legacy: Bytes = [&[0, 0][..], &key[2..]].concat().into();
         assert_eq!(GroupRecord::decode(Some(legacy), value).unwrap(), Some(commit(-1)));
     }
 
     #[test]
-    fn unknown_kinds_say_nothing_and_broken_ones_are_errors() {
+    fn unknown_record_types_are_skipped_and_malformed_records_are_errors() {
         assert!(GroupRecord::decode(Some(Bytes::from_static(&[0, 99, 1])), None).unwrap().is_none());
         assert!(matches!(GroupRecord::decode(None, None), Err(RecordError::NoKey)));
         let broken = GroupRecord::decode(Some(Bytes::from_static(&[0, 1, 1])), None);

@@ -1,11 +1,12 @@
-//! Errors with a message, as the groups that the coordinator assigns for tell them.
+//! The error codes and messages with which consumer, share and streams groups reject requests.
 
 use klamm_protocol::error_code::ErrorCode;
 
-/// What a string of the protocol holds; a message may quote several.
+/// The maximum length of a protocol string. A message can exceed it, because it may quote several such
+/// strings.
 const MESSAGE_BYTES_MAX: usize = 32_767;
 
-/// Why a request is refused, in Kafka's words.
+/// The reason for rejecting a request, with Kafka's error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub error: ErrorCode,
@@ -68,7 +69,7 @@ impl Refusal {
         Self::new(ErrorCode::UnsupportedVersion, "The version of API is not supported.")
     }
 
-    /// For who waited for records that the log has refused.
+    /// The error for a request that was waiting for records that the log rejected.
     pub fn not_written() -> Self {
         Self::new(ErrorCode::CoordinatorNotAvailable, "The coordinator is not available.")
     }

@@ -1,9 +1,10 @@
-//! Topics as consumer groups see them: hashes that tell whether a group's topics changed.
+//! Topic metadata hashes, with which a group detects that its subscribed topics have changed.
 //!
-//! The hashes are Kafka's (KIP-1101): XXH3 over a topic's id, name, partitions and the racks of their
-//! replicas; they are written in records, so a directory that moves here or back causes no rebalance.
+//! The hashes match Kafka's (KIP-1101): XXH3 over a topic's id, name and partitions and the racks of their
+//! replicas. They are stored in records, so moving a data directory from Kafka to Klamm or back causes no
+//! rebalance.
 //!
-//! All of it is soft: computed from images, forgotten by a reload.
+//! Everything here is soft state, which is computed from metadata images and discarded by a reload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,21 +13,21 @@ use klamm_cluster::image::{MetadataDelta, MetadataImage, TopicImage};
 use klamm_protocol::ids::TopicId;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-/// Kafka's version of the hash.
+/// The version of Kafka's hash format.
 const HASH_VERSION: u8 = 0;
 
-/// What was seen of the topics.
+/// A cache of topic hashes, with versions that track topic changes.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Topics {
-    /// Rises whenever some topic or rack may have changed.
+    /// Incremented whenever a topic or a rack may have changed.
     version: u64,
-    /// The image's version in which a topic was new; of the first image before that.
+    /// The version of the latest image that created a topic, or of the first image seen if none has.
     newest_at: Option<i64>,
     hashes: BTreeMap<TopicId, (Arc<TopicImage>, u64)>,
 }
 
 impl Topics {
-    /// Looks at a new image.
+    /// Updates the cache for a new image.
     pub fn follow(&mut self, image: &MetadataImage, delta: &MetadataDelta) {
         let have_brokers_changed = !delta.brokers_changed.is_empty();
         let have_topics_changed = !delta.topics_created.is_empty()
@@ -43,17 +44,17 @@ impl Topics {
         }
     }
 
-    /// Changes whenever a group's topics may have.
+    /// Returns a version that changes whenever a group's topics may have changed.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The version of the last image with new topics.
+    /// Returns the version of the latest image that created a topic.
     pub fn newest_at(&mut self, image: &MetadataImage) -> i64 {
         *self.newest_at.get_or_insert(version_of(image))
     }
 
-    /// The hash of the topics with these names, in their order, as far as they exist.
+    /// Returns the combined hash of the named topics in the given order, skipping those that do not exist.
     pub fn hash<'a>(&mut self, image: &MetadataImage, names: impl Iterator<Item = &'a Arc<str>>) -> i64 {
         let mut bytes = Vec::new();
         for topic in names.filter_map(|name| image.topic_by_name(name)) {
@@ -68,7 +69,7 @@ impl Topics {
     }
 }
 
-/// An image's version as records have it: the offset of the last record in it.
+/// Returns an image's version as it is stored in records, which is the offset of the image's last record.
 pub(super) fn version_of(image: &MetadataImage) -> i64 {
     image.next_offset().0 - 1
 }
@@ -76,7 +77,7 @@ pub(super) fn version_of(image: &MetadataImage) -> i64 {
 fn topic_hash(image: &MetadataImage, topic: &TopicImage) -> u64 {
     let mut hasher = Xxh3Default::new();
     let int = |hasher: &mut Xxh3Default, value: i32| hasher.update(&value.to_le_bytes());
-    // Text is hashed as Java's: UTF-16, and its length behind it.
+    // Strings are hashed as in Java: the UTF-16 code units, followed by the length.
     let text = |hasher: &mut Xxh3Default, text: &str| {
         let mut length = 0;
         for unit in text.encode_utf16() {
@@ -105,7 +106,7 @@ fn topic_hash(image: &MetadataImage, topic: &TopicImage) -> u64 {
 }
 
 fn high_half(bits: u128) -> u64 {
-    u64::try_from(bits >> 64).expect("64 bits")
+    u64::try_from(bits >> 64).expect("the high half fits in 64 bits")
 }
 
 #[cfg(test)]
@@ -147,9 +148,9 @@ mod tests {
         Topics::default().hash(image, names.iter())
     }
 
-    /// Computed with hash4j 0.22, which Kafka 4.3 uses, as Kafka does.
+    /// The expected values were computed with Kafka's algorithm and hash4j 0.22, which Kafka 4.3 uses.
     #[test]
-    fn hashes_are_kafkas() {
+    fn hashes_match_kafka() {
         let mut records = vec![broker(1, "rack-a"), broker(2, "räck-b")];
         records.extend(topic(1, "t", 4));
         let long = 0x0123_4567_89ab_cdef_fedc_ba98_7654_3210;
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn another_rack_is_another_hash() {
+    fn changing_a_rack_changes_the_hash() {
         let with_rack = |rack| {
             let mut records = vec![broker(1, rack)];
             records.extend(topic(1, "t", 5));
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_image_counts_only_when_topics_or_racks_changed() {
+    fn version_changes_only_when_topics_or_racks_change() {
         let mut topics = Topics::default();
         let image = image(topic(1, "t", 1));
         topics.follow(&image, &MetadataDelta::default());

@@ -1,8 +1,10 @@
-//! OffsetCommit and TxnOffsetCommit: who may, and what is written.
+//! OffsetCommit and TxnOffsetCommit: validating the committer and writing the records.
 //!
-//! A request may name a partition any number of times: each is written and answered, and the last one counts.
-//! What does not fit one batch is refused as a whole, before any of it is built: a small request may ask for a
-//! lot, since each record says the names of its group and its topic.
+//! A request may name a partition any number of times. Each entry is written and gets a result, and the last
+//! one wins.
+//!
+//! A request whose records do not fit in one batch is rejected as a whole, before any record is built. A
+//! small request can expand considerably, because every record repeats the group and topic names.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId, TopicId, Uuid};
@@ -21,16 +23,17 @@ use super::super::record::GroupRecord;
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome};
 use super::{Committer, key};
 
-/// What the record of an offset has beside its group, its topic and its metadata, at most.
+/// The maximum size of an offset record in bytes, excluding the group id, the topic name and the metadata.
 const RECORD_BYTES_MAX: usize = 80;
-/// The retention of a request that asks for none.
+/// The retention time of a request that does not specify one.
 const DEFAULT_RETENTION: i64 = -1;
-/// From this version of OffsetCommit on a group that is not there has an error of its own.
+/// The first version of OffsetCommit that returns `GROUP_ID_NOT_FOUND` for a missing group.
 const GROUP_NOT_FOUND_VERSION_MIN: i16 = 9;
-/// From this version of TxnOffsetCommit on its clients know these errors.
+/// The first version of TxnOffsetCommit whose clients understand `STALE_MEMBER_EPOCH` and
+/// `GROUP_ID_NOT_FOUND`.
 const TRANSACTIONAL_EPOCHS_VERSION_MIN: i16 = 6;
 
-/// What is committed for one partition.
+/// The commit for one partition.
 struct Commit<'a> {
     topic: &'a str,
     topic_id: Uuid,
@@ -178,7 +181,7 @@ impl GroupCoordinator {
         partitions: impl Iterator<Item = (&'a str, TopicId, i32)>,
     ) -> Result<(), ErrorCode> {
         match self.groups.get(group_id) {
-            // Whoever only commits needs no group.
+            // A client that commits without joining does not need an existing group.
             None if committer.generation < 0 => Ok(()),
             None if committer.is_transactional || committer.version >= GROUP_NOT_FOUND_VERSION_MIN => {
                 Err(ErrorCode::GroupIdNotFound)
@@ -196,7 +199,8 @@ impl GroupCoordinator {
     }
 }
 
-/// The error for all that is `wanted`, topics and metadata, if one batch may be too small for it.
+/// Returns the error for the whole request if its `entries`, each a topic name and its metadata, might not
+/// fit in one batch.
 fn refuse_too_large<'a>(
     cx: &GroupCtx<'_>,
     group: &str,
@@ -207,11 +211,11 @@ fn refuse_too_large<'a>(
             RECORD_BYTES_MAX + group.len() + topic.len() + metadata.map_or(0, |text| text.len())
         },
     );
-    // What Kafka's coordinator answers for a batch that its log does not take.
+    // Kafka's coordinator returns this error when its log rejects a batch as too large.
     (BATCH_HEADER_BYTES + sizes.sum::<usize>() > cx.batch_bytes_max).then_some(ErrorCode::UnknownServerError)
 }
 
-/// In units of UTF-16, as Java counts.
+/// Returns whether the metadata exceeds the limit, counted in UTF-16 code units as in Java.
 fn is_too_long(cx: &GroupCtx<'_>, metadata: &WireStr) -> bool {
     metadata.encode_utf16().count() > cx.settings.offset_metadata_bytes_max
 }
@@ -241,7 +245,7 @@ mod tests {
     use crate::record::Codec;
 
     #[test]
-    fn no_record_of_an_offset_is_bigger_than_it_is_taken_for() {
+    fn offset_record_never_exceeds_its_estimated_size() {
         for (expire_timestamp, names) in [(-1, 0), (5, 0), (-1, 249), (5, 249), (-1, 30_000)] {
             let text = WireStr::from("n".repeat(names));
             let value = OffsetCommitValue {
@@ -253,12 +257,15 @@ mod tests {
                 topic_id: Uuid(u128::MAX),
             };
             let record = GroupRecord::OffsetCommit(key(&text, &text, i32::MAX), Some(value));
-            let (key, value) = record.encode().expect("encodes");
+            let (key, value) = record.encode().expect("the record encodes");
             let mut batch = BatchBuilder::new();
             (0..1_000).for_each(|_| batch.push(1, Some(&key), value.as_deref(), &[]));
-            let (bytes, taken_for) =
-                (batch.build().len(), BATCH_HEADER_BYTES + 1_000 * (RECORD_BYTES_MAX + 3 * names));
-            assert!(bytes <= taken_for && taken_for - bytes < 40_000, "{bytes} of {taken_for}");
+            let bytes = batch.build().len();
+            let estimate = BATCH_HEADER_BYTES + 1_000 * (RECORD_BYTES_MAX + 3 * names);
+            assert!(
+                bytes <= estimate && estimate - bytes < 40_000,
+                "{bytes} bytes, but the estimate is {estimate}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Offsets that go: by age, with their topic, on request.
+//! Removal of offsets: by expiration, with their topic, and by OffsetDelete.
 //!
-//! An offset of a topic that a member reads stays. Without members it is as old as its commit, and never older than
-//! the group's emptiness.
+//! Offsets of a topic that a member subscribes to never expire. In an empty group, an offset's age counts
+//! from its commit or from when the group became empty, whichever is later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome};
 use super::{CommittedOffset, Expiration, tombstone};
 
 impl GroupCoordinator {
-    /// Forgets what nobody has renewed for long, and groups that have neither members nor offsets.
+    /// Deletes expired offsets, and groups that have neither members nor offsets.
     pub(in super::super) fn expire_offsets(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
         out.is_divisible = true;
         for (id, group) in &self.groups {
@@ -33,7 +33,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// True if the group will have no offsets then.
+    /// Writes tombstones for a group's expired offsets. Returns `true` if the group has no offsets left
+    /// afterwards.
     fn expire_offsets_of(
         &self,
         cx: &GroupCtx<'_>,
@@ -74,7 +75,7 @@ impl GroupCoordinator {
         is_all
     }
 
-    /// Forgets the offsets of topics that were deleted.
+    /// Deletes the offsets of deleted topics.
     pub(in super::super) fn delete_offsets_of<'a>(
         &mut self,
         topics: impl Iterator<Item = &'a Arc<TopicImage>> + Clone,
@@ -102,12 +103,13 @@ impl GroupCoordinator {
         }
     }
 
-    /// The same for topics that are not there any more: the records of it may have been refused, or a crash came
-    /// before them. Who asks by name would take the offset for that of a later topic.
+    /// Deletes the offsets of topics that are missing from the image. Their tombstones may have been
+    /// rejected, or a crash may have happened before they were written. A client that fetches by name would
+    /// otherwise get the offset for a later topic with the same name.
     pub(in super::super) fn delete_offsets_of_lost_topics(&self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
         out.is_divisible = true;
         let mut last = (TopicId::default(), false);
-        // Of most offsets the next one is of the same topic.
+        // Consecutive offsets usually belong to the same topic, so cache the last lookup.
         let mut is_lost = |id: TopicId| {
             if id != last.0 {
                 last = (id, id != TopicId::default() && cx.image.topic(id).is_none());
@@ -116,7 +118,7 @@ impl GroupCoordinator {
         };
         for (id, offsets) in &self.offsets.by_group {
             for (topic, partition, offset) in offsets.committed.iter() {
-                // A tombstone would take what an open transaction is about to commit.
+                // A tombstone would also remove the offset that an open transaction is about to commit.
                 if is_lost(offset.topic_id) && !offsets.open.contains(topic, partition) {
                     out.write(tombstone(id, topic, partition));
                 }
@@ -135,7 +137,7 @@ impl GroupCoordinator {
         let group = match self.groups.get(id) {
             _ if id.is_empty() => return failed(ErrorCode::InvalidGroupId),
             None | Some(Group::Share(_)) => return failed(ErrorCode::GroupIdNotFound),
-            // What such members read is not known.
+            // The subscriptions of members that are not consumers are unknown.
             Some(Group::Classic(group)) if !group.is_empty() && group.protocol_type() != "consumer" => {
                 return failed(ErrorCode::NonEmptyGroup);
             }

@@ -1,4 +1,4 @@
-//! OffsetFetch: what a group has committed.
+//! OffsetFetch, which returns a group's committed offsets.
 
 use std::collections::BTreeMap;
 
@@ -90,7 +90,8 @@ impl GroupCoordinator {
     }
 }
 
-/// An offset of a topic that was deleted says nothing of one with its name.
+/// Returns whether the topic ids match, treating zero as unknown. An offset of a deleted topic does not apply
+/// to a new topic with the same name.
 fn is_same(committed: TopicId, asked: Uuid) -> bool {
     committed.0 == Uuid::ZERO || asked == Uuid::ZERO || committed.0 == asked
 }

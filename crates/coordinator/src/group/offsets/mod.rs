@@ -1,11 +1,11 @@
-//! The offsets that groups committed, by group, topic and partition.
+//! Committed offsets, by group, topic and partition.
 //!
-//! An offset that was committed within a transaction waits beside the others until the
-//! transaction's marker comes. What this module deliberately does not do: decide who may
-//! commit (the group does), or look up topic ids.
+//! An offset committed in a transaction is held separately until the transaction marker arrives. This module
+//! deliberately does not decide whether a client may commit (the group does that) and does not look up topic
+//! ids.
 //!
-//! Invariant: of two commits the one with the higher offset in the log counts, also when a marker
-//! comes late: compaction may have taken what lay between them.
+//! Invariant: of two commits, the one at the higher log offset wins, even if a marker arrives later, because
+//! compaction may have removed the records between them.
 
 mod commit;
 mod expiration;
@@ -24,54 +24,56 @@ use super::{Group, GroupCoordinator, GroupOutcome};
 use crate::contract::At;
 use partition_map::PartitionMap;
 
-/// Who commits, as the request says.
+/// The identity of the client that commits, as given in the request.
 #[derive(Clone, Copy, Debug)]
 pub struct Committer<'a> {
-    /// Empty for an admin client or a consumer that assigns itself.
+    /// The member id, which is empty for an admin client or a consumer that uses manual assignment.
     pub member_id: &'a str,
-    /// Of a static member.
+    /// The instance id of a static member.
     pub instance_id: Option<&'a str>,
-    /// The generation of a classic member, the epoch of another; negative without one.
+    /// The generation of a classic member or the epoch of any other member. It is negative if there is none.
     pub generation: i32,
-    /// By TxnOffsetCommit.
+    /// Whether the request is a TxnOffsetCommit.
     pub is_transactional: bool,
-    /// Of the request.
+    /// The request's API version.
     pub version: i16,
 }
 
-/// The first version of OffsetCommit that knows member epochs.
+/// The first version of OffsetCommit that supports member epochs.
 pub(super) const EPOCH_COMMIT_VERSION_MIN: i16 = 9;
 
 impl Committer<'_> {
-    /// Where members have epochs: an administrator of an empty group, or a producer that names no consumer.
+    /// Returns whether a group with member epochs accepts this commit without a member. This applies to an
+    /// admin client if the group is empty, and to a transactional producer that names no consumer.
     pub(super) fn needs_no_member(&self, is_group_empty: bool) -> bool {
         let is_anonymous = self.generation == -1 && self.member_id.is_empty() && self.instance_id.is_none();
         self.generation < 0 && is_group_empty || self.is_transactional && is_anonymous
     }
 }
 
-/// From when on offsets that nobody renews grow old.
+/// The point from which the retention of an offset is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiration {
-    /// From each offset's commit.
+    /// Retention counts from each offset's commit.
     SinceCommit,
-    /// The same, and not before the group lost its last member (wall clock, ms).
+    /// Retention counts from each offset's commit, but no earlier than when the group became empty (wall
+    /// clock, ms).
     SinceEmpty(i64),
 }
 
-/// What was committed for a partition.
+/// The committed offset of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CommittedOffset {
-    /// Where the commit lies in the log.
+    /// The log offset of the commit record.
     record_offset: Offset,
     offset: i64,
     /// -1 if unknown.
     leader_epoch: i32,
     metadata: Box<str>,
     commit_timestamp: i64,
-    /// -1 if the broker's retention says when.
+    /// -1 if the broker's retention applies.
     expire_timestamp: i64,
-    /// Zero in what Kafka wrote before version 4.1.
+    /// Zero in records written by Kafka before 4.1.
     topic_id: TopicId,
 }
 
@@ -79,7 +81,7 @@ struct CommittedOffset {
 #[derive(Debug, Default)]
 struct GroupOffsets {
     committed: PartitionMap<CommittedOffset>,
-    /// Whose open transactions may replace an offset.
+    /// The producers whose open transactions may replace each offset.
     open: PartitionMap<BTreeSet<ProducerId>>,
 }
 
@@ -97,11 +99,11 @@ impl GroupOffsets {
     }
 }
 
-/// All offsets of a partition's groups.
+/// The offsets of all groups in one partition of `__consumer_offsets`.
 #[derive(Debug, Default)]
 pub struct Offsets {
     by_group: BTreeMap<Arc<str>, GroupOffsets>,
-    /// What open transactions would commit, by producer and group.
+    /// The offsets that open transactions would commit, by producer and group.
     pending: BTreeMap<ProducerId, BTreeMap<Arc<str>, PartitionMap<CommittedOffset>>>,
 }
 
@@ -131,7 +133,7 @@ impl Offsets {
         }
     }
 
-    /// A tombstone takes what open transactions would commit, too.
+    /// Applies a tombstone, which also removes the partition's pending transactional offsets.
     fn remove(&mut self, key: &OffsetCommitKey) {
         let Some(of_group) = self.by_group.get_mut(&*key.group) else { return };
         of_group.committed.remove(&key.topic, key.partition);
@@ -145,7 +147,7 @@ impl Offsets {
         }
     }
 
-    /// A transaction's marker is in the log.
+    /// Applies a transaction marker.
     pub(super) fn end_transaction(&mut self, producer: ProducerId, is_committed: bool) {
         for (group, pending) in self.pending.remove(&producer).into_iter().flatten() {
             let of_group = self.by_group.entry(group.clone()).or_default();
@@ -162,7 +164,7 @@ impl Offsets {
         }
     }
 
-    /// Forgets all offsets of a group.
+    /// Writes tombstones for all offsets of a group.
     pub(super) fn write_tombstones(&self, group: &str, out: &mut GroupOutcome) {
         let Some(of_group) = self.group(group) else { return };
         for (topic, partition, _) in of_group.committed.iter() {
@@ -186,7 +188,7 @@ impl GroupCoordinator {
         match value {
             None => self.offsets.remove(key),
             Some(value) => {
-                // Whoever only commits makes a group by it.
+                // Committing without joining creates a classic group implicitly.
                 if !self.groups.contains_key(&*key.group) {
                     self.groups.insert((&*key.group).into(), Group::Classic(Box::default()));
                 }
@@ -200,7 +202,7 @@ fn or_default<'a, T: Default>(map: &'a mut BTreeMap<Arc<str>, T>, key: &str) -> 
     if !map.contains_key(key) {
         map.insert(key.into(), T::default());
     }
-    map.get_mut(key).expect("it is there")
+    map.get_mut(key).expect("the key is present")
 }
 
 fn tombstone(group: &str, topic: &str, partition: i32) -> GroupRecord {
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transactional_offset_counts_once_its_transaction_commits() {
+    fn transactional_offset_takes_effect_when_its_transaction_commits() {
         for is_committed in [false, true] {
             let mut machine = GroupCoordinator::default();
             commit(&mut machine, at(0, None), 10);
@@ -260,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_takes_pending_offsets_too() {
+    fn tombstone_also_removes_pending_offsets() {
         let mut machine = GroupCoordinator::default();
         commit(&mut machine, at(1, Some(P)), 20);
         machine.apply_offset_commit(at(2, None), &key("g", "t", 0), None);
@@ -270,11 +272,11 @@ mod tests {
     }
 
     #[test]
-    fn an_aborted_group_without_offsets_leaves_nothing() {
+    fn aborting_the_only_commit_leaves_no_offsets() {
         let mut machine = GroupCoordinator::default();
         commit(&mut machine, at(1, Some(P)), 20);
         machine.offsets.end_transaction(P, false);
         assert!(machine.offsets.by_group.is_empty());
-        assert!(machine.groups.contains_key("g"), "until it expires, as in Kafka");
+        assert!(machine.groups.contains_key("g"), "the group remains until it expires, as in Kafka");
     }
 }

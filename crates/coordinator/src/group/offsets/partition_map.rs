@@ -1,9 +1,11 @@
-//! Values by topic and partition, looked up by the names that requests and records have.
+//! A map keyed by topic name and partition, which is how requests and records identify partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Invariant: no topic without a partition.
+/// Values by topic name and partition.
+///
+/// Invariant: every topic in the map has at least one partition.
 #[derive(Debug)]
 pub(super) struct PartitionMap<T>(BTreeMap<Arc<str>, BTreeMap<i32, T>>);
 
@@ -57,7 +59,7 @@ impl<T> PartitionMap<T> {
         if !self.0.contains_key(topic) {
             self.0.insert(topic.into(), BTreeMap::new());
         }
-        self.0.get_mut(topic).expect("it is there")
+        self.0.get_mut(topic).expect("the topic is present")
     }
 }
 
