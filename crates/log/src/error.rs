@@ -1,6 +1,7 @@
-//! What can go wrong with a log: what, where, and what to do about it.
+//! The error types of this crate. Each error says what failed, where, and what to do about it.
 //!
-//! One enum per kind of operation. Nothing is logged here: who handles an error logs it.
+//! There is one enum for each kind of operation. Nothing is logged here: the code that handles an error logs
+//! it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,81 +11,83 @@ use klamm_protocol::ids::{Offset, TopicId};
 
 use crate::quarantine::Quarantined;
 
-/// A log, or a file of the log directory, cannot be opened, written or changed.
+/// An error in opening, writing or changing a log or a file in the log directory.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that was attempted.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// Bytes that cannot be what they should be.
+    /// A file contains invalid data.
     #[error("{} is corrupt at byte {position}: {reason}; restore it from a replica or a backup, or remove it", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// Where in it.
+        /// The position in the file.
         position: u64,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// A small text file of Kafka's that cannot be read.
+    /// One of Kafka's text metadata files cannot be parsed.
     #[error("{} line {line}: {reason}; correct or remove the file", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Its line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// The directory belongs to another topic of the same name.
-    #[error("{} holds topic id {found}, not {expected}: move the directory away", path.display())]
+    /// The directory belongs to another topic with the same name.
+    #[error("{} contains topic id {found} instead of {expected}; move the partition's directory elsewhere", path.display())]
     TopicIdMismatch {
         /// The partition's directory.
         path: PathBuf,
-        /// The id in partition.metadata.
+        /// The id in `partition.metadata`.
         found: TopicId,
-        /// The id in the metadata.
+        /// The id in the cluster metadata.
         expected: TopicId,
     },
-    /// Somebody else holds the log directory.
+    /// Another process has locked the log directory.
     #[error("{} is locked by another process: stop the broker that uses this directory", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
     },
     /// The log start offset can only move to a readable offset.
-    #[error("offset {offset} is outside {low}..={high} of {}", path.display())]
+    #[error("offset {offset} is outside the range {low}..={high} of {}", path.display())]
     OffsetOutOfRange {
         /// The partition's directory.
         path: PathBuf,
-        /// What was asked.
+        /// The requested offset.
         offset: Offset,
-        /// The lowest possible.
+        /// The lowest valid offset.
         low: Offset,
-        /// The highest possible.
+        /// The highest valid offset.
         high: Offset,
     },
-    /// An earlier failure left the files in a state that is not known.
-    #[error("the log {} refuses to go on after: {reason}; its directory must go offline", path.display())]
+    /// An earlier failure left the files in an unknown state.
+    #[error("the log {} is unusable after an earlier failure: {reason}; its log directory must go offline", path.display())]
     Poisoned {
         /// The partition's directory.
         path: PathBuf,
-        /// The failure.
+        /// The earlier failure.
         reason: String,
     },
 }
 
 impl LogError {
-    /// True if the log directory must go offline: the disk is broken, or files are in a state that is not
-    /// known. False for what leaves the files as they were and may pass by itself: no space, no
-    /// descriptors, no memory; and for bytes that one log cannot be read from.
+    /// Returns whether the log directory must go offline, because the disk is broken or files are in an
+    /// unknown state.
+    ///
+    /// Returns `false` for transient errors that leave the files unchanged, such as running out of disk
+    /// space, file descriptors or memory, and for invalid data that affects only one log.
     #[must_use]
     pub fn is_disk_failure(&self) -> bool {
         match self {
@@ -98,13 +101,14 @@ impl LogError {
         }
     }
 
-    /// True if a file could not be opened for want of descriptors: nothing was done, and another try may succeed.
+    /// Returns whether a file could not be opened because no file descriptors were left. The operation had no
+    /// effect, and a retry may succeed.
     #[must_use]
     pub fn lacks_descriptors(&self) -> bool {
         matches!(self, Self::Io { source, .. } if lacks_descriptors(source))
     }
 
-    /// True if there was no room on the disk.
+    /// Returns whether the disk was full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
@@ -126,28 +130,28 @@ fn may_pass(error: &io::Error) -> bool {
     ) || lacks_descriptors(error)
 }
 
-/// EMFILE and ENFILE have no kind of their own; both are the same on every Unix.
+/// `EMFILE` and `ENFILE` have no `ErrorKind`, but their codes are the same on every Unix.
 fn lacks_descriptors(error: &io::Error) -> bool {
     const NO_DESCRIPTOR: [i32; 2] = [23, 24];
     error.raw_os_error().is_some_and(|code| NO_DESCRIPTOR.contains(&code))
 }
 
-/// A batch was not appended. Others of its group may have been.
+/// The reason why a batch was not appended. Other batches of its group may have been appended.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AppendError {
-    /// The producer was replaced by a newer one (KIP-98, KIP-360).
+    /// The producer was fenced by a newer one (KIP-98, KIP-360).
     #[error("{0}")]
     InvalidProducerEpoch(String),
-    /// Batches of this producer before this one are missing.
+    /// Earlier batches of this producer are missing.
     #[error("{0}")]
     OutOfOrderSequence(String),
-    /// The batch does not fit the producer's transaction.
+    /// The batch is not valid in the state of the producer's transaction.
     #[error("{0}")]
     InvalidTxnState(String),
-    /// The marker comes from a coordinator that was replaced.
+    /// The marker comes from a coordinator that has been fenced.
     #[error("{0}")]
     TransactionCoordinatorFenced(String),
-    /// The batch can never fit a segment.
+    /// The batch is larger than a segment.
     #[error(
         "a batch of {batch_bytes} bytes for {partition} exceeds segment.bytes={segment_bytes}: send smaller \
          batches or raise segment.bytes"
@@ -160,95 +164,98 @@ pub enum AppendError {
         /// The partition's directory name.
         partition: String,
     },
-    /// A batch that keeps its offsets does not continue the log.
-    #[error("a batch with base offset {base_offset} does not continue {partition} at {end}")]
+    /// A batch with assigned offsets does not follow on from the log end offset.
+    #[error(
+        "a batch with base offset {base_offset} cannot be appended to {partition}, whose log end offset \
+         is {end}"
+    )]
     UnexpectedOffset {
         /// The batch's first offset.
         base_offset: Offset,
-        /// Where the log ends.
+        /// The log end offset.
         end: Offset,
         /// The partition's directory name.
         partition: String,
     },
-    /// The bytes are no batch that this log can take.
+    /// The bytes are not a valid batch for this log.
     #[error("{0}")]
     InvalidBatch(String),
-    /// The log changed between plan and write.
-    #[error("the log of {0} changed since the append was planned: plan again")]
+    /// The log changed between planning and writing the append.
+    #[error("the log of {0} changed after the append was planned; plan the append again")]
     StalePlan(String),
-    /// The disk failed; nothing of the group is in the log.
+    /// A disk operation failed. No batch of the group is in the log.
     #[error(transparent)]
     Storage(#[from] Arc<LogError>),
 }
 
 impl AppendError {
-    /// True if there was no room on the disk.
+    /// Returns whether the disk was full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Storage(error) if error.is_full())
     }
 }
 
-/// A read found nothing to return.
+/// The reason why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The offset was never written or is gone.
-    #[error("offset {offset} is outside {log_start}..={end}")]
+    /// The offset has not been written yet or has been deleted.
+    #[error("offset {offset} is outside the range {log_start}..={end}")]
     OffsetOutOfRange {
-        /// What was asked.
+        /// The requested offset.
         offset: Offset,
-        /// Where the log starts.
+        /// The log start offset.
         log_start: Offset,
-        /// Where it ends.
+        /// The end of the log.
         end: Offset,
     },
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("cannot read {} at byte {position}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Where in it.
+        /// The position in the file.
         position: u64,
-        /// What the system said.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// Published bytes are not what was written: the disk lost or changed them.
+    /// Published bytes differ from the ones that were written, because the disk lost or changed them.
     #[error("{} is corrupt at byte {position}: {reason}; restore it from a replica or a backup", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// Where in it.
+        /// The position in the file.
         position: u64,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// The offset lies in a range that was found corrupt and is not served.
+    /// The offset is in a quarantined range, which was found to be corrupt and is not served.
     #[error(
-        "{} is corrupt at byte {}: {}; offsets {} to {} are lost, reading goes on at {}",
+        "{} is corrupt at byte {}: {}; offsets {} to {} are lost, and the next readable offset is {}",
         path.display(), range.position, range.cause, range.offset, Offset(range.end_offset.0 - 1), range.end_offset
     )]
     Quarantined {
         /// The file.
         path: PathBuf,
-        /// What of it, and why.
+        /// The corrupt range and its cause.
         range: Quarantined,
     },
-    /// The log was cut while it was read and the place is gone.
-    #[error("the log was truncated below offset {offset} while it was read")]
+    /// The log was truncated during the read, and the offset no longer exists.
+    #[error("the log was truncated below offset {offset} during the read")]
     Truncated {
-        /// What was asked.
+        /// The requested offset.
         offset: Offset,
     },
 }
 
 impl ReadError {
-    /// True if the reader would have had to wait for the disk and may not.
+    /// Returns whether a non-blocking read failed because it would have had to wait for the disk.
     #[must_use]
     pub fn is_wait(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// What it is to an operation on the whole log in `dir`.
+    /// Converts this into the error of an operation on the whole log in `dir`.
     pub(crate) fn into_log_error(self, dir: &Path) -> LogError {
         match self {
             Self::Io { path, source, .. } => LogError::Io { action: "read", path, source },

@@ -1,6 +1,7 @@
-//! The files in a partition's directory: their names, as Kafka has them, and what is done to a segment's together.
+//! The names of the files in a partition's directory, which are the same as in Kafka, and operations on all
+//! files of a segment.
 //!
-//! A segment's files share a stem: its base offset in 20 digits.
+//! The files of a segment share a stem: the segment's base offset, padded to 20 digits.
 
 use std::path::{Path, PathBuf};
 
@@ -10,37 +11,37 @@ use crate::disk::{Disk, OpenMode};
 use crate::error::LogError;
 use crate::limits::OFFSET_MAX;
 
-/// The batches.
+/// The suffix of the log file, which holds the batches.
 pub(crate) const LOG: &str = ".log";
-/// Offset to position.
+/// The suffix of the offset index, which maps offsets to file positions.
 pub(crate) const INDEX: &str = ".index";
-/// Timestamp to offset.
+/// The suffix of the time index, which maps timestamps to offsets.
 pub(crate) const TIME_INDEX: &str = ".timeindex";
-/// Aborted transactions.
+/// The suffix of the transaction index, which lists aborted transactions.
 pub(crate) const TXN_INDEX: &str = ".txnindex";
-/// The indexes of a segment.
+/// The suffixes of a segment's indexes.
 const INDEXES: [&str; INDEX_FILES] = [INDEX, TIME_INDEX, TXN_INDEX];
-/// How many they are at most.
+/// The maximum number of index files of a segment.
 pub(crate) const INDEX_FILES: usize = 3;
-/// Producer state at an offset.
+/// The suffix of a snapshot of the producer state at an offset.
 pub(crate) const SNAPSHOT: &str = ".snapshot";
-/// A file that is about to be removed.
+/// The suffix of a file that is about to be deleted.
 pub(crate) const DELETED: &str = ".deleted";
-/// A cleaned segment that is still being written.
+/// The suffix of a cleaned segment that is still being written.
 pub(crate) const CLEANED: &str = ".cleaned";
-/// A finished segment that is about to replace others.
+/// The suffix of a finished segment that is about to replace others.
 pub(crate) const SWAP: &str = ".swap";
-/// A tail that was set aside, and where it began in its segment.
+/// Marks a corrupt tail that was saved. It is followed by the tail's start position in its segment.
 const KEPT: &str = ".corrupt-";
-/// Where epochs began.
+/// The file that records the start offset of each leader epoch.
 pub(crate) const LEADER_EPOCH_CHECKPOINT: &str = "leader-epoch-checkpoint";
 
-/// The path of a segment's file with `suffix`.
+/// Returns the path of the segment file that ends in `suffix`.
 pub(crate) fn segment_file(dir: &Path, base: Offset, suffix: &str) -> PathBuf {
     dir.join(format!("{:020}{suffix}", base.0))
 }
 
-/// The base offset in a name that ends in `suffix`; `None` for other names.
+/// Parses the base offset from a file name that ends in `suffix`. Returns `None` for other names.
 pub(crate) fn base_of(name: &str, suffix: &str) -> Option<Offset> {
     let digits = name.strip_suffix(suffix)?;
     if digits.len() < 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -49,7 +50,8 @@ pub(crate) fn base_of(name: &str, suffix: &str) -> Option<Offset> {
     digits.parse().ok().map(Offset).filter(|base| *base <= OFFSET_MAX)
 }
 
-/// A free name for a tail of a segment that is set aside: what was kept before stays.
+/// Returns an unused path for saving a corrupt tail of a segment, so that tails saved earlier are not
+/// overwritten.
 pub(crate) fn kept_file(
     disk: &dyn Disk,
     dir: &Path,
@@ -58,19 +60,19 @@ pub(crate) fn kept_file(
 ) -> Result<PathBuf, LogError> {
     let mut path = segment_file(dir, base, &format!("{LOG}{KEPT}{position}"));
     let mut again = 1;
-    while disk.exists(&path).map_err(LogError::io("look at", &path))? {
+    while disk.exists(&path).map_err(LogError::io("stat", &path))? {
         path = segment_file(dir, base, &format!("{LOG}{KEPT}{position}.{again}"));
         again += 1;
     }
     Ok(path)
 }
 
-/// True for the name of a tail that was set aside.
+/// Returns whether `name` is the name of a saved corrupt tail.
 pub(crate) fn is_kept(name: &str) -> bool {
     name.contains(KEPT)
 }
 
-/// Makes a segment's indexes durable, those that it has.
+/// Flushes those index files of a segment that exist.
 pub(crate) fn sync_indexes(disk: &dyn Disk, dir: &Path, base: Offset) -> Result<(), LogError> {
     for path in INDEXES.map(|suffix| segment_file(dir, base, suffix)) {
         match disk.open(&path, OpenMode::Write) {
@@ -83,8 +85,8 @@ pub(crate) fn sync_indexes(disk: &dyn Disk, dir: &Path, base: Offset) -> Result<
     Ok(())
 }
 
-/// Removes all files of a segment; the batches first, so that no crash leaves them without
-/// their transaction index. An index without batches goes at the next start.
+/// Deletes all files of a segment. The log file is deleted first, so that a crash cannot leave it without its
+/// transaction index. An index without a log file is deleted at the next startup.
 pub(crate) fn remove_segment(disk: &dyn Disk, dir: &Path, base: Offset) -> Result<(), LogError> {
     for suffix in [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT] {
         remove_if_there(disk, &segment_file(dir, base, suffix))?;
@@ -92,7 +94,7 @@ pub(crate) fn remove_segment(disk: &dyn Disk, dir: &Path, base: Offset) -> Resul
     Ok(())
 }
 
-/// Removes a file that may be gone already.
+/// Deletes a file if it exists.
 pub(crate) fn remove_if_there(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
     match disk.remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_round_trip_and_others_are_refused() {
+    fn segment_file_names_round_trip_and_other_names_are_rejected() {
         let path = segment_file(Path::new("/d"), Offset(42), LOG);
         assert_eq!(path, Path::new("/d/00000000000000000042.log"));
         assert_eq!(base_of("00000000000000000042.log", LOG), Some(Offset(42)));

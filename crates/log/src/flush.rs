@@ -1,17 +1,21 @@
-//! Making a log durable: what a flush covers, and what it publishes.
+//! Flushes a log and publishes how far it is durable.
 //!
-//! A flush needs no appender: it fixes its target from the published view before the system
-//! calls, and publishes exactly that target afterwards, while appends go on. Many jobs of one
-//! file system can share one [`FlushJob::covered`] sync instead of a call for each file, or one
-//! write to the commit journal, behind which [`FlushJob::journaled`] publishes the target as durable.
+//! A flush does not need the appender. It fixes its target from the published view before making any system
+//! call, and publishes exactly that target afterwards, while appends continue.
 //!
-//! Deliberately absent: when to flush, and who waits for it.
+//! There are two alternatives to syncing each file. Many jobs on one file system can share one file system
+//! sync ([`FlushJob::finish_after_syncfs`]). They can also share one write to the commit journal, after which
+//! [`FlushJob::finish_journaled`] publishes the target as durable.
 //!
-//! **Invariants:** names before bytes before the published end; what is published is the target and nothing later,
-//! and nothing that was cut meanwhile (`log/tests/crash.rs`: `a_flush_publishes_its_own_target_and_nothing_later`,
-//! `a_flush_beside_truncations_publishes_nothing_that_was_cut`); a failed flush is never repeated, and nothing of the
-//! log counts as durable after it; the flushes of one log run one at a time, because the system tells of a lost write
-//! only once.
+//! This module deliberately does not decide when to flush, or track which callers are waiting.
+//!
+//! **Invariants:**
+//!
+//! - Directory entries become durable before file contents, and file contents before the target is published.
+//! - A flush publishes its target and nothing later, and nothing that was truncated in the meantime (see
+//!   `log/tests/crash.rs`).
+//! - A failed flush is never retried, and no more of the log counts as durable after it.
+//! - The flushes of one log run one at a time, because the operating system reports a lost write only once.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,20 +30,22 @@ use crate::limits::{Limits, LogPosition};
 use crate::read::PartitionView;
 use crate::segment::{Segment, SegmentFile};
 
-/// A flush whose target is fixed; runs without the log, so that appends go on.
-#[must_use = "nothing is flushed before FlushJob::run"]
+/// A flush with a fixed target. It runs without access to the log, so appends can continue.
+#[must_use = "nothing is flushed until `FlushJob::run` is called"]
 pub struct FlushJob {
     view: Arc<PartitionView>,
     target: LogPosition,
-    /// Where the bytes begin that are not durable; `None` if to make them so needs more than their bytes.
+    /// The position of the first byte that is not durable, or `None` if copying the bytes to the journal
+    /// would not be enough to make them durable.
     copied_from: Option<u32>,
-    /// Where the active segment's bytes begin that were not flushed.
+    /// The position of the first unflushed byte in the active segment.
     flushed_from: u32,
     generation: u64,
     names: u64,
     cuts: u64,
     files: Vec<Arc<SegmentFile>>,
-    /// Closed segments: nobody rebuilds their indexes below the recovery point.
+    /// The closed segments whose indexes must be flushed, because recovery does not rebuild indexes below the
+    /// recovery point.
     index_bases: Vec<Offset>,
 }
 
@@ -49,14 +55,16 @@ impl PartitionView {
         let (limits, segments) = self.load();
         let active = segments.active().base_offset();
         let first = segments.floor(limits.flushed.segment_base);
-        // Behind the limits: a name that they need is counted.
-        let (names, cuts) = (self.flush.names.count(), self.flush.cuts.count());
+        // Read the counters after the limits, so that they include every file that the limits refer to.
+        let names = self.flush.names.count();
+        let cuts = self.flush.cuts.count();
         let is_in_active = limits.flushed.segment_base == limits.end.segment_base;
         let flushed_from = if is_in_active { limits.flushed.position } else { 0 };
         let mut job = FlushJob {
             view: Arc::clone(self),
             target: limits.end,
-            // Once something of a segment was flushed, its name and all segments before it are durable.
+            // Once part of a segment has been flushed, its directory entry and all earlier segments are
+            // durable.
             copied_from: (flushed_from > 0 && self.flush.cuts.are_durable(cuts))
                 .then_some(limits.durable.position),
             flushed_from,
@@ -82,21 +90,23 @@ impl PartitionView {
         job
     }
 
-    /// Why a flush of this log failed; nothing may be appended any more.
+    /// Returns the reason why a flush of this log failed, if one has. No more appends are allowed after that.
     #[must_use]
     pub fn flush_failure(&self) -> Option<&str> {
         self.flush.failure()
     }
 
-    /// How often this log's files were flushed one by one.
+    /// Returns how many flushes have synced this log's files individually.
     pub(crate) fn own_flushes(&self) -> u64 {
         self.flush.own_flushes.load(Ordering::Relaxed)
     }
 
-    /// Before segments leave the head of the view.
+    /// Remembers the segments in `removed` that still have unflushed bytes. Call this before removing them
+    /// from the head of the view.
     pub(crate) fn note_released(&self, gone: &[Arc<Segment>]) {
         let flushed = self.limits().flushed;
-        // One that stays open keeps its room on the disk, and a log that nobody appends to is not flushed again.
+        // Keep only dirty segments. An open file holds on to its disk space, and an idle log is not flushed
+        // again to release it.
         let dirty = gone.iter().filter(|segment| match segment.base_offset() == flushed.segment_base {
             true => segment.size_bytes() > flushed.position,
             false => segment.base_offset() > flushed.segment_base,
@@ -108,7 +118,7 @@ impl PartitionView {
         self.flush.names.note();
     }
 
-    /// A failed write has left bytes behind the end, which were cut off.
+    /// Records that a failed write left bytes past the log end and that they were truncated.
     pub(crate) fn note_cut(&self) {
         self.flush.cuts.note();
     }
@@ -119,32 +129,34 @@ impl PartitionView {
 }
 
 impl FlushJob {
-    /// Where the durable part will end.
+    /// Returns the position up to which the log will be durable.
     #[must_use]
     pub fn target(&self) -> LogPosition {
         self.target
     }
 
-    /// True if there is nothing to make durable.
+    /// Returns whether there is nothing to flush.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && !self.has_new_names()
     }
 
-    /// How many system calls [`FlushJob::run`] makes.
+    /// Returns the number of sync calls that [`FlushJob::run`] makes.
     #[must_use]
     pub fn sync_count(&self) -> usize {
         self.files.len() + files::INDEX_FILES * self.index_bases.len() + usize::from(self.has_new_names())
     }
 
-    /// Has the device take what is new in the active segment, piece by piece, if it is more than one piece. Appends, and
-    /// flushes of other logs, then wait for one piece, where they would wait for all that a sync writes at once. Flushes
-    /// of this log wait for all of it.
+    /// Writes the unflushed bytes of the active segment back to the device in chunks of `chunk_bytes`, if
+    /// there is more than one chunk.
+    ///
+    /// Appends, and flushes of other logs, then wait for one chunk instead of for everything that a sync
+    /// would write at once. Flushes of this log wait for all chunks.
     ///
     /// # Errors
-    /// As [`FlushJob::run`].
+    /// See [`FlushJob::run`].
     pub fn write_out(&self, piece_bytes: u32) -> Result<(), LogError> {
-        // A file that is gone is the flush's to judge.
+        // If the file no longer exists, leave it to the flush to handle that.
         let Some((file, open)) = self.files.last().and_then(|file| Some((file, file.get().ok()?))) else {
             return Ok(());
         };
@@ -153,23 +165,24 @@ impl FlushJob {
         let mut left = self.flushed_from..self.target.position;
         while left.len() > piece_bytes as usize {
             open.write_out(u64::from(left.start), u64::from(piece_bytes))
-                .map_err(LogError::io("write out", file.path()))
+                .map_err(LogError::io("write back", file.path()))
                 .inspect_err(|error| drop(flush.failed(error.to_string())))?;
             left.start += piece_bytes;
         }
         Ok(())
     }
 
-    /// Makes it durable, file by file, and publishes exactly the target as flushed.
+    /// Syncs the files one by one and publishes exactly the target as flushed.
     ///
     /// # Errors
-    /// The log, and with it the log directory, must go offline: a flush is never repeated. Unless it
-    /// [lacked descriptors](LogError::lacks_descriptors): the next one does all of it.
+    /// A failed flush is never retried, so the log and its log directory must go offline. The exception is
+    /// [running out of file descriptors](LogError::lacks_descriptors), in which case the next flush does all
+    /// the work.
     pub fn run(self) -> Result<LogPosition, LogError> {
         let flush = &self.view.flush;
         let _turn = flush.take_turn()?;
         self.sync().inspect_err(|error| match error {
-            // The log was deleted or moved away: nothing is lost, and this may be tried again.
+            // The log was deleted or moved. No data is lost, so the flush may be retried.
             LogError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {}
             _ => flush.note(error),
         })?;
@@ -177,11 +190,11 @@ impl FlushJob {
         Ok(self.publish())
     }
 
-    /// As [`FlushJob::run`], where `outcome` is that of a sync of the whole file system that began
-    /// after this job.
+    /// Like [`FlushJob::run`], but relies on a sync of the whole file system that began after this job was
+    /// created. `outcome` is the result of that sync.
     ///
     /// # Errors
-    /// As [`FlushJob::run`].
+    /// See [`FlushJob::run`].
     pub fn covered(self, outcome: &Result<(), LogError>) -> Result<LogPosition, LogError> {
         let flush = &self.view.flush;
         let _turn = flush.take_turn()?;
@@ -191,13 +204,15 @@ impl FlushJob {
         }
     }
 
-    /// How many bytes a copy for the commit journal takes; `None` if a copy is not enough.
+    /// Returns the number of bytes that would be copied to the commit journal, or `None` if a copy would not
+    /// make the target durable.
     #[must_use]
     pub fn copy_bytes(&self) -> Option<u32> {
         Some(self.target.position.saturating_sub(self.copied_from?))
     }
 
-    /// Appends the batches that are not durable yet to `into`; false if a copy of them is not enough.
+    /// Appends the batches that are not durable yet to `into`. Returns `false` if a copy would not make them
+    /// durable.
     pub(crate) fn copy_new_batches(&self, into: &mut Vec<u8>) -> Result<bool, LogError> {
         let Some(from) = self.copied_from else { return Ok(false) };
         let Some(file) = self.files.last().filter(|_| from < self.target.position) else { return Ok(true) };
@@ -206,16 +221,17 @@ impl FlushJob {
         let read = file.get().and_then(|open| read_full_at(&*open, &mut into[start..], u64::from(from)));
         match read {
             Ok(count) if start + count == into.len() => Ok(true),
-            // Somebody else has shortened it: the flush of the file finds out.
+            // Something else has shortened the file. The flush of the file will detect that.
             Ok(_) => Ok(false),
             Err(error) => Err(LogError::io("read", file.path())(error)),
         }
     }
 
-    /// The commit journal has durable copies: publishes the target as durable, not as flushed.
+    /// Publishes the target as durable, but not as flushed, once the commit journal holds durable copies of
+    /// the batches.
     ///
     /// # Errors
-    /// As [`FlushJob::run`].
+    /// See [`FlushJob::run`].
     pub fn journaled(self) -> Result<LogPosition, LogError> {
         if let Some(reason) = self.view.flush.failure() {
             return Err(self.view.flush.failed(reason.to_owned()));
@@ -227,11 +243,11 @@ impl FlushJob {
         Ok(self.target)
     }
 
-    /// Syncs one file of the job; `None` if it has none.
+    /// Syncs one file of the job. Returns `None` if the job has no files.
     #[must_use]
     pub fn sync_one(&self) -> Option<Result<(), LogError>> {
         let file = self.files.last()?;
-        // In the log's turn: the system tells of what was lost only once.
+        // Hold the log's flush lock, because the operating system reports a lost write only once.
         let flush = &self.view.flush;
         let _turn = match flush.take_turn() {
             Ok(turn) => turn,
@@ -247,7 +263,7 @@ impl FlushJob {
 
     fn sync(&self) -> Result<(), LogError> {
         let FlushState { disk, dir, .. } = &self.view.flush;
-        // New names: directory first, or bytes may be durable under no name.
+        // Sync the directory first. Otherwise a file's content could be durable without its directory entry.
         if self.has_new_names() {
             disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
         }

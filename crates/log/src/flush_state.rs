@@ -1,6 +1,8 @@
-//! What the flushes of one log share: what was changed besides bytes, whose turn it is, and whether one failed.
+//! State that the flushes of one log share: changes other than appended bytes, the flush lock, and the first
+//! failure.
 //!
-//! The published view carries it, so that a flush needs no appender; [`crate::flush`] has the flushes themselves.
+//! The published view holds this state, so that a flush does not need the appender. The flushes themselves
+//! are in [`crate::flush`].
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,29 +12,29 @@ use crate::disk::{Disk, DiskMutex};
 use crate::error::LogError;
 use crate::segment::SegmentFile;
 
-/// What the flushes of one log share.
+/// The state that the flushes of one log share.
 pub(crate) struct FlushState {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
-    /// New names in the directory.
+    /// Counts new entries in the partition's directory.
     pub names: Changes,
-    /// Tails of failed writes that were cut off the active segment. Until the cut is durable their batches may be on the
-    /// device where others are by now.
+    /// Counts truncations of the active segment after failed writes. Until a truncation is durable, the
+    /// device may still hold the failed batches at positions that now belong to other batches.
     pub cuts: Changes,
-    /// Segments that left the head of the view with bytes that may not be durable. A start that
-    /// finds them, because their end is not durable either, must find them whole: what lies
-    /// behind a hole does not count.
+    /// Segments that were removed from the head of the view while they had bytes that may not be durable. If
+    /// their removal is not durable either, recovery finds them and they must be complete, because recovery
+    /// discards everything after a gap.
     released: Mutex<Vec<Arc<SegmentFile>>>,
-    /// Flushes of this log's own files, done for somebody who waits or nobody.
+    /// The number of flushes that synced this log's files individually, whether or not a caller was waiting.
     pub own_flushes: AtomicU64,
-    /// Held while one flush runs.
+    /// Held while a flush runs.
     turn: DiskMutex<()>,
-    /// Why the first failed one did.
+    /// The reason for the first flush failure.
     failure: OnceLock<String>,
 }
 
-/// What was changed, and up to which change it is durable. Whatever is done behind a look at the count is not
-/// covered by what began there.
+/// Counts changes and tracks up to which one they are durable. A flush covers only the changes that were
+/// counted before it read the counter.
 pub(crate) struct Changes {
     count: AtomicU64,
     durable: AtomicU64,
@@ -62,16 +64,19 @@ impl Changes {
 
 impl FlushState {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
-        // Whatever lies there when a log is opened may be as new as the last crash.
-        let (names, cuts) = (Changes::new(1), Changes::new(0));
-        let (released, turn) = (Mutex::default(), DiskMutex::default());
+        // The directory entries that exist when a log is opened may date from just before a crash, so they
+        // are not assumed to be durable.
+        let names = Changes::new(1);
+        let cuts = Changes::new(0);
+        let released = Mutex::default();
+        let turn = DiskMutex::default();
         let own_flushes = AtomicU64::new(0);
         Self { disk, dir, names, cuts, released, own_flushes, turn, failure: OnceLock::new() }
     }
 
-    /// The turn of one flush; refused after a failed one.
+    /// Acquires the flush lock. Fails if an earlier flush has failed.
     pub(crate) fn take_turn(&self) -> Result<MutexGuard<'_, ()>, LogError> {
-        // A flush that panicked is one that failed half way: what it covered is not known.
+        // A flush that panicked counts as failed, because it is unknown how much it made durable.
         let turn = self.turn.lock().map_err(|_| self.failed("a flush panicked".to_owned()))?;
         match self.failure.get() {
             None => Ok(turn),
@@ -80,10 +85,11 @@ impl FlushState {
     }
 
     pub(crate) fn released(&self) -> MutexGuard<'_, Vec<Arc<SegmentFile>>> {
-        self.released.lock().expect("no holder panics")
+        self.released.lock().expect("mutex poisoned")
     }
 
-    /// An error of a flush that may have begun.
+    /// Records the error of a flush that may have started. Running out of file descriptors does not count as
+    /// a failure.
     pub(crate) fn note(&self, error: &LogError) {
         if !error.lacks_descriptors() {
             drop(self.failed(error.to_string()));
@@ -95,7 +101,7 @@ impl FlushState {
         LogError::Poisoned { path: self.dir.clone(), reason }
     }
 
-    /// Why the first failed flush did.
+    /// Returns the reason for the first flush failure.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }

@@ -1,5 +1,5 @@
-//! The disk of the machine. The only file of this crate with system calls of its own:
-//! `cachestat(2)`, `sync_file_range(2)` and fcntl locks on Linux, each with a small fallback elsewhere.
+//! The real disk. This is the only file in the crate that makes system calls directly: `cachestat(2)`,
+//! `sync_file_range(2)` and `fcntl` locks on Linux, each with a simple fallback for other systems.
 
 #![allow(unsafe_code)]
 
@@ -12,18 +12,19 @@ use std::sync::Arc;
 
 use super::{DirectoryEntry, Disk, DiskFile, DiskLock, FileSystem, Metadata, OpenMode, ReadAt, Residency};
 
-/// The machine's file systems.
+/// The file systems of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// A longer write is cut at the multiples of this. The kernel makes the pages of one write one block of
-/// memory, and a virtual machine's host takes back free blocks of 128 KiB and more: touching them
-/// anew cost 2.5 us/KiB, 600 MiB by 1 MiB 1.5 s of CPU and by 64 KiB 0.13 (0.11 where
-/// the host had taken nothing).
+/// A longer write is split at multiples of this size. The kernel allocates the pages of one write as one
+/// block of memory, and the host of a virtual machine reclaims free blocks of 128 KiB or more. Touching such
+/// a block again cost 2.5 us/KiB: writing 600 MiB took 1.5 s of CPU time in 1 MiB writes and 0.13 s in 64 KiB
+/// writes (0.11 s if the host had reclaimed nothing).
 const ONE_WRITE_BYTES: usize = 64 * 1024;
 
-/// A read past the page cache goes to the device in pieces of this size: a flush waits behind one of them. Larger ones
-/// hold it up for longer, smaller ones more often, and cost more CPU (ADR 0012 has the figures).
+/// A direct read is sent to the device in chunks of this size, and a concurrent flush waits for one chunk.
+/// Larger chunks delay the flush for longer. Smaller ones delay it more often and use more CPU. ADR 0012 has
+/// the measurements.
 const DIRECT_READ_BYTES_MAX: usize = 64 * 1024;
 
 const FAR_BEHIND_THE_END: u64 = 1 << 62;
@@ -36,7 +37,7 @@ struct RealLock {
 
 impl DiskLock for RealLock {}
 
-/// Any file on it, here a directory.
+/// A file system, identified by any open file on it. Here that file is a directory.
 #[cfg(target_os = "linux")]
 struct RealFileSystem(File);
 
@@ -101,12 +102,12 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // "" is how a relative path names its parent.
+        // The parent of a relative path with one component is the empty path.
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         File::open(path)?.sync_all()
     }
 
-    /// Older kernels do not tell of writes that failed.
+    /// Older kernels are unsupported, because their `syncfs` does not report failed writes.
     #[cfg(target_os = "linux")]
     fn file_system(&self, path: &Path) -> io::Result<Arc<dyn FileSystem>> {
         if !tells_of_lost_writes(rustix::system::uname().release().to_bytes()) {
@@ -115,7 +116,7 @@ impl Disk for RealDisk {
         Ok(Arc::new(RealFileSystem(File::open(path)?)))
     }
 
-    /// `sync(2)` tells nothing of errors.
+    /// This is unsupported, because `sync(2)` does not report errors.
     #[cfg(not(target_os = "linux"))]
     fn file_system(&self, _path: &Path) -> io::Result<Arc<dyn FileSystem>> {
         Err(io::ErrorKind::Unsupported.into())
@@ -138,8 +139,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// What one call writes of `slices`: all of it, or as far as the next multiple of
-/// [`ONE_WRITE_BYTES`] if it is longer than that.
+/// Returns how many bytes of `slices` one call writes. A write that is longer than [`WRITE_BYTES_MAX`] stops
+/// at the next multiple of that size, and a shorter one is written in full.
 fn one_write_bytes(slices: &[IoSlice<'_>], position: u64) -> usize {
     let mut total = 0;
     let is_long = slices.iter().any(|slice| {
@@ -149,7 +150,7 @@ fn one_write_bytes(slices: &[IoSlice<'_>], position: u64) -> usize {
     if is_long { ONE_WRITE_BYTES - (position % ONE_WRITE_BYTES as u64) as usize } else { total }
 }
 
-/// The first `room` bytes of `slices`.
+/// Returns the first `len_bytes` bytes of `slices`.
 fn cut<'a>(slices: &'a [IoSlice<'_>], mut room: usize) -> Vec<IoSlice<'a>> {
     let mut kept = Vec::with_capacity(slices.len().min(8));
     for slice in slices {
@@ -177,9 +178,10 @@ impl DiskFile for RealFile {
             preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], position, ReadWriteFlags::NOWAIT)
         };
         match read_now(buf, position) {
-            // The file system, or an old kernel or a sandbox, has no such reads.
+            // The file system, an old kernel or a sandbox does not support non-blocking reads.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.0.read_at(buf, position),
-            // XFS refuses all reads while somebody writes to the file, one far behind its end as well.
+            // XFS rejects every non-blocking read while the file is being written, even one far past the end
+            // of the file. In that case, read normally if the range is cached.
             Err(Errno::AGAIN)
                 if read_now(&mut [0], FAR_BEHIND_THE_END) == Err(Errno::AGAIN)
                     && self.residency(position, buf.len() as u64) == Residency::Hot =>
@@ -195,7 +197,8 @@ impl DiskFile for RealFile {
         self.0.read_at(buf, position)
     }
 
-    /// Through another description of the same file, whatever its name is now: the flag would be that of all readers.
+    /// Opens a second file description through `/proc`, which works even if the file was renamed. Setting
+    /// `O_DIRECT` on the existing one would affect all readers.
     #[cfg(target_os = "linux")]
     fn read_past_cache(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         use std::os::fd::AsRawFd;
@@ -232,7 +235,7 @@ impl DiskFile for RealFile {
         let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        // SAFETY: takes no memory of ours.
+        // SAFETY: the call takes no pointers, so it cannot access this process's memory.
         let call = |position: u64, len_bytes: u64, flags| match unsafe {
             libc::sync_file_range(self.0.as_raw_fd(), position.cast_signed(), len_bytes.cast_signed(), flags)
         } {
@@ -240,13 +243,14 @@ impl DiskFile for RealFile {
             _ => Err(io::Error::last_os_error()),
         };
         call(position, len_bytes, flags).or_else(|error| {
-            // Without flags it looks at nothing, so it fails only where there is no such call (some sandboxes): the sync
-            // then has it all to do. Any other error is a lost write's, told this once.
+            // Without flags the call does nothing, so it fails only if it is unavailable, as in some
+            // sandboxes. The later sync then does all the work. Any other error reports a lost write, and is
+            // reported only once.
             if call(0, 0, 0).is_err() { Ok(()) } else { Err(error) }
         })
     }
 
-    /// The sync has it all to do.
+    /// Does nothing, so the later sync does all the work.
     #[cfg(not(target_os = "linux"))]
     fn write_out(&self, _position: u64, _len_bytes: u64) -> io::Result<()> {
         Ok(())
@@ -293,7 +297,7 @@ impl DiskFile for RealFile {
         Ok(rustix::fs::fadvise(&self.0, position, len_bytes, rustix::fs::Advice::DontNeed)?)
     }
 
-    /// Writing it again is all that can be done.
+    /// Does nothing. On these systems, the caller can only write the data again.
     #[cfg(not(target_os = "linux"))]
     fn forget_clean(&self, _position: u64, _len_bytes: u64) -> io::Result<()> {
         Ok(())
@@ -311,8 +315,9 @@ fn write_vectored_at(file: &File, slices: &[IoSlice<'_>], position: u64) -> io::
     slices.iter().find(|slice| !slice.is_empty()).map_or(Ok(0), |slice| file.write_at(slice, position))
 }
 
-/// Java's `FileChannel.lock` is fcntl's; flock is another lock that it does not see. The
-/// lock of the open file description is not lost when the process closes another handle.
+/// Takes an `fcntl` lock, because Java's `FileChannel.lock` uses those and does not see `flock` locks. The
+/// lock belongs to the open file description, so it is not lost when the process closes another handle to the
+/// file.
 #[cfg(target_os = "linux")]
 fn lock(file: &File) -> io::Result<()> {
     use std::os::fd::AsRawFd;
@@ -341,7 +346,8 @@ fn lock(file: &File) -> io::Result<()> {
     }
 }
 
-/// How often the calling thread has waited in the kernel, for a disk or a lock; losing its CPU is no wait.
+/// Returns how often the calling thread has blocked in the kernel, for example on a disk or a lock.
+/// Preemption is not counted.
 #[cfg(target_os = "linux")]
 #[must_use]
 pub fn thread_waits() -> i64 {
@@ -352,7 +358,8 @@ pub fn thread_waits() -> i64 {
     usage.ru_nvcsw
 }
 
-/// Not known here: every moment differs, so that whatever takes long counts as a wait.
+/// The count is not available on this system. Every call returns a different value, so any slow operation is
+/// treated as having blocked.
 #[cfg(not(target_os = "linux"))]
 #[must_use]
 pub fn thread_waits() -> i64 {
@@ -361,7 +368,7 @@ pub fn thread_waits() -> i64 {
     CALLS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// `syncfs` does from Linux 5.8 on.
+/// Returns whether `syncfs` reports failed writes on this kernel release. It does so since Linux 5.8.
 #[cfg(target_os = "linux")]
 fn tells_of_lost_writes(release: &[u8]) -> bool {
     let mut numbers = release.split(|byte| !byte.is_ascii_digit()).map(|digits| {
@@ -370,13 +377,13 @@ fn tells_of_lost_writes(release: &[u8]) -> bool {
     (numbers.next(), numbers.next()) >= (Some(5), Some(8))
 }
 
-/// How many pages of a range lie in memory; `None` where the system cannot tell.
+/// Returns how many pages of a range are in the page cache, or `None` if the system cannot provide that.
 #[cfg(target_os = "linux")]
 fn cached_pages(file: &File, position: u64, len_bytes: u64) -> Option<u64> {
     use std::os::fd::AsRawFd;
-    /// `cachestat`'s number, the same on every architecture; Linux 6.5 and later.
+    /// The system call number of `cachestat` (Linux 6.5 and later), which is the same on every architecture.
     const CACHESTAT: libc::c_long = 451;
-    /// Of `struct cachestat`: cached, dirty, writeback, evicted, recently evicted.
+    /// The fields of `struct cachestat` are: cached, dirty, writeback, evicted and recently evicted.
     const CACHED: usize = 0;
     const WRITEBACK: usize = 2;
     let range: [u64; 2] = [position, len_bytes];
@@ -407,7 +414,7 @@ mod tests {
     use crate::disk::{DIRECT_ALIGN_BYTES, read_full_at, write_all_vectored_at};
 
     #[test]
-    fn vectored_writes_past_the_slice_limit_arrive_whole() {
+    fn vectored_write_beyond_the_slice_limit_is_complete() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         let parts: Vec<[u8; 3]> = (0..3000u32).map(|i| [i as u8, (i >> 8) as u8, 7]).collect();
@@ -420,10 +427,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_write_is_cut_at_multiples_and_a_short_one_is_not() {
+    fn long_write_is_split_at_aligned_positions_and_short_write_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
-        let (head, body) = ([1u8; 61], vec![2u8; 3 * ONE_WRITE_BYTES]);
+        let head = [1u8; 61];
+        let body = vec![2u8; 3 * ONE_WRITE_BYTES];
         let long = [IoSlice::new(&head), IoSlice::new(&body)];
         let mut position = 7;
         position += file.write_vectored_at(&long, position).unwrap() as u64;
@@ -439,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_just_written_is_never_cold() {
+    fn freshly_written_data_is_never_cold() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         super::super::write_all_at(&*file, &[1; 100_000], 0).unwrap();
@@ -447,13 +455,17 @@ mod tests {
         let mut back = [0; 90_000];
         assert_eq!(file.read_at_now(&mut back, 10).unwrap(), back.len());
         assert!(back.iter().all(|byte| *byte == 1));
-        assert_eq!(file.read_at_now(&mut back, 100_000).unwrap(), 0, "the end is no wait");
+        assert_eq!(
+            file.read_at_now(&mut back, 100_000).unwrap(),
+            0,
+            "a read at the end of the file does not block"
+        );
     }
 
-    /// The device reads ahead of a refused read; what is on its way is no more there than before.
+    /// A rejected read triggers readahead. Pages that are still in flight must not be treated as cached.
     #[test]
     #[cfg(target_os = "linux")]
-    fn who_reads_only_memory_never_waits_for_the_device() {
+    fn nonblocking_read_never_waits_for_the_device() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         let len_bytes = 64 << 20;
@@ -468,17 +480,18 @@ mod tests {
             return;
         }
         let waited = (0..8).filter(|part| {
-            let (position, waits_before) = (part * len_bytes as u64 / 8, thread_waits());
+            let position = part * len_bytes as u64 / 8;
+            let waits_before = thread_waits();
             let _ = (file.read_at_now(&mut back, position), file.read_at_now(&mut back, position));
             thread_waits() != waits_before
         });
-        // A thread waits for something else now and then.
-        assert!(waited.count() < 4, "the device was waited for");
+        // A thread occasionally blocks for unrelated reasons.
+        assert!(waited.count() < 4, "a non-blocking read waited for the device");
     }
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_read_past_the_cache_sees_what_was_written_and_leaves_nothing_behind() {
+    fn direct_read_returns_the_written_data_after_a_rename() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         let file = RealDisk.open(&path, OpenMode::CreateNew).unwrap();
@@ -487,18 +500,18 @@ mod tests {
         let mut room = vec![0; 3 * DIRECT_READ_BYTES_MAX];
         let start = room.as_ptr().align_offset(DIRECT_ALIGN_BYTES);
         let into = &mut room[start..start + 2 * DIRECT_READ_BYTES_MAX + DIRECT_ALIGN_BYTES];
-        // The name is not how it is found.
+        // The direct read must not depend on the file's name.
         std::fs::rename(&path, dir.path().join("g")).unwrap();
         match file.read_past_cache(into, DIRECT_ALIGN_BYTES as u64) {
             Ok(count) => assert_eq!(into[..count], bytes[DIRECT_ALIGN_BYTES..]),
-            // Not every file system has such reads; then there is nothing else to be.
+            // Not every file system supports direct reads. That is the only acceptable error.
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}"),
         }
     }
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn old_kernels_sync_file_by_file() {
+    fn syncfs_is_used_only_from_linux_5_8() {
         for (release, tells) in [
             ("5.8.0-63-generic", true),
             ("6.18.44", true),
@@ -511,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_held_once_and_freed_by_dropping_it() {
+    fn lock_is_exclusive_and_released_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(".lock");
         let held = RealDisk.lock_file(&path).unwrap();
@@ -522,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn an_atomic_write_replaces_and_leaves_no_other_name() {
+    fn atomic_write_replaces_the_file_and_leaves_no_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("checkpoint");
         for text in ["long old content", "new"] {
@@ -535,13 +548,14 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_sleeps_has_waited_and_one_that_works_has_not() {
+    fn thread_waits_counts_sleeping_but_not_computing() {
         let waits_while = |job: &dyn Fn()| {
             let before = thread_waits();
             job();
             thread_waits() - before
         };
-        // A thread that loses its CPU may have no time left to sleep, and one that works may wait for a page.
+        // A preempted thread may have no time left to sleep, and a busy one may block on a page fault, so
+        // each check gets several attempts.
         let sleep = || std::thread::park_timeout(std::time::Duration::from_millis(1));
         assert!((0..10).any(|_| waits_while(&sleep) >= 1));
         let work = || {

@@ -1,7 +1,7 @@
-//! Where a thread waits for the disk, or for another thread that does.
+//! Hooks for the points at which a thread blocks on the disk, or on another thread that does.
 //!
-//! A real thread simply waits. The threads of a simulation say beforehand what they do instead, so that others go on in
-//! between and time that is not real passes. What it deliberately does not know: disks.
+//! A real thread simply blocks. A simulated thread installs a replacement beforehand, so that other threads
+//! can run and virtual time can pass. This module deliberately knows nothing about disks.
 
 use std::cell::RefCell;
 use std::io;
@@ -12,18 +12,18 @@ thread_local! {
     static SIMULATED: RefCell<Option<Rc<dyn Waits>>> = const { RefCell::new(None) };
 }
 
-/// What a simulated thread does where a real one waits.
+/// What a simulated thread does at the points where a real thread would block.
 pub trait Waits {
-    /// The device takes so many milliseconds.
+    /// Waits for a device operation that takes `ms` milliseconds.
     ///
     /// # Errors
-    /// The process is gone: the call that waits does nothing.
+    /// Fails if the simulated process has been killed. The waiting call then has no effect.
     fn wait_for_device(&self, ms: u64) -> io::Result<()>;
-    /// Another thread holds a [`DiskMutex`]; returns when it may be worth another look.
+    /// Waits while another thread holds a [`DiskMutex`]. Returns when it is worth trying the lock again.
     fn wait_for_lock(&self);
 }
 
-/// This thread waits like this from now on; `None` is for real.
+/// Sets how the current thread waits from now on. With `None`, it blocks normally.
 pub fn simulate_waits(waits: Option<Rc<dyn Waits>>) {
     SIMULATED.set(waits);
 }
@@ -32,20 +32,20 @@ pub(super) fn simulated() -> Option<Rc<dyn Waits>> {
     SIMULATED.with_borrow(Clone::clone)
 }
 
-/// A mutex whose holder waits for the disk. No network worker may ask for it.
+/// A mutex whose holder may block on the disk. Network workers must never lock it.
 #[derive(Debug, Default)]
 pub struct DiskMutex<T>(Mutex<T>);
 
 impl<T> DiskMutex<T> {
-    /// As [`Mutex::new`].
+    /// See [`Mutex::new`].
     pub const fn new(value: T) -> Self {
         Self(Mutex::new(value))
     }
 
-    /// As [`Mutex::lock`].
+    /// See [`Mutex::lock`].
     ///
     /// # Errors
-    /// As there: a holder has panicked.
+    /// Fails if a thread panicked while holding the mutex.
     pub fn lock(&self) -> LockResult<MutexGuard<'_, T>> {
         loop {
             match self.0.try_lock() {
@@ -59,10 +59,10 @@ impl<T> DiskMutex<T> {
         }
     }
 
-    /// As [`Mutex::try_lock`].
+    /// See [`Mutex::try_lock`].
     ///
     /// # Errors
-    /// As there: somebody holds it, or has panicked with it.
+    /// Fails if the mutex is locked, or if a thread panicked while holding it.
     pub fn try_lock(&self) -> TryLockResult<MutexGuard<'_, T>> {
         self.0.try_lock()
     }

@@ -1,9 +1,9 @@
-//! The tree of names twice: as everybody sees it, and as the device has it.
+//! The directory tree in two versions: the one that lookups see and the one that is on the device.
 //!
-//! A change of a name is durable once a directory that it touches was synced. Those that wait
-//! reach the device in order within a directory, as file systems with a journal (ext4, XFS)
-//! have it, each directory for itself; a rename is kept whole. Directories and files live
-//! apart from their names, so that what was written below a lost name is lost with it.
+//! A change to a directory entry is durable once a directory that it touches has been synced. Pending changes
+//! reach the device in order within each directory, as on journaling file systems (ext4, XFS), but
+//! independently across directories. A rename is atomic. Files and directories exist independently of their
+//! entries, so losing a directory's entry also loses everything written below it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +17,7 @@ use super::draw::Draw;
 
 pub(super) type File = Arc<Mutex<Content>>;
 type DirId = u64;
-/// A name in a directory.
+/// A directory entry, identified by its directory and its name.
 type Place = (DirId, String);
 
 const ROOT: DirId = 0;
@@ -78,7 +78,7 @@ impl Names {
         }
     }
 
-    /// The names in a directory, sorted, and what they are.
+    /// Returns the entries of a directory, sorted by name.
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<(String, Node)>> {
         let dir = self.dir(path)?;
         let entries = self.live.get(&dir).into_iter().flatten();
@@ -103,7 +103,8 @@ impl Names {
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let node = self.find(from).ok_or(io::ErrorKind::NotFound)?;
-        let (from, target) = (self.place(from)?, self.place(to)?);
+        let from = self.place(from)?;
+        let target = self.place(to)?;
         match (&node, self.find(to)) {
             (Node::Dir(_), Some(_)) | (Node::File(_), Some(Node::Dir(_))) => {
                 Err(io::ErrorKind::AlreadyExists.into())
@@ -135,7 +136,8 @@ impl Names {
         Ok(())
     }
 
-    /// Makes the changes of a directory's names durable, with the earlier ones they build on.
+    /// Makes the changes to a directory's entries durable, together with the earlier changes that they depend
+    /// on.
     pub(super) fn sync(&mut self, path: &Path) -> io::Result<()> {
         let dir = self.dir(path)?;
         for change in self.take_touching(|touched| touched == dir) {
@@ -144,14 +146,14 @@ impl Names {
         Ok(())
     }
 
-    /// A sync that failed: the device never has these changes.
+    /// Simulates a failed directory sync. The directory's pending changes never reach the device.
     pub(super) fn fail_sync(&mut self, path: &Path) -> io::Result<()> {
         let dir = self.dir(path)?;
         drop(self.take_touching(|touched| touched == dir));
         Ok(())
     }
 
-    /// Makes every name and every byte below a directory durable.
+    /// Makes every directory entry and every byte below a directory durable.
     pub(super) fn sync_all(&mut self, path: &Path) {
         for change in self.take_below(path) {
             change.apply(&mut self.durable);
@@ -159,7 +161,7 @@ impl Names {
         self.each_named_file(path, Content::sync);
     }
 
-    /// A sync of everything there that failed: the device never has the bytes that wait.
+    /// Simulates a failed file system sync. The unflushed bytes below the directory never reach the device.
     pub(super) fn fail_sync_all(&mut self, path: &Path) {
         self.each_named_file(path, Content::fail_sync);
     }
@@ -173,7 +175,7 @@ impl Names {
     fn each_named_file(&self, path: &Path, mut act: impl FnMut(&mut Content)) {
         let Ok(dir) = self.dir(path) else { return };
         for tree in [&self.live, &self.durable] {
-            each_file(tree, dir, &mut |file| act(&mut file.lock().expect("no holder panics")));
+            each_file(tree, dir, &mut |file| act(&mut file.lock().expect("mutex poisoned")));
         }
     }
 
@@ -185,7 +187,7 @@ impl Names {
         bytes
     }
 
-    /// The same names over copies of the files, durable as far as these are.
+    /// Returns the same tree with copies of the files, in the same state of durability.
     pub(super) fn fork(&self) -> Self {
         let mut copies = Copies::new(|content: &Content| content.clone());
         Self {
@@ -196,14 +198,14 @@ impl Names {
         }
     }
 
-    /// What a start finds after the power went.
+    /// Returns a tree that a restart could find after a power cut.
     pub(super) fn after_power_cut(&self, draw: &mut Draw) -> Self {
         let mut tree = self.durable.clone();
         let mut dirs: BTreeMap<DirId, usize> = BTreeMap::new();
         for (dir, _) in self.pending.iter().flat_map(NameChange::places) {
             *dirs.entry(*dir).or_default() += 1;
         }
-        // How many more of its changes a directory keeps; all or none often.
+        // Choose how many pending changes each directory keeps, with a bias towards all or none.
         for waiting in dirs.values_mut() {
             *waiting = match draw.below(4) {
                 0 => 0,
@@ -216,7 +218,7 @@ impl Names {
             if touched.iter().all(|dir| dirs[dir] > 0) {
                 change.apply(&mut tree);
                 for (dir, _) in change.places() {
-                    let left = dirs.get_mut(dir).expect("every place was counted");
+                    let left = dirs.get_mut(dir).expect("every touched directory was counted");
                     *left = left.saturating_sub(1);
                 }
             } else {
@@ -236,7 +238,8 @@ impl Names {
         self.pending.push(change);
     }
 
-    /// The changes in these directories, with the earlier ones they build on.
+    /// Removes and returns the pending changes in the selected directories, together with the earlier changes
+    /// that they depend on.
     fn take_touching(&mut self, is_meant: impl Fn(DirId) -> bool) -> Vec<NameChange> {
         let mut needed: BTreeSet<Place> = BTreeSet::new();
         let mut is_taken = vec![false; self.pending.len()];
@@ -267,7 +270,7 @@ impl Names {
     }
 }
 
-/// Copies each file once, under however many names it is known.
+/// Copies each file once, even if it has several names.
 struct Copies<F> {
     copy: F,
     made: BTreeMap<usize, File>,
@@ -283,7 +286,7 @@ impl<F: FnMut(&Content) -> Content> Copies<F> {
         if let Some(made) = self.made.get(&Arc::as_ptr(file).addr()) {
             return Node::File(Arc::clone(made));
         }
-        let copied = (self.copy)(&file.lock().expect("no holder panics"));
+        let copied = (self.copy)(&file.lock().expect("mutex poisoned"));
         let copied = Arc::new(Mutex::new(copied));
         self.made.insert(Arc::as_ptr(file).addr(), Arc::clone(&copied));
         Node::File(copied)
@@ -329,7 +332,7 @@ fn each_file(tree: &Tree, dir: DirId, visit: &mut impl FnMut(&File)) {
 }
 
 pub(super) fn len_of(file: &File) -> u64 {
-    file.lock().expect("no holder panics").bytes().len() as u64
+    file.lock().expect("mutex poisoned").bytes().len() as u64
 }
 
 fn parts(path: &Path) -> impl Iterator<Item = &str> {
@@ -374,12 +377,16 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_certain_only_after_its_directory_was_synced() {
+    fn entry_is_durable_only_after_its_directory_is_synced() {
         let mut names = Names::default();
         names.create_dir(Path::new("/d")).unwrap();
         written(&mut names, "/d/a", 1);
         names.sync(Path::new("/d")).unwrap();
-        assert_eq!(after_cuts(&names), list(&[&[], &["/d/a"]]), "the directory's own name waits");
+        assert_eq!(
+            after_cuts(&names),
+            list(&[&[], &["/d/a"]]),
+            "the directory's own entry is not durable yet"
+        );
         names.sync(Path::new("/")).unwrap();
         assert_eq!(after_cuts(&names), list(&[&["/d/a"]]));
         names.remove_file(Path::new("/d/a")).unwrap();
@@ -388,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_is_kept_whole_and_takes_what_is_below_along() {
+    fn directory_rename_is_atomic_and_moves_its_contents() {
         let mut names = Names::default();
         names.create_dir(Path::new("/d")).unwrap();
         names.sync(Path::new("/")).unwrap();
@@ -404,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_of_everything_leaves_nothing_to_lose() {
+    fn file_system_sync_makes_everything_durable() {
         let mut names = Names::default();
         names.create_dir(Path::new("/d")).unwrap();
         let file = names.create_file(Path::new("/d/a"), Content::default()).unwrap();
@@ -415,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_of_a_file_system_leaves_others_as_they_were() {
+    fn file_system_sync_does_not_affect_other_file_systems() {
         let mut names = Names::default();
         for dir in ["/d", "/e"] {
             names.create_dir(Path::new(dir)).unwrap();
@@ -428,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_forgets_the_names() {
+    fn failed_directory_sync_loses_the_pending_entries() {
         let mut names = Names::default();
         written(&mut names, "/a", 1);
         names.fail_sync(Path::new("/")).unwrap();
