@@ -1,4 +1,4 @@
-//! Names of partitions and places in them.
+//! Types that identify partitions and positions in them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,17 +6,19 @@ use std::sync::Arc;
 
 use klamm_protocol::wire::WireStr;
 
-/// One partition of one topic; prints as `orders-3`. Cheap to clone.
+/// Identifies one partition of a topic.
+///
+/// It is displayed as `orders-3`, and is cheap to clone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicPartition {
-    /// The topic's name.
+    /// The name of the topic.
     pub topic: Arc<str>,
-    /// From 0.
+    /// The index of the partition, starting at 0.
     pub partition: i32,
 }
 
 impl TopicPartition {
-    /// That partition of that topic.
+    /// Creates a `TopicPartition` from a topic name and a partition index.
     pub fn new(topic: impl AsRef<str>, partition: i32) -> Self {
         Self { topic: topic.as_ref().into(), partition }
     }
@@ -34,20 +36,23 @@ impl fmt::Debug for TopicPartition {
     }
 }
 
-/// Partitions, by topic and number.
+/// A set of partitions, sorted by topic and index.
 pub type Partitions = BTreeSet<TopicPartition>;
 
-/// How far a group has come in each partition.
+/// The committed offsets of a group, by partition.
 pub type Offsets = BTreeMap<TopicPartition, CommittedOffset>;
 
-/// How far a group has come in one partition. `CommittedOffset::from(7)` is the plain form.
+/// The committed offset of a group in one partition.
+///
+/// Use `CommittedOffset::from(7)` to create one without a leader epoch or metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedOffset {
-    /// Of the next record to read: the last one handled, plus 1.
+    /// The offset of the next record to read, which is the offset of the last processed record plus 1.
     pub offset: i64,
-    /// Of the record before it, by which the next reader finds out that the log was cut (KIP-320).
+    /// The leader epoch of the last processed record. The next consumer uses it to detect log truncation
+    /// (KIP-320).
     pub leader_epoch: Option<i32>,
-    /// Any text; brokers take 4096 bytes by default.
+    /// Arbitrary text to store with the offset. Brokers accept up to 4096 bytes by default.
     pub metadata: String,
 }
 
@@ -57,20 +62,22 @@ impl From<i64> for CommittedOffset {
     }
 }
 
-/// A place in a partition.
+/// A position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Position {
-    /// The first record that is kept.
+    /// The oldest record that is still retained.
     Beginning,
-    /// Behind the last record; with `isolation.level=read_committed` before the first open transaction.
+    /// The position after the last record. With `isolation.level=read_committed`, this is the start of the
+    /// first open transaction.
     End,
-    /// That offset.
+    /// A specific offset.
     Offset(i64),
-    /// The first record of that time or later, in milliseconds since 1970; the end if there is none.
+    /// The first record whose timestamp is at or after this time, in milliseconds since the Unix epoch. If
+    /// there is no such record, this is the end of the partition.
     Time(i64),
 }
 
-/// Nests what is sorted by partition into topics, as requests want it.
+/// Groups items into topics, as Kafka requests require. The items must be sorted by partition.
 pub(crate) fn by_topic<'a, P, T>(
     partitions: impl IntoIterator<Item = (&'a TopicPartition, P)>,
     mut topic: impl FnMut(WireStr, Vec<P>) -> T,
@@ -85,7 +92,7 @@ pub(crate) fn by_topic<'a, P, T>(
     topics.into_iter().map(|(name, items)| topic(text(name), items)).collect()
 }
 
-/// The same for requests that want numbers alone.
+/// Like [`by_topic`], for requests that list only partition indexes.
 pub(crate) fn numbers_by_topic<'a, T>(
     partitions: impl IntoIterator<Item = &'a TopicPartition>,
     topic: impl FnMut(WireStr, Vec<i32>) -> T,
@@ -93,7 +100,7 @@ pub(crate) fn numbers_by_topic<'a, T>(
     by_topic(partitions.into_iter().map(|at| (at, at.partition)), topic)
 }
 
-/// Those partitions of one topic.
+/// Returns a [`TopicPartition`] for each of the given indexes in `topic`.
 pub(crate) fn of_topic<N: IntoIterator<Item = i32>>(
     topic: &str,
     numbers: N,
@@ -102,6 +109,6 @@ pub(crate) fn of_topic<N: IntoIterator<Item = i32>>(
     numbers.into_iter().map(move |partition| TopicPartition { topic: topic.clone(), partition })
 }
 
-pub(crate) fn text(text: impl AsRef<str>) -> WireStr {
-    text.as_ref().to_owned().into()
+pub(crate) fn text(value: impl AsRef<str>) -> WireStr {
+    value.as_ref().to_owned().into()
 }

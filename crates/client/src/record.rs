@@ -1,11 +1,24 @@
-//! A record on its way out. It is borrowed: its bytes are copied once, into its batch.
+//! Outgoing records. A record can borrow its data, which is copied only once, into its batch.
 
 use klamm_protocol::records::BatchBuilder;
 
-/// A header: its name, which is UTF-8 by Kafka's rule, and its value or null.
+/// A record header: a name and a value.
+///
+/// Kafka specifies that the name is UTF-8. A value of `None` is null.
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// A record to send: `Record::to("orders").key("o-17").value(Json(&order))`. What is not given is null.
+/// A record to send with a [`Producer`](crate::Producer).
+///
+/// Start with [`Record::to`], and then set the parts that you need. The key and the value are null unless you
+/// set them.
+///
+/// # Examples
+///
+/// ```
+/// use klamm_client::Record;
+///
+/// let record = Record::to("orders").key("o-17").value("shipped").header("source", "web");
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Record<'a, K = (), V = ()> {
@@ -19,13 +32,13 @@ struct Envelope<'a> {
     topic: &'a str,
     partition: Option<i32>,
     timestamp_ms: Option<i64>,
-    /// One of the two is empty.
+    /// The headers are in either this field or `owned_headers`. The other one is empty.
     lent_headers: &'a [Header<'a>],
     own_headers: Vec<Header<'a>>,
 }
 
 impl<'a> Record<'a> {
-    /// A record for that topic.
+    /// Creates a record for `topic`, with a null key and a null value.
     #[inline]
     pub fn to(topic: &'a str) -> Self {
         Self { key: (), value: (), envelope: Envelope { topic, ..Envelope::default() } }
@@ -33,29 +46,31 @@ impl<'a> Record<'a> {
 }
 
 impl<'a, K, V> Record<'a, K, V> {
-    /// Its key, anything that is [`Encode`](crate::Encode). Records of one key go to one partition, in order.
+    /// Sets the key, which can be any type that implements [`Encode`](crate::Encode).
+    ///
+    /// By default, records with the same key go to the same partition, so they stay in order.
     pub fn key<T>(self, key: T) -> Record<'a, T, V> {
         Record { key, value: self.value, envelope: self.envelope }
     }
 
-    /// Its value, anything that is [`Encode`](crate::Encode).
+    /// Sets the value, which can be any type that implements [`Encode`](crate::Encode).
     pub fn value<T>(self, value: T) -> Record<'a, K, T> {
         Record { key: self.key, value, envelope: self.envelope }
     }
 
-    /// Its partition, in place of the partitioner's choice.
+    /// Sets the partition, which overrides the partitioner.
     pub fn partition(mut self, partition: impl Into<Option<i32>>) -> Self {
         self.envelope.partition = partition.into();
         self
     }
 
-    /// Its time in milliseconds since 1970, in place of the clock's.
+    /// Sets the timestamp, in milliseconds since the Unix epoch. The default is the current time.
     pub fn timestamp(mut self, timestamp_ms: impl Into<Option<i64>>) -> Self {
         self.envelope.timestamp_ms = timestamp_ms.into();
         self
     }
 
-    /// One more header.
+    /// Adds a header.
     pub fn header(mut self, name: &'a str, value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         let Envelope { lent_headers, own_headers, .. } = &mut self.envelope;
         own_headers.extend(std::mem::take(lent_headers));
@@ -63,9 +78,10 @@ impl<'a, K, V> Record<'a, K, V> {
         self
     }
 
-    /// All its headers at once, which allocates nothing.
+    /// Replaces all headers. Unlike [`header`](Self::header), this does not allocate.
     pub fn headers(mut self, headers: &'a [Header<'a>]) -> Self {
-        (self.envelope.lent_headers, self.envelope.own_headers) = (headers, Vec::new());
+        self.envelope.lent_headers = headers;
+        self.envelope.own_headers = Vec::new();
         self
     }
 
@@ -88,21 +104,22 @@ impl<'a, K, V> Record<'a, K, V> {
     }
 }
 
-/// A record as partitioners and interceptors see it, before it goes into its batch.
+/// A record whose key and value are encoded. Partitioners and interceptors receive it before it is added to a
+/// batch.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct EncodedRecord<'a> {
-    /// Where it goes.
+    /// The destination topic.
     pub topic: &'a str,
-    /// If the sender chose one.
+    /// The destination partition, if the application set one.
     pub partition: Option<i32>,
-    /// Milliseconds since 1970.
+    /// The timestamp, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// `None` is null.
+    /// The key, or `None` if it is null.
     pub key: Option<&'a [u8]>,
-    /// `None` is null.
+    /// The value, or `None` if it is null.
     pub value: Option<&'a [u8]>,
-    /// In their order.
+    /// The headers, in order.
     pub headers: &'a [Header<'a>],
 }
 
@@ -112,14 +129,15 @@ impl EncodedRecord<'_> {
     }
 }
 
-/// Where a record was written.
+/// The location at which a record was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordMetadata {
-    /// Its partition.
+    /// The record's partition.
     pub partition: i32,
-    /// Its offset; -1 with `acks=0`, and where the broker only knew that it had the record already.
+    /// The record's offset. It is -1 with `acks=0`, or if the broker recognised the record as a duplicate
+    /// without knowing its offset.
     pub offset: i64,
-    /// The broker's time, on a topic with `message.timestamp.type=LogAppendTime`.
+    /// The timestamp that the broker assigned, if the topic has `message.timestamp.type=LogAppendTime`.
     pub log_append_time_ms: Option<i64>,
 }

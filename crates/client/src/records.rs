@@ -1,6 +1,6 @@
-//! Records as they were fetched: slices of the answer, parsed while they are iterated.
+//! Fetched records. They are slices of the fetch response, and are parsed during iteration.
 //!
-//! **Invariant:** every run was parsed once before it was handed out, so iterating cannot fail.
+//! **Invariant:** every run is validated before it is returned to the application, so iteration cannot fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -13,10 +13,14 @@ use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::record::Header;
 
-/// Below this a detached record is a copy: a small slice would keep megabytes alive.
+/// A detached record below this size is copied, because a small slice would keep megabytes of the response
+/// alive.
 const SLICE_BYTES_MIN: usize = 4 << 10;
 
-/// What one poll gives: never empty, in order within each partition. `for record in &records` allocates nothing.
+/// The records returned by one poll.
+///
+/// A poll never returns an empty set, and the records of each partition are in order. Iterate with
+/// `for record in &records`, which does not allocate.
 #[derive(Clone, Debug, Default)]
 pub struct Records(Arc<Inner>);
 
@@ -28,14 +32,14 @@ struct Inner {
     was_iterated: AtomicBool,
 }
 
-/// The runs of a poll, while they are collected.
+/// Collects the runs of one poll.
 #[derive(Debug, Default)]
 pub(crate) struct RunList {
     runs: Vec<Run>,
     count: usize,
 }
 
-/// Consecutive records of one batch; the header counts these alone.
+/// Consecutive records from one batch. The record count in `header` covers only these records.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) partition: TopicPartition,
@@ -51,23 +55,27 @@ impl Run {
 }
 
 impl Records {
-    /// How many there are, at most `max.poll.records`; in a share group see `share.acquire.mode`.
+    /// Returns the number of records.
+    ///
+    /// This is at most `max.poll.records`. In a share group, `share.acquire.mode` determines whether that
+    /// limit is strict.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.list.count
     }
 
-    /// Never true for what a poll gave.
+    /// Returns `true` if there are no records, which is never the case for the result of a poll.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Iterates the records.
+    /// Returns an iterator over the records.
     ///
-    /// `next`, `take` and `zip` do not ask for a record after the last, so for [`close`](crate::Consumer::close) the poll
-    /// counts as handled as soon as this has returned its last record. In `for record in &records`, the last record counts only
-    /// when the loop has finished it.
+    /// Iteration determines which records [`close`](crate::Consumer::close) commits. With this iterator, the
+    /// whole poll counts as handled as soon as the last record has been returned, because `next`, `take` and
+    /// `zip` may never advance past it. With `for record in &records`, the last record counts as handled only
+    /// when the loop body has finished with it.
     #[must_use]
     pub fn iter(&self) -> Iter<'_> {
         Iter { complete_at: self.len(), ..self.tracked() }
@@ -78,24 +86,25 @@ impl Records {
         Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
     }
 
-    /// Whether an iteration has begun and has not reached the end.
+    /// Returns whether an iteration has begun but has not reached the end.
     pub(crate) fn is_partly_handled(&self) -> bool {
         self.0.was_iterated.load(Relaxed) && !self.is_handled()
     }
 
-    /// Whether an iterator has reached the end.
+    /// Returns whether an iterator has reached the end.
     fn is_handled(&self) -> bool {
         self.0.handled_count.load(Relaxed) == self.len()
     }
 
-    /// The records that the application has not iterated past, or all records if `trusts_iteration` is false.
+    /// Returns the records that the application has not iterated past, or all records if `trusts_iteration`
+    /// is false.
     pub(crate) fn unhandled(&self, trusts_iteration: bool) -> impl Iterator<Item = ConsumedRecord<'_>> {
         let handled_count = if trusts_iteration { self.0.handled_count.load(Relaxed) } else { 0 };
         let runs = if handled_count == self.len() { &[][..] } else { &self.0.list.runs };
         Iter::over(runs).skip(handled_count)
     }
 
-    /// Whether another clone exists.
+    /// Returns whether another clone exists.
     pub(crate) fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -114,7 +123,7 @@ impl RunList {
         self.runs
     }
 
-    /// Takes back the runs behind the first `count` records.
+    /// Removes the runs after the first `count` records.
     pub(crate) fn truncate(&mut self, count: usize) {
         while let Some(run) = self.runs.pop_if(|_| self.count > count) {
             self.count -= run.header.record_count as usize;
@@ -126,7 +135,7 @@ impl RunList {
         self.runs.push(run);
     }
 
-    /// `None` if it has no records.
+    /// Returns the collected records, or `None` if there are none.
     pub(crate) fn finish(self) -> Option<Records> {
         (self.count > 0).then(|| Records(Arc::new(Inner { list: self, ..Inner::default() })))
     }
@@ -137,25 +146,25 @@ impl<'a> IntoIterator for &'a Records {
     type IntoIter = Iter<'a>;
 
     fn into_iter(self) -> Iter<'a> {
-        // A loop begins with nothing handled, whatever has looked at the records before.
+        // A `for` loop starts with no records handled, regardless of earlier iterations.
         self.0.handled_count.store(0, Relaxed);
         self.tracked()
     }
 }
 
-/// Iterates [`Records`].
+/// An iterator over [`Records`].
 #[derive(Clone, Debug)]
 pub struct Iter<'a> {
     runs: std::slice::Iter<'a, Run>,
     current: Option<(&'a Run, RecordIter<'a>)>,
     yielded_count: usize,
     handled_count: Option<&'a AtomicUsize>,
-    /// Returning this many records counts as having handled them.
+    /// The number of returned records at which all of them count as handled.
     complete_at: usize,
 }
 
 impl<'a> Iter<'a> {
-    /// An iterator that leaves no mark.
+    /// Creates an iterator that does not track which records are handled.
     fn over(runs: &'a [Run]) -> Self {
         Self {
             runs: runs.iter(),
@@ -179,7 +188,7 @@ impl<'a> Iterator for Iter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        // A later pass replaces the mark of an earlier one, unless it only looks at the first record.
+        // A later iteration overwrites the count of an earlier one, unless it only reads the first record.
         if self.yielded_count > 0 {
             Self::mark(self.handled_count, self.yielded_count);
         }
@@ -204,7 +213,9 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-/// One record, borrowed from its [`Records`].
+/// A consumed record, borrowed from its [`Records`].
+///
+/// Use [`detach`](Self::detach) to keep it for longer or to move it to another task.
 #[derive(Clone, Copy)]
 pub struct ConsumedRecord<'a> {
     run: &'a Run,
@@ -213,94 +224,98 @@ pub struct ConsumedRecord<'a> {
 }
 
 impl<'a> ConsumedRecord<'a> {
-    /// Where it is from.
+    /// Returns the record's topic and partition.
     #[must_use]
     pub fn topic_partition(&self) -> &'a TopicPartition {
         &self.run.partition
     }
 
-    /// Its topic.
+    /// Returns the name of the record's topic.
     #[must_use]
     pub fn topic(&self) -> &'a str {
         &self.run.partition.topic
     }
 
-    /// Its partition.
+    /// Returns the index of the record's partition.
     #[must_use]
     pub fn partition(&self) -> i32 {
         self.run.partition.partition
     }
 
-    /// Its offset.
+    /// Returns the record's offset.
     #[must_use]
     pub fn offset(&self) -> i64 {
         self.record.offset.0
     }
 
-    /// The epoch of the leader that wrote it.
+    /// Returns the epoch of the leader that wrote the record, if it is known.
     #[must_use]
     pub fn leader_epoch(&self) -> Option<i32> {
         Some(self.run.header.leader_epoch.0).filter(|epoch| *epoch >= 0)
     }
 
-    /// In a share group: which attempt this is, from 1.
+    /// Returns the number of this delivery attempt, starting at 1, or `None` if the record is not from a
+    /// share group.
     #[must_use]
     pub fn delivery_count(&self) -> Option<u16> {
         self.run.delivery_count
     }
 
-    /// Its time in milliseconds since 1970.
+    /// Returns the record's timestamp, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn timestamp(&self) -> i64 {
         self.record.timestamp
     }
 
-    /// Whether that is the broker's time, not the producer's.
+    /// Returns `true` if the broker assigned the timestamp, and `false` if the producer did.
     #[must_use]
     pub fn is_log_append_time(&self) -> bool {
         self.run.header.attributes.timestamp_type() == TimestampType::LogAppendTime
     }
 
-    /// Its key; `None` is null.
+    /// Returns the key, or `None` if it is null.
     #[must_use]
     pub fn key(&self) -> Option<&'a [u8]> {
         self.record.key
     }
 
-    /// Its value; `None` is null.
+    /// Returns the value, or `None` if it is null.
     #[must_use]
     pub fn value(&self) -> Option<&'a [u8]> {
         self.record.value
     }
 
-    /// Its headers, in their order.
+    /// Returns the headers, in order.
     pub fn headers(&self) -> impl ExactSizeIterator<Item = Header<'a>> + use<'a> {
         self.record.headers
     }
 
-    /// The value of the last header of that name.
+    /// Returns the value of the last header called `name`, or `None` if there is no such header or its value
+    /// is null.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
         self.headers().filter(|header| header.0 == name.as_bytes()).last()?.1
     }
 
-    /// Its value as `T`: `&str`, `i64`, [`Json<Order>`](crate::Json), `Option<String>`.
+    /// Decodes the value as `T`, for example `&str`, `i64`, [`Json<Order>`](crate::Json) or `Option<String>`.
     ///
     /// # Errors
-    /// [`Error::Record`]; the consumer goes on.
+    ///
+    /// Returns [`Error::Record`] if the value cannot be decoded. The consumer is not affected.
     pub fn decode<T: Decode<'a>>(&self) -> Result<T, Error> {
-        T::decode(self.value()).map_err(|error| self.error(format!("the value cannot be decoded: {error}")))
+        T::decode(self.value()).map_err(|error| self.error(format!("failed to decode the value: {error}")))
     }
 
-    /// Its key as `T`.
+    /// Decodes the key as `T`.
     ///
     /// # Errors
-    /// [`Error::Record`]; the consumer goes on.
+    ///
+    /// Returns [`Error::Record`] if the key cannot be decoded. The consumer is not affected.
     pub fn decode_key<T: Decode<'a>>(&self) -> Result<T, Error> {
-        T::decode(self.key()).map_err(|error| self.error(format!("the key cannot be decoded: {error}")))
+        T::decode(self.key()).map_err(|error| self.error(format!("failed to decode the key: {error}")))
     }
 
-    /// The same record for another task, or for later.
+    /// Returns an owned version of this record, which can be kept for later or moved to another task.
     #[must_use]
     pub fn detach(&self) -> OwnedRecord {
         let bytes = match self.bytes.len() < SLICE_BYTES_MIN {
@@ -326,21 +341,26 @@ impl std::fmt::Debug for ConsumedRecord<'_> {
     }
 }
 
-/// A record that borrows nothing. Cheap to clone.
+/// A consumed record that owns its data. It is cheap to clone.
+///
+/// [`ConsumedRecord::detach`] creates one.
 #[derive(Clone, Debug)]
 pub struct OwnedRecord(Run);
 
 impl OwnedRecord {
-    /// Its topic, offset, key, headers and all the rest.
+    /// Borrows the record, which gives access to its topic, offset, key, headers and other fields.
     #[must_use]
     pub fn get(&self) -> ConsumedRecord<'_> {
-        Iter::over(std::slice::from_ref(&self.0)).next().expect("it was parsed before")
+        Iter::over(std::slice::from_ref(&self.0))
+            .next()
+            .expect("the record was validated when it was fetched")
     }
 
-    /// Its value as `T`.
+    /// Decodes the value as `T`.
     ///
     /// # Errors
-    /// [`Error::Record`].
+    ///
+    /// Returns [`Error::Record`] if the value cannot be decoded.
     pub fn decode<'a, T: Decode<'a>>(&'a self) -> Result<T, Error> {
         self.get().decode()
     }

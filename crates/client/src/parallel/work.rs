@@ -1,4 +1,5 @@
-//! The handlers at work, whichever kind of consumer feeds them: which run, and what becomes of a record that fails.
+//! Runs the handlers of a parallel consumer, for both consumer groups and share groups, and decides what
+//! happens to a record that fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,21 +20,21 @@ use crate::records::{ConsumedRecord, OwnedRecord};
 use crate::share::ShareHandle;
 
 const DRAIN_MS_MAX: u64 = 30_000;
-/// In a share group, the pause before a record's first release. It doubles with each delivery.
+/// The pause before a record's first release in a share group. It doubles with each delivery.
 const RELEASE_PAUSE_MS: u64 = 1_000;
 const RELEASE_PAUSE_MS_MAX: u64 = 30_000;
-/// How many failed records in a row may be set aside before a success is needed.
+/// The number of consecutive failed records that may be set aside before a record must succeed.
 const SET_ASIDE_CREDIT_MAX: usize = 32;
 
 pub(super) type Handler =
     Arc<dyn Fn(Vec<OwnedRecord>) -> BoxFuture<'static, Result<(), BatchFailure>> + Send + Sync>;
 
 pub(super) enum Finished {
-    /// Without a result it has panicked.
+    /// A handler has ended. The result is `None` if it panicked.
     Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
     Letter(Box<Item<OwnedRecord>>, Result<(), Error>),
-    /// The pause before a failed record of a share group is released.
-    /// The pause before a failed record's release is over. The flag is set if `set_aside_count` includes it.
+    /// The pause before a failed record's release in a share group is over. The flag tells whether
+    /// `set_aside_count` includes the record.
     ReleasePause(Box<Item<OwnedRecord>>, bool),
 }
 
@@ -43,21 +44,23 @@ pub(super) struct Work {
     handler: Handler,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) group: String,
-    /// For each retry topic the topic that it is for, and the step after it.
+    /// Maps each retry topic to its original topic and the index of the next retry step.
     pub(super) steps: BTreeMap<String, (String, usize)>,
-    /// In a share group: who is told of each record.
+    /// The handle for acknowledging each record, if the records come from a share group.
     pub(super) share: Option<ShareHandle>,
     pub(super) scheduler: Scheduler<OwnedRecord>,
     pub(super) under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
     pub(super) running: usize,
-    /// In a share group, the number of failed records that are set aside: they wait to be released, and other
-    /// records may use their slots in the meantime.
+    /// The number of failed records in a share group that are set aside. They are waiting to be released, and
+    /// other records may use their slots until then.
     pub(super) set_aside_count: usize,
     /// Records that have been set aside once. Setting them aside again costs no credit.
     set_aside: BTreeSet<(TopicPartition, i64)>,
-    /// How many more may be set aside. Each success earns one, so that an outage does not draw in the whole queue.
+    /// The number of further records that may be set aside. Each success adds one, so that an outage does not
+    /// make the consumer acquire the whole queue.
     set_aside_credit: usize,
-    /// So many more jobs get one record each, to find the one that a batch has panicked at.
+    /// The number of upcoming handler calls that get a single record, to isolate the record that made a batch
+    /// panic.
     singly: usize,
     pub(super) failure: Option<Error>,
 }
@@ -88,9 +91,11 @@ impl Work {
         }
     }
 
-    /// After [`Scheduler::reach`] in its partition.
+    /// Schedules a record. The scheduler must already track the record's partition and have been advanced to
+    /// the record.
     pub(super) fn push(&mut self, record: &ConsumedRecord<'_>, due: MonoMs) {
-        let (at, offset) = (record.topic_partition(), record.offset());
+        let at = record.topic_partition();
+        let offset = record.offset();
         let strand = match (self.plan.order, record.key()) {
             (Order::Key, Some(key)) => Strand::Hash(murmur2(key)),
             (Order::Partition, _) => Strand::Hash(0),
@@ -109,7 +114,7 @@ impl Work {
             let records = items.iter().map(|item| item.record.clone()).collect();
             let (mut tell, told) = tokio::sync::oneshot::channel();
             self.runtime.spawn(Box::pin(async move {
-                // The receiver goes away with the parallel consumer, and that cancels the handler.
+                // Dropping the parallel consumer drops the receiver, which cancels the handler.
                 let result = tokio::select! {
                     biased;
                     () = tell.closed() => return,
@@ -118,11 +123,12 @@ impl Work {
                 drop(tell.send(result));
             }));
             self.under_way.push(Box::pin(async { Finished::Handler(items, told.await.ok()) }));
-            (self.running, self.singly) = (self.running + 1, self.singly.saturating_sub(1));
+            self.running += 1;
+            self.singly = self.singly.saturating_sub(1);
         }
     }
 
-    /// Starts nothing more of the partitions that are going, and waits for what runs of them.
+    /// Stops starting handlers for the revoked partitions, and waits for their running handlers.
     pub(super) async fn drain(
         &mut self,
         is_going: impl Fn(&TopicPartition) -> bool,
@@ -142,7 +148,8 @@ impl Work {
     pub(super) fn handle_finished(&mut self, finished: Finished) {
         match finished {
             Finished::Handler(items, None) if items.len() > 1 => {
-                (self.running, self.singly) = (self.running - 1, self.singly + items.len());
+                self.running -= 1;
+                self.singly += items.len();
                 items.into_iter().rev().for_each(|item| self.scheduler.give_back(item, false));
             }
             Finished::Handler(mut items, result) => {
@@ -154,7 +161,10 @@ impl Work {
                         .drain(index.min(items.len() - 1) + 1..)
                         .rev()
                         .for_each(|item| self.scheduler.give_back(item, false));
-                    self.handle_failure(items.pop().expect("a job has records"), failure);
+                    self.handle_failure(
+                        items.pop().expect("a handler call has at least one record"),
+                        failure,
+                    );
                 }
                 items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
             }
@@ -222,7 +232,7 @@ impl Work {
         self.under_way.push(Box::pin(async { Finished::Letter(Box::new(item), sending.await) }));
     }
 
-    /// A consumer that is stopped releases the record at once.
+    /// Releases the record after a pause, or as soon as the consumer is stopped.
     fn release_after_pause(&mut self, item: Item<OwnedRecord>) {
         let earlier_deliveries = item.record.get().delivery_count().unwrap_or(1).saturating_sub(1);
         let pause_ms = (RELEASE_PAUSE_MS << earlier_deliveries.min(16)).min(RELEASE_PAUSE_MS_MAX);
@@ -248,7 +258,8 @@ impl Work {
         if kind == Acknowledge::Accept {
             self.set_aside_credit = SET_ASIDE_CREDIT_MAX.min(self.set_aside_credit + 1);
         }
-        // One that is not this member's any more comes again, and the consumer has said why.
+        // Errors are ignored: a record that this member no longer holds is redelivered, and the consumer has
+        // already reported the cause.
         self.share.iter().for_each(|share| _ = share.acknowledge(&item.record.get(), kind));
         self.scheduler.give_back(item, true);
     }

@@ -1,4 +1,4 @@
-//! A producer's settings: properties, and what only code can say.
+//! The builder for a producer: its properties, and the callbacks that properties cannot express.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 use crate::record::EncodedRecord;
 
-/// Makes a [`Producer`].
+/// Configures and connects a [`Producer`]. Create one with [`Producer::builder`].
 #[must_use]
 pub struct ProducerBuilder {
     bootstrap: Bootstrap,
@@ -32,13 +32,17 @@ impl ProducerBuilder {
         Self { bootstrap, partitioner: None, hooks: Hooks::default() }
     }
 
-    /// Any of the [properties](crate::properties): `.set("compression.type", "zstd")`, `.set("linger.ms", 20)`.
+    /// Sets one of the [properties](crate::properties), for example `.set("compression.type", "zstd")` or
+    /// `.set("linger.ms", 20)`.
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
         self.bootstrap = self.bootstrap.set(key, value);
         self
     }
 
-    /// Chooses among that many partitions, or leaves the choice with `None`. It runs under the producer's lock: keep it short.
+    /// Sets a custom partitioner.
+    ///
+    /// The function receives the record and the topic's partition count. It returns a partition index, or
+    /// `None` to let the producer choose. It runs while the producer's lock is held, so keep it short.
     pub fn partitioner(
         mut self,
         choose: impl Fn(&EncodedRecord<'_>, i32) -> Option<i32> + Send + Sync + 'static,
@@ -47,7 +51,9 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sees each record once, on the sender's task, and may add headers to it, such as a trace's id.
+    /// Adds an interceptor, which is called once for each record on the task that enqueues it.
+    ///
+    /// The interceptor can add headers to the record, such as a trace id, by pushing them to the vector.
     pub fn interceptor(
         mut self,
         intercept: impl Fn(&EncodedRecord<'_>, &mut Vec<(String, Vec<u8>)>) + Send + Sync + 'static,
@@ -56,16 +62,22 @@ impl ProducerBuilder {
         self
     }
 
-    /// Is told of each batch when it is settled, and before `flush` returns. It must not block.
+    /// Sets a callback that receives a report for each batch when the batch is acknowledged or has failed.
+    ///
+    /// The callback runs before `flush` returns. It must not block.
     pub fn on_delivery(mut self, tell: impl Fn(&BatchReport) + Send + Sync + 'static) -> Self {
         self.hooks.on_delivery = Some(Box::new(tell));
         self
     }
 
-    /// Asks a broker for metadata, so that a wrong address or password fails here and not at the first record.
+    /// Connects to the cluster and returns the producer.
+    ///
+    /// This requests metadata from a broker, so that a wrong address or password fails here and not at the
+    /// first record.
     ///
     /// # Errors
-    /// A wrong property; no broker answers, or none lets the client in.
+    ///
+    /// Fails if a property is invalid, no broker responds, or the TLS handshake or authentication fails.
     pub async fn connect(self) -> Result<Producer, Error> {
         self.start(false).await
     }
@@ -75,8 +87,10 @@ impl ProducerBuilder {
             let values = self.bootstrap.values(Role::Producer)?;
             let mut settings = Settings::of(&values)?;
             if settings.transactional_id.is_some() != is_transactional {
-                return Err(values
-                    .error("transactional.id", "a TransactionalProducer needs one, and no other takes one"));
+                return Err(values.error(
+                    "transactional.id",
+                    "is required for a TransactionalProducer, and not allowed for any other producer",
+                ));
             }
             settings.partitioner = self.partitioner.map_or(settings.partitioner, Partitioner::Own);
             let shared = Shared::start(self.bootstrap.connect(values).await?, settings, self.hooks);

@@ -1,4 +1,5 @@
-//! The producer: records are encoded and batched on the caller's task; a task of its own sends them.
+//! The producer. Records are encoded and batched on the caller's task, and a background task sends the
+//! batches.
 
 mod builder;
 mod pending;
@@ -24,17 +25,45 @@ use crate::encoding::Encode;
 use crate::error::{DeliveryError, Error, FlushError};
 use crate::record::{EncodedRecord, Record, RecordMetadata};
 
-/// Writes records: idempotent, acknowledged by all replicas in sync, in order by partition. Clones share everything, and
-/// one producer for a process is the fastest.
+/// A client that writes records to Kafka topics.
 ///
-/// The records of a partition are written in the order in which their `send` or `enqueue` futures were first polled, even
-/// if some of them have to wait for metadata or memory.
+/// By default, the producer is idempotent and waits for all in-sync replicas to acknowledge each record.
+/// Clones share the same connections and buffer. Sharing one producer across the whole process gives the best
+/// throughput.
 ///
-/// What is still in a batch when the process ends is lost: end with [`flush`](Self::flush) or [`close`](Self::close), or
-/// await each record.
+/// # Ordering
+///
+/// The records of a partition are written in the order in which their `send` or `enqueue` futures were first
+/// polled, even if some of them have to wait for metadata or memory.
+///
+/// # Shutting down
+///
+/// Records that are still in a batch when the process exits are lost. Call [`flush`](Self::flush) or
+/// [`close`](Self::close) before exiting, or await each record.
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Producer, Record};
+///
+/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+/// let producer = Producer::connect("localhost:9092").await?;
+///
+/// // `send` waits until the record is acknowledged.
+/// let metadata = producer.send(Record::to("greetings").key("en").value("hello")).await?;
+/// println!("written at offset {}", metadata.offset);
+///
+/// // `enqueue` does not wait for the broker, so these records can share a batch.
+/// for line in ["hallo", "hej"] {
+///     producer.enqueue(Record::to("greetings").value(line)).await?;
+/// }
+/// producer.flush().await?;
+/// # Ok(()) }
+/// ```
 pub struct Producer {
     owner: Arc<Owner>,
-    /// The failures that a flush of this clone has told, or that were before it.
+    /// The number of failures that this clone need not report, because its `flush` has reported them or they
+    /// happened before it was cloned.
     known_failures: AtomicUsize,
 }
 
@@ -44,7 +73,8 @@ impl Clone for Producer {
     }
 }
 
-/// When the last clone is gone, the task sends what is left and ends.
+/// Shared by all clones of a producer. When the last clone is dropped, the background task sends the
+/// remaining records and exits.
 struct Owner(Arc<Shared>);
 
 impl Drop for Owner {
@@ -54,24 +84,29 @@ impl Drop for Owner {
 }
 
 impl Producer {
-    /// With Kafka's defaults, or the properties that `to` has.
+    /// Connects a producer to a cluster. It uses Kafka's defaults for all properties that `to` does not set.
     ///
     /// # Errors
-    /// A wrong property; no broker answers, or none lets the client in.
+    ///
+    /// Fails if a property is invalid, no broker responds, or the TLS handshake or authentication fails.
     pub async fn connect(to: impl Into<Bootstrap>) -> Result<Self, Error> {
         Self::builder(to).connect().await
     }
 
-    /// For more than the defaults.
+    /// Returns a builder for setting properties, a partitioner or callbacks before connecting.
     pub fn builder(to: impl Into<Bootstrap>) -> ProducerBuilder {
         ProducerBuilder::new(to.into())
     }
 
-    /// Sends one record and waits until it is acknowledged: a round trip, since who waits ends the linger unless
-    /// `linger.ms` is set. For many records [`enqueue`](Self::enqueue) is much faster.
+    /// Sends one record and waits until it is acknowledged.
+    ///
+    /// This takes one round trip, because awaiting a record sends its batch immediately unless you have set
+    /// `linger.ms`. To send many records, use [`enqueue`](Self::enqueue), which is much faster.
     ///
     /// # Errors
-    /// Those of `enqueue`; a broker's refusal; no acknowledgement within `delivery.timeout.ms`.
+    ///
+    /// Fails in the same cases as `enqueue`, if the broker rejects the record, or if the record is not
+    /// acknowledged within `delivery.timeout.ms`.
     pub async fn send<K: Encode, V: Encode>(
         &self,
         record: Record<'_, K, V>,
@@ -79,16 +114,25 @@ impl Producer {
         self.enqueue(record).await?.await
     }
 
-    /// Copies a record into its batch. Waits up to `max.block.ms` for room in `buffer.memory` and for a new topic's
-    /// metadata. The [`Delivery`] may be awaited or dropped. A call that is cancelled may have taken the record;
-    /// [`try_enqueue`](Self::try_enqueue) leaves no doubt.
+    /// Copies a record into its batch, without waiting for the broker to acknowledge it.
+    ///
+    /// This waits up to `max.block.ms` for space in `buffer.memory`, and for the metadata of a topic that is
+    /// used for the first time. Await the returned [`Delivery`] to get the result, or drop it; the record is
+    /// sent either way.
+    ///
+    /// # Cancel safety
+    ///
+    /// If this future is dropped before it completes, the record may or may not be sent. Use
+    /// [`try_enqueue`](Self::try_enqueue) if you need to know.
     ///
     /// # Errors
-    /// The record is too large or cannot be encoded; its topic or partition does not exist; the wait is over.
+    ///
+    /// Fails if the record is too large or cannot be encoded, if its topic or partition does not exist, or if
+    /// `max.block.ms` elapses.
     pub async fn enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         match self.accept(&record)? {
             Accepted::Batched { delivery, has_woken_task } => {
-                // On a runtime of one thread nothing would leave before the buffer is full.
+                // Without this yield, a single-threaded runtime would send nothing until the buffer is full.
                 if has_woken_task {
                     tokio::task::yield_now().await;
                 }
@@ -98,24 +142,29 @@ impl Producer {
         }
     }
 
-    /// As [`enqueue`](Self::enqueue), but never waits. [`partition_count`](Self::partition_count) makes a topic known.
+    /// Like [`enqueue`](Self::enqueue), but returns an error instead of waiting.
+    ///
+    /// Call [`partition_count`](Self::partition_count) first to load the metadata of a topic.
     ///
     /// # Errors
-    /// [`Error::BufferFull`] if there is no memory for the record, and a retriable error while the topic's metadata
-    /// is being fetched. It also fails that way while earlier records are still waiting for memory or metadata.
+    ///
+    /// Returns [`Error::BufferFull`] if there is no memory for the record, and a retriable error while the
+    /// topic's metadata is being fetched. It also returns these errors while earlier records are still
+    /// waiting for memory or metadata.
     pub fn try_enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         let mut scratch = Scratch::take();
         let (record, more) = self.encode(&record, &mut scratch)?;
         match self.append(&record, &more, false)? {
             Accepted::Batched { delivery, .. } => Ok(delivery),
-            Accepted::Waiting(_) => unreachable!("it was not allowed to wait"),
+            Accepted::Waiting(_) => unreachable!("append cannot queue a record when may_wait is false"),
         }
     }
 
-    /// How many partitions a topic has.
+    /// Returns the number of partitions in `topic`, waiting up to `max.block.ms` for its metadata.
     ///
     /// # Errors
-    /// It does not exist and is not created.
+    ///
+    /// Fails if the topic does not exist and is not created automatically.
     pub async fn partition_count(&self, topic: &str) -> Result<i32, Error> {
         self.partition_count_boxed(topic).await
     }
@@ -145,12 +194,14 @@ impl Producer {
         })
     }
 
-    /// Sends all enqueued records, including those that still wait for memory or metadata, and waits until each
-    /// is acknowledged or has failed.
+    /// Sends all enqueued records and waits until each is acknowledged or has failed. This includes the
+    /// records that are still waiting for memory or metadata.
     ///
     /// # Errors
-    /// Records of any clone have failed since the last flush of this one, and their `Delivery` has not told so. Give each
-    /// task that flushes a clone of its own.
+    ///
+    /// Fails if any record has failed since this clone's last flush, unless the record's [`Delivery`] has
+    /// already reported the failure. This covers the records of all clones. Give each task that flushes its
+    /// own clone, so that each task sees the error.
     pub async fn flush(&self) -> Result<(), FlushError> {
         let known = self.known_failures.load(Relaxed);
         let admissions = self.change(|sender| {
@@ -174,10 +225,12 @@ impl Producer {
             .inspect_err(|error| _ = self.known_failures.fetch_max(known + error.count, Relaxed))
     }
 
-    /// Flushes, fails what is left after `within`, and ends this producer and its clones.
+    /// Flushes the producer, and then closes it together with all its clones. Records that are not
+    /// acknowledged after the timeout `within` fail.
     ///
     /// # Errors
-    /// As [`flush`](Self::flush).
+    ///
+    /// Fails in the same cases as [`flush`](Self::flush).
     pub async fn close(self, within: Duration) -> Result<(), FlushError> {
         self.close_boxed(within).await
     }
@@ -192,7 +245,8 @@ impl Producer {
         })
     }
 
-    /// Counts under Kafka's names: `record-send-total`, `record-error-total`, `buffer-available-bytes` and others.
+    /// Returns the producer's metrics under their Kafka names, such as `record-send-total`,
+    /// `record-error-total` and `buffer-available-bytes`.
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.shared().state).sender.metrics()
@@ -212,14 +266,12 @@ impl Producer {
         record: &'a Record<'_, K, V>,
         scratch: &'a mut Scratch,
     ) -> Result<(EncodedRecord<'a>, MoreHeaders), Error> {
-        let failed = |what| move |error| Error::Invalid(format!("the {what} cannot be encoded: {error}"));
+        let failed = |what| move |error| Error::Invalid(format!("failed to encode the {what}: {error}"));
         let [for_key, for_value] = &mut scratch.0;
-        let (key, value) = (
-            record.key.encode(for_key).map_err(failed("key"))?,
-            record.value.encode(for_value).map_err(failed("value"))?,
-        );
-        let (record, mut more) =
-            (record.encoded(key, value, || self.shared().cluster.runtime.wall().0), Vec::new());
+        let key = record.key.encode(for_key).map_err(failed("key"))?;
+        let value = record.value.encode(for_value).map_err(failed("value"))?;
+        let record = record.encoded(key, value, || self.shared().cluster.runtime.wall().0);
+        let mut more = Vec::new();
         self.shared().hooks.interceptors.iter().for_each(|intercept| intercept(&record, &mut more));
         Ok((record, more))
     }
@@ -259,7 +311,7 @@ impl Producer {
     }
 }
 
-/// Where a record is after the producer has taken it.
+/// The state of a record that the producer has accepted.
 enum Accepted {
     Batched { delivery: Delivery, has_woken_task: bool },
     Waiting(PendingRecord),
@@ -279,7 +331,8 @@ impl From<&Producer> for Bootstrap {
 
 type MoreHeaders = Vec<(String, Vec<u8>)>;
 
-/// Where a key and a value without bytes of their own are encoded; lent by the thread, so that it costs no allocation.
+/// The buffers into which a key and a value are encoded. They are borrowed from a thread-local, so encoding
+/// does not allocate.
 struct Scratch([Vec<u8>; 2]);
 
 thread_local! {

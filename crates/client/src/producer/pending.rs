@@ -1,4 +1,4 @@
-//! The caller's side of a record that waits for metadata or memory.
+//! The future for a record that is waiting for metadata or memory.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::core::producer::receipt::Delivery;
 use crate::core::producer::sender::{Admission, WaitId};
 use crate::error::Error;
 
-/// Resolves when the record is in its batch. Dropping it before that withdraws the record.
+/// Resolves when the record has been added to its batch. Dropping it earlier withdraws the record.
 pub(super) struct PendingRecord {
     pub(super) shared: Arc<Shared>,
     pub(super) id: WaitId,

@@ -20,19 +20,21 @@ pub struct ProducerSink<K, V> {
     types: PhantomData<fn(K, V)>,
 }
 
-/// The part that does not depend on the types of keys and values.
+/// The part of the sink that does not depend on the key and value types.
 struct State {
     producer: Producer,
     pending: Option<PendingRecord>,
-    /// Of the sink's own records, the oldest first.
+    /// The deliveries of the records sent through this sink, oldest first.
     deliveries: VecDeque<Delivery>,
 }
 
 impl Producer {
-    /// Returns a [`Sink`] that enqueues each record in order, and is not ready while a record waits for memory or metadata.
+    /// Returns a [`Sink`] that enqueues records in order. The sink is not ready while a record is waiting for
+    /// memory or metadata.
     ///
-    /// Flushing or closing the sink waits until its records are acknowledged. Each of its records that fails is an error of
-    /// the sink. Only closing cuts short a `linger.ms` that was set. The producer itself stays open.
+    /// Flushing or closing the sink waits until its records are acknowledged, and the sink returns an error
+    /// for each of its records that fails. If you have set `linger.ms`, flushing waits for it, but closing
+    /// does not. Closing the sink does not close the producer.
     #[must_use]
     pub fn sink<K: Encode, V: Encode>(&self) -> ProducerSink<K, V> {
         let state = State { producer: self.clone(), pending: None, deliveries: VecDeque::new() };
@@ -57,7 +59,8 @@ impl State {
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         ready!(self.poll_ready(context))?;
-        // This closes no batch: `forward` flushes whenever its stream is pending, and would get a batch for each record.
+        // Do not close any batches here. `forward` flushes whenever its stream is pending, which would create
+        // a batch for each record.
         while !self.deliveries.is_empty() {
             ready!(self.poll_first_delivery(context))?;
         }

@@ -1,4 +1,4 @@
-//! The producer's task: it does what the sender asks for, and brings it the answers.
+//! The producer's background task. It performs the sender's actions and passes the responses back to it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub(super) struct State {
 }
 
 thread_local! {
-    /// The codecs' contexts, and room for what comes out.
+    /// The compression contexts and the output buffer.
     static PACKER: RefCell<(Vec<u8>, Scratch)> = RefCell::default();
 }
 
@@ -65,7 +65,8 @@ impl Shared {
         this
     }
 
-    /// Who closes a batch compresses it, outside the lock. Also gives whether the task was woken.
+    /// Applies a change to the sender, and returns its result and whether the background task was woken. The
+    /// thread that closes a batch also compresses it, outside the lock.
     #[inline]
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Sender) -> T) -> (T, bool) {
         let mut state = lock(&self.state);
@@ -96,7 +97,8 @@ impl Shared {
         let count = batched_count as usize + state.sender.waiting_count();
         if count > 0 && state.sender.transactions.obstacle().is_none() {
             tracing::warn!(
-                "a producer is dropped with {count} records unsent; they are lost if the process ends first: call flush"
+                "a producer was dropped with {count} unsent records, which are lost if the process \
+                 exits before they are sent; call flush first"
             );
         }
         state.sender.close_all();
@@ -105,7 +107,7 @@ impl Shared {
     }
 }
 
-/// If the runtime drops it, nobody waits for ever.
+/// The background task. If the runtime drops it, all pending records fail, so that no caller waits forever.
 struct Task(Arc<Shared>);
 
 impl Drop for Task {
@@ -119,14 +121,17 @@ impl Drop for Task {
 impl Task {
     async fn run(self) {
         let Shared { cluster, state, new_view, block_ms_max, .. } = &*self.0;
-        let (mut calls, mut wake_at, mut gives_up_at) =
-            (Calls::<State>::new(), cluster.runtime.mono(), NEVER);
+        let mut calls = Calls::<State>::new();
+        let mut wake_at = cluster.runtime.mono();
+        let mut gives_up_at = NEVER;
         loop {
             let answers = calls.next(&*cluster.runtime, &cluster.signal, wake_at).await;
-            let (mut timer, view) = (Timer::at(cluster.runtime.mono()), cluster.view());
+            let mut timer = Timer::at(cluster.runtime.mono());
+            let view = cluster.view();
             let mut state = lock(state);
             answers.into_iter().for_each(|handle| handle(&mut state, timer.now));
-            let (State { sender, links, is_abandoned }, now) = (&mut *state, timer.now);
+            let State { sender, links, is_abandoned } = &mut *state;
+            let now = timer.now;
             if !Arc::ptr_eq(&view, &sender.view) {
                 links.retain(|node, _| view.brokers.get(node) == sender.view.brokers.get(node));
                 sender.handle_view(now, view);
@@ -190,9 +195,9 @@ fn start(
 
 fn start_transactional(cluster: Arc<Cluster>, calls: &mut Calls<State>, request: Request, is_v2: bool) {
     let id = cluster.values.optional("transactional.id").map(crate::partition::text);
-    let (target, lane) =
-        (id.map_or(Target::Any, |id| Target::Coordinator(KeyType::Transaction, id)), Lane::Other);
-    // Version 5 of EndTxn and of TxnOffsetCommit means version 2 of transactions.
+    let target = id.map_or(Target::Any, |id| Target::Coordinator(KeyType::Transaction, id));
+    let lane = Lane::Other;
+    // Sending version 5 of EndTxn or TxnOffsetCommit selects transaction protocol version 2.
     let version_max = if is_v2 { i16::MAX } else { 4 };
     match request {
         Request::Init(request) => {

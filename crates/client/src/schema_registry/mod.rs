@@ -1,6 +1,7 @@
-//! Keys and values in Avro, JSON Schema or Protobuf, through any registry with Confluent's API.
+//! Reads and writes keys and values in Avro, JSON Schema or Protobuf, using any schema registry that has
+//! Confluent's API.
 //!
-//! Records are written in the format of Confluent's serializers, from and to serde types.
+//! This module converts between serde types and the wire format of Confluent's serializers.
 //!
 //! ```no_run
 //! use klamm_client::schema_registry::SchemaRegistry;
@@ -35,8 +36,9 @@
 //!
 //! # How types are mapped
 //!
-//! Fields are matched by their names in the schema. A record is read with the schema that it was written with: fields that
-//! the Rust type lacks are skipped, and one that the record lacks needs an `Option` or `#[serde(default)]`.
+//! Fields are matched by their names in the schema. A record is read with the schema that it was written
+//! with. Fields that the Rust type lacks are skipped, and a field that the record lacks must be an `Option`
+//! or have `#[serde(default)]`.
 //!
 //! | In the schema | In Rust |
 //! |---|---|
@@ -51,8 +53,8 @@
 //! | `google.protobuf.Timestamp`, `google.type.Date`, `google.type.TimeOfDay` | ISO 8601 text |
 //! | Avro's `uuid` | `String`, or a UUID type that serializes as text |
 //!
-//! Data contract rules are not carried out. A [`Serializer`] refuses a schema that has rules for writing, because it would
-//! otherwise write fields in the clear that should be encrypted.
+//! Data contract rules are not executed. A [`Serializer`] rejects a schema that has rules for writing,
+//! because it could otherwise write fields in plaintext that should be encrypted.
 
 mod client;
 pub(crate) mod recent;
