@@ -1,4 +1,4 @@
-//! `kafka-configs`: settings, quotas and the credentials of SCRAM.
+//! `kafka-configs`, which manages configuration, quotas and SCRAM credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,40 +22,40 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --describe: print what is set
-    --all: and the defaults too
-    --alter: change it
-    --add-config K=V,K=[V,V]: set these
-    --add-config-file FILE: or those of a properties file
-    --delete-config K,K...: take these back
+    --describe: print the dynamic configuration
+    --all: with --describe, also print the defaults
+    --alter: change the configuration
+    --add-config K=V,K=[V,V]: set these keys
+    --add-config-file FILE: set the keys in this properties file
+    --delete-config K,K...: reset these keys to their defaults
     --entity-type TYPE...: topics, brokers, broker-loggers, groups, client-metrics, users, clients or ips
-    --entity-name NAME...: which one of that type
-    --entity-default: or the default of that type
-    --topic NAME: type and name in one
-    --broker ID: the same for a broker
-    --broker-logger ID: its log levels
-    --group ID: a group
-    --client-metrics NAME: a subscription to metrics
-    --user NAME: a user's quotas and credentials
-    --client ID: a client's quotas
-    --ip ADDRESS: an address's quota
-    --broker-defaults: the default of all brokers
-    --user-defaults: of all users
-    --client-defaults: of all clients
-    --ip-defaults: of all addresses";
+    --entity-name NAME...: the name of the entity
+    --entity-default: select the default entity of that type
+    --topic NAME: select a topic, instead of using --entity-type and --entity-name
+    --broker ID: select a broker
+    --broker-logger ID: select a broker's log levels
+    --group ID: select a group
+    --client-metrics NAME: select a client metrics subscription
+    --user NAME: select a user's quotas and credentials
+    --client ID: select a client's quotas
+    --ip ADDRESS: select an IP address's quota
+    --broker-defaults: select the defaults for all brokers
+    --user-defaults: select the defaults for all users
+    --client-defaults: select the defaults for all clients
+    --ip-defaults: select the defaults for all IP addresses";
 
-/// Kafka's default, and its least.
+/// Kafka's default iteration count, which is also its minimum.
 const SCRAM_ITERATIONS: i32 = 4096;
 
 #[derive(Clone, Copy)]
 struct Entity<'a> {
     /// `topics`, `users` and so on.
     entity_type: &'a str,
-    /// `None` is each, and empty the default.
+    /// `None` selects every entity of the type, and an empty name selects the default entity.
     name: Option<&'a str>,
 }
 
-/// `None` deletes.
+/// The new value of each key. `None` deletes the key.
 type Changes = BTreeMap<String, Option<String>>;
 
 impl Entity<'_> {
@@ -99,9 +99,11 @@ impl Entity<'_> {
 async fn run(options: &Options) -> Result<()> {
     options.exactly_one(&["describe", "alter"])?;
     options.only_with("alter", &["add-config", "add-config-file", "delete-config"])?;
-    let (entities, changes) = (entities(options)?, changes(options)?);
+    let entities = entities(options)?;
+    let changes = changes(options)?;
     let first = *entities.first().context("At least one entity type must be specified")?;
-    let (admin, name) = (options.admin().await?, first.name.unwrap_or_default());
+    let admin = options.admin().await?;
+    let name = first.name.unwrap_or_default();
     match (options.has("alter"), first.config_kind()) {
         (false, Some(kind)) => return describe(&admin, first, kind, options.has("all")).await,
         (false, None) => return describe_quotas(&admin, &entities).await,
@@ -127,7 +129,7 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
-    // Types and names are paired by their order, wherever they stand.
+    // Types and names are paired in order, regardless of their position on the command line.
     let mut names =
         options.given.iter().filter(|it| ["entity-name", "entity-default"].contains(&it.0)).map(|it| &*it.1);
     let mut all: Vec<_> = options
@@ -170,7 +172,7 @@ fn changes(options: &Options) -> Result<Changes> {
     Ok(all)
 }
 
-/// `a=1,b=[2,3]`. An error does not repeat the text, which may hold a password.
+/// Parses a list such as `a=1,b=[2,3]`. The error does not repeat the text, which may contain a password.
 fn pairs(text: &str) -> Result<Changes> {
     let mut is_in_brackets = false;
     let parts = text.split_terminator(|letter| {
@@ -184,7 +186,7 @@ fn pairs(text: &str) -> Result<Changes> {
     parts
         .map(pair)
         .collect::<Option<_>>()
-        .context("Invalid entity config: write it as key=val or key=[val1,val2]")
+        .context("Invalid entity config: expected key=val or key=[val1,val2]")
 }
 
 async fn names(admin: &Admin, kind: ConfigKind) -> Result<Vec<String>> {
@@ -229,14 +231,15 @@ async fn describe(admin: &Admin, entity: Entity<'_>, kind: ConfigKind, shows_all
                 .synonyms
                 .iter()
                 .map(|(source, key, value)| format!("{source}:{key}={}", or(value.as_ref(), "null")));
-            let (value, synonyms) = (or(it.value.as_ref(), "null"), joined(synonyms, ", "));
+            let value = or(it.value.as_ref(), "null");
+            let synonyms = joined(synonyms, ", ");
             out!("  {key}={value} sensitive={} synonyms={{{synonyms}}}", it.is_sensitive);
         }
     }
     Ok(())
 }
 
-/// Of those that are named.
+/// Builds a quota entity from those `entities` that have a name.
 fn quota_entity(entities: &[Entity<'_>]) -> QuotaEntity {
     let part = |it: &Entity<'_>| {
         Some((it.quota_type().to_owned(), Some(it.name?.to_owned()).filter(|it| !it.is_empty())))
@@ -252,7 +255,8 @@ async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
             let kind = kind.replace("user", "user-principal");
             name.as_ref().map_or_else(|| format!("the default {kind}"), |name| format!("{kind} '{name}'"))
         });
-        // The broker's map, then the client's.
+        // In Kafka, the quotas pass through the broker's hash map and then the client's. Both affect the
+        // order.
         let quotas = java::hash_order(quotas, |it| java::hash(&it.0));
         let quotas = java::sized_hash_order(quotas.len(), quotas, |it| java::hash(&it.0));
         let quotas = quotas.iter().map(|(key, value)| format!("{key}={}", java::double(*value)));
@@ -273,8 +277,8 @@ async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
 }
 
 async fn alter_quotas(admin: &Admin, entity: QuotaEntity, changes: Changes) -> Result<()> {
-    let (current, mut new) =
-        (admin.describe_quotas(&entity).await?.remove(&entity).unwrap_or_default(), BTreeMap::new());
+    let current = admin.describe_quotas(&entity).await?.remove(&entity).unwrap_or_default();
+    let mut new = BTreeMap::new();
     for (key, value) in changes {
         ensure!(
             value.is_some() || current.contains_key(&key),
@@ -290,7 +294,7 @@ async fn alter_quotas(admin: &Admin, entity: QuotaEntity, changes: Changes) -> R
 
 async fn alter_user(admin: &Admin, entities: &[Entity<'_>], changes: Changes) -> Result<()> {
     let [Entity { entity_type: "users", name: Some(user) }] = *entities else {
-        bail!("only a user has SCRAM credentials")
+        bail!("SCRAM credentials can only be set on a user")
     };
     let changes: Result<Vec<_>> =
         changes.iter().map(|(key, value)| credential(key, value.as_deref())).collect();
@@ -304,13 +308,13 @@ fn credential(key: &str, value: Option<&str>) -> Result<ScramChange> {
     let mechanism: ScramMechanism = key
         .parse()
         .ok()
-        .with_context(|| format!("{key} is no SCRAM mechanism; quotas take a call of their own"))?;
+        .with_context(|| format!("{key} is not a SCRAM mechanism; change quotas in a separate command"))?;
     let Some(value) = value else { return Ok(ScramChange::Delete(mechanism)) };
     let (count, rest) =
         value.strip_prefix("iterations=").and_then(|it| it.split_once(',')).unwrap_or(("-1", value));
     let (count, password) =
         (count.parse().ok().zip(rest.strip_prefix("password=").filter(|it| !it.is_empty()))).with_context(
-            || format!("Invalid credential property: write it as {key}=[iterations=N,password=P]"),
+            || format!("Invalid credential property: expected {key}=[iterations=N,password=P]"),
         )?;
     Ok(ScramChange::Set(mechanism, password.to_owned(), if count == -1 { SCRAM_ITERATIONS } else { count }))
 }
@@ -320,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brackets_hold_commas() {
+    fn commas_inside_brackets_do_not_split_values() {
         assert_eq!(
             format!("{:?}", pairs("a = 1,b=[x=2,y],c=,").unwrap()),
             r#"{"a": Some("1"), "b": Some("x=2,y"), "c": Some("")}"#

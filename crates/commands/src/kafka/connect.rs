@@ -1,4 +1,5 @@
-//! From options to clients. Contexts and `KLAMM_*` play no part: a script gets the cluster that it names.
+//! Creates clients from a tool's options. Contexts and `KLAMM_*` variables are ignored, so a script always
+//! connects to the cluster that it names.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tokio::time::Instant;
 use super::options::Options;
 use crate::exit::say;
 
-/// Kafka's `default.api.timeout.ms`.
+/// The default of Kafka's `default.api.timeout.ms`.
 const PATIENCE_MS: u64 = 60_000;
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -20,22 +21,25 @@ impl Options {
         patiently(&properties, || Admin::connect(&properties)).await
     }
 
-    /// The weakest first: `defaults`, `--command-config`, `--command-property`, `--bootstrap-server`.
+    /// Returns the client properties. In increasing order of precedence, they come from `defaults`,
+    /// `--command-config`, `--command-property` and `--bootstrap-server`.
     pub(super) fn client_properties(&self, defaults: &[(&str, &str)]) -> Result<Properties> {
         let defaults = defaults.iter().fold(Properties::new(), |all, (key, value)| all.set(key, value));
         let all = defaults.and(&self.properties("command-config", "command-property")?);
         Ok(self.on_top(all, &[("bootstrap-server", "bootstrap.servers")]))
     }
 
-    /// With a property for each of these options that is given.
+    /// For each option in `keys_by_option` that was given, sets the corresponding property.
     pub(super) fn on_top(&self, all: Properties, keys_by_option: &[(&str, &str)]) -> Properties {
         crate::session::with_flags(all, keys_by_option.iter().map(|(option, key)| (*key, self.get(option))))
     }
 
-    /// Those in the file that one option names, and on top the `KEY=VALUE` of another.
+    /// Reads the properties file named by `file_option`, and overrides it with the `KEY=VALUE` pairs of
+    /// `pair_option`.
     pub(super) fn properties(&self, file_option: &str, pair_option: &str) -> Result<Properties> {
         let of_file = self.get(file_option).map(Properties::from_file).transpose()?.unwrap_or_default();
-        // Read as a file, in which a key that only Java's client knows is a warning and not an error.
+        // The pairs are parsed as a file, because in a file a key that only the Java client knows is a
+        // warning and not an error.
         let escaped =
             |text: &str| String::from_iter(text.encode_utf16().map(|unit| format!("\\u{unit:04x}")));
         let pairs = self.all(pair_option).into_iter().map(|pair| pair.split_once('=').unwrap_or((pair, "")));
@@ -45,12 +49,15 @@ impl Options {
     }
 }
 
-/// Waits for a broker that is not up yet: start-up scripts rely on Kafka's tools doing so.
+/// Calls `connect` repeatedly until a broker is reachable or the timeout expires. Startup scripts rely on
+/// Kafka's tools waiting like this.
 pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
     properties: &Properties,
     connect: impl Fn() -> F,
 ) -> Result<T> {
-    let (property, began, mut has_warned) = ("default.api.timeout.ms", Instant::now(), false);
+    let property = "default.api.timeout.ms";
+    let began = Instant::now();
+    let mut has_warned = false;
     let after_ms = properties.get(property).and_then(|it| it.trim().parse().ok()).unwrap_or(PATIENCE_MS);
     loop {
         match connect().await {
@@ -59,7 +66,7 @@ pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
             }
             Err(error @ Error::Network { .. }) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    say(format_args!("WARN {error}; trying for {after_ms} ms ({property})"));
+                    say(format_args!("WARN {error}; retrying for up to {after_ms} ms ({property})"));
                 }
                 tokio::time::sleep(PAUSE).await;
             }

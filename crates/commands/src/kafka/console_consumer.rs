@@ -1,6 +1,7 @@
-//! `kafka-console-consumer`. As Kafka's, it ends with 0 after `--timeout-ms` and after a poll that fails.
+//! `kafka-console-consumer`. Like Kafka's tool, it exits with 0 after `--timeout-ms` and after a failed poll.
 //!
-//! **Invariant:** what is committed has been written to stdout, or was passed over by `--skip-message-on-error`.
+//! **Invariant:** A record's offset is committed only after the record has been written to stdout or skipped
+//! by `--skip-message-on-error`.
 
 use std::io::Write;
 use std::time::Duration;
@@ -32,25 +33,26 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --topic NAME: what to read
-    --include REGEX: or all topics that match
-    --partition N: only this one
-    --offset OFFSET: where to begin in it; a number, earliest or latest
-    --from-beginning: where nothing is committed, begin at the first record
-    --group ID: be a member of this group, and commit
-    --max-messages N: end after so many records
-    --timeout-ms MS: end after so long without one
+    --topic NAME: the topic to read
+    --include REGEX: read all topics that match
+    --partition N: read only this partition
+    --offset OFFSET: where to start in that partition; a number, earliest or latest
+    --from-beginning: start at the first record if there is no committed offset
+    --group ID: join this consumer group and commit offsets
+    --max-messages N: exit after this many records
+    --timeout-ms MS: exit if no record arrives for this long
     --isolation-level LEVEL: read_committed or read_uncommitted
-    --command-property KEY=VALUE...: a property of the consumer
+    --command-property KEY=VALUE...: set a consumer property
     --formatter-property KEY=VALUE...: print.*, key.separator, line.separator, headers.separator, null.literal
-    --formatter-config FILE: the same from a file
-    --formatter CLASS: only Kafka's DefaultMessageFormatter and NoOpMessageFormatter
-    --key-deserializer CLASS: one of Kafka's for text and numbers
-    --value-deserializer CLASS: the same for values
-    --skip-message-on-error: pass over a record that cannot be deserialized
-    --enable-systest-events: print shutdown_complete at the end";
+    --formatter-config FILE: read formatter properties from a file
+    --formatter CLASS: only Kafka's DefaultMessageFormatter and NoOpMessageFormatter are supported
+    --key-deserializer CLASS: one of Kafka's deserializers for text and numbers, applied to keys
+    --value-deserializer CLASS: one of Kafka's deserializers for text and numbers, applied to values
+    --skip-message-on-error: skip records that cannot be deserialized
+    --enable-systest-events: print shutdown_complete on exit";
 
-/// The next records; `None` after `idle` without any. What can pass, such as a topic that is not there yet, is waited for.
+/// Returns the next records, or `None` if none arrive within `idle`. Keeps polling after retriable errors,
+/// such as a topic that does not exist yet.
 pub(super) async fn poll(consumer: &mut Consumer, idle: Duration) -> Result<Option<Records>, Error> {
     let next = async {
         loop {
@@ -69,7 +71,9 @@ async fn run(options: &Options) -> Result<()> {
     options.only_with("partition", &["offset"])?;
     options.excludes("offset", &["from-beginning"])?;
     options.excludes("partition", &["group"])?;
-    let (formatter, properties, start) = (Formatter::new(options)?, properties(options)?, start(options)?);
+    let formatter = Formatter::new(options)?;
+    let properties = properties(options)?;
+    let start = start(options)?;
     let mut consumer = patiently(&properties, || Consumer::builder(&properties).connect()).await?;
     match (options.get("topic"), options.parsed("partition")?) {
         (Some(topic), Some(partition)) => {
@@ -87,7 +91,7 @@ async fn run(options: &Options) -> Result<()> {
         outcome = read(options, &mut consumer, &formatter, &mut count) => outcome,
     };
     if let Err(error) = consumer.close().await {
-        say(format_args!("WARN the offsets are not committed: {error}"));
+        say(format_args!("WARN could not commit the offsets: {error}"));
     }
     say(format_args!("Processed a total of {count} messages"));
     if options.has("enable-systest-events") {
@@ -116,7 +120,7 @@ fn start(options: &Options) -> Result<Position> {
         "earliest" => Ok(Position::Beginning),
         "latest" => Ok(Position::End),
         text => (text.parse().ok().filter(|it| *it >= 0).map(Position::Offset))
-            .ok_or_else(|| wrong_use("--offset is earliest, latest, or a number from 0 on")),
+            .ok_or_else(|| wrong_use("--offset must be earliest, latest or a non-negative number")),
     }
 }
 
@@ -127,15 +131,14 @@ async fn read(
     count: &mut u64,
 ) -> Result<()> {
     let limit = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
-    let (count_max, idle) = (
-        limit("max-messages")?.unwrap_or(u64::MAX),
-        limit("timeout-ms")?.map_or(Duration::MAX, Duration::from_millis),
-    );
-    let (mut text, mut outcome) = (Vec::new(), Ok(()));
+    let count_max = limit("max-messages")?.unwrap_or(u64::MAX);
+    let idle = limit("timeout-ms")?.map_or(Duration::MAX, Duration::from_millis);
+    let mut text = Vec::new();
+    let mut outcome = Ok(());
     while *count < count_max && outcome.is_ok() {
         let polled = poll(consumer, idle).await;
         let Ok(Some(records)) = polled else {
-            let late = || Exception::new("common.errors.Timeout", "no record within --timeout-ms");
+            let late = || Exception::new("common.errors.Timeout", "no record arrived within --timeout-ms");
             let exception = polled.as_ref().err().map_or_else(late, Exception::of);
             say(format_args!("ERROR Error processing message, terminating consumer process: {exception}"));
             break;
@@ -165,7 +168,7 @@ async fn read(
     outcome
 }
 
-/// From bytes to text; `None` if they have the wrong length.
+/// Converts bytes to text. Returns `None` if they have the wrong length for the type.
 type Deserializer = fn(&[u8]) -> Option<String>;
 
 fn deserializer(class: &str) -> Option<Deserializer> {
@@ -183,7 +186,7 @@ fn deserializer(class: &str) -> Option<Deserializer> {
 }
 
 struct Formatter {
-    /// What is printed, in its order.
+    /// The fields to print, in order.
     fields: Vec<(&'static str, Option<Deserializer>)>,
     key_separator: String,
     line_separator: String,
@@ -193,7 +196,7 @@ struct Formatter {
 
 impl Formatter {
     fn new(options: &Options) -> Result<Self> {
-        let no_class = |class| options.refuse(class, "Java classes are not loaded");
+        let no_class = |class| options.refuse(class, "Java classes cannot be loaded");
         let names: &[_] = match options.get("formatter") {
             None | Some("org.apache.kafka.tools.consumer.DefaultMessageFormatter") => {
                 &["timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value"]
@@ -206,7 +209,7 @@ impl Formatter {
             &[("key-deserializer", "key.deserializer"), ("value-deserializer", "value.deserializer")],
         );
         if let Some((key, _)) = properties.iter().find(|it| it.0.contains(".deserializer.")) {
-            return Err(options.refuse(key, "deserializers have no settings"));
+            return Err(options.refuse(key, "deserializers cannot be configured"));
         }
         let mut fields = Vec::new();
         for &name in names {
@@ -264,7 +267,7 @@ impl Formatter {
             let wrong = || {
                 Exception::new(
                     "common.errors.Serialization",
-                    format!("{} bytes are no such number", bytes.len()),
+                    format!("a value of {} bytes has the wrong length for this number type", bytes.len()),
                 )
             };
             text.extend(deserialize(bytes).ok_or_else(wrong)?.as_bytes());

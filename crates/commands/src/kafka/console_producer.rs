@@ -1,4 +1,5 @@
-//! `kafka-console-producer`. As Kafka's, it tells of a record that fails and goes on, unless `--sync` is given.
+//! `kafka-console-producer`. Like Kafka's tool, it reports a failed record and continues, unless `--sync` is
+//! given.
 
 use std::io::IsTerminal;
 
@@ -30,13 +31,13 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --topic NAME: where the lines of stdin go
-    --sync: wait for each record, and stop at one that fails
+    --topic NAME: the topic to write the lines of stdin to
+    --sync: wait for each record, and stop at the first failure
     --reader-property KEY=VALUE...: parse.key, key.separator, parse.headers, headers.*, null.marker, ignore.error
-    --reader-config FILE: the same from a file
-    --line-reader CLASS: only Kafka's LineMessageReader
-    --command-property KEY=VALUE...: a property of the producer
-    --compression-codec [CODEC]: compression.type; gzip without a value
+    --reader-config FILE: read reader properties from a file
+    --line-reader CLASS: only Kafka's LineMessageReader is supported
+    --command-property KEY=VALUE...: set a producer property
+    --compression-codec [CODEC]: compression.type; gzip if no value is given
     --batch-size BYTES: batch.size
     --max-partition-memory-bytes BYTES: batch.size; deprecated
     --message-send-max-retries N: retries
@@ -63,13 +64,14 @@ const KEYS_BY_OPTION: &[(&str, &str)] = &[
     ("socket-buffer-size", "send.buffer.bytes"),
 ];
 
-/// Above the 100 MiB that brokers take in one request; it bounds the memory for an input without line ends.
+/// The maximum line length, which bounds memory use for input without line breaks. It is above the 100 MiB
+/// that brokers accept in one request.
 const LINE_BYTES_MAX: usize = 256 << 20;
 
 async fn run(options: &Options) -> Result<()> {
     let topic: String = options.required("topic")?;
     if options.get("line-reader").is_some_and(|class| class != "org.apache.kafka.tools.LineMessageReader") {
-        return Err(options.refuse("--line-reader", "Java classes are not loaded"));
+        return Err(options.refuse("--line-reader", "Java classes cannot be loaded"));
     }
     if options.has("max-partition-memory-bytes") {
         out!(
@@ -104,7 +106,7 @@ async fn run(options: &Options) -> Result<()> {
         outcome = each_line(send) => outcome,
         () = interruption() => Err(Interrupted.into()),
     };
-    // `report` has told of each failure.
+    // `report` has already printed each failure.
     let _ = producer.flush().await;
     outcome
 }
@@ -116,10 +118,13 @@ fn tell(topic: &str, record_count: usize, error: &Error) {
     ));
 }
 
-/// As in Java, a line ends with `\n`, `\r` or both.
+/// Calls `handle` for each line of stdin. As in Java, a line ends with `\n`, `\r` or `\r\n`.
 async fn each_line(handle: impl AsyncFn(&[u8], u64) -> Result<()>) -> Result<()> {
     let is_typed = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-    let (mut chunks, mut line, mut number, mut last_end) = (read_ahead(None), Vec::new(), 1, b'\n');
+    let mut chunks = read_ahead(None);
+    let mut line = Vec::new();
+    let mut number = 1;
+    let mut last_end = b'\n';
     loop {
         if is_typed {
             write(">");
@@ -133,15 +138,16 @@ async fn each_line(handle: impl AsyncFn(&[u8], u64) -> Result<()>) -> Result<()>
                 number += 1;
             }
             line.clear();
-            (start, last_end) = (end + 1, chunk[end]);
+            start = end + 1;
+            last_end = chunk[end];
         }
         line.extend_from_slice(&chunk[start..]);
-        ensure!(line.len() <= LINE_BYTES_MAX, "line {number} has no end within {LINE_BYTES_MAX} bytes");
+        ensure!(line.len() <= LINE_BYTES_MAX, "line {number} is longer than {LINE_BYTES_MAX} bytes");
     }
     if line.is_empty() { Ok(()) } else { handle(&line, number).await }
 }
 
-/// Takes a line apart into headers, key and value.
+/// Splits a line into headers, key and value.
 struct Reader {
     /// `None` if lines have no headers.
     headers_delimiter: Option<String>,
@@ -170,7 +176,8 @@ impl Reader {
             ("headers.key.separator", ":"),
         ]
         .map(|(key, default)| properties.get(key).unwrap_or(default));
-        let ([after_key, after_headers, between, within], null_marker) = (all, properties.get("null.marker"));
+        let [after_key, after_headers, between, within] = all;
+        let null_marker = properties.get("null.marker");
         ensure!(
             after_headers != between && after_headers != within && between != within,
             "headers.delimiter, headers.separator and headers.key.separator may not be equal"
@@ -210,7 +217,7 @@ impl Reader {
             split(rest.unwrap_or(line), self.key_separator.as_deref(), "key separator")?.unzip();
         let mut pairs: Vec<_> =
             block.and_then(unless_null).iter().flat_map(|it| self.headers_separator.split(it)).collect();
-        // Java's `split` drops what is empty at the end.
+        // Java's `String.split` drops trailing empty strings.
         while pairs.len() > 1 && pairs.pop_if(|it| it.is_empty()).is_some() {}
         let header = |pair| {
             let (name, value) =
@@ -231,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_have_headers_keys_and_nulls() {
+    fn parses_headers_keys_and_null_markers() {
         let properties =
             Properties::new().set("parse.key", true).set("parse.headers", true).set("null.marker", "N");
         let strict = Reader::new(&properties).unwrap();

@@ -1,4 +1,4 @@
-//! `kafka-consumer-groups`. As Kafka's, it prints most failures on stdout and ends with 0.
+//! `kafka-consumer-groups`. Like Kafka's tool, it prints most failures on stdout and exits with 0.
 
 mod describe;
 mod reset;
@@ -27,33 +27,33 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --list: print the names of consumer groups
-    --describe: print their offsets, members or state
-    --delete: delete groups without members
-    --delete-offsets: forget a group's offsets of some topics
-    --reset-offsets: move the offsets of groups without members
-    --validate-regex REGEX: check a pattern for a subscription
-    --group ID...: which group
-    --all-groups: or all
-    --topic NAME[:0,1]...: which topic, or which partitions of it
-    --all-topics: or all that the group has offsets of
-    --offsets: describe offsets and lag, which is the default
+    --list: list the consumer groups
+    --describe: print the offsets, members or state of groups
+    --delete: delete groups that have no active members
+    --delete-offsets: delete a group's offsets for some topics
+    --reset-offsets: reset the offsets of groups that have no active members
+    --validate-regex REGEX: validate a subscription pattern
+    --group ID...: the group to act on
+    --all-groups: act on all groups
+    --topic NAME[:0,1]...: the topic, or some of its partitions
+    --all-topics: all topics that the group has offsets for
+    --offsets: describe offsets and lag (the default)
     --members: describe members
-    --state [STATES]: describe the state; or list states, or only groups in these
-    --type [TYPES]: list types, or only groups of these
-    --verbose: describe epochs and assignments too
-    --to-earliest: reset to the first record
-    --to-latest: to the end
-    --to-current: to what is committed
-    --to-offset N: to that offset
-    --to-datetime 2026-01-31T12:00:00.000: to that time, in UTC unless it has an offset
-    --by-duration PT2H: to so long ago
-    --shift-by N: forward, or back if negative
-    --from-file FILE: to what --export has written
+    --state [STATES]: describe the group state; with --list, show states or filter by them
+    --type [TYPES]: with --list, show group types or filter by them
+    --verbose: also describe epochs and assignments
+    --to-earliest: reset to the earliest offset
+    --to-latest: reset to the latest offset
+    --to-current: reset to the committed offset
+    --to-offset N: reset to this offset
+    --to-datetime 2026-01-31T12:00:00.000: reset to this time, in UTC unless it includes a UTC offset
+    --by-duration PT2H: reset to this long ago
+    --shift-by N: move forward by N offsets, or back if N is negative
+    --from-file FILE: reset to the offsets in a file written with --export
     --dry-run: only show the new offsets
-    --execute: commit them
-    --export: print them as CSV
-    --timeout MS: how long to try";
+    --execute: commit the new offsets
+    --export: print the new offsets as CSV
+    --timeout MS: how long to keep retrying";
 
 const STATES: [&str; 7] =
     ["Dead", "CompletingRebalance", "Empty", "Stable", "Assigning", "Reconciling", "PreparingRebalance"];
@@ -96,7 +96,7 @@ fn check(options: &Options, action: &str) -> Result<()> {
         options.exactly_one(&["group", "all-groups"])?;
         ensure!(
             options.list::<String>("state")?.is_empty(),
-            wrong_use("--state takes a value with --list only")
+            wrong_use("--state takes a value only with --list")
         );
     }
     options.excludes("group", &["list"])?;
@@ -110,8 +110,8 @@ fn check(options: &Options, action: &str) -> Result<()> {
 async fn act(options: &Options, action: &str) -> Result<()> {
     let properties = options.client_properties(&[("default.api.timeout.ms", "30000")])?;
     let properties = options.on_top(properties, &[("timeout", "default.api.timeout.ms")]);
-    let (admin, mut ids) =
-        (patiently(&properties, || Admin::connect(&properties)).await?, options.all("group"));
+    let admin = patiently(&properties, || Admin::connect(&properties)).await?;
+    let mut ids = options.all("group");
     let mut listed = if ids.is_empty() { groups::list(&admin).await? } else { Vec::new() };
     listed.retain(groups::is_of_consumers);
     ids.extend(listed.iter().map(|it| &*it.group_id));
@@ -121,11 +121,11 @@ async fn act(options: &Options, action: &str) -> Result<()> {
         ("reset-offsets", _) => reset::run(options, &admin, &ids).await,
         ("delete", _) => delete(&admin, &ids).await,
         (_, [id]) => delete_offsets(options, &admin, id).await,
-        _ => Err(wrong_use("--delete-offsets takes one --group")),
+        _ => Err(wrong_use("--delete-offsets takes exactly one --group")),
     }
 }
 
-/// To Kafka's tool share groups and streams groups do not exist.
+/// Describes consumer groups. Like Kafka's tool, it reports share groups and streams groups as not found.
 async fn describe_consumers(admin: &Admin, ids: &[&str]) -> Result<Each<String, GroupDescription>> {
     let mut all = admin.describe_groups(ids).await?;
     for (id, described) in &mut all.0 {
@@ -151,9 +151,11 @@ fn list(options: &Options, groups: &[GroupListing]) -> Result<()> {
         }
         Ok(move |value: &str| wanted.is_empty() || wanted.iter().any(|it| it.eq_ignore_ascii_case(value)))
     };
-    let (takes_state, takes_type) = (filter("state", &STATES)?, filter("type", &["Classic", "Consumer"])?);
+    let takes_state = filter("state", &STATES)?;
+    let takes_type = filter("type", &["Classic", "Consumer"])?;
     let groups = groups.iter().filter(|it| takes_state(&it.state) && takes_type(&it.group_type));
-    let [shows_type, shows_state] = ["type", "state"].map(|name| options.has(name));
+    let shows_type = options.has("type");
+    let shows_state = options.has("state");
     if shows_type || shows_state {
         let rows: Vec<_> =
             groups.map(|it| cells![it.group_id, capitalized(&it.group_type), it.state]).collect();
@@ -191,7 +193,8 @@ fn selections(options: &Options) -> Result<Vec<Selection>> {
     options.all("topic").into_iter().map(|it| parse("topic", it)).collect()
 }
 
-/// To ask the others for an offset would be to wait out the timeout.
+/// Returns the partitions that have a leader. Requesting an offset for any other partition would block until
+/// the timeout.
 async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions> {
     let topics =
         admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
@@ -200,7 +203,8 @@ async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions
 }
 
 async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()> {
-    let (mut wanted, mut results) = (Partitions::new(), BTreeMap::new());
+    let mut wanted = Partitions::new();
+    let mut results = BTreeMap::new();
     for Selection { topic, partitions } in selections(options)? {
         wanted.extend(partitions.iter().map(|number| TopicPartition::new(&topic, *number)));
         if partitions.is_empty() {
@@ -213,7 +217,7 @@ async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()
     let deleted = admin.delete_group_offsets(id, wanted).await?;
     let of_group =
         [ErrorCode::GROUP_ID_NOT_FOUND, ErrorCode::GROUP_AUTHORIZATION_FAILED, ErrorCode::NON_EMPTY_GROUP];
-    // Without a partition nothing was sent, and the group may not exist.
+    // If there were no partitions, no request was sent, so the group's existence is still unknown.
     let verdict = if deleted.is_empty() {
         let is_known = groups::list(admin).await?.iter().any(|it| it.group_id == id);
         is_known.then_some(()).ok_or(Error::Refused {

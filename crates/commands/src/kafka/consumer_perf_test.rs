@@ -1,4 +1,5 @@
-//! `kafka-consumer-perf-test`. As in Kafka's, the last poll counts whole, also beyond `--num-records`.
+//! `kafka-consumer-perf-test`. As in Kafka's tool, all records of the last poll are counted, even beyond
+//! `--num-records`.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ pub(super) const TOOL: Tool = Tool {
     syntax: Syntax {
         deprecated: &[("messages", "num-records"), ("consumer.config", "command-config")],
         deprecation: "Warning: --OLD is deprecated. Use --NEW instead.",
-        refused: &[NO_METRICS, ("--date-format", "times have one format")],
+        refused: &[NO_METRICS, ("--date-format", "the date format is fixed")],
         ..Syntax::new("klamm bench consume", GRAMMAR)
     },
     failure_text: None,
@@ -26,20 +27,20 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --topic NAME: what to read
-    --include REGEX: or all topics that match
-    --num-records N: how many records
-    --group ID: in this group; else in a new one
-    --from-latest: where nothing is committed, begin at the end
-    --timeout MS: end after so long without a record; else 10000
+    --topic NAME: the topic to read
+    --include REGEX: read all topics that match
+    --num-records N: the number of records to read
+    --group ID: the consumer group to join (default: a new group)
+    --from-latest: start at the end if there is no committed offset
+    --timeout MS: exit if no record arrives for this long (default: 10000)
     --fetch-size BYTES: max.partition.fetch.bytes
     --socket-buffer-size BYTES: receive.buffer.bytes
-    --command-property KEY=VALUE...: a property of the consumer
-    --show-detailed-stats: lines of progress in place of the summary
-    --reporting-interval MS: between them; else 5000
-    --hide-header: without the headings";
+    --command-property KEY=VALUE...: set a consumer property
+    --show-detailed-stats: print periodic statistics instead of the summary
+    --reporting-interval MS: the time between lines of statistics (default: 5000)
+    --hide-header: do not print the header line";
 
-/// The counts at one moment.
+/// A snapshot of the counters.
 #[derive(Clone, Copy)]
 struct Progress {
     time_ms: i64,
@@ -54,13 +55,17 @@ impl Progress {
         Ok(time.strftime("%Y-%m-%d %H:%M:%S:%3f").to_string())
     }
 
-    /// Totals, with rates since `earlier`.
+    /// Formats the totals, and the rates since `earlier`.
     fn figures(&self, earlier: &Self) -> String {
-        let (all_ms, rebalance_ms) =
-            (self.time_ms - earlier.time_ms, self.rebalance_ms - earlier.rebalance_ms);
-        let (fetch_ms, count, mib) = (all_ms - rebalance_ms, self.record_count, self.size_bytes as f64 / MIB);
+        let all_ms = self.time_ms - earlier.time_ms;
+        let rebalance_ms = self.rebalance_ms - earlier.rebalance_ms;
+        let fetch_ms = all_ms - rebalance_ms;
+        let count = self.record_count;
+        let mib = self.size_bytes as f64 / MIB;
         let new = [mib - earlier.size_bytes as f64 / MIB, (count - earlier.record_count) as f64];
-        let [all, fetch] = [all_ms, fetch_ms].map(|ms| new.map(|it| it * 1e3 / ms.max(1) as f64));
+        let rates = |ms: i64| new.map(|it| it * 1e3 / ms.max(1) as f64);
+        let all = rates(all_ms);
+        let fetch = rates(fetch_ms);
         format!(
             "{mib:.4}, {:.4}, {count}, {:.4}, {rebalance_ms}, {fetch_ms}, {:.4}, {:.4}",
             all[0], all[1], fetch[0], fetch[1]
@@ -69,10 +74,11 @@ impl Progress {
 }
 
 async fn run(options: &Options) -> Result<()> {
-    let (source, count) = (options.exactly_one(&["topic", "include"])?, options.required("num-records")?);
+    let source = options.exactly_one(&["topic", "include"])?;
+    let count = options.required("num-records")?;
     let properties = options
         .client_properties(&[("client.id", "perf-consumer-client"), ("check.crcs", "false")])?
-        // Over the file's, whose offsets a measurement must not move.
+        // Overrides any group in the file, because a benchmark must not move that group's offsets.
         .set("group.id", format!("perf-consumer-{}", now_ms()))
         .set("auto.offset.reset", if options.has("from-latest") { "latest" } else { "earliest" });
     let keys = [
@@ -80,7 +86,8 @@ async fn run(options: &Options) -> Result<()> {
         ("fetch-size", "max.partition.fetch.bytes"),
         ("socket-buffer-size", "receive.buffer.bytes"),
     ];
-    let (properties, name) = (options.on_top(properties, &keys), options.required::<String>(source)?);
+    let properties = options.on_top(properties, &keys);
+    let name = options.required::<String>(source)?;
     let mut consumer = patiently(&properties, || Consumer::builder(&properties).connect()).await?;
     if source == "topic" { consumer.subscribe([name]) } else { consumer.subscribe_matching(&name) }?;
     if !options.has("hide-header") {
@@ -95,14 +102,14 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 async fn read(options: &Options, consumer: &mut Consumer, count: usize) -> Result<()> {
-    let (idle_ms, interval_ms) = (
-        options.parsed::<u32>("timeout")?.unwrap_or(10_000),
-        options.parsed("reporting-interval")?.unwrap_or(5_000),
-    );
+    let idle_ms = options.parsed::<u32>("timeout")?.unwrap_or(10_000);
+    let interval_ms = options.parsed("reporting-interval")?.unwrap_or(5_000);
     let idle_end = || tokio::time::Instant::now() + Duration::from_millis(idle_ms.into());
     let start = Progress { time_ms: now_ms(), record_count: 0, size_bytes: 0, rebalance_ms: 0 };
-    let (mut now, mut reported, mut joining_since_ms, mut deadline) =
-        (start, start, Some(start.time_ms), idle_end());
+    let mut now = start;
+    let mut reported = start;
+    let mut joining_since_ms = Some(start.time_ms);
+    let mut deadline = idle_end();
     while now.record_count < count {
         let event = tokio::time::timeout_at(deadline, consumer.next()).await.unwrap_or(Ok(None));
         now.time_ms = now_ms();
@@ -114,7 +121,8 @@ async fn read(options: &Options, consumer: &mut Consumer, count: usize) -> Resul
                     .flatten()
                     .map(<[u8]>::len)
                     .sum::<usize>();
-                (now.record_count, deadline) = (now.record_count + records.len(), idle_end());
+                now.record_count += records.len();
+                deadline = idle_end();
             }
             Ok(Some(Event::Assigned(_))) => {
                 now.rebalance_ms += joining_since_ms.take().map_or(0, |ms| now.time_ms - ms)

@@ -1,4 +1,4 @@
-//! `kafka-delete-records`. As Kafka's, it ends with 0 when single partitions are refused.
+//! `kafka-delete-records`. Like Kafka's tool, it exits with 0 even if individual partitions fail.
 
 use anyhow::{Context, Result};
 
@@ -15,7 +15,7 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = r#"
-    --offset-json-file FILE: what is kept begins at {"partitions":[{"topic":"t","partition":0,"offset":7}]}"#;
+    --offset-json-file FILE: the first offsets to keep, as in {"partitions":[{"topic":"t","partition":0,"offset":7}]}"#;
 
 async fn run(options: &Options) -> Result<()> {
     let file = json::read(options, "offset-json-file")?;

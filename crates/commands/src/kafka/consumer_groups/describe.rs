@@ -1,4 +1,4 @@
-//! `kafka-consumer-groups --describe`: a table for each group.
+//! `kafka-consumer-groups --describe`, which prints a table for each group.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,8 +14,10 @@ use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, or, out, table};
 
 pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
-    let (groups, is_verbose) = (super::describe_consumers(admin, ids).await?.all()?, options.has("verbose"));
-    let (mut committed, mut ends) = (BTreeMap::new(), BTreeMap::new());
+    let groups = super::describe_consumers(admin, ids).await?.all()?;
+    let is_verbose = options.has("verbose");
+    let mut committed = BTreeMap::new();
+    let mut ends = BTreeMap::new();
     if !options.has("members") && !options.has("state") {
         committed = admin.group_offsets(ids).await?.all()?;
         let assigned = groups.values().flat_map(|it| &it.members).flat_map(|it| &it.assignment);
@@ -53,7 +55,8 @@ fn print_offsets(
         members.iter().flat_map(|member| member.assignment.iter().map(move |at| (at, Some(member))));
     let others = committed.keys().filter(|at| !members.iter().any(|it| it.assignment.contains(at)));
     let rows = assigned.chain(others.map(|at| (at, None))).map(|(at, member)| {
-        let (offset, end) = (committed.get(at).map(|it| it.offset), ends.get(at).copied());
+        let offset = committed.get(at).map(|it| it.offset);
+        let end = ends.get(at).copied();
         let mut row =
             cells![id, at.topic, at.partition, or(committed.get(at).and_then(|it| it.leader_epoch), "-")];
         row.extend([offset, end, end.zip(offset).map(|it| it.0.saturating_sub(it.1))].map(|it| or(it, "-")));
@@ -112,7 +115,7 @@ fn print_members(id: &str, group: &GroupDescription, is_verbose: bool) {
     out!("\n{}", table(&columns, &Vec::from_iter(rows)));
 }
 
-/// `a:0,1;b:0`.
+/// Formats an assignment like `a:0,1;b:0`.
 fn assignment(partitions: &Partitions) -> String {
     let all = Vec::from_iter(partitions);
     let topics = all.chunk_by(|a, b| a.topic == b.topic);
@@ -134,8 +137,8 @@ fn print_state(id: &str, group: &GroupDescription, coordinator: &Broker, is_verb
         ("#MEMBERS", Fixed(0)),
     ];
     let coordinator = format!("{}:{}  ({})", coordinator.host, coordinator.port, coordinator.id);
-    let (assignor, epochs) =
-        (if group.assignor.is_empty() { "-" } else { &group.assignor }, group.epochs.unzip());
+    let assignor = if group.assignor.is_empty() { "-" } else { &group.assignor };
+    let epochs = group.epochs.unzip();
     let row = cells![
         id,
         coordinator,

@@ -30,7 +30,8 @@ const SCENARIOS: [&str; 8] = [
 type Plan = BTreeMap<TopicPartition, i64>;
 
 pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
-    let (scenario, mut rows) = (options.exactly_one(&SCENARIOS)?, Vec::new());
+    let scenario = options.exactly_one(&SCENARIOS)?;
+    let mut rows = Vec::new();
     if scenario != "from-file" {
         options.exactly_one(&["topic", "all-topics"])?;
     }
@@ -119,7 +120,7 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
             return at_time(
                 admin,
                 partitions,
-                time_ms.with_context(|| format!("an unreadable --{scenario}: {value}"))?,
+                time_ms.with_context(|| format!("invalid value for --{scenario}: {value}"))?,
             )
             .await;
         }
@@ -142,12 +143,13 @@ async fn selected(options: &Options, admin: &Admin) -> Result<Partitions> {
     let existing = crate::moves::current(admin, &named).await?;
     let missing = joined(named.iter().filter(|at| !existing.contains_key(at)), ",");
     ensure!(missing.is_empty(), "The partitions \"{missing}\" do not exist");
-    // Here Kafka prints no class.
+    // Kafka prints this error without an exception class.
     partitions_of(admin, &selections).await.map_err(|error| anyhow!(Exception::behind(&error).message))
 }
 
 async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<Plan> {
-    // The ends first: a record that comes between the two questions is not passed over.
+    // The end offsets are fetched first, so that a record that arrives between the two requests is not
+    // skipped.
     let mut plan = admin.offsets(partitions.clone(), Position::End).await?.all()?;
     let found = admin
         .offsets_for_times(partitions.into_iter().map(|at| (at, time_ms.max(0))).collect_ordered())
@@ -169,12 +171,12 @@ fn ago_ms(duration: &str) -> Option<i64> {
     spec::time_ms(duration).ok().filter(|_| duration.starts_with(['P', 'p']))
 }
 
-/// In UTC unless it says otherwise, whatever this machine's zone is.
+/// Parses a time in UTC unless it includes a UTC offset. The local time zone is never used.
 fn datetime_ms(text: &str) -> Option<i64> {
     text.parse().or_else(|_| format!("{text}Z").parse()).ok().map(jiff::Timestamp::as_millisecond)
 }
 
-/// Jackson, which writes Kafka's CSV, quotes a long cell without looking at it.
+/// Quotes a CSV cell as Jackson does for Kafka. Jackson quotes any long cell without inspecting it.
 fn quoted(cell: &str) -> String {
     let is_plain = cell.len() <= 24 && cell.chars().all(|letter| letter > ',');
     if is_plain { cell.to_owned() } else { format!("\"{}\"", cell.replace('"', "\"\"")) }
