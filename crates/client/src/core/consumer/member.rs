@@ -1,8 +1,12 @@
-//! Which partitions are the consumer's: by a classic group, by KIP-848, or all of them where there is no group.
+//! Group membership, which decides the partitions that a consumer owns.
 //!
-//! A protocol only sets the `target`. The task that polls makes `owned` equal to it, by events, and then clears it.
+//! The partitions come from the classic group protocol or from the KIP-848 protocol. A consumer without a
+//! group owns all partitions of its topics.
 //!
-//! **Invariant:** the group is never told that a partition is free while it is in `owned`.
+//! A protocol only sets `target`. The task that polls then emits the events that make `owned` equal to the
+//! target, and clears the target.
+//!
+//! **Invariant:** The member never reports a partition to the group as released while it is still in `owned`.
 
 mod classic;
 mod consumer;
@@ -34,7 +38,7 @@ pub(crate) enum Request {
 pub(crate) enum Answer {
     Join(join_group::JoinGroupResponse),
     Sync(sync_group::SyncGroupResponse),
-    /// Of Heartbeat or LeaveGroup.
+    /// The error code of a `Heartbeat` or `LeaveGroup` response.
     Code(i16),
     Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatResponse),
 }
@@ -42,49 +46,50 @@ pub(crate) enum Answer {
 #[derive(Clone, Default)]
 pub(crate) struct Subscription {
     pub(crate) topics: BTreeSet<Arc<str>>,
-    /// As it was given, and anchored.
+    /// The pattern as the user wrote it, and the compiled form that is anchored to match a whole name.
     pub(crate) pattern: Option<(String, regex::Regex)>,
 }
 
 pub(crate) struct Target {
     pub(crate) partitions: Partitions,
-    /// False for what is kept while joining.
+    /// False if `partitions` is not a new assignment, but the set that the member keeps while it rejoins.
     pub(crate) is_assignment: bool,
 }
 
 pub(crate) struct Member {
     settings: Arc<Settings>,
     pub(crate) subscription: Option<Subscription>,
-    /// The subscription's topics by the last view.
+    /// The topics that match the subscription in the latest view.
     topics: BTreeSet<Arc<str>>,
     pub(crate) member_id: WireStr,
-    /// Or member epoch; -1 outside the group.
+    /// The generation, or the member epoch under KIP-848. It is -1 outside the group.
     pub(crate) generation: i32,
     pub(crate) owned: Partitions,
     pub(crate) target: Option<Target>,
-    /// The last target that was an assignment.
+    /// The most recent target that was an assignment.
     assigned: Option<Partitions>,
-    /// Partitions that are gone without having been revoked, for the consumer to take.
+    /// The partitions that were lost without being revoked. The consumer's core takes them from here.
     pub(crate) lost: Partitions,
     pub(crate) error: Option<Error>,
-    /// From a poll until it leaves.
+    /// True from a poll until the member leaves the group.
     is_active: bool,
     is_leaving: bool,
-    /// The number of the request whose answer counts, and when it was sent.
+    /// The ID and send time of the request in flight. Responses to any other request are ignored.
     asked: Option<(u64, MonoMs)>,
     request_count: u64,
-    /// When the last request was sent that the coordinator took as a sign of life.
+    /// The send time of the last request that the coordinator accepted as a sign of life.
     seen_at: MonoMs,
     backoff: Backoff,
     classic: classic::State,
     consumer: consumer::State,
 }
 
-/// A coordinator that has moved is found within these; else the session's end does the rest.
+/// How many times the member tries to leave its group. This is enough to find a coordinator that has moved;
+/// after that, the session timeout removes the member.
 pub(crate) const LEAVE_TRIES: u32 = 3;
 
 impl Member {
-    /// `own_id` is its member id for life under KIP-848 (KIP-1082).
+    /// Creates a member. Under KIP-848, `generated_id` is its member ID for its whole lifetime (KIP-1082).
     pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, own_id: String) -> Self {
         Self {
             member_id: if settings.is_classic { WireStr::default() } else { own_id.into() },
@@ -108,7 +113,7 @@ impl Member {
         }
     }
 
-    /// Whether that is news.
+    /// Activates the member if it can be activated, and returns whether its state changed.
     pub(crate) fn activate(&mut self) -> bool {
         self.can_activate() && !std::mem::replace(&mut self.is_active, true)
     }
@@ -123,7 +128,7 @@ impl Member {
 
     pub(crate) fn leave(&mut self) {
         if std::mem::take(&mut self.is_active) {
-            // A static member of a classic group keeps its place.
+            // A static member of a classic group does not send `LeaveGroup`, so that it keeps its membership.
             let is_silent =
                 self.member_id.is_empty() || self.settings.is_classic && self.settings.instance_id.is_some();
             self.is_leaving = self.settings.group_id.is_some() && !is_silent;
@@ -135,7 +140,8 @@ impl Member {
         }
     }
 
-    /// The request that leaves the group, regardless of backoff and of requests in flight. `None` if there is nothing to leave.
+    /// Returns the request that leaves the group, ignoring any backoff and any request in flight. Returns
+    /// `None` if no request is needed.
     pub(crate) fn leave_request(&mut self, now: MonoMs, view: &View) -> Option<Request> {
         self.leave();
         self.asked = None;
@@ -145,11 +151,15 @@ impl Member {
 
     pub(crate) fn lose(&mut self) {
         self.lost.append(&mut self.owned);
-        (self.generation, self.target, self.assigned, self.asked) = (-1, None, None, None);
-        (self.classic, self.consumer) = Default::default();
+        self.generation = -1;
+        self.target = None;
+        self.assigned = None;
+        self.asked = None;
+        self.classic = Default::default();
+        self.consumer = Default::default();
     }
 
-    /// Member id and generation for a commit; `None` while they are about to change.
+    /// Returns the member ID and generation to use in a commit, or `None` while they are about to change.
     pub(crate) fn credentials(&self) -> Option<(WireStr, i32)> {
         match self.subscription {
             None => Some((WireStr::default(), -1)),
@@ -158,12 +168,12 @@ impl Member {
         }
     }
 
-    /// The topics whose metadata it needs: a leader needs those of all members.
+    /// Returns the topics whose metadata the member needs. A group leader needs the topics of all members.
     pub(crate) fn watched(&self) -> impl Iterator<Item = &Arc<str>> {
         self.subscription.iter().flat_map(|it| &it.topics).chain(self.classic.led.keys())
     }
 
-    /// For a new view, and for a new subscription.
+    /// Resolves the subscription against `view`. Call this when the view or the subscription changes.
     pub(crate) fn handle_view(&mut self, view: &View) {
         let Some(Subscription { topics, pattern }) = &self.subscription else { return };
         let visible =
@@ -176,7 +186,8 @@ impl Member {
             None if self.knows_topics(view) => {
                 let all =
                     self.topics.iter().flat_map(|topic| of_topic(topic, 0..view.partition_count(topic)));
-                // A broker that lags may not know a topic yet: that must not cost its positions.
+                // Keep the owned partitions: a lagging broker may not know a topic yet, and that must not
+                // discard its positions.
                 self.aim_at(
                     all.chain(self.owned.iter().filter(|at| self.topics.contains(&at.topic)).cloned())
                         .collect_ordered(),
@@ -203,13 +214,15 @@ impl Member {
         }
     }
 
-    /// By now the coordinator may have given the partitions to another.
+    /// Gives up the membership if the session has timed out, because the coordinator may have reassigned the
+    /// partitions.
     pub(crate) fn expire(&mut self, timer: &mut Timer) {
         let waits_at_coordinator = self.classic.is_joining() && self.asked.is_some();
         let session_ms = self.settings.session_timeout_ms.max(3 * self.consumer.interval_ms);
         if self.generation >= 0 && !waits_at_coordinator && timer.is_due(self.seen_at.plus_ms(session_ms)) {
             tracing::warn!(
-                "group {}: no heartbeat was answered for {session_ms} ms, so its partitions are lost",
+                "group {}: no heartbeat succeeded for {session_ms} ms, so this consumer has lost its \
+                 partitions",
                 self.group_id()
             );
             self.lose();
@@ -268,7 +281,8 @@ impl Member {
         }
     }
 
-    /// What a refusal, of a commit too, says about the membership; false if nothing.
+    /// Updates the membership after an error from the coordinator, including the error of a commit. Returns
+    /// false if the error does not concern the membership.
     pub(crate) fn handle_refusal(&mut self, error: &Error) -> bool {
         match error.wire_code() {
             Code::RebalanceInProgress => self.classic.must_rejoin = true,
@@ -279,7 +293,8 @@ impl Member {
             Code::UnknownMemberId | Code::IllegalGeneration | Code::FencedMemberEpoch => self.lose(),
             Code::GroupIdNotFound if self.generation > 0 => self.lose(),
             Code::FencedInstanceId | Code::UnreleasedInstanceId => {
-                (self.is_active, self.error) = (false, Some(Error::Failed(Box::new(error.clone()))));
+                self.is_active = false;
+                self.error = Some(Error::Failed(Box::new(error.clone())));
                 self.lose();
             }
             _ => return false,

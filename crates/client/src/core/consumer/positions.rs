@@ -1,8 +1,12 @@
-//! Where the consumer is in each of its partitions, and what is fetched and not yet handed out.
+//! The consumer's position in each of its partitions, and the data that it has fetched but not yet returned.
 //!
-//! Three positions a partition: to fetch next, to hand out next, and handled, which is what commits by itself.
+//! Each partition has three positions:
 //!
-//! **Invariant:** the chunks of a partition hold what lies between its second position and its first, in order.
+//! - `fetch` is the next offset to fetch.
+//! - `next` is the next offset to return to the application.
+//! - `handled` is the offset up to which records are handled, which is what automatic commits use.
+//!
+//! **Invariant:** The chunks of a partition hold the data between `next` and `fetch`, in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,14 +26,15 @@ use crate::records::Run;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Asks the group.
+    /// The consumer must fetch the group's committed offset.
     Committed,
-    /// Goes by `auto.offset.reset`.
+    /// The position must be reset according to `auto.offset.reset`.
     Reset,
-    /// Asks the leader for the offset of that time, as ListOffsets has them.
+    /// The consumer must look up the offset for this timestamp, which may be one of the special values of
+    /// `ListOffsets`.
     Time(i64),
     Reading,
-    /// Waits for a seek; the position is the last good one.
+    /// The partition waits for a seek. Its position is the last valid one.
     Stopped,
 }
 
@@ -41,46 +46,52 @@ pub(crate) struct Cursor {
     pub(crate) fetch: Mark,
     pub(crate) next: Option<Mark>,
     pub(crate) handled: Option<Mark>,
-    /// With [`Tracking::Records`], the offsets that were handed out and are not acknowledged.
+    /// With [`Tracking::Records`], the offsets that were returned and are not yet acknowledged.
     pub(crate) unacknowledged: BTreeSet<i64>,
-    /// The position was replaced after the last records were handed out, so those records do not hold back a commit.
+    /// Whether the position was replaced after the last records were returned. If so, those records do not
+    /// hold back a commit.
     pub(crate) was_repositioned: bool,
-    /// What the application has last committed by naming it, which a later automatic commit must not take back.
+    /// The last offset that the application committed explicitly. A later automatic commit must not go below
+    /// it.
     pub(crate) committed_by_hand: Option<i64>,
-    /// The offset after the last record that was handed out. `next` may be further, past the markers of transactions.
+    /// The offset after the last record that was returned. `next` may be higher, because it skips transaction
+    /// markers.
     pub(crate) records_end: i64,
-    /// What the group is known to have.
+    /// The group's committed offset, as far as the consumer knows.
     pub(crate) committed: Option<CommittedOffset>,
-    /// What the group has committed counts only from here on: where a transaction began whose end is unknown.
+    /// A lower bound for the committed offset that is fetched next. It is the start of a transaction whose
+    /// outcome is unknown.
     pub(crate) floor: Option<Mark>,
-    /// From here on records were handed out since the last transaction ended.
+    /// The first position from which records were returned since the last transaction ended.
     pub(crate) dirty_from: Option<Mark>,
     pub(crate) is_paused: bool,
-    /// Whatever `auto.offset.reset` says.
+    /// Whether a reset goes to the beginning, regardless of `auto.offset.reset`.
     pub(crate) resets_to_beginning: bool,
     pub(crate) end: i64,
     pub(crate) log_end: Option<i64>,
-    /// The number of the request whose answer counts.
+    /// The ID of the request in flight. Responses to any other request are ignored.
     pub(crate) asked: Option<u64>,
     pub(crate) backoff: Backoff,
     pub(crate) topic_id: Uuid,
     pub(crate) leader: Option<Leader>,
-    /// Up to that leader epoch the log is known not to be cut below `fetch`.
+    /// The leader epoch up to which the log is known not to be truncated below `fetch`.
     pub(crate) checked_epoch: i32,
-    /// The follower to read from, and until when (KIP-392).
+    /// The follower to read from, and the time at which that preference expires (KIP-392).
     pub(crate) replica: Option<(i32, MonoMs)>,
 }
 
 pub(crate) struct Positions {
     pub(crate) settings: Arc<Settings>,
     pub(crate) cursors: BTreeMap<TopicPartition, Cursor>,
-    /// As they came.
+    /// The fetched chunks, in order of arrival.
     pub(crate) chunks: VecDeque<Chunk>,
-    /// A transaction is being committed: records that were handed out meanwhile would belong to none.
+    /// Whether a transaction is being committed. No records are returned during that time, because they would
+    /// belong to no transaction.
     pub(crate) is_held: bool,
-    /// Whose chunk is being read outside the lock; forgotten when that is void.
+    /// The partition whose chunk is being read outside the lock. This is cleared if that chunk becomes
+    /// invalid.
     lent: Option<TopicPartition>,
-    /// Partitions whose `next` has moved since they were last called handled.
+    /// The partitions whose `next` has moved since they were last marked as handled.
     moved: Vec<TopicPartition>,
     pub(crate) handed_out: HandedOut,
     pub(crate) ended: VecDeque<TopicPartition>,
@@ -89,7 +100,7 @@ pub(crate) struct Positions {
     request_count: u64,
 }
 
-/// A chunk with what is needed to read it.
+/// A chunk that is checked out to be read outside the lock, with the positions that reading it needs.
 pub(crate) struct Lent {
     pub(crate) chunk: Chunk,
     pub(crate) next: Mark,
@@ -155,7 +166,9 @@ impl Positions {
         self.cursor(at)?;
         match to {
             Position::Offset(..0) | Position::Time(..0) => {
-                return Err(Error::Invalid(format!("{at} has no place {to:?}")));
+                return Err(Error::Invalid(format!(
+                    "cannot seek {at} to {to:?}: the value must not be negative"
+                )));
             }
             Position::Offset(offset) => self.start(at, Mark { offset, epoch: -1 }),
             Position::Beginning => self.restart(at, Stage::Time(EARLIEST), None),
@@ -170,7 +183,8 @@ impl Positions {
         self.restart(at, Stage::Reading, Some(mark));
     }
 
-    /// Drops what is buffered, and voids every answer that is under way.
+    /// Moves a partition to `stage` and `next`. This drops its buffered data and invalidates any response in
+    /// flight.
     pub(crate) fn restart(&mut self, at: &TopicPartition, stage: Stage, next: Option<Mark>) {
         let Some(cursor) = self.cursors.get_mut(at) else { return };
         if cursor.stage == Stage::Reading {
@@ -178,15 +192,18 @@ impl Positions {
             self.ended.retain(|ended| ended != at);
             self.lent.take_if(|lent| lent == at);
         }
-        (cursor.stage, cursor.next, cursor.asked, cursor.checked_epoch) = (stage, next, None, -1);
+        cursor.stage = stage;
+        cursor.next = next;
+        cursor.asked = None;
+        cursor.checked_epoch = -1;
         cursor.fetch = next.unwrap_or(cursor.fetch);
-        // Who goes back has not handled what lies ahead.
+        // After a move backwards, the records that follow the new position no longer count as handled.
         cursor.handled.take_if(|handled| next.is_none_or(|next| next.offset < handled.offset));
         cursor.committed_by_hand.take_if(|offset| next.is_none_or(|next| next.offset < *offset));
         self.note_moved(at);
     }
 
-    /// Fetches again what is buffered.
+    /// Drops a partition's buffered data, so that it is fetched again.
     pub(crate) fn refetch(&mut self, at: &TopicPartition) {
         if let Some(next) = self
             .cursors
@@ -219,7 +236,7 @@ impl Positions {
         }
     }
 
-    /// All that was handed out counts as handled.
+    /// Marks all records that were returned as handled.
     pub(crate) fn mark_handled(&mut self) {
         for at in self.moved.drain(..) {
             self.cursors.entry(at).and_modify(|cursor| cursor.handled = cursor.next);
@@ -232,7 +249,8 @@ impl Positions {
             return;
         }
         for run in runs {
-            let cursor = self.cursors.get_mut(&run.partition).expect("it was just read");
+            let cursor =
+                self.cursors.get_mut(&run.partition).expect("a partition that was just read has a cursor");
             cursor.unacknowledged.extend(run.offsets());
         }
         self.mark_handled();
@@ -244,7 +262,8 @@ impl Positions {
         }
     }
 
-    /// The offsets that `pick` chooses, each lowered to the partition's first record that the application has not handled.
+    /// Returns the offsets that `pick` chooses, each lowered to the partition's first record that the
+    /// application has not handled.
     pub(crate) fn handled_offsets(&self, pick: impl Fn(&TopicPartition, &Cursor) -> Option<Mark>) -> Offsets {
         let first_unhandled = self.handed_out.first_unhandled();
         self.offsets(|at, cursor| {
@@ -271,7 +290,7 @@ impl Positions {
             .collect_ordered()
     }
 
-    /// The oldest chunk that may be read; to be given back before the next.
+    /// Checks out the oldest readable chunk. It must be checked in before the next one is checked out.
     pub(crate) fn lend(&mut self) -> Option<Lent> {
         let index = self
             .chunks
@@ -283,14 +302,18 @@ impl Positions {
         Some(Lent { next: cursor.next?, end: cursor.end, records_end: cursor.records_end, chunk })
     }
 
-    /// False if the partition was lost or moved meanwhile: then what was read of it is void.
+    /// Checks in a chunk after it was read.
+    ///
+    /// Returns false if the partition was lost or repositioned in the meantime. The caller must then discard
+    /// the records that it has read.
     pub(crate) fn give_back(
         &mut self,
         Lent { chunk, next, end, records_end }: Lent,
         failure: Option<Error>,
     ) -> bool {
         let Some(at) = self.lent.take() else { return false };
-        let cursor = self.cursors.get_mut(&at).expect("removing a partition voids its chunk");
+        let cursor =
+            self.cursors.get_mut(&at).expect("removing a partition invalidates its checked-out chunk");
         cursor.dirty_from = cursor.dirty_from.or(cursor.next.replace(next));
         cursor.was_repositioned = false;
         cursor.records_end = records_end;
@@ -307,7 +330,7 @@ impl Positions {
         true
     }
 
-    /// Whether nothing of that answer is left to hand out.
+    /// Returns whether nothing from that fetch response is left to return.
     pub(crate) fn is_consumed(&self, source: (i32, u64)) -> bool {
         !self.chunks.iter().any(|chunk| chunk.source == source && !self.cursors[&chunk.partition].is_paused)
     }
@@ -316,16 +339,17 @@ impl Positions {
         !(self.chunks.is_empty() && self.moved.is_empty() && self.errors.is_empty())
     }
 
-    /// A number for a request about these partitions.
+    /// Allocates a request ID, and records that these partitions are waiting for that request.
     pub(crate) fn ask<'a>(&mut self, partitions: impl IntoIterator<Item = &'a TopicPartition>) -> u64 {
         self.request_count += 1;
         for at in partitions {
-            self.cursors.get_mut(at).expect("its own").asked = Some(self.request_count);
+            self.cursors.get_mut(at).expect("a requested partition has a cursor").asked =
+                Some(self.request_count);
         }
         self.request_count
     }
 
-    /// The partitions that still wait for that request.
+    /// Ends a request, and returns the partitions that were still waiting for it.
     pub(crate) fn answered(&mut self, number: u64) -> Vec<TopicPartition> {
         self.cursors
             .iter_mut()
@@ -333,9 +357,9 @@ impl Positions {
             .collect()
     }
 
-    /// Tries again later; what will not pass by itself is told.
+    /// Schedules a retry after a backoff. An error that is not retriable is also reported to the application.
     pub(crate) fn retry(&mut self, now: MonoMs, at: &TopicPartition, error: Error) {
-        let cursor = self.cursors.get_mut(at).expect("its own");
+        let cursor = self.cursors.get_mut(at).expect("a requested partition has a cursor");
         cursor.backoff.fail(now);
         cursor.replica = None;
         tracing::debug!(partition = %at, %error, "retrying a request for a partition");

@@ -1,4 +1,4 @@
-//! A consumer's properties, and the rules between them.
+//! A consumer's settings, and the checks that involve more than one property.
 
 use klamm_protocol::wire::WireStr;
 
@@ -7,12 +7,12 @@ use crate::config::{Values, iso_duration_ms};
 use crate::error::Error;
 use crate::partition::text;
 
-/// `auto.offset.reset`.
+/// The policy of `auto.offset.reset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reset {
     Earliest,
     Latest,
-    /// So many milliseconds back (KIP-1106).
+    /// Resets to the offset of this many milliseconds ago (KIP-1106).
     ByDuration(u64),
     None,
 }
@@ -46,7 +46,8 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn of(values: &Values) -> Result<Self, Error> {
-        let (protocol, group_id) = (values.text("group.protocol"), values.optional("group.id").map(text));
+        let protocol = values.text("group.protocol");
+        let group_id = values.optional("group.id").map(text);
         let strategy = "partition.assignment.strategy";
         let foreign: &[_] = if protocol == "classic" {
             &["group.remote.assignor"]
@@ -55,18 +56,21 @@ impl Settings {
         };
         if let Some(key) = foreign.iter().find(|key| values.is_given(key)) {
             return Err(
-                values.error(key, format!("has no meaning with group.protocol={protocol}; leave it out"))
+                values.error(key, format!("does not apply with group.protocol={protocol}; remove it"))
             );
         }
-        let (session_timeout_ms, heartbeat_interval_ms) =
-            (values.number("session.timeout.ms"), values.number("heartbeat.interval.ms"));
+        let session_timeout_ms = values.number("session.timeout.ms");
+        let heartbeat_interval_ms = values.number("heartbeat.interval.ms");
         if heartbeat_interval_ms >= session_timeout_ms {
             return Err(values.error(
                 "heartbeat.interval.ms",
-                format!("{heartbeat_interval_ms} is not less than session.timeout.ms, {session_timeout_ms}"),
+                format!(
+                    "{heartbeat_interval_ms} must be less than session.timeout.ms, which is \
+                     {session_timeout_ms}"
+                ),
             ));
         }
-        values.optional(strategy).ok_or_else(|| values.error(strategy, "names no assignor"))?;
+        values.optional(strategy).ok_or_else(|| values.error(strategy, "must name at least one assignor"))?;
         let reset = match &*values.text("auto.offset.reset").to_ascii_lowercase() {
             "earliest" | "smallest" | "beginning" => Reset::Earliest,
             "latest" | "largest" | "end" => Reset::Latest,

@@ -1,7 +1,11 @@
-//! One consumer: the order of events, commits and fetches.
+//! The state machine of one consumer, which orders its events, commits and fetches.
 //!
-//! **Invariants:** records of a partition come between its `Assigned` and its `Revoking` or `Lost`; a partition is given up
-//! only after its commit is finished; what commits by itself was handed out before the last poll began.
+//! **Invariants:**
+//!
+//! - The records of a partition are returned only between its `Assigned` event and its `Revoking` or `Lost`
+//!   event.
+//! - A partition is released only after its commit has finished.
+//! - An automatic commit covers only records that were returned before the last poll began.
 
 mod transactional;
 
@@ -30,22 +34,31 @@ use crate::error::Error;
 use crate::partition::{Offsets, Partitions, TopicPartition};
 use crate::records::Records;
 
-/// Offsets that have not moved are committed again so often: outside of a group's care they expire.
+/// The interval at which unchanged offsets are committed again. Offsets that no active group membership
+/// protects would otherwise expire.
 const RECOMMIT_MS: u64 = 3_600_000;
 
-/// What [`Consumer::next`](crate::Consumer::next) gives.
+/// An event returned by [`Consumer::next`](crate::Consumer::next): either records, or a change to the
+/// consumer's partitions.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// Records; never none.
+    /// Records are available. There is always at least one.
     Records(Records),
-    /// A rebalance is over, and these partitions are new, perhaps none. Until the next call, `seek` decides where they begin.
+    /// A rebalance has completed, and these partitions were newly assigned. The set may be empty.
+    ///
+    /// To choose where they start, call [`Consumer::seek`](crate::Consumer::seek) before the next call to
+    /// `next`.
     Assigned(Partitions),
-    /// These go with the next call: finish their records, and commit if that is not done for you.
+    /// These partitions will be released by the next call to `next`.
+    ///
+    /// Finish processing their records first. If automatic commits are disabled, also commit their offsets.
     Revoking(Partitions),
-    /// These are gone already, and may have another reader; nothing can be committed for them.
+    /// These partitions were lost without being revoked, and another consumer may already be reading them.
+    ///
+    /// Their offsets can no longer be committed.
     Lost(Partitions),
-    /// A partition has reached the offset that [`Consumer::end_at`](crate::Consumer::end_at) gave it.
+    /// A partition has reached the offset that was set with [`Consumer::end_at`](crate::Consumer::end_at).
     Ended(TopicPartition),
 }
 
@@ -62,17 +75,19 @@ pub(crate) struct Core {
     pub(crate) fetcher: Fetcher,
     member: Member,
     commits: Commits,
-    /// Partitions that were announced as going, and whether the user has called again since.
+    /// The partitions of the last `Revoking` event, and whether the application has released them by polling
+    /// again.
     revoking: Option<(Partitions, bool)>,
-    /// Not yet announced.
+    /// The lost partitions that have not been reported in an event yet.
     lost: Partitions,
-    /// Records were handed out whose offsets no transaction can commit any more.
+    /// Whether records were returned whose offsets no transaction can commit any more.
     is_tainted: bool,
-    /// A transaction was aborted since the last poll: to copy those records in the next would copy them twice.
+    /// Whether a transaction was aborted since the last poll. The last records will be delivered again, so
+    /// using them in the next transaction would duplicate them.
     is_rewound: bool,
-    /// `None` during a poll.
+    /// When the last poll ended, or `None` during a poll.
     polled_at: Option<MonoMs>,
-    /// Between `assign` or `Assigned` and the next poll: a seek may still come.
+    /// True between `assign` or an `Assigned` event and the next poll, while the application may still seek.
     is_placing: bool,
     pub(crate) auto_commit_ms: Option<u64>,
     commits_at: MonoMs,
@@ -83,7 +98,7 @@ pub(crate) struct Core {
     failed: Option<Error>,
     pub(crate) is_stopped: bool,
     pub(crate) is_closing: bool,
-    /// For the shell to take: its task has something to do.
+    /// Whether the background task has work to do. The I/O layer reads and clears this flag.
     pub(crate) needs_poll: bool,
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
@@ -128,7 +143,9 @@ impl Core {
 
     pub(crate) fn subscribe(&mut self, subscription: Subscription) -> Result<(), Error> {
         if self.member.subscription.is_none() && !self.positions().cursors.is_empty() {
-            return Err(Error::Invalid("a consumer with assigned partitions cannot subscribe".to_owned()));
+            return Err(Error::Invalid(
+                "cannot subscribe: this consumer has manually assigned partitions".to_owned(),
+            ));
         }
         subscription.topics.iter().try_for_each(|topic| check_topic_name(topic))?;
         self.member.subscription = Some(subscription);
@@ -138,7 +155,9 @@ impl Core {
 
     pub(crate) fn assign(&mut self, now: MonoMs, partitions: Partitions) -> Result<(), Error> {
         if self.member.subscription.is_some() {
-            return Err(Error::Invalid("a consumer that has subscribed cannot assign".to_owned()));
+            return Err(Error::Invalid(
+                "cannot assign partitions manually: this consumer has a subscription".to_owned(),
+            ));
         }
         partitions.iter().try_for_each(|at| check_topic_name(&at.topic))?;
         self.commit_handled(now);
@@ -167,11 +186,13 @@ impl Core {
         self.positions().cursor(at).map(|cursor| cursor.is_paused = is_paused || is_going)
     }
 
-    /// The user polls: gives what comes before any records.
+    /// Begins a poll by the application, and returns the event or error, if any, that must precede further
+    /// records.
     pub(crate) fn poll_event(&mut self, now: MonoMs) -> Result<Option<Event>, Error> {
-        // After a suspension this may run before the task does.
+        // After the process was suspended, this may run before the background task has noticed the timeouts.
         self.expire(&mut Timer::at(now));
-        (self.polled_at, self.is_rewound) = (None, false);
+        self.polled_at = None;
+        self.is_rewound = false;
         self.positions().handed_out.begin_poll();
         self.positions().mark_handled();
         self.needs_poll |= std::mem::take(&mut self.is_placing);
@@ -228,7 +249,8 @@ impl Core {
             && self.polled_at.take_if(|at| timer.is_due(at.plus_ms(limit_ms))).is_some()
         {
             tracing::warn!(
-                "no poll for {limit_ms} ms (max.poll.interval.ms): the consumer leaves its group until the next"
+                "the consumer did not poll for {limit_ms} ms (max.poll.interval.ms), so it is leaving \
+                 its group; it will rejoin on the next poll"
             );
             self.member.leave();
             self.needs_poll = true;
@@ -250,7 +272,7 @@ impl Core {
             }
             self.remove(&lost);
             self.commits.fail_all(&self.failed.clone().unwrap_or_else(gone_on));
-            // The user has let go of these already.
+            // The application has already released these partitions, so do not report them as lost.
             if let Some((going, true)) = self.revoking.take() {
                 lost = &lost - &going;
             }
@@ -259,7 +281,7 @@ impl Core {
         }
     }
 
-    /// Without `offsets`, all that was handed out.
+    /// Queues a commit of `offsets`, or of all records that were returned if it is `None`.
     pub(crate) fn commit(&mut self, now: MonoMs, offsets: Option<Offsets>) -> Result<Option<Done>, Error> {
         self.group_id()?;
         self.check_member()?;
@@ -280,7 +302,8 @@ impl Core {
         }
     }
 
-    /// The user has let go of it; it only waits for its last commit.
+    /// Returns whether the application has released a revoked partition, which is only waiting for its last
+    /// commit.
     fn is_released(&self, at: &TopicPartition) -> bool {
         matches!(&self.revoking, Some((going, true)) if going.contains(at))
     }
@@ -289,19 +312,19 @@ impl Core {
         self.member.subscription.iter().flat_map(|it| &it.topics).map(|name| name.to_string()).collect()
     }
 
-    /// Fails if what was handed out last can no longer be committed.
+    /// Fails if the most recently returned records can no longer be committed.
     pub(crate) fn check_member(&self) -> Result<(), Error> {
         self.failed.clone().or((!self.lost.is_empty()).then(gone_on)).map_or(Ok(()), Err)
     }
 
-    /// If it commits by itself.
+    /// Queues a commit of the handled offsets, if automatic commits are enabled.
     pub(crate) fn commit_handled(&mut self, now: MonoMs) -> Option<Done> {
         self.commits_at = now.plus_ms(self.auto_commit_ms?.max(1));
         let is_for_all = now >= self.recommits_at;
         if is_for_all {
             self.recommits_at = now.plus_ms(RECOMMIT_MS);
         }
-        // What the group has is not known while a commit is under way.
+        // The group's committed offsets are unknown while a commit is unfinished.
         let is_for_all = is_for_all || self.commits.unfinished().next().is_some();
         let positions = &self.fetcher.positions;
         let mut offsets = positions.handled_offsets(|_, cursor| cursor.handled);
@@ -366,12 +389,12 @@ impl Core {
         actions
     }
 
-    /// Where a position is wanted before the next poll.
+    /// Stops waiting for a seek, so that positions are looked up before the next poll.
     pub(crate) fn place(&mut self) {
         self.needs_poll |= std::mem::take(&mut self.is_placing);
     }
 
-    /// Whether a poll that waits has a reason to look.
+    /// Returns whether a waiting poll should be woken.
     pub(crate) fn has_news(&self) -> bool {
         let has_event = self.member.target.is_some() || !self.lost.is_empty() || self.failed.is_some();
         has_event || self.fetcher.positions.has_news() || self.member.can_activate()
@@ -381,7 +404,8 @@ impl Core {
         self.is_closing && !self.member.is_in_group() && self.commits.unfinished().next().is_none()
     }
 
-    /// Ends the consumer at once. Returns the requests that it still owes its coordinator: a last commit, and leaving.
+    /// Ends the consumer immediately. Returns the requests that it still owes its coordinator: a last commit,
+    /// and the request to leave the group.
     pub(crate) fn give_up(&mut self, now: MonoMs) -> (Option<OffsetCommitRequest>, Option<member::Request>) {
         let commit = self.commit_request(&self.commits.merged()).filter(|it| !it.topics.is_empty());
         self.commits.fail_all(&Error::Closed);
@@ -447,7 +471,8 @@ impl Core {
         own.extend(self.member.watched().cloned());
         let wanted = (own, subscription.is_some_and(|it| it.pattern.is_some()));
         if wanted != self.wanted {
-            (hints.wanted, self.wanted) = (Some(wanted.clone()), wanted);
+            hints.wanted = Some(wanted.clone());
+            self.wanted = wanted;
         }
         hints.is_stale |= self.member.lacks_metadata(view);
     }
@@ -461,7 +486,7 @@ impl Core {
         self.follow_member();
     }
 
-    /// `generation` is the request's.
+    /// Handles the response to a commit. `generation` is the one that the request carried.
     pub(crate) fn handle_committed(
         &mut self,
         now: MonoMs,
@@ -515,7 +540,7 @@ impl Core {
                 .unwrap_or_else(|| Err(fetcher::failure(&found, &at)))
             {
                 Ok(committed) => {
-                    let cursor = positions.cursors.get_mut(&at).expect("its own");
+                    let cursor = positions.cursors.get_mut(&at).expect("a requested partition has a cursor");
                     let mark = committed
                         .as_ref()
                         .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
@@ -531,6 +556,7 @@ impl Core {
 
 fn gone_on() -> Error {
     Error::NotAssigned(
-        "the group has gone on without this consumer's partitions (see max.poll.interval.ms)".to_owned(),
+        "the group has rebalanced and this consumer has lost its partitions (see max.poll.interval.ms)"
+            .to_owned(),
     )
 }

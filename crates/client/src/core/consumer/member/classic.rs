@@ -1,5 +1,8 @@
-//! The classic protocol: all join, their leader assigns, all sync. Eager, or cooperative (KIP-429) where this member has
-//! no other assignor than that.
+//! The classic group protocol: all members join, the group leader computes the assignment, and all members
+//! sync.
+//!
+//! Rebalances are cooperative (KIP-429) if the cooperative assignor is this member's only assignor, and eager
+//! otherwise.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,20 +29,21 @@ pub(super) struct State {
     phase: Phase,
     pub(super) must_rejoin: bool,
     joined_with: BTreeSet<Arc<str>>,
-    /// The generation that the last assignment is from.
+    /// The generation of the last assignment.
     synced_in: Option<i32>,
-    /// Of a leader: the topics of all members, with the counts that it assigned by.
+    /// If this member is the leader, the topics of all members, with the partition counts that it used for
+    /// the assignment.
     pub(super) led: Counts,
 }
 
 #[derive(Default)]
 enum Phase {
-    /// Gives up what must go before it joins; heartbeats go on.
+    /// The member revokes the partitions that it must give up before it joins. Heartbeats continue.
     #[default]
     Preparing,
-    /// Also while it syncs: whatever fails there, it joins again.
+    /// The member is joining or syncing. If either step fails, it joins again.
     Joining,
-    /// With the members, if it is to assign.
+    /// The member has joined. The list holds the group's members if this member must compute the assignment.
     Joined(Assignor, Vec<Applicant>),
     Stable,
 }
@@ -52,7 +56,8 @@ impl State {
 
 impl Member {
     pub(super) fn poll_classic(&mut self, timer: &mut Timer, view: &View) -> Option<Request> {
-        let (group_id, member_id) = (self.group_id(), self.member_id.clone());
+        let group_id = self.group_id();
+        let member_id = self.member_id.clone();
         if self.is_leaving {
             return Some(Request::Leave(LeaveGroupRequest {
                 group_id,
@@ -94,17 +99,17 @@ impl Member {
     }
 
     fn join(&mut self) -> Request {
-        (self.classic.phase, self.classic.must_rejoin, self.classic.joined_with) =
-            (Phase::Joining, false, self.topics.clone());
-        let (claims, generation) =
-            (self.assigned.clone().unwrap_or_default(), self.classic.synced_in.unwrap_or(-1));
-        let (me, settings) = (
-            Applicant { topics: self.topics.clone(), claims, generation, ..Applicant::default() },
-            &self.settings,
-        );
+        self.classic.phase = Phase::Joining;
+        self.classic.must_rejoin = false;
+        self.classic.joined_with = self.topics.clone();
+        let claims = self.assigned.clone().unwrap_or_default();
+        let generation = self.classic.synced_in.unwrap_or(-1);
+        let subscription =
+            Applicant { topics: self.topics.clone(), claims, generation, ..Applicant::default() };
+        let settings = &self.settings;
         let protocol = |it: &Assignor| JoinGroupRequestProtocol {
             name: it.name().into(),
-            metadata: embedded::encode_subscription(*it, &me, &self.owned, settings.rack.clone()),
+            metadata: embedded::encode_subscription(*it, &subscription, &self.owned, settings.rack.clone()),
         };
         Request::Join(JoinGroupRequest {
             group_id: self.group_id(),
@@ -119,7 +124,7 @@ impl Member {
     }
 
     pub(super) fn handle_joined(&mut self, now: MonoMs, answer: JoinGroupResponse) -> Result<(), Error> {
-        // KIP-394.
+        // The coordinator has assigned a member ID, with which the member must join again (KIP-394).
         if answer.error_code == Code::MemberIdRequired.code()
             && self.member_id.is_empty()
             && !answer.member_id.is_empty()
@@ -141,11 +146,14 @@ impl Member {
         let members: Vec<_> = members.collect();
         self.classic.led =
             members.iter().flat_map(|it| &it.topics).map(|topic| (topic.clone(), 0)).collect_ordered();
-        // A static leader that is back watches the topics, and leaves the assignment as it is (KIP-814).
+        // A static leader that rejoins watches the group's topics, but leaves the assignment unchanged
+        // (KIP-814).
         self.classic.phase =
             Phase::Joined(assignor, if answer.skip_assignment { Vec::new() } else { members });
-        (self.member_id, self.generation, self.seen_at, self.classic.must_rejoin) =
-            (answer.member_id, answer.generation_id, now, false);
+        self.member_id = answer.member_id;
+        self.generation = answer.generation_id;
+        self.seen_at = now;
+        self.classic.must_rejoin = false;
         Ok(())
     }
 
@@ -174,13 +182,15 @@ impl Member {
     pub(super) fn handle_synced(&mut self, now: MonoMs, answer: SyncGroupResponse) -> Result<(), Error> {
         self.check(answer.error_code, None)?;
         let mut partitions = embedded::decode_assignment(answer.assignment).ok_or_else(|| {
-            Error::Invalid("the group's leader sent an assignment that cannot be read".to_owned())
+            Error::Invalid("the group leader sent an assignment that cannot be decoded".to_owned())
         })?;
         partitions.retain(|at| self.topics.contains(&at.topic));
-        // What it gives up goes to another only in the next round.
+        // The partitions that this member gives up are only reassigned in the next round, so it must rejoin.
         self.classic.must_rejoin |= !self.owned.is_subset(&partitions);
-        (self.classic.phase, self.classic.synced_in, self.assigned, self.seen_at) =
-            (Phase::Stable, Some(self.generation), None, now);
+        self.classic.phase = Phase::Stable;
+        self.classic.synced_in = Some(self.generation);
+        self.assigned = None;
+        self.seen_at = now;
         self.aim_at(partitions);
         Ok(())
     }

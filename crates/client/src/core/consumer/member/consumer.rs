@@ -1,4 +1,7 @@
-//! KIP-848: the coordinator assigns, and one heartbeat says all. It carries what has changed, and after a failure everything.
+//! The KIP-848 group protocol, in which the coordinator computes the assignment and heartbeats carry all
+//! state.
+//!
+//! A heartbeat normally carries only the fields that have changed. After a failure, it carries all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,19 +22,21 @@ type ById = BTreeMap<Uuid, BTreeSet<i32>>;
 
 #[derive(Default)]
 pub(super) struct State {
-    /// What the coordinator was told last, with every field.
+    /// The state that was last sent to the coordinator, with every field filled in.
     pub(super) sent: Option<Heartbeat>,
     pub(super) interval_ms: u64,
     pub(super) has_unknown_ids: bool,
     assignment: Option<ById>,
-    /// Kept, since a topic that is deleted leaves the metadata before it leaves the assignment.
+    /// The ID of each assigned topic. These are cached because a deleted topic disappears from the metadata
+    /// before it disappears from the assignment.
     ids: BTreeMap<Arc<str>, Uuid>,
 }
 
 impl Member {
     pub(super) fn poll_consumer(&mut self, timer: &mut Timer) -> Option<Request> {
-        let (group_id, member_id, instance_id) =
-            (self.group_id(), self.member_id.clone(), self.settings.instance_id.clone());
+        let group_id = self.group_id();
+        let member_id = self.member_id.clone();
+        let instance_id = self.settings.instance_id.clone();
         let bare = Heartbeat { group_id, member_id, instance_id, ..Default::default() };
         if self.is_leaving {
             return Some(Request::Consumer(Heartbeat {
@@ -65,7 +70,8 @@ impl Member {
 
     fn whole(&self, bare: Heartbeat) -> Option<Heartbeat> {
         let subscription = self.subscription.as_ref()?;
-        // What is assigned may be taken up at any moment, so it is claimed with what is not yet given up.
+        // The consumer may start reading an assigned partition at any moment, so claim the assignment as well
+        // as the partitions that are still owned.
         let mut claimed = self.consumer.assignment.clone().unwrap_or_default();
         for (id, at) in self.owned.iter().filter_map(|at| Some((self.consumer.ids.get(&at.topic)?, at))) {
             claimed.entry(*id).or_default().insert(at.partition);
@@ -91,8 +97,8 @@ impl Member {
         view: &View,
     ) -> Result<(), Error> {
         self.check(answer.error_code, answer.error_message.as_deref())?;
-        (self.generation, self.consumer.interval_ms) =
-            (answer.member_epoch, answer.heartbeat_interval_ms.max(10) as u64);
+        self.generation = answer.member_epoch;
+        self.consumer.interval_ms = answer.heartbeat_interval_ms.max(10) as u64;
         if let Some(assignment) = answer.assignment {
             self.consumer.assignment = Some(
                 assignment
@@ -106,7 +112,10 @@ impl Member {
         Ok(())
     }
 
-    /// Takes up what has a name, whether or not the own pattern matches it; the rest waits for metadata.
+    /// Resolves the assignment's topic IDs to names, and makes the result the target.
+    ///
+    /// A topic is accepted even if the member's own pattern does not match it. Topics with an unknown ID wait
+    /// for metadata.
     pub(super) fn resolve(&mut self, view: &View) {
         let State { assignment: Some(assignment), ids, has_unknown_ids, .. } = &mut self.consumer else {
             return;

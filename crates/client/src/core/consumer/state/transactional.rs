@@ -10,13 +10,14 @@ use crate::core::consumer::positions::Stage;
 use crate::error::Error;
 use crate::partition::{Offsets, by_topic, text};
 
-/// How a transaction has ended.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Ending<'a> {
-    /// With the offsets that the application named, or else with those of all records that were handed out.
+    /// The transaction committed the offsets that the application passed, or, if `None`, those of all
+    /// returned records.
     Committed(Option<&'a Offsets>),
     Aborted,
-    /// Or another producer has taken over, and may have copied anything.
+    /// The outcome is unknown, or another producer has taken over and may have processed any of the records.
     Unknown,
 }
 
@@ -25,13 +26,17 @@ impl Core {
         self.group_id()?;
         self.settings.auto_commit_ms.map_or(Ok(()), |_| {
             Err(Error::Invalid(
-                "a consumer in a transaction must not commit by itself: set enable.auto.commit=false"
+                "a consumer that takes part in a transaction must not commit automatically: set \
+                 enable.auto.commit=false"
                     .to_owned(),
             ))
         })
     }
 
-    /// With member id and generation, so that a member that was replaced commits nothing (KIP-447).
+    /// Builds the request that commits the consumer's offsets in a transaction.
+    ///
+    /// The request carries the member ID and generation, so that a member that has been replaced cannot
+    /// commit (KIP-447).
     pub(crate) fn transaction_offsets(
         &mut self,
         named: Option<&Offsets>,
@@ -39,7 +44,7 @@ impl Core {
         self.positions().is_held = true;
         if self.is_rewound {
             return Err(Error::NotAssigned(
-                "the consumer was taken back, and its last records come again".to_owned(),
+                "the consumer was rewound, so its last records will be delivered again".to_owned(),
             ));
         }
         if self.is_tainted {
@@ -85,9 +90,11 @@ impl Core {
     pub(crate) fn handle_transaction_ended(&mut self, ending: Ending<'_>) {
         let positions = self.positions();
         for at in positions.cursors.keys().cloned().collect::<Vec<_>>() {
-            let cursor = positions.cursors.get_mut(&at).expect("its own");
+            let cursor =
+                positions.cursors.get_mut(&at).expect("the partition was just listed from the cursors");
             match (ending, cursor.dirty_from.take()) {
-                // Records from the named offset on were handed out but not committed. A later abort returns to them.
+                // Records from the explicit offset on were returned but not committed. A later abort rewinds
+                // to them.
                 (Ending::Committed(Some(named)), began) => {
                     let committed = named
                         .get(&at)
