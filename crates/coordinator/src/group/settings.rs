@@ -1,4 +1,4 @@
-//! What the broker's configuration says about groups.
+//! The broker settings for groups.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 use super::GroupCtx;
 use super::assignor::Assignor;
 
-/// The values of one moment; durations in milliseconds.
+/// A snapshot of the group settings. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSettings {
     /// `group.min.session.timeout.ms`.
@@ -17,7 +17,7 @@ pub struct GroupSettings {
     pub max_session_timeout_ms: i32,
     /// `group.initial.rebalance.delay.ms`.
     pub initial_rebalance_delay_ms: i32,
-    /// `group.max.size`: members of a classic group.
+    /// `group.max.size`, the maximum number of members in a classic group.
     pub max_size: usize,
     /// `offset.metadata.max.bytes`.
     pub offset_metadata_bytes_max: usize,
@@ -25,82 +25,82 @@ pub struct GroupSettings {
     pub offsets_retention_ms: i64,
     /// `offsets.retention.check.interval.ms`.
     pub offsets_retention_check_interval_ms: u64,
-    /// `group.coordinator.rebalance.protocols` contains `consumer`.
+    /// Whether `group.coordinator.rebalance.protocols` contains `consumer`.
     pub serves_consumer_groups: bool,
-    /// Of groups of the consumer protocol.
+    /// The settings for consumer groups.
     pub consumer: ConsumerGroupSettings,
-    /// Of share groups.
+    /// The settings for share groups.
     pub share: ShareGroupSettings,
-    /// `group.coordinator.rebalance.protocols` contains `streams`.
+    /// Whether `group.coordinator.rebalance.protocols` contains `streams`.
     pub serves_streams_groups: bool,
-    /// Of streams groups.
+    /// The settings for streams groups.
     pub streams: StreamsGroupSettings,
-    /// The layers that a group's own configuration is put on.
+    /// The broker's configuration layers, on top of which a group's overrides apply.
     pub layers: ConfigLayers,
 }
 
-/// `group.consumer.*`; those that a group's own configuration may override are its defaults.
+/// The `group.consumer.*` settings. Those that a group can override are its defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerGroupSettings {
-    /// `….session.timeout.ms`.
+    /// `group.consumer.session.timeout.ms`.
     pub session_timeout_ms: i32,
-    /// `….heartbeat.interval.ms`.
+    /// `group.consumer.heartbeat.interval.ms`.
     pub heartbeat_interval_ms: i32,
-    /// `….assignment.interval.ms`.
+    /// `group.consumer.assignment.interval.ms`.
     pub assignment_interval_ms: i32,
-    /// `….max.size`.
+    /// `group.consumer.max.size`.
     pub max_size: usize,
-    /// `….assignors`: by name, the first is the default.
+    /// `group.consumer.assignors`, as assignor names. The first is the default.
     pub assignors: Vec<String>,
-    /// `….regex.refresh.interval.ms`.
+    /// `group.consumer.regex.refresh.interval.ms`.
     pub regex_refresh_interval_ms: u64,
-    /// `….migration.policy`.
+    /// `group.consumer.migration.policy`.
     pub migration_policy: MigrationPolicy,
 }
 
-/// What `group.share.*` says about membership.
+/// The `group.share.*` settings that concern membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareGroupSettings {
-    /// The defaults for a group.
+    /// The default timing, which a group can override.
     pub timing: Timing,
-    /// `….max.size`.
+    /// `group.share.max.size`.
     pub max_size: usize,
-    /// `….initialize.retry.interval.ms`.
+    /// `group.share.initialize.retry.interval.ms`.
     pub initialize_retry_interval_ms: i32,
 }
 
-/// `group.streams.*`; all but the size are defaults for a group's own configuration.
+/// The `group.streams.*` settings. All except the maximum size are defaults that a group can override.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamsGroupSettings {
-    /// Sessions, heartbeats and assignments.
+    /// The timing of sessions, heartbeats and assignments.
     pub timing: Timing,
-    /// `….max.size`.
+    /// `group.streams.max.size`.
     pub max_size: usize,
-    /// `….initial.rebalance.delay.ms`.
+    /// `group.streams.initial.rebalance.delay.ms`.
     pub initial_rebalance_delay_ms: i32,
-    /// `….num.standby.replicas`.
+    /// `group.streams.num.standby.replicas`.
     pub standby_count: usize,
-    /// `….rack.aware.assignment.tags`.
+    /// `group.streams.rack.aware.assignment.tags`.
     pub rack_tags: Vec<String>,
-    /// `….task.offset.interval.ms`; members are told it.
+    /// `group.streams.task.offset.interval.ms`, which is sent to the members.
     pub task_offset_interval_ms: i32,
-    /// `….acceptable.recovery.lag`, in offsets; members are told it.
+    /// `group.streams.acceptable.recovery.lag`, in offsets, which is sent to the members.
     pub acceptable_recovery_lag: i64,
 }
 
-/// The pace of a group that the coordinator assigns for.
+/// The timing of a group whose assignment the coordinator computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// `….session.timeout.ms`.
+    /// The group type's `session.timeout.ms`.
     pub session_timeout_ms: i32,
-    /// `….heartbeat.interval.ms`.
+    /// The group type's `heartbeat.interval.ms`.
     pub heartbeat_interval_ms: i32,
-    /// `….assignment.interval.ms`.
+    /// The group type's `assignment.interval.ms`.
     pub assignment_interval_ms: i32,
 }
 
 impl Timing {
-    /// With what the group's own configuration says under these keys, one for each field.
+    /// Applies the group's overrides. `keys` names the setting for each field, in order.
     pub(super) fn of_group(self, cx: &GroupCtx<'_>, id: &Arc<str>, keys: [&str; 3]) -> Self {
         let [session, heartbeat, assignment] = keys.map(|key| own_number(cx, id, key));
         Self {
@@ -110,40 +110,41 @@ impl Timing {
         }
     }
 
-    /// How long changes still gather after an assignment at `timestamp`.
+    /// Returns how long changes still accumulate before the next assignment, given that the last one was
+    /// computed at `timestamp`.
     pub(super) fn until_assignment_ms(self, cx: &GroupCtx<'_>, timestamp: i64) -> i32 {
         let since_ms = cx.ms_since(timestamp).and_then(|ms| i32::try_from(ms).ok());
         since_ms.map_or(0, |ms| self.assignment_interval_ms.saturating_sub(ms).max(0))
     }
 }
 
-/// What a group's own configuration says, within the broker's bounds.
+/// Returns the group's override for `key`, limited to the broker's bounds.
 pub(super) fn own_number<N: TryFrom<i64>>(cx: &GroupCtx<'_>, id: &Arc<str>, key: &str) -> Option<N> {
     let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()))?;
     group_number(own, key, &cx.settings.layers)?.try_into().ok()
 }
 
-/// Between which protocols a group with members may change.
+/// The directions in which a non-empty group may migrate between protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationPolicy {
-    /// Not at all.
+    /// Migration is disabled.
     Disabled,
     /// Only from classic to consumer.
     Upgrade,
     /// Only from consumer to classic.
     Downgrade,
-    /// Both ways.
+    /// Both directions.
     Bidirectional,
 }
 
 impl MigrationPolicy {
-    /// From classic to consumer.
+    /// Returns whether a classic group may become a consumer group.
     #[must_use]
     pub fn allows_upgrade(self) -> bool {
         matches!(self, Self::Upgrade | Self::Bidirectional)
     }
 
-    /// From consumer to classic.
+    /// Returns whether a consumer group may become a classic group.
     #[must_use]
     pub fn allows_downgrade(self) -> bool {
         matches!(self, Self::Downgrade | Self::Bidirectional)
@@ -215,7 +216,7 @@ impl From<&ConfigLayers> for GroupSettings {
     }
 }
 
-/// Each once, as members know them.
+/// Converts the configured assignors to the names that members use, without duplicates.
 fn names_of_assignors(given: &[String]) -> Vec<String> {
     let mut names = Vec::new();
     for name in given.iter().filter_map(|text| Assignor::from_config(text)).map(Assignor::name) {
@@ -233,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assignors_are_known_by_their_classes_too() {
+    fn assignors_can_be_configured_by_class_name() {
         let names = |text: &str| {
             let definition = broker_definitions().get("group.consumer.assignors").unwrap();
             parse_value(definition, text).unwrap();

@@ -1,7 +1,8 @@
 //! AlterShareGroupOffsets, DeleteShareGroupOffsets, and DeleteGroups for a share group.
 //!
-//! Each needs a group without members, waits for its turn, and is answered when the state has changed. A group is
-//! deleted after its state: one of the same id must not meet what is left of it.
+//! Each of these requires an empty group, queues behind the group's other state changes, and gets its
+//! response once the state has changed. A group is deleted only after its state, so that a new group with the
+//! same id never sees leftovers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,11 +29,11 @@ use super::target::Turn;
 use super::{check_served, find, records};
 use crate::contract::ReplyKey;
 
-/// Requests that wait for their turn in one group; more are told to try again.
+/// The maximum number of requests queued for one group. Further requests get a retriable error.
 const QUEUED_MAX: usize = 64;
 const UNKNOWN_PARTITION: &str = "This server does not host this topic-partition.";
 
-/// What an administrator asks.
+/// An admin request for a share group.
 #[derive(Debug)]
 pub(in crate::group) enum Admin {
     Alter(AlterShareGroupOffsetsRequest),
@@ -40,7 +41,7 @@ pub(in crate::group) enum Admin {
     DeleteGroup(WireStr),
 }
 
-/// Its answer, as far as the group alone knows it.
+/// The part of the response to an [`AdminRequest`] that is known before the state changes.
 #[derive(Debug)]
 pub(super) enum Answer {
     Alter(Vec<AlterShareGroupOffsetsResponseTopic>),
@@ -62,7 +63,7 @@ impl GroupCoordinator {
             Some(_) => {
                 let busy = Refusal::new(
                     ErrorCode::CoordinatorLoadInProgress,
-                    "Too many requests wait for the group.",
+                    "Too many requests are queued for this group. Try again later.",
                 );
                 out.reply(key, admin.blank_answer().refuse(&id, busy));
             }
@@ -126,7 +127,8 @@ impl Turn<'_, '_> {
                 }
                 told
             });
-            let (topic_name, partitions) = (topic.topic_name.clone(), partitions.collect());
+            let topic_name = topic.topic_name.clone();
+            let partitions = partitions.collect();
             topics.push(AlterShareGroupOffsetsResponseTopic { topic_name, topic_id: id.0, partitions });
         }
         let change =
@@ -195,7 +197,7 @@ impl Admin {
 }
 
 impl Answer {
-    /// The state has changed, but for what `failed`.
+    /// Completes the response after the state has changed for all partitions except those in `failed`.
     pub fn finish(self, turn: Turn<'_, '_>, failed: &Failures, out: &mut GroupOutcome) -> GroupReply {
         match self {
             Self::Alter(mut responses) => {
@@ -222,7 +224,7 @@ impl Answer {
                 })
             }
             Self::DeleteGroup => {
-                // Somebody may have joined meanwhile.
+                // A member may have joined in the meantime.
                 let joined = (!turn.group.is_empty()).then_some(ErrorCode::NonEmptyGroup);
                 let error = failed.values().next().copied().or(joined);
                 if error.is_none() {
@@ -233,9 +235,10 @@ impl Answer {
         }
     }
 
-    /// Nothing was done.
+    /// Builds the error response for a request that changed nothing.
     pub fn refuse(self, id: &str, refusal: Refusal) -> GroupReply {
-        let (error_code, error_message) = (refusal.error.code(), Some(refusal.message.into()));
+        let error_code = refusal.error.code();
+        let error_message = Some(refusal.message.into());
         match self {
             Self::Alter(_) => GroupReply::AlterShareGroupOffsets(AlterShareGroupOffsetsResponse {
                 error_code,

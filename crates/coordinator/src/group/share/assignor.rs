@@ -1,8 +1,8 @@
-//! The assignor `simple`: every partition gets a member and every member a partition.
+//! The `simple` assignor, which gives every partition a member and every member a partition.
 //!
-//! With M members of one subscription and P partitions, each partition has ceil(M/P) members, and the members'
-//! counts differ by one at most. Where subscriptions differ the same holds for each topic by itself. Within that a
-//! member keeps what it had.
+//! With P partitions and M members that have the same subscription, each partition gets ceil(M/P) members,
+//! and the members' partition counts differ by at most one. If subscriptions differ, the same holds for each
+//! topic separately. Within these constraints, members keep their current partitions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,17 +12,17 @@ use klamm_protocol::ids::TopicId;
 use super::super::assignor::Assignment;
 use super::group::each;
 
-/// As ShareGroupDescribe tells it.
+/// The assignor name that ShareGroupDescribe reports.
 pub(super) const NAME: &str = "simple";
 
-/// A member as the assignor sees it.
+/// The assignor's view of a member.
 pub(super) struct Subscriber<'a> {
     pub topics: BTreeSet<TopicId>,
-    /// Its target until now.
+    /// The member's current target assignment.
     pub had: Option<&'a Assignment>,
 }
 
-/// What each of `members` shall have, in their order.
+/// Returns the target assignment of each of `members`, in the same order.
 pub(super) fn assign(members: &[Subscriber<'_>], assignable: &Assignment) -> Vec<Assignment> {
     let mut targets = vec![Assignment::new(); members.len()];
     let Some(first) = members.first() else { return targets };
@@ -39,7 +39,7 @@ pub(super) fn assign(members: &[Subscriber<'_>], assignable: &Assignment) -> Vec
     targets
 }
 
-/// Adds `partitions`, which are in order, to the targets of `members`.
+/// Distributes `partitions`, which must be sorted, over the targets of `members`.
 fn share_out<'a>(
     partitions: &[(TopicId, i32)],
     members: impl Iterator<Item = (usize, &'a Subscriber<'a>)>,
@@ -52,7 +52,8 @@ fn share_out<'a>(
     if members.is_empty() || partitions.is_empty() {
         return;
     }
-    // The first get one more: those who can keep it, then those with least of other topics.
+    // The first members get an extra partition. Prefer those that can keep one, then those with the fewest
+    // partitions of other topics.
     members.sort_by_cached_key(|(index, had)| (Reverse(had.len()), each(&targets[*index]).count()));
     let had: Vec<&[usize]> = members.iter().map(|(_, had)| &had[..]).collect();
     for ((index, _), places) in members.iter().zip(deal(partitions.len(), &had)) {
@@ -62,7 +63,7 @@ fn share_out<'a>(
     }
 }
 
-/// The partitions of each member, as numbers below `partition_count`.
+/// Returns the partitions of each member, as indexes below `partition_count`.
 fn deal(partition_count: usize, had: &[&[usize]]) -> Vec<BTreeSet<usize>> {
     let sharing = had.len().div_ceil(partition_count);
     let total = sharing * partition_count;
@@ -82,7 +83,7 @@ fn deal(partition_count: usize, had: &[&[usize]]) -> Vec<BTreeSet<usize>> {
     let free =
         room.into_iter().enumerate().flat_map(|(partition, room)| std::iter::repeat_n(partition, room));
     for (turn, partition) in free.enumerate() {
-        // In turns, so that one topic does not land with one member.
+        // Assign round-robin, so that one member does not get a whole topic.
         let mut places = (0..wanting.len()).map(|step| (turn + step) % wanting.len());
         let place = places.find(|place| !hands[wanting[*place]].contains(&partition)).unwrap_or(0);
         let member = wanting[place];
@@ -96,12 +97,15 @@ fn deal(partition_count: usize, had: &[&[usize]]) -> Vec<BTreeSet<usize>> {
     hands
 }
 
-/// All who want more have `partition` already: another takes it, and hands one of its own to `member`.
+/// Handles the case where every member below its quota already has `partition`. Another member takes it and
+/// gives one of its own partitions to `member`.
 fn trade(hands: &mut [BTreeSet<usize>], member: usize, partition: usize) {
     let others = hands.iter().enumerate().filter(|(_, hand)| !hand.contains(&partition));
     let mut offers =
         others.filter_map(|(other, hand)| Some((other, *hand.difference(&hands[member]).next()?)));
-    let (other, given) = offers.next().expect("who lacks it has its quota, so as many as who wants more");
+    let (other, given) = offers
+        .next()
+        .expect("a member without the partition has reached its quota, so it has one to give away");
     hands[other].remove(&given);
     hands[other].insert(partition);
     hands[member].insert(given);
@@ -126,7 +130,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn g4_partitions_are_shared_evenly_and_stay(count in 1..9_i32, had in vec(btree_set(0..10_i32, 0..4), 1..20)) {
+        fn partitions_are_shared_evenly_and_assignments_are_sticky(count in 1..9_i32, had in vec(btree_set(0..10_i32, 0..4), 1..20)) {
             let had: Vec<Assignment> = had.into_iter().map(|partitions| [(A, partitions)].into()).collect();
             let targets = again(&had, count);
             let sharing = had.len().div_ceil(count as usize);
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn g4_a_newcomer_moves_only_what_it_gets() {
+    fn only_the_partitions_that_a_new_member_gets_move() {
         let mut had = again(&vec![Assignment::new(); 3], 12);
         had.push(Assignment::new());
         let targets = again(&had, 12);
@@ -149,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn g4_different_subscriptions_go_by_topic() {
+    fn different_subscriptions_are_assigned_per_topic() {
         let members = [[A].into(), [A, B].into()].map(|topics| Subscriber { topics, had: None });
         let all: Assignment = [(A, [0].into()), (B, [0, 1].into())].into();
         assert_eq!(assign(&members, &all), [[(A, [0].into())].into(), all]);

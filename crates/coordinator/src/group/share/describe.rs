@@ -1,4 +1,5 @@
-//! ShareGroupDescribe, version 1, and the partitions of which DescribeShareGroupOffsets tells unasked.
+//! ShareGroupDescribe, version 1, and the partitions that DescribeShareGroupOffsets reports when the request
+//! names none.
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::TopicId;
@@ -39,7 +40,7 @@ impl GroupCoordinator {
 }
 
 fn describe(image: &MetadataImage, id: &str, member: &Member) -> described::Member {
-    // Topics that are gone have no name, and are left out.
+    // Deleted topics have no name and are omitted.
     let topics = records::listed(&member.assigned).filter_map(|(topic_id, partitions)| {
         Some(TopicPartitions {
             topic_id,

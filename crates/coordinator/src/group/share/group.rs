@@ -1,4 +1,4 @@
-//! A share group as its records say it.
+//! The durable state of a share group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,17 +12,18 @@ use super::super::assignor::Assignment;
 /// A share group.
 #[derive(Debug)]
 pub struct ShareGroup {
-    /// Rises whenever the target must be computed again, and with each initialization of state.
+    /// The group epoch. It is bumped whenever the target assignment must be recomputed, and with each
+    /// initialization of share state.
     pub(super) epoch: i32,
     pub(super) metadata_hash: i64,
-    /// The group epoch that the target was computed for.
+    /// The group epoch that the target assignment was computed for.
     pub(super) assignment_epoch: i32,
-    /// When it was, wall clock; 0 if that is not known.
+    /// When the target assignment was computed (wall clock), or 0 if unknown.
     pub(super) assignment_timestamp: i64,
     pub(super) members: BTreeMap<Arc<str>, Member>,
     pub(super) targets: BTreeMap<Arc<str>, Assignment>,
     pub(super) partitions: StatePartitions,
-    /// Soft: the version of the topics at which all subscribed partitions had state.
+    /// Soft state: the topic metadata version at which all subscribed partitions had share state.
     pub(super) checked_topics: Option<u64>,
 }
 
@@ -37,20 +38,20 @@ pub(super) struct Member {
     pub assigned: Arc<Assignment>,
 }
 
-/// For which partitions `__share_group_state` has, or may have, something of the group.
+/// The partitions for which `__share_group_state` has, or may have, state for the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct StatePartitions {
-    /// Asked for, and not known to be there.
+    /// Partitions whose initialization has been requested but not confirmed.
     pub initializing: Assignment,
     pub initialized: Assignment,
-    /// Not known to be gone.
+    /// Topics whose deletion has been requested but not confirmed.
     pub deleting: BTreeSet<TopicId>,
 }
 
 impl Default for ShareGroup {
     fn default() -> Self {
         Self {
-            // Where Kafka's groups begin: there is an assignment, of nothing, to nobody.
+            // As in Kafka, a new group starts at epoch 1 with an empty assignment.
             epoch: 1,
             metadata_hash: 0,
             assignment_epoch: 1,
@@ -72,7 +73,7 @@ impl ShareGroup {
         if self.is_empty() { "Empty" } else { "Stable" }
     }
 
-    /// All members but one.
+    /// Returns all members except `id`.
     pub(super) fn others<'a>(
         &'a self,
         id: &'a str,
@@ -86,12 +87,12 @@ impl StatePartitions {
         self.initialized.get(&topic).is_some_and(|partitions| partitions.contains(&partition))
     }
 
-    /// Every topic that is named, some more than once.
+    /// Returns the topics of all three collections, possibly with duplicates.
     pub fn topics(&self) -> impl Iterator<Item = TopicId> {
         self.initializing.keys().chain(self.initialized.keys()).chain(&self.deleting).copied()
     }
 
-    /// Without topics that are gone: the share coordinator deletes their state by itself.
+    /// Returns a copy without deleted topics, whose state the share coordinator deletes on its own.
     pub fn within(&self, image: &MetadataImage) -> Self {
         let mut left = self.clone();
         left.initializing.retain(|topic, _| image.topic(*topic).is_some());
@@ -111,17 +112,17 @@ impl StatePartitions {
     }
 }
 
-/// One partition after the other.
+/// Iterates over the partitions of an assignment.
 pub(super) fn each(assignment: &Assignment) -> impl Iterator<Item = (TopicId, i32)> {
     assignment.iter().flat_map(|(topic, partitions)| partitions.iter().map(|partition| (*topic, *partition)))
 }
 
-/// All that the topic has; none if it is gone.
+/// Returns all partitions of the topic, or none if it has been deleted.
 pub(super) fn partitions_of(image: &MetadataImage, topic: TopicId) -> impl Iterator<Item = (TopicId, i32)> {
     image.topic(topic).into_iter().flat_map(|topic| topic.partitions.keys().map(|index| (topic.id, index.0)))
 }
 
-/// The names that anybody of them subscribes to.
+/// Returns the topic names that any of `members` subscribes to.
 pub(super) fn subscribed_by<'a>(
     members: impl Iterator<Item = (&'a Arc<str>, &'a Member)>,
 ) -> BTreeSet<&'a Arc<str>> {

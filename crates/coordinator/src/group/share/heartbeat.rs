@@ -1,9 +1,11 @@
-//! ShareGroupHeartbeat, version 1: joining, changing a subscription, getting partitions, leaving.
+//! ShareGroupHeartbeat, version 1, with which a member joins, changes its subscription, receives partitions
+//! and leaves.
 //!
-//! Kafka's newcomers wait a whole heartbeat interval for their partitions. Here the first answer is held while state is
-//! initialized, and who has to wait for the assignment interval is told to ask again when that is over.
+//! In Kafka, a new member waits a full heartbeat interval for its partitions. Here, the first response is
+//! delayed while share state is initialized, and a member that must wait for the assignment interval gets a
+//! heartbeat interval that ends with it.
 //!
-//! Invariant: a heartbeat that changes nothing writes nothing.
+//! Invariant: a heartbeat that changes nothing writes no records.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,9 +27,9 @@ use super::{ShareTimer, check_served, existing, find, records, set_timer, timing
 use crate::contract::ReplyKey;
 
 const LEAVE_EPOCH: i32 = -1;
-/// A UUID as text.
+/// The length of a UUID in text form.
 const MEMBER_ID_CHARS_MAX: usize = 36;
-/// How long a first answer waits for state: far below any client's timeout of a request.
+/// The longest that a first response waits for share state. This is far below any client's request timeout.
 const HELD_MS_MAX: i32 = 1_000;
 
 impl GroupCoordinator {
@@ -39,7 +41,8 @@ impl GroupCoordinator {
         client: &Client,
         out: &mut GroupOutcome,
     ) {
-        let (id, member_id) = (Arc::from(&*request.group_id), Arc::from(&*request.member_id));
+        let id = Arc::from(&*request.group_id);
+        let member_id = Arc::from(&*request.member_id);
         let answered = check_served(cx).and_then(|()| validate(request)).and_then(|()| {
             if request.member_epoch != LEAVE_EPOCH {
                 return self.share_beat(cx, (&id, &member_id), request, client, out);
@@ -80,7 +83,8 @@ impl GroupCoordinator {
         }
         let members = group.others(member_id).chain([(member_id, &member)]);
         let is_resubscribed = old.is_none_or(|old| old.subscribed != member.subscribed);
-        let (mut epoch, mut checked) = (group.epoch, Some(self.topics.version()));
+        let mut epoch = group.epoch;
+        let mut checked = Some(self.topics.version());
         if is_resubscribed || group.checked_topics != checked {
             let names = subscribed_by(members.clone());
             let hash = self.topics.hash(cx.image, names.iter().copied());
@@ -109,7 +113,7 @@ impl GroupCoordinator {
         if member.epoch < epoch && member.assigned.is_empty() {
             response.heartbeat_interval_ms = wait_ms.min(timing.heartbeat_interval_ms);
         }
-        // Who comes with its previous epoch has missed an answer.
+        // A member that sends its previous epoch has missed a response.
         let is_known =
             old.is_some_and(|old| old.epoch == request.member_epoch && old.assigned == member.assigned);
         if is_known && request.subscribed_topic_names.is_none() {
@@ -119,7 +123,8 @@ impl GroupCoordinator {
         Ok(response)
     }
 
-    /// It has left, or was silent for too long. Its records are released by its share sessions or their locks.
+    /// Removes a member that left or whose session expired. The records that it acquired are released through
+    /// its share sessions or when their locks expire.
     pub(super) fn remove_share_member(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -141,7 +146,7 @@ impl GroupCoordinator {
         Ok(())
     }
 
-    /// Answers who waits for its first partitions with what there is.
+    /// Responds to the members that are waiting for their first partitions, with whatever is available.
     pub(super) fn answer_held(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -164,7 +169,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// Their joining may not be written: they try again.
+    /// Fails the delayed joins so that the members retry, because their records may not have been written.
     pub(super) fn refuse_held(&mut self, id: &Arc<str>, out: &mut GroupOutcome) {
         for (key, _) in self.take_held(id, out) {
             reply(key, Err(Refusal::not_written()), out);
@@ -178,9 +183,10 @@ impl GroupCoordinator {
 }
 
 impl<'a> Turn<'a, '_> {
-    /// The member that asks; `None` for a newcomer.
+    /// Validates the sender of the heartbeat and returns its member, or `None` if it is a new member.
     fn admit(self, request: &ShareGroupHeartbeatRequest) -> Result<Option<&'a Member>, Refusal> {
-        let (received, max) = (request.member_epoch, self.cx.settings.share.max_size);
+        let received = request.member_epoch;
+        let max = self.cx.settings.share.max_size;
         match self.group.members.get(&*request.member_id) {
             Some(member) if [0, member.epoch, member.previous_epoch].contains(&received) => Ok(Some(member)),
             Some(member) => Err(Refusal::fenced_epoch("share", received, member.epoch)),
@@ -190,8 +196,9 @@ impl<'a> Turn<'a, '_> {
         }
     }
 
-    /// Of these topics: the partitions without state, and whether a target that counts as up to date lacks one that has
-    /// state. Kafka leaves a group so between an initialization and the next heartbeat.
+    /// Returns the partitions of these topics that have no share state, and whether an initialized partition
+    /// is missing from a target assignment that counts as up to date. Kafka leaves a group in that state
+    /// between an initialization and the next heartbeat.
     fn survey(self, names: &BTreeSet<&Arc<str>>) -> (Vec<(TopicId, i32)>, bool) {
         let Self { cx, group, .. } = self;
         let topics = names.iter().filter_map(|name| cx.image.topic_by_name(name));
@@ -203,7 +210,7 @@ impl<'a> Turn<'a, '_> {
     }
 }
 
-/// What can be said without looking at the group.
+/// Performs the checks that do not depend on the group's state.
 fn validate(request: &ShareGroupHeartbeatRequest) -> Result<(), Refusal> {
     let message = if request.member_id.trim().is_empty() {
         "MemberId can't be empty."
@@ -223,11 +230,12 @@ fn validate(request: &ShareGroupHeartbeatRequest) -> Result<(), Refusal> {
     Err(Refusal::new(ErrorCode::InvalidRequest, message))
 }
 
-/// The member as the request makes it, but for its assignment.
+/// Returns the member as updated by the request, with its assignment unchanged.
 fn updated(old: Option<&Member>, request: &ShareGroupHeartbeatRequest, client: &Client) -> Member {
     let mut member = old.cloned().unwrap_or_default();
     member.rack_id = request.rack_id.as_deref().map(Arc::from).or(member.rack_id);
-    (member.client_id, member.client_host) = (Arc::from(&*client.id), Arc::from(&*client.host));
+    member.client_id = Arc::from(&*client.id);
+    member.client_host = Arc::from(&*client.host);
     if let Some(names) = &request.subscribed_topic_names {
         member.subscribed = Arc::new(names.iter().map(|name| Arc::from(&**name)).collect_ordered());
     }

@@ -1,13 +1,14 @@
-//! Share groups (KIP-932): who is a member, who reads which partition, and which partitions have state.
+//! Share groups (KIP-932): membership, partition assignment, and which partitions have share state.
 //!
-//! Partitions are shared, so nothing is revoked: a member goes to its target with its next heartbeat (`heartbeat`).
-//! How far a group is in a partition lies in `__share_group_state`; this machine has it initialized and deleted
-//! (`state`), also for who alters or deletes offsets (`admin`).
+//! Partitions are shared, so nothing has to be revoked: a member moves to its target assignment with its next
+//! heartbeat (`heartbeat`). A group's progress in a partition is stored in `__share_group_state`. This state
+//! machine requests the initialization and deletion of that state (`state`), including for requests that
+//! alter or delete offsets (`admin`).
 //!
-//! What it deliberately does not do: know records, locks or start offsets; authorize. An empty group stays until it
-//! is deleted.
+//! This module deliberately does not track records, locks or start offsets, and does not authorize requests.
+//! An empty group remains until it is deleted.
 //!
-//! Invariant: a partition gets into a target only when its state is initialized.
+//! Invariant: a partition only enters a target assignment once its state is initialized.
 
 mod admin;
 mod assignor;
@@ -35,33 +36,34 @@ use super::refusal::Refusal;
 use super::settings::Timing;
 use super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 
-/// Names one [`super::GroupEffect`], whichever machine asked for it.
+/// Identifies one [`super::GroupEffect`], regardless of which instance of the state machine requested it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket(pub u128);
 
-/// What came of a [`super::GroupEffect`].
+/// The result of a [`super::GroupEffect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareStateOutcome {
-    /// The effect's.
+    /// The effect's group.
     pub group_id: Arc<str>,
-    /// The effect's.
+    /// The effect's id.
     pub ticket: Ticket,
-    /// The partitions for which it is not known to be done.
+    /// The partitions for which the effect is not known to have succeeded.
     pub failed: BTreeMap<(TopicId, i32), ErrorCode>,
 }
 
 /// A timer of a share group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ShareTimer {
-    /// The member must have sent a heartbeat by then.
+    /// The deadline for the member's next heartbeat.
     Session(Arc<str>),
-    /// Members that wait for their first partitions are answered without.
+    /// The deadline for responding to members that are waiting for their first partitions, even if they have
+    /// none yet.
     Held,
-    /// The change of state that is under way is given up; without one the next begins.
+    /// Abandons the state change in progress, or starts the next one if none is in progress.
     Work,
 }
 
-/// Whether the cluster's `share.version` allows share groups.
+/// Returns whether the cluster's `share.version` enables share groups.
 #[must_use]
 pub fn is_served(image: &MetadataImage) -> bool {
     image.feature_level(SHARE_VERSION) >= 1
@@ -80,12 +82,12 @@ fn set_timer(cx: &GroupCtx<'_>, id: &Arc<str>, timer: ShareTimer, in_ms: i32, ou
     out.set_timer(GroupTimer::Share(id.clone(), timer), cx.mono.plus_ms(u64::try_from(in_ms).unwrap_or(0)));
 }
 
-/// The member has a whole session from now on.
+/// Restarts the member's session timer.
 fn watch(cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
     set_timer(cx, id, ShareTimer::Session(member_id.clone()), timing(cx, id).session_timeout_ms, out);
 }
 
-/// The share group of this id; `None` if the id is free.
+/// Returns the share group with this id, or `None` if no group has the id.
 fn find<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<Option<&'a ShareGroup>, Refusal> {
     match groups.get(id) {
         Some(Group::Share(group)) => Ok(Some(group)),
@@ -115,7 +117,7 @@ impl GroupCoordinator {
     ) {
         match timer {
             ShareTimer::Session(member_id) => {
-                // One whose joining was refused is no member.
+                // Ignore the error: if the log rejected the member's join, it is not a member.
                 let _ = self.remove_share_member(cx, id, &member_id, out);
             }
             ShareTimer::Held => self.answer_held(cx, id, None, out),
@@ -123,7 +125,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// These records of the group were not written.
+    /// Handles the rejection of these records of the group.
     pub(super) fn refused_share(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -151,7 +153,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// Notes up to which version of the topics the group has nothing to do about them.
+    /// Records the topic metadata version for which the group has no topic changes to handle.
     fn note_share_topics(&mut self, id: &str, version: Option<u64>) {
         if let Some(Group::Share(group)) = self.groups.get_mut(id) {
             group.checked_topics = version;

@@ -1,4 +1,4 @@
-//! The records of share groups, kinds 10 to 15: how they are written, and how they become state.
+//! The records of share groups (types 10 to 15): building them and applying them to the state.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::super::record::{GroupRecord, wire};
 use super::super::{Group, GroupCoordinator};
 use super::group::{Member, ShareGroup, StatePartitions, each};
 
-/// The one state that a member of a share group has.
+/// The only state that a share group member can be in.
 const STABLE: i8 = 0;
 
 pub(super) fn epoch(group: &str, epoch: i32, metadata_hash: i64) -> GroupRecord {
@@ -63,7 +63,7 @@ pub(super) fn current(group: &str, id: &str, member: Option<&Member>) -> GroupRe
     (ShareGroupCurrentMemberAssignmentKey { group_id: wire(group), member_id: wire(id) }, value).into()
 }
 
-/// Topics that are gone are left out.
+/// Builds the record of the group's state partitions, omitting deleted topics.
 pub(super) fn state_partitions(image: &MetadataImage, group: &str, state: &StatePartitions) -> GroupRecord {
     let name = |id: Uuid| image.topic(TopicId(id)).map(|topic| wire(&topic.name));
     let info = |(topic_id, partitions)| {
@@ -78,12 +78,12 @@ pub(super) fn state_partitions(image: &MetadataImage, group: &str, state: &State
     (ShareGroupStatePartitionMetadataKey { group_id: wire(group) }, Some(value)).into()
 }
 
-/// In the order in which Kafka can load them.
+/// Returns the tombstones of one member, in the order in which Kafka can load them.
 pub(super) fn member_tombstones(group: &str, id: &str) -> [GroupRecord; 3] {
     [current(group, id, None), target(group, id, None), subscription(group, id, None)]
 }
 
-/// Of a group without members.
+/// Returns the tombstones of an empty group.
 pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
     [
         (ShareGroupTargetAssignmentMetadataKey { group_id: wire(group) }, None).into(),
@@ -92,7 +92,7 @@ pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
     ]
 }
 
-/// As records and messages have it.
+/// Converts an assignment to the form used in records and messages.
 pub(super) fn listed(assignment: &Assignment) -> impl Iterator<Item = (Uuid, Vec<i32>)> {
     assignment.iter().map(|(topic, partitions)| (topic.0, partitions.iter().copied().collect()))
 }
@@ -105,8 +105,10 @@ fn gathered<'a>(topics: impl Iterator<Item = (Uuid, &'a Vec<i32>)>) -> Assignmen
 }
 
 impl GroupCoordinator {
-    /// Takes in a record of the share group `id`. Without one a tombstone means nothing, and a value makes it, in the
-    /// place of a group of another kind that it follows in the log.
+    /// Applies a record of the share group `id`.
+    ///
+    /// If there is no such group, a tombstone has no effect. A record with a value creates the group,
+    /// replacing any group of another type that precedes it in the log.
     pub(in crate::group) fn apply_share(&mut self, id: &str, record: &GroupRecord) {
         match self.groups.get_mut(id) {
             Some(Group::Share(_)) if matches!(record, GroupRecord::ShareGroupMetadata(_, None)) => {
@@ -127,7 +129,8 @@ impl ShareGroup {
     fn apply(&mut self, record: &GroupRecord) {
         match record {
             GroupRecord::ShareGroupMetadata(_, Some(value)) => {
-                (self.epoch, self.metadata_hash) = (value.epoch, value.metadata_hash);
+                self.epoch = value.epoch;
+                self.metadata_hash = value.metadata_hash;
             }
             GroupRecord::ShareGroupMemberMetadata(key, Some(value)) => {
                 let member = self.members.entry(Arc::from(&*key.member_id)).or_default();
@@ -156,13 +159,16 @@ impl ShareGroup {
             }
             GroupRecord::ShareGroupCurrentMemberAssignment(key, Some(value)) => {
                 let member = self.members.entry(Arc::from(&*key.member_id)).or_default();
-                (member.epoch, member.previous_epoch) = (value.member_epoch, value.previous_member_epoch);
+                member.epoch = value.member_epoch;
+                member.previous_epoch = value.previous_member_epoch;
                 let topics = value.assigned_partitions.iter();
                 member.assigned = Arc::new(gathered(topics.map(|one| (one.topic_id, &one.partitions))));
             }
             GroupRecord::ShareGroupCurrentMemberAssignment(key, None) => {
                 if let Some(member) = self.members.get_mut(&*key.member_id) {
-                    (member.epoch, member.previous_epoch, member.assigned) = (-1, -1, Arc::default());
+                    member.epoch = -1;
+                    member.previous_epoch = -1;
+                    member.assigned = Arc::default();
                 }
             }
             GroupRecord::ShareGroupStatePartitionMetadata(_, value) => {
@@ -182,7 +188,7 @@ fn read_partitions(value: &ShareGroupStatePartitionMetadataValue) -> StatePartit
         initialized: Assignment::new(),
         deleting: value.deleting_topics.iter().map(|topic| TopicId(topic.topic_id)).collect_ordered(),
     };
-    // What is in both lists has state, and must not begin anew.
+    // A partition that is in both lists has state and must not be initialized again.
     each(&read(&value.initialized_topics)).for_each(|partition| state.note_initialized(partition));
     state
 }

@@ -1,11 +1,14 @@
-//! Having a share group's state initialized and deleted: the intention is written, then the effect leaves, then what
-//! came of it is written. What a crash or a failure leaves in between is taken up again.
+//! Initialization and deletion of a share group's state.
+//!
+//! Each change has three steps: the intent is written, the effect is dispatched, and its result is written. A
+//! change that a crash or a failure interrupts is resumed.
 //!
 //! Invariants:
-//! - a group has one change under way at a time;
-//! - the record of its partitions is written when a change begins and ends, and never in between;
-//! - each initialization has a higher state epoch than the one before: one that comes late is fenced;
-//! - a partition that may have state stays in the record, also if its initialization failed: deleting the group finds it.
+//! - A group has at most one change in progress.
+//! - The record of the group's partitions is written when a change starts and when it ends, never in between.
+//! - Each initialization has a higher state epoch than the previous one, so one that arrives late is fenced.
+//! - A partition that may have state stays in the record even if its initialization failed, so that deleting
+//!   the group finds it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,23 +26,25 @@ use super::target::Turn;
 use super::{ShareStateOutcome, ShareTimer, Ticket, existing, records, set_timer};
 use crate::contract::ReplyKey;
 
-/// The start offset that leaves it to `share.auto.offset.reset`.
+/// The start offset that defers to `share.auto.offset.reset`.
 const BY_RESET: i64 = -1;
 
 /// Errors by partition.
 pub(super) type Failures = BTreeMap<(TopicId, i32), ErrorCode>;
 
-/// What is under way for one group, and who waits for it. Soft, and kept beside the group: it begins before the
-/// group's first record is applied, and may outlast its last.
+/// A group's state change in progress, and the requests that wait for it.
+///
+/// This is soft state. It is stored separately from the group, because it starts before the group's first
+/// record is applied and may outlive the last.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Work {
     running: Option<(Change, Option<(ReplyKey, Answer)>)>,
     pub(super) queue: VecDeque<(ReplyKey, Admin)>,
-    /// Members that have joined and are not answered yet.
+    /// Members that have joined and have not received a response yet.
     pub(super) held: Vec<(ReplyKey, Arc<str>)>,
 }
 
-/// An effect that has left.
+/// An initialization or deletion whose effect has been dispatched.
 #[derive(Debug)]
 pub(super) struct Change {
     ticket: Ticket,
@@ -53,14 +58,14 @@ impl Work {
     }
 
     pub(super) fn begin(&mut self, change: Change, asker: Option<(ReplyKey, Answer)>) {
-        assert!(!self.is_running(), "one change at a time");
+        assert!(!self.is_running(), "a group can only have one state change in progress");
         self.running = Some((change, asker));
     }
 }
 
 impl Turn<'_, '_> {
-    /// Where the group begins in partitions that are new to it. One that was added to a topic of the group begins at 0:
-    /// `latest` would skip its first records.
+    /// Returns the start offsets for partitions that are new to the group. A partition that was added to a
+    /// topic the group already consumes starts at 0, because `latest` would skip its first records.
     pub fn first_offsets(
         self,
         partitions: impl IntoIterator<Item = (TopicId, i32)>,
@@ -69,13 +74,14 @@ impl Turn<'_, '_> {
         partitions.into_iter().map(|partition| (partition, start(partition.0))).collect_ordered()
     }
 
-    /// Writes the next epoch of the group.
+    /// Bumps the group epoch and returns the new value.
     pub fn raise_epoch(self, out: &mut GroupOutcome) -> i32 {
         out.write(records::epoch(self.id, self.group.epoch + 1, self.group.metadata_hash));
         self.group.epoch + 1
     }
 
-    /// `state_epoch` is a group epoch that this outcome writes.
+    /// Starts initializing the partitions in `start_offsets`. `state_epoch` must be a group epoch that this
+    /// outcome writes.
     pub fn initialize(
         self,
         state_epoch: i32,
@@ -89,14 +95,14 @@ impl Turn<'_, '_> {
                 state.initializing.entry(topic).or_default().insert(partition);
             }
         }
-        let (ticket, partitions) =
-            (self.intend(&state, out), start_offsets.keys().copied().collect_ordered());
+        let ticket = self.intend(&state, out);
+        let partitions = start_offsets.keys().copied().collect_ordered();
         let group_id = self.id.clone();
         out.effects.push(GroupEffect::InitializeShareState { group_id, ticket, state_epoch, start_offsets });
         Change { ticket, is_deletion: false, partitions }
     }
 
-    /// `None` if these topics have no partitions.
+    /// Starts deleting the state of these topics. Returns `None` if they have no partitions.
     pub fn delete(self, topics: impl Iterator<Item = TopicId>, out: &mut GroupOutcome) -> Option<Change> {
         let mut state = self.group.partitions.clone();
         let mut partitions = BTreeSet::new();
@@ -109,7 +115,8 @@ impl Turn<'_, '_> {
         if partitions.is_empty() {
             return None;
         }
-        let (ticket, group_id) = (self.intend(&state, out), self.id.clone());
+        let ticket = self.intend(&state, out);
+        let group_id = self.id.clone();
         out.effects.push(GroupEffect::DeleteShareState { group_id, ticket, partitions: partitions.clone() });
         Some(Change { ticket, is_deletion: true, partitions })
     }
@@ -126,7 +133,7 @@ impl Turn<'_, '_> {
         Ticket((self.cx.random)())
     }
 
-    /// Takes up what the record says is unfinished.
+    /// Resumes the changes that the record lists as unfinished.
     fn resume(self, out: &mut GroupOutcome) -> Option<Change> {
         let state = self.group.partitions.within(self.cx.image);
         if !state.deleting.is_empty() {
@@ -147,8 +154,10 @@ impl Turn<'_, '_> {
 }
 
 impl Change {
-    /// What it has made of `state`. Unless somebody is told of each partition a topic counts as a whole: partitions
-    /// that lag behind would be taken for added ones.
+    /// Returns `state` with the result of this change applied.
+    ///
+    /// Unless a response reports each partition's result, a topic succeeds or fails as a whole. Otherwise,
+    /// its partitions that are initialized later would be mistaken for newly added ones.
     fn settle(&self, mut state: StatePartitions, failed: &Failures, is_told: bool) -> StatePartitions {
         let failed_topics: BTreeSet<TopicId> = failed.keys().map(|(topic, _)| *topic).collect_ordered();
         for partition in &self.partitions {
@@ -164,7 +173,7 @@ impl Change {
 }
 
 impl GroupCoordinator {
-    /// Writes what came of a change, and answers who waited for it.
+    /// Writes the result of a change and responds to the requests that waited for it.
     pub(in crate::group) fn share_state_changed(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -176,13 +185,13 @@ impl GroupCoordinator {
         let Some((change, asker)) = work.running.take_if(|(change, _)| change.ticket == ticket) else {
             return;
         };
-        // The state of a topic that is gone goes with it.
+        // The state of a deleted topic is deleted together with the topic.
         failed.retain(|_, error| !(change.is_deletion && *error == ErrorCode::UnknownTopicOrPartition));
         let is_paused = !failed.is_empty() && work.queue.is_empty();
         let pause_ms = if is_paused { cx.settings.share.initialize_retry_interval_ms } else { 0 };
         set_timer(cx, id, ShareTimer::Work, pause_ms, out);
 
-        let group = existing(&self.groups, id).expect("a group stays while its state changes");
+        let group = existing(&self.groups, id).expect("a group is not removed while its state is changing");
         let turn = Turn { cx, id, group };
         let state = change.settle(group.partitions.clone(), &failed, asker.is_some());
         if state != group.partitions {
@@ -197,7 +206,7 @@ impl GroupCoordinator {
         self.answer_held(cx, id, target.as_ref(), out);
     }
 
-    /// See [`ShareTimer::Work`].
+    /// Handles [`ShareTimer::StateChange`].
     pub(super) fn go_on_with_state(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let work = self.share_work.entry(id.clone()).or_default();
         if let Some((change, _)) = &work.running {
@@ -217,7 +226,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// The record of the group's partitions was refused: if a change was to begin with it, its effect has not left.
+    /// Handles the rejection of the record of the group's partitions. If that record started a change, the
+    /// effect has not been dispatched.
     pub(super) fn withdraw_change(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let work = self.share_work.remove(id).unwrap_or_default();
         let queued = work.queue.into_iter().map(|(key, admin)| (key, admin.blank_answer()));
@@ -227,7 +237,8 @@ impl GroupCoordinator {
         set_timer(cx, id, ShareTimer::Work, cx.settings.share.initialize_retry_interval_ms, out);
     }
 
-    /// Has deleted topics taken out of the groups' records; a group with work gets to that by itself.
+    /// Schedules the removal of deleted topics from the groups' records. A group with pending work removes
+    /// them when that work is done.
     pub(in crate::group) fn forget_share_topics(
         &self,
         cx: &GroupCtx<'_>,

@@ -1,4 +1,4 @@
-//! What the members of a share group shall have, and a member's one step there.
+//! The target assignment of a share group, and the single step that moves a member to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use super::assignor::{self, Subscriber};
 use super::group::{Member, ShareGroup};
 use super::records;
 
-/// A target that is written and not applied yet.
+/// A target assignment that has been written but not applied yet.
 pub(super) struct NewTarget {
     epoch: i32,
     by_member: BTreeMap<Arc<str>, Assignment>,
 }
 
-/// A group while something is decided about it.
+/// The context of one call into the state machine for one share group.
 #[derive(Clone, Copy)]
 pub(super) struct Turn<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
@@ -26,7 +26,7 @@ pub(super) struct Turn<'a, 'c> {
 }
 
 impl Turn<'_, '_> {
-    /// Computes and writes the target of `epoch`.
+    /// Computes and writes the target assignment for `epoch`.
     pub fn assign<'m>(
         self,
         epoch: i32,
@@ -51,7 +51,7 @@ impl Turn<'_, '_> {
         NewTarget { epoch, by_member }
     }
 
-    /// Gives the member what the target has for it, as far as it still subscribes to that.
+    /// Assigns the member its target, limited to the topics that it still subscribes to.
     pub fn lead(self, id: &str, member: &mut Member, new: Option<&NewTarget>, out: &mut GroupOutcome) {
         let (epoch, targets) =
             new.map_or((self.group.assignment_epoch, &self.group.targets), |new| (new.epoch, &new.by_member));
@@ -63,7 +63,8 @@ impl Turn<'_, '_> {
             return;
         }
         if member.epoch != epoch {
-            (member.previous_epoch, member.epoch) = (member.epoch, epoch);
+            member.previous_epoch = member.epoch;
+            member.epoch = epoch;
         }
         member.assigned = Arc::new(target);
         out.write(records::current(self.id, id, Some(member)));
