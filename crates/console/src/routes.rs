@@ -1,5 +1,7 @@
-//! What all requests have in common: their limits, the check of `Host`, the headers of the answer. They are answered on the
-//! console's thread, not on the port's.
+//! The router, and what applies to every request: the time limit, the `Host` check and the security headers
+//! of the response.
+//!
+//! Requests are handled on the console's thread, not on the thread of the HTTP port.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,18 +28,19 @@ const HEADERS: [(header::HeaderName, &str); 4] = [
          form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // Under `no-referrer` a browser sends our own forms with `Origin: null`.
+    // With `no-referrer`, browsers would submit our own forms with `Origin: null`.
     (header::REFERRER_POLICY, "same-origin"),
     (header::CACHE_CONTROL, "no-store"),
 ];
 
 pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
-    // A broker whose console is closed keeps its own first page.
-    let (first, sessions) =
-        ((site.facts.is_none() || site.closed().is_none()).then_some("/"), Arc::<Sessions>::default());
+    // If the console is closed, the broker keeps serving its own home page.
+    let first = (site.facts.is_none() || site.closed().is_none()).then_some("/");
+    let sessions = Arc::<Sessions>::default();
     let handler = async move |request| {
-        let (site, sessions) = (site.clone(), sessions.clone());
-        // A task of its own: a change is finished and logged even if the browser has gone.
+        let site = site.clone();
+        let sessions = sessions.clone();
+        // Spawn a task, so that a change is completed and logged even if the browser disconnects.
         let answered = runtime
             .spawn(async move {
                 tokio::time::timeout(REQUEST_TIME_MAX, answer(&site, &sessions, request).boxed()).await
@@ -45,7 +48,7 @@ pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
             .await;
         let late = (
             StatusCode::SERVICE_UNAVAILABLE,
-            "no answer within 30 seconds; a change may have been made all the same\n",
+            "the request timed out after 30 seconds; a requested change may still have been applied\n",
         );
         (HEADERS, answered.map(|it| it.map_err(|_| late)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR))
     };
@@ -65,11 +68,11 @@ pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
 
 async fn answer(site: &Site, sessions: &Sessions, request: Request) -> Response {
     let (request, body) = request.into_parts();
-    let Peer(ip) = *request.extensions.get().expect("the port says who asks");
+    let Peer(ip) = *request.extensions.get().expect("the HTTP port adds the peer address to every request");
     match request.uri.path() {
         "/" => web::first::answer(site, sessions, &request, ip).await,
         _ if !site.port.is_own_host(&request.headers) => {
-            (StatusCode::MISDIRECTED_REQUEST, "this name is not in klamm.http.hosts\n").into_response()
+            (StatusCode::MISDIRECTED_REQUEST, "this host name is not in klamm.http.hosts\n").into_response()
         }
         path if path.starts_with("/c/") => web::entrance::answer(site, sessions, &request, body, ip).await,
         _ => api::answer(site, &request, ip).await,

@@ -1,4 +1,4 @@
-//! The keys of the console, out of a server's properties.
+//! Reads the console's settings from a server's properties.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::lag::incident::Policy;
 use crate::lag::pair::{Grain, Status};
 use crate::site::{Registry, RegistryLogin};
 
-/// With their defaults; the broker's definitions have the same, and say what each means.
+/// The console's keys and their defaults. The broker's config definitions have the same defaults and document
+/// each key.
 const KEYS: [(&str, &str); 11] = [
     ("klamm.cluster.name", "local"),
     ("klamm.clusters", ""),
@@ -29,13 +30,13 @@ const KEYS: [(&str, &str); 11] = [
     ("klamm.lag.notify.url", ""),
 ];
 
-/// What is watched, how, and who is told.
+/// Which clusters the console monitors, how it monitors them, and where it sends notifications.
 pub struct Settings {
     pub(crate) own_name: String,
     pub(crate) others: BTreeMap<String, (Bootstrap, Door)>,
-    /// By cluster, the own one too.
+    /// The schema registries by cluster name, including the local cluster.
     pub(crate) registries: BTreeMap<String, Registry>,
-    /// An interval of 0 is off.
+    /// An interval of 0 disables monitoring.
     pub(crate) grain: Grain,
     pub(crate) follows_log: bool,
     pub(crate) policy: Policy,
@@ -84,7 +85,8 @@ impl Given<'_> {
             .ok_or_else(|| self.refusal(key, &all.iter().map(|it| it.0).collect::<Vec<_>>().join(", ")))
     }
 
-    /// Its messages show neither the URL nor a header: both hold tokens.
+    /// Reads the webhook settings. Error messages never include the URL or a header, because both can contain
+    /// tokens.
     fn webhook(&self) -> Result<Option<Webhook>, String> {
         let format = self.one_of(
             "klamm.lag.notify.format",
@@ -101,7 +103,7 @@ impl Given<'_> {
             .list("klamm.lag.notify.headers")
             .map(header)
             .collect::<Option<_>>()
-            .ok_or("klamm.lag.notify.headers: write them as NAME: VALUE, NAME: VALUE")?;
+            .ok_or("klamm.lag.notify.headers: expected a list of the form NAME: VALUE, NAME: VALUE")?;
         let http = Some(self.text("klamm.lag.notify.url"))
             .filter(|url| !url.is_empty())
             .map(|url| Http::new(url, &Properties::new()));
@@ -114,12 +116,13 @@ impl Given<'_> {
 }
 
 impl Settings {
-    /// Reads its keys among `given`, and passes over all others.
+    /// Reads the console's settings from `properties`, and ignores all other keys.
     ///
     /// # Errors
-    /// The key, and what is wrong with it.
+    /// Returns a message that names the invalid key and says what is wrong with it.
     pub fn of(given: &BTreeMap<String, String>) -> Result<Self, String> {
-        let (read, groups) = (Given(given), "klamm.lag.notify.groups");
+        let read = Given(given);
+        let groups = "klamm.lag.notify.groups";
         let interval_ms = read.ms("klamm.lag.interval.ms")?;
         let mut this = Self {
             own_name: checked(read.text("klamm.cluster.name"))?,
@@ -141,7 +144,8 @@ impl Settings {
         let own_name = read.text("klamm.cluster.name");
         if clusters.insert(own_name, Properties::new()).is_some() {
             return Err(format!(
-                "klamm.clusters: {own_name} is the own cluster's name; see klamm.cluster.name"
+                "klamm.clusters: {own_name} is already the name of the local cluster; see \
+                 klamm.cluster.name"
             ));
         }
         for (key, value) in given
@@ -149,13 +153,13 @@ impl Settings {
             .filter_map(|(key, value)| Some((key.strip_prefix("klamm.cluster.")?, value)))
             .filter(|it| it.0 != "name")
         {
-            // From the end, so that `eu.west` comes before `eu`.
+            // Search in reverse order, so that `eu.west` is tried before `eu`.
             let own = clusters
                 .iter_mut()
                 .rev()
                 .find_map(|(name, all)| Some((key.strip_prefix(*name)?.strip_prefix('.')?, all)));
-            let (property, all) =
-                own.ok_or_else(|| format!("klamm.cluster.{key}: klamm.clusters does not name its cluster"))?;
+            let (property, all) = own
+                .ok_or_else(|| format!("klamm.cluster.{key}: its cluster is not listed in klamm.clusters"))?;
             *all = all.clone().set(property, value);
         }
         let own = clusters.remove(own_name).unwrap_or_default();
@@ -163,7 +167,8 @@ impl Settings {
             !["schema.registry.", "basic.auth.", "bearer.auth."].iter().any(|prefix| it.0.starts_with(prefix))
         }) {
             return Err(format!(
-                "klamm.cluster.{own_name}.{key}: for this cluster only a registry is set here, by schema.registry.url"
+                "klamm.cluster.{own_name}.{key}: only schema registry settings, such as \
+                 schema.registry.url, can be set for the local cluster"
             ));
         }
         this.add_registry(own_name, &own)?;
@@ -171,24 +176,24 @@ impl Settings {
         Ok(this)
     }
 
-    /// For who has no other keys beside these.
+    /// Checks that `key` is a console setting. This is for callers that accept no other settings.
     ///
     /// # Errors
-    /// It is none of the console's; with the nearest that is.
+    /// Fails if the key is unknown. The message suggests the most similar key.
     pub fn check_key(key: &str) -> Result<(), String> {
         match klamm_protocol::nearest::nearest_key(key, KEYS.iter().map(|it| it.0).chain(Rules::KEYS)) {
             nearest if nearest == Some(key) || key.starts_with("klamm.cluster.") => Ok(()),
-            Some(nearest) => Err(format!("{key} is no key of the console; did you mean {nearest}?")),
-            None => {
-                Err(format!("{key} is no key of the console; a client's properties go into --command-config"))
-            }
+            Some(nearest) => Err(format!("{key} is not a console setting; did you mean {nearest}?")),
+            None => Err(format!(
+                "{key} is not a console setting; put client properties in the --command-config file"
+            )),
         }
     }
 
-    /// One more cluster; without a name it has `klamm.cluster.name`.
+    /// Adds a cluster to monitor. Its name defaults to `klamm.cluster.name`.
     ///
     /// # Errors
-    /// The name or a property is wrong.
+    /// Fails if the name or a property is invalid.
     pub fn watch(&mut self, name: Option<&str>, properties: Properties) -> Result<(), String> {
         let name = checked(name.unwrap_or(&self.own_name))?;
         properties
@@ -201,7 +206,7 @@ impl Settings {
             .map_err(|error| format!("cluster {name}: {error}"))?;
         self.others
             .insert(name.clone(), (properties.into(), door))
-            .map_or(Ok(()), |_| Err(format!("cluster {name} is named twice")))
+            .map_or(Ok(()), |_| Err(format!("cluster {name} is configured twice")))
     }
 
     fn add_registry(&mut self, cluster: &str, properties: &Properties) -> Result<(), String> {
@@ -225,7 +230,7 @@ impl Settings {
         Ok(())
     }
 
-    /// The names of the clusters beside the own.
+    /// Returns the names of all clusters except the local one.
     pub fn clusters(&self) -> impl Iterator<Item = &str> {
         self.others.keys().map(String::as_str)
     }
@@ -237,7 +242,9 @@ fn checked(name: &str) -> Result<String, String> {
     if is_plain {
         Ok(name.to_owned())
     } else {
-        Err(format!("{name:?}: a cluster's name is 1 to 64 of a-z, A-Z, 0-9, '.', '_' and '-'"))
+        Err(format!(
+            "invalid cluster name {name:?}: use 1 to 64 characters from a-z, A-Z, 0-9, '.', '_' and '-'"
+        ))
     }
 }
 
@@ -246,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_key_is_named_and_no_token_is_shown() {
+    fn errors_name_the_key_and_never_show_a_token() {
         let of = |text: &str| {
             let given = text
                 .split(' ')
@@ -258,7 +265,7 @@ mod tests {
             of("clusters=a,a.b cluster.a.bootstrap.servers=x cluster.a.b.bootstrap.servers=y"),
             "aa.b"
         );
-        assert!(of("cluster.a.bootstrap.servers=x").contains("klamm.clusters does not name"));
+        assert!(of("cluster.a.bootstrap.servers=x").contains("not listed in klamm.clusters"));
         assert!(
             of("clusters=a cluster.a.bootstrap.servers=x cluster.a.securty.protocol=SSL")
                 .contains("did you mean security.protocol")
@@ -269,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_the_brokers() {
+    fn defaults_match_the_broker_config_definitions() {
         let definitions =
             include_str!("../../cluster/src/config/definitions/broker.txt").replace("null", "\"\"");
         for (key, default) in KEYS {

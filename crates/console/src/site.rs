@@ -1,4 +1,5 @@
-//! What all routes share: the port, and for each cluster its monitor, its door and what is kept of it.
+//! The state that all routes share: the port and, for each cluster, its lag, its authenticator and its
+//! caches.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,18 +14,19 @@ use crate::monitor::Published;
 use crate::survey::kept::Kept;
 use crate::survey::rows::Survey;
 
-/// Each is counted by cluster, so that one that hangs takes nothing from the others. One user gets half.
+/// The limit on concurrent requests. Limits apply per cluster, so an unresponsive cluster does not affect the
+/// others. One user can take half of each limit.
 const REQUESTS_MAX: usize = 64;
-/// One may hold a batch of the largest size.
+/// The limit on concurrent requests that read records. Each may hold a batch of the maximum size.
 const READERS_MAX: usize = 4;
 
-/// Names and values for the first page.
+/// Returns the names and values that the home page shows about this node.
 pub type Facts = Box<dyn Fn() -> Vec<(&'static str, String)> + Send + Sync>;
 
 pub(crate) struct Site {
     pub(crate) port: Port,
     pub(crate) clusters: BTreeMap<String, Cluster>,
-    /// Of the broker that it runs in.
+    /// Set if the console runs inside a broker.
     pub(crate) facts: Option<Facts>,
     pub(crate) watches: bool,
     pub(crate) failed_notices: Arc<AtomicU64>,
@@ -34,7 +36,8 @@ pub(crate) struct Site {
 pub(crate) struct Cluster {
     pub(crate) lag: Published,
     pub(crate) door: Door,
-    /// A visitor may have fewer rights than the monitor.
+    /// Whether a user may have fewer permissions than the monitor, so that the monitor's data must be
+    /// filtered.
     pub(crate) is_cut: bool,
     pub(crate) registry: Option<Registry>,
     pub(crate) surveys: Kept<Survey>,
@@ -50,11 +53,13 @@ pub(crate) struct Registry {
     pub(crate) login: RegistryLogin,
 }
 
-/// As whom a registry is asked.
+/// The credentials that are used for requests to a schema registry.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum RegistryLogin {
+    /// The credentials of the console user.
     Visitor,
-    /// As the settings say. That is a power of the console's own, so it is used to read only.
+    /// The credentials from the settings. They belong to the console and not to the user, so they are used
+    /// only for reading.
     Configured,
     Nobody,
 }
@@ -76,7 +81,7 @@ impl Cluster {
 }
 
 impl Site {
-    /// Why no cluster is shown, if none is.
+    /// If every cluster is closed, returns the reason.
     pub(crate) fn closed(&self) -> Option<&'static str> {
         self.clusters.values().map(|it| self.closed_for(it)).min().flatten()
     }
@@ -89,18 +94,18 @@ impl Site {
         self.port.rules.anonymous >= Anonymous::Lag
     }
 
-    /// The same for the monitor's routes.
+    /// If the lag monitor's routes are closed, returns the reason.
     pub(crate) fn lag_closed(&self) -> Option<&'static str> {
         match self.watches {
-            true => self
-                .closed()
-                .filter(|_| !self.is_lag_public())
-                .map(|_| "closed as the console is; klamm.console.anonymous=lag opens this alone to all"),
-            false => Some("off by klamm.lag.interval.ms=0"),
+            true => self.closed().filter(|_| !self.is_lag_public()).map(|_| {
+                "closed because the console is closed; set klamm.console.anonymous=lag to make only \
+                     the lag public"
+            }),
+            false => Some("disabled by klamm.lag.interval.ms=0"),
         }
     }
 
-    /// Under which answers are kept. Rights go by address too.
+    /// Returns the caller's cache key. It includes the IP address, because ACLs can depend on the host.
     pub(crate) fn key_of(&self, cluster: &Cluster, credential: Option<&Credential>, ip: IpAddr) -> String {
         let ip = ip.to_string();
         match credential.filter(|_| cluster.door.needs_login()) {

@@ -1,7 +1,8 @@
-//! The file that carries windows, habits and incidents over a restart. It can be lost without harm, so it never fails a start.
+//! The state file, which preserves commit windows, commit patterns and incidents across a restart. Losing the
+//! file is harmless, so a problem with it never prevents startup.
 //!
-//! Eight bytes that name the format, a CRC-32C, then in postcard's encoding the clusters by name and, if there is more, the
-//! history of each of their groups.
+//! The file starts with eight bytes that identify the format, and a CRC-32C. The rest is encoded with
+//! postcard: the clusters by name, optionally followed by the history of each of their groups.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -12,13 +13,14 @@ use klamm_protocol::records::crc32c;
 
 use crate::lag::cluster::ClusterLag;
 
-/// The last byte goes up with any change of what is saved, but for what is added behind it.
+/// Increment the last byte whenever the saved data changes, unless the change only appends data at the end.
 const FORMAT: &[u8] = b"klammlg1";
 const AGE_MS_MAX: i64 = 86_400_000;
 
 pub(crate) fn encode(clusters: &BTreeMap<String, Arc<ClusterLag>>) -> Vec<u8> {
     let histories = Vec::from_iter(clusters.values().flat_map(|it| it.groups.values()).map(|it| &it.history));
-    let body = postcard::to_allocvec(&(clusters, histories)).expect("maps of plain values");
+    let body =
+        postcard::to_allocvec(&(clusters, histories)).expect("maps of plain values can always be serialized");
     [FORMAT, &crc32c(&body).to_be_bytes(), &body].concat()
 }
 
@@ -39,10 +41,10 @@ pub(crate) fn load(path: &Path, now: i64) -> BTreeMap<String, ClusterLag> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return BTreeMap::new(),
         Ok(Some(all)) if all.values().any(|it| (now - it.time).abs() < AGE_MS_MAX) => return all,
         Ok(Some(_)) => "it is older than a day".to_owned(),
-        Ok(None) => "it is damaged, or of another release".to_owned(),
+        Ok(None) => "it is corrupt or was written by another release".to_owned(),
         Err(error) => error.to_string(),
     };
-    tracing::warn!("the lag monitor begins without {}: {why}", path.display());
+    tracing::warn!("the lag monitor is ignoring its state file {}: {why}", path.display());
     BTreeMap::new()
 }
 
@@ -66,11 +68,11 @@ pub(crate) fn save(path: &Path, clusters: &BTreeMap<String, Arc<ClusterLag>>) {
 mod tests {
     use super::*;
 
-    /// Written by `klamm console` with a group that hangs.
+    /// Written by `klamm console` while a group was stuck.
     const KEPT: &[u8] = include_bytes!("../testdata/klamm-lag-state-1");
 
     #[test]
-    fn a_history_lasts() {
+    fn history_survives_encoding_and_decoding() {
         let mut lag = decode(KEPT).unwrap().remove("local").unwrap();
         Arc::make_mut(&mut lag.groups.get_mut("hung").unwrap().history).note(60_000, 7, None);
         let again = decode(&encode(&[("a".to_owned(), lag.into())].into())).unwrap();
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_format_1_opens_and_no_damaged_one_does() {
+    fn a_format_1_file_is_decoded_and_any_corruption_is_detected() {
         let lag = &decode(KEPT).unwrap()["local"];
         assert!(
             lag.groups["hung"].words().starts_with("orders-0: no commit for")

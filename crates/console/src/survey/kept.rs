@@ -1,4 +1,4 @@
-//! Answers that are dear, kept for each visitor. The longer one took, the longer it stays fresh.
+//! A per-user cache of expensive responses. The longer a value took to load, the longer it stays fresh.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,18 +8,19 @@ use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use klamm_client::Error;
 use tokio::time::Instant;
 
-/// A right that is taken away shows its effect after so long at the latest.
+/// The maximum age of a cached value. A revoked permission takes effect within this time.
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// A visitor keeps a cluster busy for a twentieth of the time at most.
+/// A value stays fresh for this many times its load time, so one user keeps a cluster busy for at most 5% of
+/// the time.
 const FRESH_FACTOR: u32 = 20;
 const FRESH_MIN: Duration = Duration::from_secs(1);
-/// What takes less is waited for, even by who would take an old one.
+/// If the last load took less than this, callers wait for a new value even if a stale one would be allowed.
 const UNNOTICED: Duration = Duration::from_millis(50);
 const VISITORS_MAX: usize = 32;
 
-/// When it was done, and how long it took.
+/// A shared load of one value. It yields the result, when it finished, and how long it took.
 type Making<T> = Shared<BoxFuture<'static, (Result<Arc<T>, Error>, Instant, Duration)>>;
-/// The newest, and the one before while that is being made.
+/// For each user, the latest load, and the previous value while that load is in progress.
 type Entries<T> = BTreeMap<String, (Making<T>, Option<(Arc<T>, Instant)>)>;
 
 pub(crate) struct Kept<T> {
@@ -32,12 +33,13 @@ fn lock<T>(entries: &Mutex<Entries<T>>) -> MutexGuard<'_, Entries<T>> {
 }
 
 impl<T: Send + Sync + 'static> Kept<T> {
-    /// One that `gives_old` answers at once while it asks again.
+    /// Creates a cache. With `serves_stale`, it returns the previous value immediately while it loads a new
+    /// one.
     pub(crate) fn new(gives_old: bool) -> Self {
         Self { entries: Arc::default(), gives_old }
     }
 
-    /// After a change.
+    /// Drops all entries. Call this after changing the cluster.
     pub(crate) fn forget(&self) {
         lock(&self.entries).clear();
     }
@@ -75,7 +77,8 @@ impl<T: Send + Sync + 'static> Kept<T> {
     }
 
     fn begin(&self, make: BoxFuture<'static, Result<T, Error>>) -> Making<T> {
-        let (began, entries) = (Instant::now(), self.entries.clone());
+        let began = Instant::now();
+        let entries = self.entries.clone();
         let making =
             make.map(move |made| (made.map(Arc::new), Instant::now(), began.elapsed())).boxed().shared();
         tokio::spawn(making.clone().map(drop).then(async move |()| {
@@ -91,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_old_answer_is_given_for_a_minute_and_only_to_whom_it_belongs() {
+    async fn a_stale_value_is_served_for_up_to_a_minute_and_only_to_its_user() {
         let kept = Kept::new(true);
         let pause = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
         for (number, (after_seconds, visitor, expected)) in

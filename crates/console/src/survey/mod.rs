@@ -1,5 +1,7 @@
-//! A whole cluster as one visitor may see it, for lists and the overview. It is asked for with their own rights, and kept a
-//! while so that only the first page pays for ten thousand topics.
+//! A snapshot of a whole cluster as one user may see it, for the lists and the overview.
+//!
+//! The snapshot is fetched with the user's own permissions and cached briefly, so that only the first page
+//! pays the cost of ten thousand topics.
 
 pub(crate) mod kept;
 pub(crate) mod risk;

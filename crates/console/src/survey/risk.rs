@@ -1,4 +1,4 @@
-//! What puts data at risk, as rules over plain numbers.
+//! The rules that decide whether data is at risk. They work on plain numbers and do no I/O.
 
 use klamm_client::admin::PartitionDescription;
 
@@ -6,7 +6,7 @@ use crate::words::counted;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 
-/// The worst first.
+/// The kinds of risk, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Risk {
     NoLeader,
@@ -23,20 +23,20 @@ pub(crate) enum Risk {
 }
 
 impl Risk {
-    /// What is counted, and what is the matter with it.
+    /// Returns the kind of object that is affected, and a description of the problem.
     fn parts(self) -> (&'static str, &'static str) {
         match self {
             Self::NoLeader => ("partition", "without a leader"),
-            Self::OfflineDirectory => ("broker", "with a log directory offline"),
-            Self::UnderMinIsr => ("partition", "under min.insync.replicas"),
-            Self::LastCopy => ("partition", "with one copy left"),
+            Self::OfflineDirectory => ("broker", "with an offline log directory"),
+            Self::UnderMinIsr => ("partition", "below min.insync.replicas"),
+            Self::LastCopy => ("partition", "with only one in-sync replica left"),
             Self::UnderReplicated => ("partition", "under-replicated"),
-            Self::DeletedUnread => ("group", "with records deleted unread"),
-            Self::Expiring => ("group", "with unread records to be deleted within a day"),
-            Self::DiskFull => ("broker", "with a disk full within a week"),
-            Self::SingleCopy => ("topic", "with a single copy"),
-            Self::UncleanElection => ("topic", "with unclean elections allowed"),
-            Self::HungTransaction => ("partition", "held up by a transaction for over an hour"),
+            Self::DeletedUnread => ("group", "with records that were deleted before being read"),
+            Self::Expiring => ("group", "with unread records that will be deleted within a day"),
+            Self::DiskFull => ("broker", "with a disk that will be full within a week"),
+            Self::SingleCopy => ("topic", "with a single replica"),
+            Self::UncleanElection => ("topic", "with unclean leader election enabled"),
+            Self::HungTransaction => ("partition", "blocked by an open transaction for over an hour"),
         }
     }
 
@@ -44,7 +44,7 @@ impl Risk {
         format!("{} {}", counted(count, self.parts().0), self.parts().1)
     }
 
-    /// For a row of a list, which is searched by it too.
+    /// Returns the short label for a row in a list. The list's search also matches it.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::NoLeader => "no leader",
@@ -61,7 +61,7 @@ impl Risk {
         }
     }
 
-    /// The list that has whom it concerns.
+    /// Returns the path of the list that shows the affected objects.
     pub(crate) fn list(self) -> &'static str {
         match self.parts().0 {
             "broker" => "brokers",
@@ -70,7 +70,7 @@ impl Risk {
         }
     }
 
-    /// Something has happened, rather than may.
+    /// Returns whether the problem has already happened, as opposed to being a forecast or a precaution.
     pub(crate) fn is_acute(self) -> bool {
         self <= Self::LastCopy || self == Self::DeletedUnread
     }
@@ -86,7 +86,7 @@ impl Risk {
     }
 }
 
-/// What a topic's settings say of its records' end.
+/// A topic's retention settings.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Retention {
     pub(crate) is_compacted: bool,
@@ -96,8 +96,10 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Whether the first unread record goes within a day. Where records live only hours, that holds for every reader, so
-    /// one that is well must also have used up half of the time or room.
+    /// Returns whether retention will delete the first unread record within a day.
+    ///
+    /// With a retention of a few hours, that is true for every consumer. A healthy consumer is therefore
+    /// reported only if its backlog has also reached half of the time or size limit.
     pub(super) fn threatens(self, age_ms: i64, unread_bytes: f64, bytes_a_day: f64, is_well: bool) -> bool {
         let is_near = |limit: Option<i64>, used: f64, a_day: f64| {
             limit.is_some_and(|limit| used + a_day > limit as f64 && (!is_well || 2.0 * used > limit as f64))
@@ -105,7 +107,8 @@ impl Retention {
         is_near(self.ms, age_ms as f64, DAY_MS as f64) || is_near(self.bytes, unread_bytes, bytes_a_day)
     }
 
-    /// By how much a partition grows in a week. What compaction will leave cannot be told.
+    /// Estimates how much a partition will grow in a week. Returns 0 for a compacted topic, because the
+    /// effect of compaction cannot be predicted.
     pub(super) fn growth_bytes(self, size_bytes: i64, bytes_a_day: f64) -> f64 {
         let by_time = self.ms.map(|ms| bytes_a_day * ms as f64 / DAY_MS as f64);
         let limit = by_time.into_iter().chain(self.bytes.map(|it| it as f64)).fold(f64::INFINITY, f64::min);
@@ -122,9 +125,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_retention_alarms_nobody_who_keeps_up_and_a_steady_topic_fills_no_disk() {
-        let [hour, week] =
-            [DAY_MS / 24, 7 * DAY_MS].map(|ms| Retention { ms: Some(ms), ..Retention::default() });
+    fn short_retention_is_no_risk_for_healthy_consumers_and_retention_limits_growth() {
+        let hour = Retention { ms: Some(DAY_MS / 24), ..Retention::default() };
+        let week = Retention { ms: Some(7 * DAY_MS), ..Retention::default() };
         let small = Retention { bytes: Some(100), ..week };
         assert_eq!([true, false].map(|is_well| hour.threatens(5_000, 1.0, 1.0, is_well)), [false, true]);
         assert_eq!([5, 7].map(|days| week.threatens(days * DAY_MS - 1, 1.0, 1.0, true)), [false, true]);

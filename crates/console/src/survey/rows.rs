@@ -1,4 +1,5 @@
-//! A row for each topic, group and broker, from what the visitor is told and what the monitor knows of the same.
+//! Builds one row for each topic, group and broker, from what the cluster shows the user and what the monitor
+//! knows about the same objects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,9 +23,9 @@ const KEYS: [&str; 6] = [
     "min.insync.replicas",
     "unclean.leader.election.enable",
 ];
-/// Less says nothing about a day.
+/// The shortest observation from which a daily rate is extrapolated.
 const WATCHED_MS_MIN: i64 = 600_000;
-/// So that a broker's thread is never held for long.
+/// Limits the size of a DescribeConfigs request, so that it never occupies a broker's thread for long.
 const TOPICS_A_REQUEST: usize = 500;
 
 pub(crate) type Risks = BTreeMap<Risk, usize>;
@@ -32,14 +33,14 @@ pub(crate) type Risks = BTreeMap<Risk, usize>;
 pub(crate) struct Survey {
     pub(crate) time: i64,
     pub(crate) cluster_id: String,
-    /// By name, the internal ones last.
+    /// Sorted by name, with internal topics last.
     pub(crate) topics: Vec<TopicRow>,
-    /// The worst first.
+    /// Sorted by status, worst first.
     pub(crate) groups: Vec<GroupRow>,
     pub(crate) brokers: BTreeMap<i32, BrokerRow>,
     pub(crate) risks: Risks,
     pub(crate) missing: Missing,
-    /// Nothing is missing, hidden from the visitor, or unseen by the monitor.
+    /// Whether all data was fetched, nothing is hidden from the user, and the monitor could see everything.
     pub(crate) is_whole: bool,
 }
 
@@ -47,21 +48,21 @@ pub(crate) struct Survey {
 pub(crate) struct TopicRow {
     pub(crate) name: String,
     pub(crate) is_internal: bool,
-    /// Of the largest copy of each partition.
+    /// For each partition, the size of its largest replica.
     pub(crate) sizes_bytes: Vec<Option<i64>>,
     pub(crate) size_bytes: Option<i64>,
     pub(crate) copy_count: usize,
     pub(crate) rate: Option<f64>,
     pub(crate) retention: Option<Retention>,
     pub(crate) in_sync_min: i64,
-    /// By group.
+    /// The status and the lag by group name.
     pub(crate) lags: BTreeMap<String, (Status, i64)>,
     pub(crate) risks: Risks,
 }
 
 pub(crate) struct GroupRow {
     pub(crate) listing: GroupListing,
-    /// These where the monitor has seen it.
+    /// This and the next four fields are `None` if the monitor has not seen the group.
     pub(crate) status: Option<Status>,
     pub(crate) words: Option<String>,
     pub(crate) member_count: Option<usize>,
@@ -72,16 +73,16 @@ pub(crate) struct GroupRow {
 
 #[derive(Default)]
 pub(crate) struct BrokerRow {
-    /// `None` for one that has replicas and is away.
+    /// `None` for a broker that has replicas but is offline.
     pub(crate) broker: Option<Broker>,
     pub(crate) leader_count: usize,
     pub(crate) replica_count: usize,
-    /// Each without its replicas, and with their size.
+    /// Each log directory, with its replica list emptied, and the total size of its replicas.
     pub(crate) directories: Vec<(LogDir, i64)>,
     pub(crate) risks: Risks,
 }
 
-/// What the rows are made of.
+/// The data from which the rows are built, and the rows built so far.
 struct Facts {
     lag: Arc<ClusterLag>,
     sizes_bytes: BTreeMap<TopicPartition, i64>,
@@ -91,9 +92,10 @@ struct Facts {
 }
 
 impl Survey {
-    /// `is_cut`: the visitor may have fewer rights than the monitor.
+    /// Fetches a snapshot. `needs_filtering` means that the user may have fewer permissions than the monitor.
     pub(crate) async fn of(admin: Admin, mut lag: Arc<ClusterLag>, is_cut: bool) -> Result<Self, Error> {
-        let (cluster, time) = (admin.describe_cluster().await?, jiff::Timestamp::now().as_millisecond());
+        let cluster = admin.describe_cluster().await?;
+        let time = jiff::Timestamp::now().as_millisecond();
         let (sight, directories) = tokio::join!(Sight::of(&admin), admin.describe_log_dirs());
         let mut sight = sight?;
         let count = |lag: &ClusterLag| lag.topics.len() + lag.groups.len();
@@ -101,7 +103,7 @@ impl Survey {
         if is_cut {
             lag = Arc::new(sight.cut(&admin, Arc::unwrap_or_clone(lag)).await);
         }
-        // Without the log of commits they are asked for, and no risk is missed.
+        // If the monitor cannot read the offsets topic, it uses OffsetFetch instead, so no risk is missed.
         let is_watched = lag.round_ms.is_some()
             && lag.missing.keys().all(|it| *it == "commit log")
             && count(&lag) == watched_count;
@@ -127,8 +129,10 @@ impl Survey {
         for some in Vec::from_iter(topics.values()).chunks(TOPICS_A_REQUEST) {
             let resources: Vec<_> =
                 some.iter().map(|it| ConfigResource::new(ConfigKind::Topic, &it.name)).collect();
-            let configs = missing
-                .note_each("settings of topics", admin.describe_config_keys(resources.clone(), &KEYS).await);
+            let configs = missing.note_each(
+                "topic configurations",
+                admin.describe_config_keys(resources.clone(), &KEYS).await,
+            );
             some.iter()
                 .zip(&resources)
                 .for_each(|(topic, resource)| facts.add_topic(topic, configs.get(resource)));
@@ -169,10 +173,10 @@ impl Survey {
 }
 
 impl Facts {
-    /// The bytes of a record, and of a day at today's rate.
+    /// Returns the average bytes per record, and the bytes per day at today's rate.
     fn bytes(&self, at: &TopicPartition) -> Option<(f64, f64)> {
         let ends = self.lag.ends_of(at)?;
-        // The size is newer than the monitor's last look.
+        // The size is more recent than the monitor's last round, so use the most recent offset.
         let count = ends.end().max(self.stable_offsets.get(at).copied())? - ends.start?;
         let of_record = *self.sizes_bytes.get(at)? as f64 / count.max(1) as f64;
         Some((of_record, of_record * ends.rate(WATCHED_MS_MIN..DAY_MS).unwrap_or(0.0) * 86_400.0))
@@ -227,7 +231,7 @@ impl Facts {
                 Some(self.topics.get(&*at.topic)?.retention?.growth_bytes(it.size_bytes, self.bytes(at)?.1))
             })
             .sum();
-        // A disk that is full has no rate.
+        // A full disk no longer grows, so also report one that has at most 1% free.
         let fills = directory
             .usable_bytes
             .zip(directory.total_bytes)
@@ -245,13 +249,15 @@ impl Facts {
     }
 
     fn group(&mut self, listing: GroupListing) -> GroupRow {
-        let (lag, mut risks) = (self.lag.clone(), Risks::new());
+        let lag = self.lag.clone();
+        let mut risks = Risks::new();
         let group = lag.group(&listing.group_id);
         for ((topic, partition), pair) in group.iter().flat_map(|it| &it.pairs) {
             let (of_record, a_day) = self
                 .bytes(&TopicPartition { topic: topic.clone(), partition: *partition })
                 .unwrap_or_default();
-            let (Some(row), verdict) = (self.topics.get_mut(&**topic), pair.verdict) else { continue };
+            let Some(row) = self.topics.get_mut(&**topic) else { continue };
+            let verdict = pair.verdict;
             let sum = row.lags.entry(listing.group_id.clone()).or_default();
             *sum = (sum.0.max(pair.status()), sum.1.saturating_add(verdict.lag));
             let threatens = |it: Retention| {

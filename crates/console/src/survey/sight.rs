@@ -1,4 +1,5 @@
-//! The topics and groups that a visitor may know of. The monitor sees more, and tells nobody more than that.
+//! The topics and groups that a user is authorized to see. The monitor sees more, so its data is filtered
+//! down to these.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +15,14 @@ pub(crate) struct Sight {
     pub(crate) missing: Missing,
 }
 
-/// What could not be had, and why.
+/// The kinds of data that could not be fetched, each with the reason.
 #[derive(Default)]
 pub(crate) struct Missing(pub(crate) BTreeMap<&'static str, String>);
 
 impl Missing {
     pub(crate) fn note<T>(&mut self, what: &'static str, result: Result<T, Error>) -> Option<T> {
-        let why = |error: Error| if is_denial(&error) { "not allowed".to_owned() } else { error.to_string() };
+        let why =
+            |error: Error| if is_denial(&error) { "not authorized".to_owned() } else { error.to_string() };
         result.map_err(|error| self.0.entry(what).or_insert_with(|| why(error))).ok()
     }
 
@@ -47,8 +49,8 @@ pub(crate) fn is_denial(error: &Error) -> bool {
 
 impl Sight {
     pub(crate) async fn of(admin: &Admin) -> Result<Self, Error> {
-        let ((topics, groups), mut missing) =
-            (tokio::join!(admin.list_topics(), admin.list_groups()), Missing::default());
+        let (topics, groups) = tokio::join!(admin.list_topics(), admin.list_groups());
+        let mut missing = Missing::default();
         let groups = missing.note_each("groups", groups).into_values().flatten();
         Ok(Self {
             topics: topics?,
@@ -57,10 +59,13 @@ impl Sight {
         })
     }
 
-    /// What the visitor may have of it. Who may describe the cluster is listed all groups, but told the offsets of few.
+    /// Removes everything from `lag` that the user may not see.
+    ///
+    /// A user with Describe on the cluster can list all groups, but may not be allowed to fetch their
+    /// offsets, so that is checked separately.
     pub(crate) async fn cut(&mut self, admin: &Admin, mut lag: ClusterLag) -> ClusterLag {
-        let (names, mut allowed) =
-            (Vec::from_iter(self.groups.keys().filter(|it| lag.groups.contains_key(*it))), BTreeMap::new());
+        let names = Vec::from_iter(self.groups.keys().filter(|it| lag.groups.contains_key(*it)));
+        let mut allowed = BTreeMap::new();
         for some in names.chunks(200) {
             allowed.extend(self.missing.note_each("offsets", admin.group_offsets(some).await));
         }
@@ -69,9 +74,9 @@ impl Sight {
             group.pairs.retain(|(topic, _), _| self.topics.contains_key(&**topic));
             allowed.contains_key(name)
         });
-        // A reason can name anything.
+        // The monitor's error messages can name any topic or group, so replace them.
         for (_, (_, why)) in lag.missing.iter_mut().filter(|(what, _)| **what != "cluster") {
-            "the monitor has asked in vain".clone_into(why);
+            "the monitor's request failed".clone_into(why);
         }
         lag
     }

@@ -1,7 +1,11 @@
-//! From a request under `/c/` to a visit, and from its outcome to an answer.
+//! Handles a request under `/c/`: authenticates it, runs its page with a [`RequestContext`], and turns the
+//! outcome into a response.
 //!
-//! **Invariants:** no page runs before the cluster has let its visitor in; no POST counts that is not of this origin and has
-//! no token of this browser's; each change, and each that the cluster denies, is in the audit log.
+//! # Invariants
+//!
+//! - No page runs before the cluster has authenticated the user.
+//! - A POST is accepted only if it comes from this origin and carries this browser's form token.
+//! - Every change, including one that the cluster denies, is written to the audit log.
 
 use std::net::IpAddr;
 
@@ -31,12 +35,11 @@ struct Entrance<'a> {
     sessions: &'a Sessions,
     request: &'a Parts,
     ip: IpAddr,
-    /// Of the cluster.
     name: &'a str,
     input: Input,
-    /// The value of the cookie for forms.
+    /// The value of the cookie that form tokens are bound to before there is a session.
     browser: String,
-    /// The id and the login of a session that lives.
+    /// The id and the credential of the current session, if it is still valid.
     session: Option<(String, Credential)>,
     user: Option<String>,
     page: Page,
@@ -53,9 +56,11 @@ pub(crate) async fn answer(
     body: Body,
     ip: IpAddr,
 ) -> Response {
-    let (names, headers) = (link::names(request.uri.path()), &request.headers);
+    let names = link::names(request.uri.path());
+    let headers = &request.headers;
     let path: Vec<_> = names.iter().map(String::as_str).collect();
-    let (name, cookie) = (path.get(1).copied().unwrap_or_default(), Cookie::of(&site.port, None, headers));
+    let name = path.get(1).copied().unwrap_or_default();
+    let cookie = Cookie::of(&site.port, None, headers);
     let mut this = Entrance {
         site,
         sessions,
@@ -95,22 +100,26 @@ pub(crate) async fn answer(
 }
 
 impl Entrance<'_> {
-    /// What tokens are bound to.
+    /// Returns the id that form tokens are bound to.
     fn holder(&self) -> &str {
         self.session.as_ref().map_or(&self.browser, |session| &session.0)
     }
 
-    /// `None` for the page.
+    /// Checks the request and runs its page. Returns `None` if the response is `self.page`.
     async fn enter(&mut self, path: &[&str], body: Body) -> Result<Option<Response>, Stop> {
-        let cluster =
-            self.site.clusters.get(self.name).ok_or_else(|| Stop::not_found("No cluster has this name."))?;
-        let (admission, is_sent, path) =
-            (self.site.port.admission(&cluster.door), self.request.method == Method::POST, &path[2..]);
+        let cluster = self
+            .site
+            .clusters
+            .get(self.name)
+            .ok_or_else(|| Stop::not_found("There is no cluster with this name."))?;
+        let admission = self.site.port.admission(&cluster.door);
+        let is_sent = self.request.method == Method::POST;
+        let path = &path[2..];
         if let Admission::Closed(why) = admission {
             return Err(forbidden(&format!("The console is {why}.")));
         }
         if path.iter().any(|name| name.len() > i16::MAX as usize) {
-            return Err(Stop::not_found("No name is so long."));
+            return Err(Stop::not_found("The name in the URL is too long."));
         }
         if is_sent {
             self.take_form(cluster, path, body).await?;
@@ -135,7 +144,7 @@ impl Entrance<'_> {
         let _place = cluster.requests.try_take(&visitor.caller).ok_or_else(|| {
             Stop::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "Too many requests wait for this cluster; try again in a moment.".to_owned(),
+                "Too many requests are waiting for this cluster. Try again in a moment.".to_owned(),
             )
         })?;
         self.user = self.session.as_ref().map(|_| visitor.name.clone());
@@ -171,7 +180,8 @@ impl Entrance<'_> {
         let shown = paths::show(&visit, &mut self.page).await;
         if is_sent && let Err(Stop::Done(_, outcome) | Stop::Failure(_, outcome)) = &shown {
             cluster.surveys.forget();
-            let (principal, path) = (format!("User:{}", visitor.name), self.request.uri.path());
+            let principal = format!("User:{}", visitor.name);
+            let path = self.request.uri.path();
             tracing::info!(target: "klamm::audit", principal, host = %self.ip, path, outcome, "console");
         }
         shown.map(|()| None)
@@ -180,7 +190,8 @@ impl Entrance<'_> {
     async fn take_form(&mut self, cluster: &Cluster, path: &[&str], body: Body) -> Result<(), Stop> {
         if !self.site.port.is_own_origin(&self.request.headers) {
             return Err(forbidden(
-                "Nothing was done: this form was sent from another site. Behind a proxy, name it in klamm.http.hosts.",
+                "No change was made because this form was submitted from another site. If you use a \
+                 proxy, add its host name to klamm.http.hosts.",
             ));
         }
         let is_login = path == ["login"];
@@ -191,18 +202,20 @@ impl Entrance<'_> {
         let form = form.map_err(|_| {
             Stop::Failure(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                "A form has 2 MiB at most; klamm produce takes more.".to_owned(),
+                "The form is larger than 2 MiB. Use klamm produce to send larger records.".to_owned(),
             )
         })?;
         self.input = Input::of(self.request.uri.query().unwrap_or_default(), &form);
-        // A link from another site comes without the session's cookie, and its login form with it.
+        // A link from another site arrives without the session cookie, so the token of a login form is always
+        // bound to the browser id.
         match self
             .sessions
             .is_token(if is_login { &self.browser } else { self.holder() }, self.input.exact("token"))
         {
             true => Ok(()),
             false => Err(forbidden(
-                "Nothing was done: this form is out of date. Go back, reload the page, and send it again.",
+                "No change was made because this form has expired. Go back, reload the page, and \
+                 submit it again.",
             )),
         }
     }
@@ -232,7 +245,8 @@ impl Entrance<'_> {
         Redirect::to(next.map_or(Link::to(["c", self.name]), Link::parse).as_str()).into_response()
     }
 
-    /// Asks for a login, if that is what is missing.
+    /// Converts an authentication error into a failure. Adds the login form to the page, unless the cluster
+    /// is unreachable.
     fn refuse(&mut self, cluster: &Cluster, refusal: Refusal) -> Stop {
         let words = match refusal {
             Refusal::Unreachable(error) => {
@@ -242,10 +256,10 @@ impl Entrance<'_> {
                 );
             }
             Refusal::Missing if self.request.method == Method::POST => {
-                "Nothing was done: your session has ended."
+                "No change was made because your session has expired."
             }
             Refusal::Missing => "",
-            Refusal::Wrong => "The cluster has refused this login.",
+            Refusal::Wrong => "The cluster rejected these credentials.",
         };
         self.end_session();
         let next = Link::parse(
@@ -256,19 +270,20 @@ impl Entrance<'_> {
         );
         let form = Form::change(Link::to(["c", self.name, "login"]), "Log in").hidden("next", next.as_str());
         self.page.title = format!("Log in to {}", self.name);
-        self.page.text("You are the same user here as in a client, and have the same rights.");
+        self.page.text("Use the same credentials as in a Kafka client. The same ACLs apply.");
         self.page.form(match cluster.door.needs_token() {
             true => form.password("password", "OAuth token", "off"),
-            false => form.line("username", "User").password("password", "Password", "current-password"),
+            false => form.line("username", "Username").password("password", "Password", "current-password"),
         });
         if self.request.headers.get("sec-fetch-site").is_some_and(|it| it == "cross-site") {
-            self.page.text(cells!["Logged in already?", next.named("Go on")]);
+            self.page.text(cells!["Already logged in?", next.named("Continue")]);
         }
         Stop::Failure(StatusCode::UNAUTHORIZED, words.to_owned())
     }
 
     fn render(&mut self, status: StatusCode, path: &[&str]) -> Response {
-        let (cluster, token) = (self.site.clusters.get(self.name), self.sessions.token(self.holder()));
+        let cluster = self.site.clusters.get(self.name);
+        let token = self.sessions.token(self.holder());
         let page = &mut self.page;
         page.problem.take_if(|(_, why)| why.is_empty());
         page.is_live &= self.request.method != Method::POST;
@@ -278,7 +293,7 @@ impl Entrance<'_> {
         if status == StatusCode::SERVICE_UNAVAILABLE
             && let Some(since) = cluster.and_then(|it| Some(it.lag.get().missing.get("cluster")?.0))
         {
-            page.text(cells!["It has not been seen since", Cell::Time(since)]);
+            page.text(cells!["The cluster has been unreachable since", Cell::Time(since)]);
         }
         if self.input.exact("format") == "json" {
             let challenge = (status == StatusCode::UNAUTHORIZED)

@@ -1,4 +1,4 @@
-//! `/`: the clusters with their verdicts, and what the node says of itself to anybody.
+//! The home page, `/`. It shows the health of each cluster, and public information about this node.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,12 +17,14 @@ use crate::page::link::Link;
 use crate::page::model::{Block, Cell, Page, Tone, cells};
 use crate::site::Site;
 
-/// The survey of a slower cluster goes on, and is there for its own page.
+/// How long the page waits for a cluster. The snapshot of a slower cluster continues to load, and is cached
+/// for that cluster's own page.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn answer(site: &Site, sessions: &Sessions, request: &Parts, ip: IpAddr) -> Response {
     let mut page = Page::default();
-    (page.title, page.is_live) = ("Klamm".to_owned(), true);
+    page.title = "Klamm".to_owned();
+    page.is_live = true;
     if site.port.is_own_host(&request.headers) {
         let verdicts =
             join_all(site.clusters.keys().map(|name| verdict(site, sessions, name, request, ip))).await;
@@ -30,10 +32,7 @@ pub(crate) async fn answer(site: &Site, sessions: &Sessions, request: &Parts, ip
             page.note(tone, cells![Link::to(["c", name]).named(format!("Cluster {name}")), "·", words]);
         }
     } else {
-        page.note(
-            Tone::Plain,
-            "The console does not answer under this name until it is in klamm.http.hosts.",
-        );
+        page.note(Tone::Plain, "To use the console under this host name, add the name to klamm.http.hosts.");
     }
     let [metrics, lag, live, ready] =
         ["/metrics", "/metrics/lag", "/livez", "/readyz"].map(|path| Link::parse(path).named(path));
@@ -57,7 +56,7 @@ async fn verdict(site: &Site, sessions: &Sessions, name: &str, request: &Parts, 
         return (Tone::Plain, why.into());
     }
     if let Some((since, _)) = cluster.lag.get().missing.get("cluster") {
-        return (Tone::Bad, cells!["It has not been seen since", Cell::Time(*since)].into());
+        return (Tone::Bad, cells!["Unreachable since", Cell::Time(*since)].into());
     }
     let credential = Cookie::of(&site.port, Some(name), &request.headers)
         .value
@@ -73,8 +72,8 @@ async fn verdict(site: &Site, sessions: &Sessions, name: &str, request: &Parts, 
             let (tone, words) = overview::verdict(&survey);
             (tone, words.into())
         }
-        Ok(Err(Refusal::Missing | Refusal::Wrong)) => (Tone::Plain, "Log in to see it.".into()),
+        Ok(Err(Refusal::Missing | Refusal::Wrong)) => (Tone::Plain, "Log in to see this cluster.".into()),
         Ok(Err(refusal)) => (Tone::Bad, refusal.to_string().into()),
-        Err(_) => (Tone::Plain, "It has not answered yet.".into()),
+        Err(_) => (Tone::Plain, "Waiting for the cluster to respond.".into()),
     }
 }

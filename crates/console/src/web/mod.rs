@@ -1,4 +1,7 @@
-//! The pages. `entrance` finds out who asks and whether they meant it; `pages` act as that visitor, and as nobody else.
+//! The console's pages.
+//!
+//! `middleware` authenticates the user and protects against cross-site requests. The handlers in `pages` act
+//! with that user's permissions and no others.
 
 pub(crate) mod entrance;
 pub(crate) mod first;

@@ -1,4 +1,4 @@
-//! Rights: who has which, which line decides a question, and their changes.
+//! The ACL pages: list, add and delete ACLs, and find the ACL that allows or denies an operation.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -38,15 +38,15 @@ fn fields(form: Form) -> Form {
         .value(Operation::Read)
         .choice("type", "Type", ResourceType::ALL)
         .line("name", "Name")
-        .hint("Of the topic or group; none for the cluster")
+        .hint("The topic or group name. Leave it empty for the cluster.")
 }
 
 fn typed(input: &Input) -> Result<Acl, Mistake> {
     fn chosen<T: FromStr<Err = Error>>(input: &Input, name: &'static str, usual: T) -> Result<T, Mistake> {
         Ok(input.parsed(name, str::parse)?.unwrap_or(usual))
     }
-    let (principal, resource_type) =
-        (input.needed("principal")?, chosen(input, "type", ResourceType::Topic)?);
+    let principal = input.needed("principal")?;
+    let resource_type = chosen(input, "type", ResourceType::Topic)?;
     Ok(Acl {
         resource_type,
         name: if resource_type == ResourceType::Cluster { "kafka-cluster" } else { input.needed("name")? }
@@ -65,7 +65,11 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
     "ACLs".clone_into(&mut page.title);
     let mut all = match visit.admin.describe_acls(&AclFilter::default()).await {
         Err(error) if error.code().is_some_and(|code| code.0 == ErrorCode::SecurityDisabled.code()) => {
-            page.note(Tone::Plain, "This cluster has no authorizer (authorizer.class.name): whoever reaches it may do everything.");
+            page.note(
+                Tone::Plain,
+                "This cluster has no authorizer (authorizer.class.name), so every client that can connect \
+                 is allowed to do anything.",
+            );
             return Ok(());
         }
         all => all?,
@@ -86,7 +90,7 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
     Ok(())
 }
 
-/// An address counts only so.
+/// Formats an IP address as Java does. The host of an ACL matches only in this format.
 fn java_spelling(ip: IpAddr) -> String {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.to_string(),
@@ -94,7 +98,8 @@ fn java_spelling(ip: IpAddr) -> String {
     }
 }
 
-/// Of a line whose pattern covers the resource, as Kafka's own authorizer reads it.
+/// Returns whether `acl` applies to the requested operation, by the rules of Kafka's authorizer. The ACL's
+/// pattern must already cover the resource.
 fn speaks_of(line: &Acl, asked: &Acl, ip: IpAddr) -> bool {
     use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
     let implies = matches!(
@@ -110,13 +115,13 @@ fn speaks_of(line: &Acl, asked: &Acl, ip: IpAddr) -> bool {
 }
 
 pub(super) async fn check(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    visit.head(page, "ACLs", None, "Check a right");
-    page.form(fields(Form::ask(visit.here(), "Check")).line("host", "From the address").value(visit.ip));
+    visit.head(page, "ACLs", None, "Check a permission");
+    page.form(fields(Form::ask(visit.here(), "Check")).line("host", "Client IP address").value(visit.ip));
     if visit.input.given("principal").is_none() {
         return Ok(());
     }
-    let (asked, ip) =
-        (typed(visit.input)?, visit.input.parsed("host", IpAddr::from_str)?.unwrap_or(visit.ip));
+    let asked = typed(visit.input)?;
+    let ip = visit.input.parsed("host", IpAddr::from_str)?.unwrap_or(visit.ip);
     let filter = AclFilter {
         resource_type: Some(asked.resource_type),
         name: Some(asked.name.clone()),
@@ -129,16 +134,24 @@ pub(super) async fn check(visit: &Visit<'_>, page: &mut Page) -> Shown {
         .filter(|it| speaks_of(it, &asked, ip))
         .min_by_key(|it| it.permission != Permission::Deny);
     match line {
-        Some(line) if line.permission == Permission::Allow => page.note(Tone::Good, "Yes, by this line."),
-        Some(_) => page.note(Tone::Bad, "No, by this line, unless the principal is among super.users."),
-        None if covering.is_empty() => page.note(Tone::Warn, "No line is about this resource. So no, unless the principal is among super.users or allow.everyone.if.no.acl.found is true."),
-        None => page.note(Tone::Bad, "No line allows it. So no, unless the principal is among super.users."),
+        Some(line) if line.permission == Permission::Allow => page.note(Tone::Good, "Allowed by this ACL."),
+        Some(_) => page.note(Tone::Bad, "Denied by this ACL, unless the principal is in super.users."),
+        None if covering.is_empty() => page.note(
+            Tone::Warn,
+            "No ACL covers this resource. Access is denied, unless the principal is in super.users or \
+             allow.everyone.if.no.acl.found is true.",
+        ),
+        None => page.note(
+            Tone::Bad,
+            "No ACL allows this operation. Access is denied, unless the principal is in super.users.",
+        ),
     }
     page.table(Table::new("acls", &COLUMNS, line.into_iter().map(row)));
     Ok(())
 }
 
-/// Who has locked themselves out waits for nothing.
+/// Waits briefly until the ACL is present or absent. An error ends the wait, because the user may have just
+/// revoked their own access.
 async fn await_presence(visit: &Visit<'_>, acl: &Acl, is_there: bool) {
     settle(|| async {
         !visit.admin.describe_acls(&acl.clone().into()).await.is_ok_and(|all| all.is_empty() == is_there)
@@ -148,12 +161,15 @@ async fn await_presence(visit: &Visit<'_>, acl: &Acl, is_there: bool) {
 
 pub(super) async fn create(visit: &Visit<'_>, page: &mut Page) -> Shown {
     visit.head(page, "ACLs", None, "Add an ACL");
-    page.text("A producer needs WRITE on its topic; a consumer READ on its topic and on its group. The first line about a resource shuts out all whom no line allows.");
+    page.text(
+        "A producer needs WRITE on its topic. A consumer needs READ on its topic and on its group. Once a \
+         resource has an ACL, every principal that no ACL allows is denied access to it.",
+    );
     page.form(
         fields(Form::change(visit.here(), "Add the ACL"))
             .choice("pattern", "Pattern", [PatternType::Literal, PatternType::Prefixed])
             .choice("permission", "Permission", [Permission::Allow, Permission::Deny])
-            .line("host", "From the address")
+            .line("host", "Client IP address")
             .value("*"),
     );
     if !visit.is_sent {
@@ -163,7 +179,7 @@ pub(super) async fn create(visit: &Visit<'_>, page: &mut Page) -> Shown {
     if acl.host != "*" && acl.host.parse::<IpAddr>().is_err() && acl.host.parse::<ipnet::IpNet>().is_err() {
         return Err(Mistake(
             "host",
-            "write an IP address, a range of them, or *: a name would never match".to_owned(),
+            "enter an IP address, a CIDR range, or *; a host name would never match".to_owned(),
         )
         .into());
     }
@@ -179,9 +195,9 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
         .find(|it| digest(it) == visit.input.exact("acl"))
         .ok_or_else(|| Stop::not_found("There is no such ACL."))?;
     let effect = if acl.permission == Permission::Allow {
-        "loses this right at once, unless another line gives it"
+        "loses this permission immediately, unless another ACL grants it"
     } else {
-        "gets what other lines allow"
+        "gains the permissions that other ACLs grant"
     };
     page.note(Tone::Warn, format!("{} {effect}.", acl.principal));
     page.table(Table::new("acls", &COLUMNS, [row(&acl)].into_iter()));

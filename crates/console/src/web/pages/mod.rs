@@ -1,5 +1,8 @@
-//! One function a page. It adds its form before it reads a parameter, so a mistake is shown with the form; and a preview and
-//! its change are the same function, so that what is done is what was shown.
+//! The page handlers, one function per page.
+//!
+//! A handler adds its form before it reads any parameter, so that a validation error is shown together with
+//! the form. The same function handles a preview and its change, so the change is always the one that was
+//! previewed.
 
 mod acls;
 mod brokers;
