@@ -1,4 +1,4 @@
-//! One record taken into an image.
+//! Applies records to an image.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use super::{
 use crate::record::MetadataRecord;
 
 impl MetadataImage {
-    /// Takes in the record at offset `at`. Total.
+    /// Applies the record at `offset`. This accepts any record and never fails.
     ///
-    /// The records that bound a metadata transaction change nothing here: undoing one is
-    /// the business of [`crate::replay::Replay`].
+    /// The markers of a metadata transaction have no effect here. [`crate::replay::Replay`] is responsible
+    /// for rolling back an aborted transaction.
     pub fn apply(&mut self, at: Offset, record: &MetadataRecord) {
         self.advance_to(at.plus(1));
         match record {
@@ -63,7 +63,7 @@ impl MetadataImage {
                 }
             }
             MetadataRecord::ProducerIds(record) => {
-                // 0 says as much as no record at all.
+                // A next id of 0 is equivalent to having no record.
                 let next = Some(ProducerId(record.next_producer_id)).filter(|next| next.0 > 0);
                 self.next_producer_id = next.unwrap_or_default();
             }
@@ -102,7 +102,7 @@ impl MetadataImage {
     fn change_broker(&mut self, record: &BrokerRegistrationChangeRecord) {
         let id = NodeId(record.broker_id);
         let Some(broker) = self.brokers.get_mut(&id) else { return };
-        // A change meant for an earlier registration says nothing about this one.
+        // Ignore a change that was meant for an earlier registration.
         if broker.epoch.0 == record.broker_epoch {
             *broker = Arc::new(broker.changed_by(record));
         }
@@ -110,7 +110,7 @@ impl MetadataImage {
 
     fn create_topic(&mut self, record: &TopicRecord) {
         let id = TopicId(record.topic_id);
-        // A name or id that is taken would leave the two maps at odds.
+        // Reusing a name or an id would make the two maps inconsistent.
         if self.topics.contains_key(&id) || self.topic_ids.contains_key(&*record.name) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Brokers and controllers as they registered.
+//! The registrations of brokers and controllers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,36 +11,36 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use crate::features::{FeatureDefinition, SUPPORTED_FEATURES};
 
-/// Where a node is reached.
+/// The address of one of a node's listeners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The listener's name.
     pub name: Arc<str>,
-    /// Host name or address.
+    /// The host name or IP address.
     pub host: Arc<str>,
-    /// Port.
+    /// The port.
     pub port: u16,
-    /// Kafka's number of the security protocol: 0 PLAINTEXT, 1 SSL, 2 SASL_PLAINTEXT, 3 SASL_SSL.
+    /// Kafka's id for the security protocol: 0 PLAINTEXT, 1 SSL, 2 SASL_PLAINTEXT, 3 SASL_SSL.
     pub security_protocol: i16,
 }
 
-/// Levels of a feature that a node understands.
+/// The levels of a feature that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeatureRange {
-    /// The lowest.
+    /// The lowest supported level.
     pub level_min: i16,
-    /// The highest.
+    /// The highest supported level.
     pub level_max: i16,
 }
 
 impl FeatureRange {
-    /// Whether `level` is understood.
+    /// Returns whether `level` is supported.
     #[must_use]
     pub fn contains(self, level: i16) -> bool {
         (self.level_min..=self.level_max).contains(&level)
     }
 
-    /// What this build understands, as a node of it registers.
+    /// Returns the feature ranges that this build supports, in the form used for registration.
     #[must_use]
     pub fn of_this_build() -> BTreeMap<String, Self> {
         let range = |feature: &FeatureDefinition| {
@@ -54,49 +54,51 @@ impl FeatureRange {
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRegistration {
-    /// Its node id.
+    /// The broker's node id.
     pub id: NodeId,
-    /// The offset of its registration (KIP-903).
+    /// The broker epoch, which is the offset of the registration (KIP-903).
     pub epoch: BrokerEpoch,
-    /// Drawn anew by each process.
+    /// A random id that each process generates at startup.
     pub incarnation_id: Uuid,
-    /// Listeners in the order registered.
+    /// The listeners, in registration order.
     pub endpoints: Vec<Endpoint>,
-    /// Features it understands.
+    /// The feature levels that the broker supports.
     pub features: BTreeMap<Arc<str>, FeatureRange>,
     /// `broker.rack`.
     pub rack: Option<Arc<str>>,
-    /// Fenced brokers lead nothing and are not shown to clients.
+    /// Whether the broker is fenced. A fenced broker leads no partitions and is not advertised to clients.
     pub is_fenced: bool,
-    /// Set by a clean stop, until it registers again.
+    /// Whether a controlled shutdown has begun. This stays set until the broker registers again.
     pub in_controlled_shutdown: bool,
-    /// A ZooKeeper broker in migration; only carried along.
+    /// Whether this is a ZooKeeper broker under migration. The value is preserved but not used.
     pub is_migrating_zk_broker: bool,
-    /// Log directories that are online (KIP-858).
+    /// The online log directories (KIP-858).
     pub directories: Vec<DirectoryId>,
-    /// Log directories that take no new replicas (KIP-1066); `None` until the broker says so.
+    /// The log directories that accept no new replicas (KIP-1066), or `None` until the broker reports them.
     pub cordoned_directories: Option<Vec<DirectoryId>>,
 }
 
 impl BrokerRegistration {
-    /// The endpoint of a listener.
+    /// Returns the endpoint of a listener.
     #[must_use]
     pub fn endpoint(&self, listener: &str) -> Option<&Endpoint> {
         self.endpoints.iter().find(|endpoint| &*endpoint.name == listener)
     }
 
-    /// Whether a replica in `directory` can be served: it is online, or not decided yet.
+    /// Returns whether a replica in `directory` can be served, which is the case if the directory is online
+    /// or not yet assigned.
     #[must_use]
     pub fn has_online(&self, directory: DirectoryId) -> bool {
         match directory {
             DirectoryId::UNASSIGNED | DirectoryId::MIGRATING => true,
             DirectoryId::LOST => false,
-            // A registration before KIP-858 names none.
+            // A registration that predates KIP-858 lists no directories.
             known => self.directories.is_empty() || self.directories.contains(&known),
         }
     }
 
-    /// Where a new replica goes: its only directory, else wherever the broker decides later.
+    /// Returns the directory for a new replica. This is the broker's directory if it has only one. Otherwise
+    /// the replica is unassigned, and the broker chooses later.
     #[must_use]
     pub fn default_directory(&self) -> DirectoryId {
         match self.directories[..] {
@@ -108,7 +110,7 @@ impl BrokerRegistration {
     pub(super) fn from_record(at: Offset, record: &RegisterBrokerRecord) -> Self {
         Self {
             id: NodeId(record.broker_id),
-            // Records of metadata versions before KIP-903 may carry -1 here.
+            // Records from metadata versions before KIP-903 may have an epoch of -1.
             epoch: if record.broker_epoch < 0 { BrokerEpoch(at.0) } else { BrokerEpoch(record.broker_epoch) },
             incarnation_id: record.incarnation_id,
             endpoints: record
@@ -155,15 +157,15 @@ impl BrokerRegistration {
 /// A registered controller (KIP-919).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerRegistration {
-    /// Its node id.
+    /// The controller's node id.
     pub id: NodeId,
-    /// Drawn anew by each process.
+    /// A random id that each process generates at startup.
     pub incarnation_id: Uuid,
-    /// Carried along from migrations.
+    /// A flag from ZooKeeper migrations. The value is preserved but not used.
     pub is_zk_migration_ready: bool,
-    /// Listeners in the order registered.
+    /// The listeners, in registration order.
     pub endpoints: Vec<Endpoint>,
-    /// Features it understands.
+    /// The feature levels that the controller supports.
     pub features: BTreeMap<Arc<str>, FeatureRange>,
 }
 

@@ -1,30 +1,30 @@
-//! Dynamic configuration: which resources have it and how Kafka numbers them.
+//! The resources that can have dynamic configs, and Kafka's codes for their types.
 
 use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
-/// Values by name, as text. Defaults are not here: they belong to [`crate::config`].
+/// Unparsed config values by name. Defaults are not included; they are defined in [`crate::config`].
 pub type ConfigValues = OrdMap<Arc<str>, Arc<str>>;
 
-/// What a configuration belongs to.
+/// The type of resource that a config belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConfigResourceType {
     /// A topic.
     Topic,
-    /// A broker by node id, or with an empty name every broker.
+    /// One broker by node id, or all brokers if the name is empty.
     Broker,
     /// A client metrics subscription (KIP-714).
     ClientMetrics,
     /// A group (KIP-848).
     Group,
-    /// Another number, carried along.
+    /// An unknown type code, which is preserved.
     Other(i8),
 }
 
 impl ConfigResourceType {
-    /// Kafka's number.
+    /// Returns Kafka's code for the type.
     #[must_use]
     pub fn code(self) -> i8 {
         match self {
@@ -36,7 +36,7 @@ impl ConfigResourceType {
         }
     }
 
-    /// From Kafka's number.
+    /// Returns the type with the given Kafka code.
     #[must_use]
     pub fn from_code(code: i8) -> Self {
         match code {
@@ -49,33 +49,33 @@ impl ConfigResourceType {
     }
 }
 
-/// A resource with configuration.
+/// A resource that can have dynamic configs.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConfigResource {
-    /// Its type.
+    /// The resource type.
     pub resource_type: ConfigResourceType,
-    /// Its name.
+    /// The resource name.
     pub name: Arc<str>,
 }
 
 impl ConfigResource {
-    /// A resource.
+    /// Creates a resource of the given type and name.
     pub fn new(resource_type: ConfigResourceType, name: impl Into<Arc<str>>) -> Self {
         Self { resource_type, name: name.into() }
     }
 
-    /// A topic.
+    /// Returns the resource for a topic.
     pub fn topic(name: impl Into<Arc<str>>) -> Self {
         Self::new(ConfigResourceType::Topic, name)
     }
 
-    /// One broker.
+    /// Returns the resource for one broker.
     #[must_use]
     pub fn broker(node: klamm_protocol::ids::NodeId) -> Self {
         Self::new(ConfigResourceType::Broker, node.to_string())
     }
 
-    /// All brokers: the cluster-wide dynamic default.
+    /// Returns the resource that holds the cluster-wide dynamic defaults for all brokers.
     #[must_use]
     pub fn broker_default() -> Self {
         Self::new(ConfigResourceType::Broker, "")

@@ -1,11 +1,12 @@
-//! What differs between two images.
+//! The differences between two images.
 //!
-//! A reader of 20,000 partitions looks at the dozen that changed. The delta names things; their new state is in
-//! the image. Which images are compared is free: two that follow each other, one and a snapshot that came much later,
-//! nothing and the first one.
+//! A delta lets a reader with 20,000 partitions examine only the dozen that changed. It identifies what
+//! changed, and the new state is in the image. Any two images can be compared: consecutive ones, an image and
+//! a much later snapshot, or the empty image and the first one.
 //!
-//! **Invariant:** what both images share is not looked at, so that a comparison costs by what changed
-//! (`tests/differences.rs`: `a_comparison_looks_at_what_changed_and_little_else`).
+//! **Invariant:** structure that both images share is not traversed, so the cost of a comparison is
+//! proportional to the size of the change (`tests/differences.rs`:
+//! `comparison_cost_is_proportional_to_the_change`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,37 +17,37 @@ use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
 
 use super::{ConfigResource, MetadataImage, TopicImage};
 
-/// Names of what changed.
+/// The entities that changed between two images.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MetadataDelta {
-    /// Topics that exist now and did not before.
+    /// Topics that exist only in the new image.
     pub topics_created: BTreeSet<TopicId>,
-    /// Topics that existed before, as they were when they went.
+    /// Topics that exist only in the old image, with their last state.
     pub topics_deleted: BTreeMap<TopicId, Arc<TopicImage>>,
-    /// Partitions that are new or changed; those of deleted topics are not listed.
+    /// Partitions that were created or changed. Partitions of deleted topics are not listed.
     pub partitions_changed: BTreeSet<(TopicId, PartitionIndex)>,
     /// Resources whose configuration changed.
     pub configs_changed: BTreeSet<ConfigResource>,
-    /// Brokers that registered, changed or went.
+    /// Brokers that registered, changed or unregistered.
     pub brokers_changed: BTreeSet<NodeId>,
     /// Controllers that registered.
     pub controllers_changed: BTreeSet<NodeId>,
-    /// Some feature's level.
+    /// Whether any feature level changed.
     pub features_changed: bool,
-    /// The next block of producer ids.
+    /// Whether the next block of producer ids changed.
     pub producer_ids_changed: bool,
-    /// Some client quota.
+    /// Whether any client quota changed.
     pub quotas_changed: bool,
-    /// Some ACL.
+    /// Whether any ACL changed.
     pub acls_changed: bool,
-    /// Some SCRAM credential.
+    /// Whether any SCRAM credential changed.
     pub scram_changed: bool,
-    /// Some delegation token.
+    /// Whether any delegation token changed.
     pub tokens_changed: bool,
 }
 
 impl MetadataDelta {
-    /// What a reader of `old` has to look at in `new`.
+    /// Computes the changes from `old` to `new`.
     #[must_use]
     pub fn between(old: &MetadataImage, new: &MetadataImage) -> Self {
         let mut delta = Self {
@@ -71,7 +72,7 @@ impl MetadataDelta {
         delta
     }
 
-    /// Whether nothing changed.
+    /// Returns whether nothing changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -88,7 +89,8 @@ impl MetadataDelta {
 
     fn topic_changed(&mut self, old: &Arc<TopicImage>, new: &TopicImage) {
         let mut changed = Vec::new();
-        // No topic is renamed or loses a partition: one that did is another.
+        // A topic is never renamed and never loses a partition. If either appears to have happened, this is a
+        // different topic.
         let mut is_another = old.name != new.name;
         for item in old.partitions.diff(&new.partitions) {
             match item {
@@ -105,7 +107,7 @@ impl MetadataDelta {
     }
 }
 
-/// Keys that only one of them has, or that have another value.
+/// Returns the keys that are in only one of the maps or have different values.
 fn keys_changed<K: Ord + Clone, V: PartialEq>(old: &OrdMap<K, V>, new: &OrdMap<K, V>) -> BTreeSet<K> {
     let key = |item| match item {
         DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key,

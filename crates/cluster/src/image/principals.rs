@@ -1,5 +1,5 @@
-//! What metadata holds about users and clients: ACLs, SCRAM credentials, delegation tokens,
-//! quotas. Kept and carried into snapshots; acted upon elsewhere.
+//! Metadata about users and clients: ACLs, SCRAM credentials, delegation tokens and quotas. The image stores
+//! this data and includes it in snapshots, and other modules enforce it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,10 +11,11 @@ use klamm_protocol::messages::metadata_records::{
 };
 use klamm_protocol::time::WallMs;
 
-/// Whom a quota applies to: entity type and name, sorted by type; no name is "the default".
+/// The entity that a quota applies to, as pairs of entity type and name, sorted by type. A name of `None`
+/// denotes the default entity.
 pub type QuotaEntity = Vec<(Arc<str>, Option<Arc<str>>)>;
 
-/// Bytes that no log and no dump may show.
+/// Bytes that must not appear in logs or dumps.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub Bytes);
 
@@ -24,7 +25,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An access control entry, with Kafka's numbers.
+/// An access control entry, using Kafka's numeric codes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AclEntry {
     /// `ResourceType`.
@@ -33,7 +34,7 @@ pub struct AclEntry {
     pub resource_name: Arc<str>,
     /// `PatternType`.
     pub pattern_type: i8,
-    /// The principal, `User:alice`.
+    /// The principal, such as `User:alice`.
     pub principal: Arc<str>,
     /// The host or `*`.
     pub host: Arc<str>,
@@ -70,14 +71,15 @@ impl AclEntry {
     }
 }
 
-/// Tells a user apart from an earlier one of the same name that was deleted. A new password keeps the incarnation.
+/// Distinguishes a user from an earlier, deleted user of the same name. Changing the password keeps the
+/// incarnation.
 ///
-/// It exists in this process's memory only, so it has no part in the equality of images.
+/// An incarnation exists only in this process's memory, so it is ignored when images are compared.
 #[derive(Clone, Debug, Default)]
 pub struct Incarnation(Arc<()>);
 
 impl Incarnation {
-    /// True if both are clones of one incarnation.
+    /// Returns whether both values are clones of the same incarnation.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -95,11 +97,11 @@ impl PartialEq for Incarnation {
 pub struct ScramCredential {
     /// The salt.
     pub salt: Secret,
-    /// Proves the client.
+    /// The key that verifies the client's proof.
     pub stored_key: Secret,
-    /// Proves the server.
+    /// The key that authenticates the server to the client.
     pub server_key: Secret,
-    /// Iterations of the hash.
+    /// The iteration count of the hash.
     pub iterations: i32,
 }
 
@@ -116,7 +118,7 @@ impl ScramCredential {
     }
 
     pub(super) fn from_record(record: &UserScramCredentialRecord) -> Self {
-        // Copies, so that the credential does not pin the batch it came in.
+        // Copy the bytes so that the credential does not keep the whole record batch in memory.
         let secret = |bytes: &Bytes| Secret(Bytes::copy_from_slice(bytes));
         Self {
             salt: secret(&record.salt),
@@ -130,28 +132,28 @@ impl ScramCredential {
 /// A delegation token (KIP-48).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DelegationToken {
-    /// The principal it speaks for.
+    /// The principal that the token authenticates as.
     pub owner: Arc<str>,
-    /// The principal that asked for it.
+    /// The principal that requested the token.
     pub requester: Arc<str>,
-    /// Principals that may renew it.
+    /// The principals that may renew the token.
     pub renewers: Vec<Arc<str>>,
-    /// When it was issued.
+    /// When the token was issued.
     pub issue_timestamp_ms: i64,
-    /// When it ends for good.
+    /// The time beyond which the token cannot be renewed.
     pub max_timestamp_ms: i64,
-    /// When it ends unless renewed.
+    /// When the token expires unless it is renewed.
     pub expiration_timestamp_ms: i64,
 }
 
 impl DelegationToken {
-    /// Whether nobody logs in by it any more.
+    /// Returns whether the token has expired and can no longer be used to authenticate.
     #[must_use]
     pub fn has_expired(&self, now: WallMs) -> bool {
         self.expiration_timestamp_ms.min(self.max_timestamp_ms) < now.0
     }
 
-    /// Whether `principal` is its owner or one of its renewers.
+    /// Returns whether `principal` is the token's owner or one of its renewers.
     #[must_use]
     pub fn is_renewed_by(&self, principal: &str) -> bool {
         self.renewers.iter().chain([&self.owner]).any(|it| **it == *principal)

@@ -6,21 +6,22 @@ use imbl::OrdMap;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::metadata_records::{PartitionChangeRecord, PartitionRecord};
 
-/// `PartitionChangeRecord::leader` when the leader stays and keeps its epoch.
+/// The value of `PartitionChangeRecord::leader` when neither the leader nor its epoch changes.
 pub(crate) const NO_LEADER_CHANGE: i32 = -2;
 
-/// One topic. `Eq`, so that two `Arc`s of the same are compared by their address.
+/// The metadata of one topic. It implements `Eq` so that two `Arc`s of the same allocation are compared by
+/// address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicImage {
-    /// Its identity (KIP-516).
+    /// The topic id (KIP-516).
     pub id: TopicId,
-    /// Its name.
+    /// The topic name.
     pub name: Arc<str>,
-    /// Its partitions, numbered from 0 without a gap.
+    /// The partitions, numbered consecutively from 0.
     pub partitions: OrdMap<PartitionIndex, Arc<PartitionImage>>,
 }
 
-/// One partition. Replica sets are vectors, because their order is preference.
+/// The metadata of one partition. Replica sets are vectors because their order expresses preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionImage {
     /// All replicas, the preferred leader first.
@@ -31,34 +32,34 @@ pub struct PartitionImage {
     pub isr: Vec<NodeId>,
     /// Eligible leader replicas (KIP-966).
     pub elr: Vec<NodeId>,
-    /// The last leader before the partition lost all of them (KIP-966).
+    /// The last known leader, recorded when the partition lost its last in-sync replica (KIP-966).
     pub last_known_elr: Vec<NodeId>,
-    /// Replicas which a reassignment removes.
+    /// The replicas that a reassignment is removing.
     pub removing_replicas: Vec<NodeId>,
-    /// Replicas which a reassignment adds.
+    /// The replicas that a reassignment is adding.
     pub adding_replicas: Vec<NodeId>,
-    /// The leader; -1 is "none".
+    /// The leader, or -1 if there is none.
     pub leader: NodeId,
     /// Whether the leader was elected uncleanly and has not yet recovered (KIP-704).
     pub recovery_state: RecoveryState,
-    /// Rises whenever a leader is written, even the same.
+    /// Incremented whenever a record sets the leader, even if it is the same one.
     pub leader_epoch: LeaderEpoch,
-    /// Rises with every change.
+    /// Incremented on every change.
     pub partition_epoch: i32,
 }
 
-/// A leader's recovery after an unclean election (KIP-704).
+/// The recovery state of a leader after an unclean election (KIP-704).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryState {
-    /// Elected from the in-sync or eligible replicas, or recovered since.
+    /// The leader was elected from the ISR or the ELR, or it has since recovered.
     #[default]
     Recovered,
-    /// Elected uncleanly.
+    /// The leader was elected uncleanly and has not yet recovered.
     Recovering,
 }
 
 impl RecoveryState {
-    /// Kafka's number.
+    /// Returns Kafka's code for the state.
     #[must_use]
     pub fn code(self) -> i8 {
         match self {
@@ -67,7 +68,7 @@ impl RecoveryState {
         }
     }
 
-    /// From Kafka's number.
+    /// Returns the state with the given Kafka code.
     #[must_use]
     pub fn from_code(code: i8) -> Self {
         if code == 1 { Self::Recovering } else { Self::Recovered }
@@ -75,13 +76,14 @@ impl RecoveryState {
 }
 
 impl PartitionImage {
-    /// Whether a leader is elected.
+    /// Returns whether the partition has a leader.
     #[must_use]
     pub fn has_leader(&self) -> bool {
         self.leader.0 >= 0
     }
 
-    /// The directory of a replica's log; unassigned if it is none or has none.
+    /// Returns the log directory of the replica on `node`. The result is unassigned if the node is not a
+    /// replica or has no directory.
     #[must_use]
     pub fn directory_of(&self, node: NodeId) -> DirectoryId {
         let at = self.replicas.iter().position(|replica| *replica == node);
@@ -143,7 +145,7 @@ fn nodes(ids: &[i32]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// One directory per replica: those of a record before KIP-858 are unknown.
+/// Returns one directory per replica. The directories in a record that predates KIP-858 are unknown.
 fn directories_for(replicas: &[NodeId], ids: &[Uuid]) -> Vec<DirectoryId> {
     if ids.len() == replicas.len() {
         ids.iter().copied().map(DirectoryId).collect()

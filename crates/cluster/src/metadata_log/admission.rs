@@ -1,8 +1,8 @@
-//! Whether this build may lead the cluster that a directory describes.
+//! Checks whether this build may lead the cluster that a directory describes.
 //!
-//! Asked at start, before the first write: what is refused stays as it was. Leading means to
-//! decide for the whole cluster, so whoever else might decide, and whatever this build would
-//! silently do otherwise than the cluster was told, ends the start.
+//! The check runs at startup, before the first write, so a rejected directory is left unchanged. The leader
+//! makes decisions for the whole cluster. Startup therefore fails if another node could also make decisions,
+//! or if this build would silently ignore part of the cluster's configuration.
 
 use klamm_protocol::ids::{DirectoryId, NodeId};
 
@@ -10,77 +10,82 @@ use super::quorum::Quorum;
 use crate::features::{FeatureError, KRAFT_VERSION, check_level};
 use crate::image::{ConfigResourceType, MetadataImage};
 
-/// The topic setting that moves segments to another store (KIP-405).
+/// The topic config that moves segments to remote storage (KIP-405).
 const REMOTE_STORAGE: &str = "remote.storage.enable";
 
-/// Why this build does not lead the cluster.
+/// The reason that this build cannot lead the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CannotLead {
-    /// Others vote.
+    /// The quorum has other voters.
     #[error(
-        "the quorum has the voters {}, and the settings are those of a single node: name all controllers in \
-         controller.quorum.bootstrap.servers; if they are Kafka's, remove all but node {own} first",
-        list(.voters)
+        "the quorum has the voters {}, but this node is configured as a single node: list all \
+         controllers in controller.quorum.bootstrap.servers; if they are Kafka controllers, first \
+         remove all except node {own}",
+        format_nodes(.voters)
     )]
     Voters {
-        /// All of them.
+        /// All voters.
         voters: Vec<NodeId>,
         /// This node.
         own: NodeId,
     },
-    /// The voter is this node, with another directory.
+    /// This node is the voter, but with a different directory.
     #[error(
-        "the quorum's voter {own} keeps its metadata in directory {voter}, and this is {found}: \
-         name the voter's own directory in metadata.log.dir or first in log.dirs"
+        "the quorum's voter {own} stores its metadata in directory {voter}, but this is directory \
+         {found}: set metadata.log.dir to the voter's directory, or list that directory first in \
+         log.dirs"
     )]
     OtherDirectory {
         /// This node.
         own: NodeId,
-        /// As the quorum has it.
+        /// The directory id in the quorum's voter set.
         voter: DirectoryId,
-        /// As `meta.properties` has it.
+        /// The directory id in `meta.properties`.
         found: DirectoryId,
     },
     /// Another broker belongs to the cluster.
     #[error(
-        "broker {other} is registered beside node {own}, and the settings are those of a single node: name all \
-         controllers in controller.quorum.bootstrap.servers; or, in a cluster of Kafka's, move its \
-         partitions away and unregister it (kafka-cluster.sh unregister --id {other})"
+        "broker {other} is registered in addition to node {own}, but this node is configured as a \
+         single node: list all controllers in controller.quorum.bootstrap.servers; or, in a Kafka \
+         cluster, reassign that broker's partitions and unregister it (kafka-cluster.sh unregister \
+         --id {other})"
     )]
     OtherBroker {
-        /// That broker.
+        /// The other broker.
         other: NodeId,
         /// This node.
         own: NodeId,
     },
-    /// A topic has records elsewhere.
+    /// A topic has records in remote storage.
     #[error(
-        "the topic {topic} has {REMOTE_STORAGE}=true, and remote storage is not served: with Kafka, bring it \
-         back or delete the topic"
+        "the topic {topic} has {REMOTE_STORAGE}=true, but remote storage is not supported: use Kafka \
+         to move its data back to local storage, or delete the topic"
     )]
     RemoteStorage {
-        /// Its name.
+        /// The topic name.
         topic: String,
     },
-    /// Rules that nobody would enforce.
+    /// The cluster has ACLs that would not be enforced.
     #[error(
-        "the cluster has {count} ACLs, and without an authorizer everybody could do everything; set \
-         authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer, or start with --secure"
+        "the cluster has {count} ACLs, and without an authorizer every request would be allowed; set \
+         authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer, or start with \
+         --secure"
     )]
     Acls {
-        /// How many.
+        /// The number of ACLs.
         count: usize,
     },
-    /// A feature, or its level.
-    #[error("{0}; start the version that wrote it, or a newer one")]
+    /// A finalized feature or its level is not supported.
+    #[error("{0}; use the version that wrote it, or a newer one")]
     Feature(#[from] FeatureError),
 }
 
-/// Accepts the cluster of `quorum` and `image` for the node `own`, whose metadata lies in the
-/// directory `directory`.
+/// Checks that the node `own`, whose metadata is stored in `directory`, may lead the cluster described by
+/// `quorum` and `image`.
 ///
 /// # Errors
-/// [`CannotLead`], the first there is; ACLs come last, for who has an authorizer to pass over.
+/// Returns the first [`AdmissionError`] found. ACLs are checked last, so that a caller with an authorizer can
+/// ignore that error.
 pub fn admit(
     quorum: &Quorum,
     image: &MetadataImage,
@@ -95,7 +100,7 @@ pub fn admit(
         Some(voters) => voters.iter().map(|voter| voter.node).collect(),
         None => quorum.electorate.clone(),
     };
-    // Of a static quorum that never elected anybody, only configuration knows the voters.
+    // If a static quorum has never elected a leader, its voters are known only from the configuration.
     let is_alone = voters == [own] || (voters.is_empty() && !quorum.is_dynamic());
     if !is_alone {
         return Err(CannotLead::Voters { voters, own });
@@ -120,7 +125,7 @@ pub fn admit(
     }
 }
 
-fn list(nodes: &[NodeId]) -> String {
+fn format_nodes(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -159,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_is_admitted_in_both_layouts() {
+    fn a_sole_voter_is_admitted_in_static_and_dynamic_quorums() {
         assert_eq!(of_quorum(1, Some(vec![voter(1, 100)]), &[1]), Ok(()));
         assert_eq!(of_quorum(0, None, &[1]), Ok(()));
         assert_eq!(of_quorum(0, None, &[]), Ok(()));
@@ -167,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn another_voter_another_directory_or_an_unknown_layout_is_refused() {
+    fn other_voters_another_directory_or_an_unknown_kraft_version_are_rejected() {
         let both = vec![NodeId(1), NodeId(2)];
         let refused = Err(CannotLead::Voters { voters: both, own: OWN });
         assert_eq!(of_quorum(1, Some(vec![voter(1, 100), voter(2, 7)]), &[1]), refused);
@@ -181,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_done_otherwise_than_told_is_refused() {
+    fn metadata_that_this_node_would_not_honour_is_rejected() {
         let broker = |broker_id| RegisterBrokerRecord { broker_id, ..Default::default() }.into();
         let refused = Err(CannotLead::OtherBroker { other: NodeId(2), own: OWN });
         assert_eq!(of_records(&[broker(1)]), Ok(()));

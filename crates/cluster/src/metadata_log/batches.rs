@@ -1,7 +1,7 @@
-//! The bytes of the metadata log: record batches of metadata records or control records.
+//! The format of the metadata log, which consists of record batches of metadata records or control records.
 //!
-//! Invariant: a decoded region gives every record with its offset, or an error that names the
-//! offset; nothing is skipped silently.
+//! Invariant: decoding a region yields either every record with its offset or an error that names the offset.
+//! Nothing is skipped silently.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
@@ -17,10 +17,10 @@ use crate::controller::RECORDS_PER_BATCH_MAX;
 use crate::features::MetadataVersion;
 use crate::record::{MetadataRecord, RecordError};
 
-/// Kafka's limit on a batch of the metadata log.
+/// Kafka's limit on the size of a metadata log batch.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// What decompressing one batch may yield. Kafka does not compress this log.
+/// The limit on the decompressed size of one batch. Kafka does not compress this log.
 const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
 /// A batch ready to be written.
@@ -28,17 +28,18 @@ const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 pub struct EncodedBatch {
     /// The offset of its first record.
     pub base_offset: Offset,
-    /// The offset behind its last record.
+    /// The offset after its last record.
     pub end_offset: Offset,
-    /// All of it.
+    /// The encoded batch.
     pub bytes: Bytes,
 }
 
-/// Encodes records from `base_offset` on, as one batch, or several where Kafka's limits ask
-/// for it: the records are then a metadata transaction, and the batches one write.
+/// Encodes records starting at `base_offset`. The result is one batch, or several if the records exceed
+/// Kafka's limits. In that case the records form a metadata transaction, and the batches are written
+/// together.
 ///
 /// # Errors
-/// [`EncodeError`] if a record holds what `metadata_version` cannot carry.
+/// Returns an [`EncodeError`] if a record contains data that `metadata_version` cannot represent.
 pub fn encode_records(
     base_offset: Offset,
     epoch: LeaderEpoch,
@@ -69,7 +70,7 @@ pub fn encode_records(
 /// Encodes control records as one batch.
 ///
 /// # Errors
-/// [`EncodeError`] if a record does not fit its format.
+/// Returns an [`EncodeError`] if a record does not fit its format.
 pub fn encode_control(
     base_offset: Offset,
     epoch: LeaderEpoch,
@@ -83,20 +84,20 @@ pub fn encode_control(
     Ok(finish(builder, base_offset.plus(records.len() as i64)))
 }
 
-/// One batch of the log, decoded.
+/// A decoded batch of the metadata log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DecodedBatch {
     /// The offset of its first record.
     pub base_offset: Offset,
-    /// The offset behind its last record.
+    /// The offset after its last record.
     pub end_offset: Offset,
-    /// Bytes of the whole batch.
+    /// The size of the whole batch.
     pub size_bytes: usize,
     /// The epoch of the leader that wrote it.
     pub epoch: LeaderEpoch,
     /// When it was written.
     pub max_timestamp_ms: i64,
-    /// What is in it.
+    /// The records in the batch.
     pub content: BatchContent,
 }
 
@@ -109,18 +110,18 @@ pub enum BatchContent {
     Control(Vec<(Offset, ControlRecord)>),
 }
 
-/// Why a region of the log does not decode.
+/// The reason that a region of the log cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum BatchDecodeError {
-    /// The bytes are no batches.
+    /// The bytes are not a sequence of batches.
     #[error("the metadata log is malformed")]
     Scan(#[from] ScanError),
-    /// An entry in a format before Kafka 0.11.
-    #[error("the metadata log holds an entry of magic {magic} at offset {offset}")]
+    /// An entry uses a message format from before Kafka 0.11.
+    #[error("the metadata log contains an entry with magic {magic} at offset {offset}")]
     Legacy {
         /// The entry's offset.
         offset: Offset,
-        /// Its magic.
+        /// The entry's magic byte.
         magic: i8,
     },
     /// The checksum does not match.
@@ -129,49 +130,49 @@ pub enum BatchDecodeError {
         /// The batch's first offset.
         offset: Offset,
     },
-    /// The batch's compression.
-    #[error("the batch at offset {offset} of the metadata log does not decompress")]
+    /// The batch cannot be decompressed.
+    #[error("the batch at offset {offset} of the metadata log cannot be decompressed")]
     Codec {
         /// The batch's first offset.
         offset: Offset,
-        /// What is wrong.
+        /// The underlying error.
         source: CodecError,
     },
-    /// The batch names a compression that does not exist.
-    #[error("the batch at offset {offset} of the metadata log has an unknown compression")]
+    /// The batch uses an unknown compression codec.
+    #[error("the batch at offset {offset} of the metadata log has an unknown compression codec")]
     UnknownCodec {
         /// The batch's first offset.
         offset: Offset,
-        /// What is wrong.
+        /// The underlying error.
         source: UnknownCodec,
     },
-    /// The layout of a record.
+    /// A record in the batch is malformed.
     #[error("a record of the batch at offset {offset} of the metadata log is malformed")]
     Layout {
         /// The batch's first offset.
         offset: Offset,
-        /// What is wrong.
+        /// The underlying error.
         source: BatchRecordError,
     },
-    /// A metadata record.
+    /// A metadata record cannot be decoded.
     #[error("the record at offset {offset} of the metadata log cannot be read")]
     Record {
         /// The record's offset.
         offset: Offset,
-        /// What is wrong.
+        /// The underlying error.
         source: RecordError,
     },
-    /// A control record.
+    /// A control record cannot be decoded.
     #[error("the control record at offset {offset} of the metadata log cannot be read")]
     Control {
         /// The record's offset.
         offset: Offset,
-        /// What is wrong.
+        /// The underlying error.
         source: ControlRecordError,
     },
 }
 
-/// Decodes the batches of a region, in order; ends behind the first error.
+/// Decodes the batches of a region in order. The iterator ends after the first error.
 pub fn decode_batches(region: &Bytes) -> impl Iterator<Item = Result<DecodedBatch, BatchDecodeError>> + '_ {
     let mut scan = scan_batches(region);
     let mut scratch = Scratch::new();

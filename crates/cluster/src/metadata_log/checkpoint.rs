@@ -1,8 +1,8 @@
-//! Snapshot files: `<end offset>-<epoch>.checkpoint`, and `bootstrap.checkpoint`.
+//! Snapshot files: `<end offset>-<epoch>.checkpoint` and `bootstrap.checkpoint`.
 //!
-//! A header control batch, metadata batches, a footer control batch. Offsets inside count
-//! from 0 and mean nothing; the name says what the snapshot stands for. A dynamic quorum's
-//! snapshot carries `kraft.version` and the voters beside its header.
+//! A file consists of a header control batch, metadata batches and a footer control batch. Offsets within the
+//! file start at 0 and have no meaning; the file name identifies the part of the log that the snapshot
+//! covers. The snapshot of a dynamic quorum also stores `kraft.version` and the voters in its header batch.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
@@ -14,26 +14,27 @@ use super::control::{ControlRecord, Voter};
 use crate::features::MetadataVersion;
 use crate::record::MetadataRecord;
 
-/// The file that formatting leaves for the first start.
+/// The file that formatting writes for the first startup.
 pub const BOOTSTRAP_CHECKPOINT: &str = "bootstrap.checkpoint";
 
-/// What a snapshot stands for: everything below `end_offset`, whose last record is of `epoch`.
+/// Identifies a snapshot, which covers all records below `end_offset`. The last of them has the epoch
+/// `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckpointId {
-    /// The offset behind the last record it stands for.
+    /// The offset after the last record that the snapshot covers.
     pub end_offset: Offset,
-    /// That record's epoch.
+    /// The epoch of that record.
     pub epoch: LeaderEpoch,
 }
 
 impl CheckpointId {
-    /// The file's name.
+    /// Returns the snapshot's file name.
     #[must_use]
     pub fn file_name(self) -> String {
         format!("{:020}-{:010}.checkpoint", self.end_offset.0, self.epoch.0)
     }
 
-    /// From a file's name; `None` for other files, such as unfinished snapshots.
+    /// Parses a snapshot's file name. Returns `None` for other files, such as incomplete snapshots.
     #[must_use]
     pub fn parse(file_name: &str) -> Option<Self> {
         let (end_offset, epoch) = file_name.strip_suffix(".checkpoint")?.split_once('-')?;
@@ -45,12 +46,12 @@ impl CheckpointId {
     }
 }
 
-/// What a snapshot holds.
+/// The contents of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Checkpoint {
-    /// The timestamp of the last record it stands for.
+    /// The timestamp of the last record that the snapshot covers.
     pub last_contained_log_timestamp_ms: i64,
-    /// The level of `kraft.version`; `None` in `bootstrap.checkpoint`.
+    /// The level of `kraft.version`, or `None` in `bootstrap.checkpoint`.
     pub kraft_version: Option<i16>,
     /// The voters of a dynamic quorum.
     pub voters: Option<Vec<Voter>>,
@@ -58,25 +59,25 @@ pub struct Checkpoint {
     pub records: Vec<MetadataRecord>,
 }
 
-/// Why a snapshot cannot be read.
+/// The reason that a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// Its bytes.
+    /// A batch cannot be decoded.
     #[error("the snapshot is malformed")]
     Batch(#[from] BatchDecodeError),
-    /// It does not begin with its header.
+    /// The snapshot does not begin with a header.
     #[error("the snapshot has no header")]
     NoHeader,
-    /// It does not end with its footer.
-    #[error("the snapshot has no footer: it was not written to its end")]
+    /// The snapshot does not end with a footer.
+    #[error("the snapshot has no footer, so it was not written completely")]
     NoFooter,
 }
 
 impl Checkpoint {
-    /// The file's bytes. Batches carry `epoch`, which is 0 in `bootstrap.checkpoint`.
+    /// Encodes the snapshot file. The batches carry `epoch`, which is 0 in `bootstrap.checkpoint`.
     ///
     /// # Errors
-    /// [`EncodeError`] if a record holds what `metadata_version` cannot carry.
+    /// Returns an [`EncodeError`] if a record contains data that `metadata_version` cannot represent.
     pub fn encode(
         &self,
         epoch: LeaderEpoch,
@@ -99,10 +100,10 @@ impl Checkpoint {
         Ok(bytes)
     }
 
-    /// Reads a file's bytes.
+    /// Decodes a snapshot file.
     ///
     /// # Errors
-    /// [`CheckpointError`] unless it is whole and every record in it is known.
+    /// Returns a [`CheckpointError`] if the file is incomplete or contains an unknown record.
     pub fn decode(file: &Bytes) -> Result<Self, CheckpointError> {
         let mut checkpoint = Self::default();
         let mut has_header = false;
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_kafkas() {
+    fn file_names_match_kafka() {
         let id = CheckpointId { end_offset: Offset(75), epoch: LeaderEpoch(3) };
         assert_eq!(id.file_name(), "00000000000000000075-0000000003.checkpoint");
         assert_eq!(CheckpointId::parse(&id.file_name()), Some(id));
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_was_cut_is_refused() {
+    fn a_truncated_snapshot_is_rejected() {
         let whole = Checkpoint { kraft_version: Some(1), ..Checkpoint::default() };
         let parts = whole.encode(LeaderEpoch(1), WallMs(5), MetadataVersion::LATEST).unwrap();
         let file = Bytes::from(parts.concat());

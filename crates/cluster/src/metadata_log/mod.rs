@@ -1,9 +1,10 @@
-//! The bytes of the metadata log, and who may lead it.
+//! The storage formats of the metadata log, and the checks on whether this node may lead it.
 //!
-//! The formats are Kafka's: [`batches`] for the log, [`checkpoint`] for snapshots, [`quorum_state`] for the
-//! small file beside them.
+//! The formats are Kafka's: [`batches`] for the log, [`checkpoint`] for snapshots, and [`quorum_state`] for
+//! the quorum state file.
 //!
-//! Deliberately absent: I/O. How records are written and committed is the business of the node that holds the log.
+//! This module deliberately does no I/O. The node that owns the log is responsible for writing and committing
+//! records.
 
 pub mod admission;
 pub mod batches;
@@ -12,9 +13,9 @@ pub mod control;
 pub mod quorum;
 pub mod quorum_state;
 
-/// The name of the log's directory within a log directory.
+/// The name of the metadata log's directory within a log directory.
 pub const METADATA_DIRECTORY: &str = "__cluster_metadata-0";
 
-/// The id of the topic `__cluster_metadata`: Kafka's, the same in every cluster.
+/// The id of the `__cluster_metadata` topic. Kafka uses the same id in every cluster.
 pub const METADATA_TOPIC_ID: klamm_protocol::ids::TopicId =
     klamm_protocol::ids::TopicId(klamm_protocol::ids::Uuid(1));
