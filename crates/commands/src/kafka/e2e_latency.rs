@@ -1,4 +1,5 @@
-//! `kafka-e2e-latency`: one record at a time, from the call that sends to the poll that has it.
+//! `kafka-e2e-latency`. It sends one record at a time, and measures from the send call to the poll that
+//! returns the record.
 
 use std::time::{Duration, Instant};
 
@@ -22,16 +23,16 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --topic NAME: one that nobody else writes to; it is made if it is missing
-    --num-records N: how many records
+    --topic NAME: a topic that no other producer writes to; created if it does not exist
+    --num-records N: the number of records to send
     --producer-acks ACKS: 1 or all
-    --record-size BYTES: of each value
-    --record-key-size BYTES: of each key
-    --num-headers N: how many headers
-    --record-header-key-size BYTES: of each one's name
-    --record-header-size BYTES: of each one's value; -1 for null";
+    --record-size BYTES: the size of each value
+    --record-key-size BYTES: the size of each key
+    --num-headers N: the number of headers per record
+    --record-header-key-size BYTES: the size of each header name
+    --record-header-size BYTES: the size of each header value; -1 for null";
 
-/// What the words mean in the form without names.
+/// The options that the positional arguments correspond to, in order.
 const POSITIONS: [&str; 6] = [
     "--bootstrap-server",
     "--topic",
@@ -41,7 +42,7 @@ const POSITIONS: [&str; 6] = [
     "--command-config",
 ];
 
-/// Kafka's.
+/// The same poll timeout as in Kafka's tool.
 const POLL_LIMIT: Duration = Duration::from_secs(60);
 
 async fn run(options: &Options) -> Result<()> {
@@ -63,14 +64,12 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 async fn measure(options: &Options) -> Result<()> {
-    let (topic, count) = (
-        options.required::<String>("topic")?,
-        options.required::<std::num::NonZeroU64>("num-records")?.get(),
-    );
+    let topic = options.required::<String>("topic")?;
+    let count = options.required::<std::num::NonZeroU64>("num-records")?.get();
     options.required::<usize>("record-size")?;
     let letters = |name| size(options, name).map(|size_bytes| vec![b'A'; size_bytes]);
-    let (values, keys) =
-        (Values::new(size(options, "record-size")?), Values::new(size(options, "record-key-size")?));
+    let values = Values::new(size(options, "record-size")?);
+    let keys = Values::new(size(options, "record-key-size")?);
     let header_name = letters("record-header-key-size")?;
     let header_value = (options.get("record-header-size") != Some("-1"))
         .then(|| letters("record-header-size"))
@@ -80,10 +79,12 @@ async fn measure(options: &Options) -> Result<()> {
         options.parsed::<u16>("num-headers")?.unwrap_or(0).into()
     ];
     let (producer, mut consumer) = connect(options, &topic).await?;
-    let (mut latencies, mut sum_ms) = (Latencies::default(), 0.0);
+    let mut latencies = Latencies::default();
+    let mut sum_ms = 0.0;
     for number in 0..count {
-        let (key, value, began) =
-            (Some(keys.get(number)).filter(|it| !it.is_empty()), values.get(number), Instant::now());
+        let key = Some(keys.get(number)).filter(|it| !it.is_empty());
+        let value = values.get(number);
+        let began = Instant::now();
         producer
             .send(Record::to(&topic).key(key).value(value).headers(&headers))
             .await
@@ -93,7 +94,8 @@ async fn measure(options: &Options) -> Result<()> {
         let latency = began.elapsed();
         ensure!(
             records.iter().map(|it| (it.key(), it.value())).eq([(key, Some(value))]),
-            "what was read is not what was sent: nobody else may write to {topic}"
+            "the record that was read differs from the one that was sent; no other producer may write \
+             to {topic}"
         );
         let latency_ms = latency.as_nanos() as f64 / 1e6;
         if number % 1_000 == 0 {
@@ -108,11 +110,12 @@ async fn measure(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The consumer stands at the end of the topic.
+/// Connects a producer and a consumer, and positions the consumer at the end of the topic.
 async fn connect(options: &Options, topic: &str) -> Result<(Producer, Consumer)> {
     let acks: String = options.required("producer-acks")?;
-    ensure!(acks == "1" || acks == "all", wrong_use("--producer-acks is 1 or all"));
-    let (admin, properties) = (options.admin().await?, options.client_properties(&[])?);
+    ensure!(acks == "1" || acks == "all", wrong_use("--producer-acks must be 1 or all"));
+    let admin = options.admin().await?;
+    let properties = options.client_properties(&[])?;
     if !admin.list_topics().await?.contains_key(topic) {
         out!(
             "Topic \"{topic}\" does not exist. Will create topic with 1 partition(s) and replication factor = 1"

@@ -1,4 +1,4 @@
-//! Errors under the names of Java's exceptions, which scripts search for.
+//! Maps errors to the names of Java exceptions, because scripts search the output for those names.
 
 use klamm_client::{Error, ErrorCode};
 use klamm_protocol::error_code::ErrorCode as Code;
@@ -6,7 +6,7 @@ use klamm_protocol::error_code::ErrorCode as Code;
 use super::print::capitalized;
 use crate::exit::told;
 
-/// Prints as Java's `toString` does.
+/// A Java exception. It is displayed as Java's `toString` would print it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{class}: {message}")]
 pub(super) struct Exception {
@@ -15,7 +15,7 @@ pub(super) struct Exception {
 }
 
 impl Exception {
-    /// `class` is within `org.apache.kafka`.
+    /// Creates an exception. `class` is relative to `org.apache.kafka` and has no `Exception` suffix.
     pub(super) fn new(class: &str, message: impl ToString) -> Self {
         Self { class: format!("org.apache.kafka.{class}Exception"), message: message.to_string() }
     }
@@ -42,14 +42,16 @@ impl Exception {
         Self::new(&format!("common.{name}"), error)
     }
 
-    /// For a tool that prints an error of the client as Java's `Future.get` throws it.
+    /// Wraps a client error in an `ExecutionException`, as Java's `Future.get` does. Other errors are
+    /// returned unchanged.
     pub(super) fn of_future(error: anyhow::Error) -> anyhow::Error {
         let Some(cause) = error.downcast_ref().map(Self::of) else { return error };
         Self { class: "java.util.concurrent.ExecutionException".to_owned(), message: cause.to_string() }
             .into()
     }
 
-    /// What is not the client's is a tool's objection to its input.
+    /// Converts any error. An error that does not come from the client means that the tool rejected its
+    /// input, so it becomes an `IllegalArgumentException`.
     pub(super) fn behind(error: &anyhow::Error) -> Self {
         let known = error.downcast_ref().cloned().or_else(|| error.downcast_ref().map(Self::of));
         known.unwrap_or_else(|| Self {
@@ -83,7 +85,7 @@ fn class(code: ErrorCode) -> String {
     irregular.to_owned()
 }
 
-/// For the codes that brokers send without words of their own.
+/// Returns Kafka's standard message for the error codes that brokers send without a message.
 fn default_message(code: ErrorCode) -> Option<&'static str> {
     Some(match Code::of(code.0) {
         Code::OffsetOutOfRange => {
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classes_are_named_as_in_java() {
+    fn class_names_match_java() {
         assert_eq!(
             [-1, 17, 29, 36, 54, 96].map(|code| class(ErrorCode(code))).join(" "),
             "UnknownServer InvalidTopic TopicAuthorization TopicExists SecurityDisabled FeatureUpdateFailed"

@@ -19,8 +19,8 @@ pub(super) const TOOL: Tool = Tool {
         is_argparse: true,
         refused: &[
             NO_CONTROLLERS,
-            ("--node-id", "any one broker is asked"),
-            ("feature-dependencies", "the controller checks them, also with --dry-run"),
+            ("--node-id", "the request goes to an arbitrary broker"),
+            ("feature-dependencies", "the controller validates dependencies, including with --dry-run"),
         ],
         ..Syntax::new("klamm cluster features", GRAMMAR)
     },
@@ -29,28 +29,28 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    describe: the levels of all features
-    upgrade: raise levels
-    --feature NAME=LEVEL...: of these features
-    --release-version 4.3: or of all, to those of a release
-    --metadata 4.3-IV0: of metadata.version; deprecated
-    --dry-run: only check
-    downgrade: lower levels
-    --feature NAME=LEVEL...: of these features
-    --release-version 4.3: or of all, to those of a release
-    --metadata 4.3-IV0: of metadata.version; deprecated
-    --unsafe: even if metadata is lost
-    --dry-run: only check
-    disable: lower levels to 0
-    --feature NAME...: of these features
-    --unsafe: even if metadata is lost
-    --dry-run: only check
-    version-mapping: the levels of a release
-    --release-version 4.3: which one; else the newest";
+    describe: print the levels of all features
+    upgrade: upgrade feature levels
+    --feature NAME=LEVEL...: a feature and its new level
+    --release-version 4.3: upgrade all features to the levels of this release
+    --metadata 4.3-IV0: the new metadata.version; deprecated
+    --dry-run: validate the change without applying it
+    downgrade: downgrade feature levels
+    --feature NAME=LEVEL...: a feature and its new level
+    --release-version 4.3: downgrade all features to the levels of this release
+    --metadata 4.3-IV0: the new metadata.version; deprecated
+    --unsafe: downgrade even if metadata would be lost
+    --dry-run: validate the change without applying it
+    disable: set feature levels to 0
+    --feature NAME...: the feature to disable
+    --unsafe: disable it even if metadata would be lost
+    --dry-run: validate the change without applying it
+    version-mapping: print the feature levels of a release
+    --release-version 4.3: the release (default: the latest)";
 
 const METADATA: &str = "metadata.version";
 
-/// Each release of Kafka with its first and last level of `metadata.version`.
+/// Each Kafka release, with its first and last `metadata.version` level.
 const RELEASES: [(&str, i16, i16); 12] = [
     ("3.3", 4, 7),
     ("3.4", 8, 8),
@@ -66,7 +66,8 @@ const RELEASES: [(&str, i16, i16); 12] = [
     ("4.4", 31, 33),
 ];
 
-/// For levels 1, 2 and so on of a feature, the `metadata.version` from which a release has it (KIP-1022).
+/// For each feature, the `metadata.version` at which its levels 1, 2 and so on become part of a release
+/// (KIP-1022).
 const SINCE: [(&str, &[i16]); 6] = [
     ("kraft.version", &[21]),
     ("transaction.version", &[24, 24]),
@@ -81,8 +82,11 @@ async fn run(options: &Options) -> Result<()> {
         "describe" => {
             let all = options.admin().await?.describe_features().await?;
             for (name, it) in all.features {
-                let [min, max, level] = [*it.supported.start(), *it.supported.end(), it.level]
-                    .map(|level| if name == METADATA { metadata_name(level) } else { level.to_string() });
+                let format_level =
+                    |level: i16| if name == METADATA { metadata_name(level) } else { level.to_string() };
+                let min = format_level(*it.supported.start());
+                let max = format_level(*it.supported.end());
+                let level = format_level(it.level);
                 out!(
                     "Feature: {name:<40}  SupportedMinVersion: {min:<15}  SupportedMaxVersion: {max:<15}  \
                      FinalizedVersionLevel: {level:<15}  Epoch: {}",
@@ -105,7 +109,8 @@ fn metadata_name(level: i16) -> String {
     release.map_or_else(|| format!("UNKNOWN {level}"), |it| format!("{}-IV{}", it.0, level - it.1))
 }
 
-/// Of `4.0-IV1`; `4.0` and `4.0.2` mean the last of that release.
+/// Returns the `metadata.version` level for a name such as `4.0-IV1`. `4.0` and `4.0.2` both mean the last
+/// level of that release.
 fn metadata_level(name: &str) -> Result<i16> {
     let found = RELEASES.iter().find_map(|&(release, first, last)| {
         let is_whole = format!("{name}.").starts_with(&format!("{release}."));
@@ -150,13 +155,17 @@ async fn update(options: &Options, verb: &str) -> Result<()> {
         _ if options.has("unsafe") => Upgrade::UnsafeDown,
         _ => Upgrade::SafeDown,
     };
-    let (wanted, admin) = (wanted(options, verb)?, options.admin().await?);
+    let wanted = wanted(options, verb)?;
+    let admin = options.admin().await?;
     let levels = wanted.iter().map(|(name, level)| (name.clone(), (*level, way))).collect_ordered();
-    let (outcome, done, not_done) = if options.has("dry-run") {
-        (admin.dry_run().update_features(levels).await, "can be", "Can not")
+    let is_dry_run = options.has("dry-run");
+    let outcome = if is_dry_run {
+        admin.dry_run().update_features(levels).await
     } else {
-        (admin.update_features(levels).await, "was", "Could not")
+        admin.update_features(levels).await
     };
+    let done = if is_dry_run { "can be" } else { "was" };
+    let not_done = if is_dry_run { "Can not" } else { "Could not" };
     for (name, level) in &wanted {
         let goal = if verb == "disable" { String::new() } else { format!(" to {level}") };
         match &outcome {
@@ -172,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_and_levels() {
+    fn release_names_map_to_feature_levels() {
         assert_eq!(
             ["3.3-IV3", "4.0", "4.0.1", "4.0-IV1"].map(|it| metadata_level(it).unwrap()),
             [7, 25, 25, 23]

@@ -21,13 +21,13 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --topic REGEX: only these topics
-    --partitions 0,1: only these partitions
-    --topic-partitions a:1,b:0-3,c:5-,d: or both in one; a range leaves its end out
+    --topic REGEX: show only matching topics
+    --partitions 0,1: show only these partitions
+    --topic-partitions a:1,b:0-3,c:5-,d: select topics and partitions together; ranges exclude their end
     --time TIME: milliseconds, latest, earliest, max-timestamp, earliest-local, latest-tiered, earliest-pending-upload
-    --exclude-internal-topics: without the brokers' own topics";
+    --exclude-internal-topics: omit internal topics";
 
-/// The protocol's times from -1 down.
+/// The names of the protocol's special timestamps -1, -2 and so on.
 const SPECIAL_TIMES: [&str; 6] =
     ["latest", "earliest", "max-timestamp", "earliest-local", "latest-tiered", "earliest-pending-upload"];
 
@@ -45,7 +45,8 @@ async fn run(options: &Options) -> Result<()> {
             .collect::<Result<_>>()?,
         None => vec![(topics::pattern(options.get("topic").unwrap_or(".*"))?, 0..i32::MAX)],
     };
-    let (numbers, admin) = (options.list::<i32>("partitions")?, options.admin().await?);
+    let numbers = options.list::<i32>("partitions")?;
+    let admin = options.admin().await?;
     let topics = admin
         .list_topics()
         .await?
@@ -61,7 +62,7 @@ async fn run(options: &Options) -> Result<()> {
         wrong_use("Error occurred: Could not match any topic-partitions with the specified filters")
     );
     let mut found = Vec::from_iter(admin.offsets_for_times(times).await?);
-    // As text: 10 stands before 2.
+    // Sorted as text, so partition 10 comes before partition 2.
     found.sort_by_cached_key(|it| it.0.to_string());
     for (at, result) in found {
         match result {
@@ -90,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_leaves_its_end_out() {
+    fn partition_ranges_exclude_their_end() {
         assert_eq!(
             ["t", ":1", "t:1-3", "t:-3", "t:5-"].map(|it| rule(it).unwrap().1),
             [0..i32::MAX, 1..2, 1..3, 0..3, 5..i32::MAX]

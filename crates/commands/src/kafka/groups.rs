@@ -18,14 +18,14 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --list: print groups of all types
-    --group-type TYPE: only classic, consumer, share or streams
-    --protocol NAME: only those of this protocol, such as connect
-    --consumer: only consumer groups, of either type
-    --share: only share groups
-    --streams: only streams groups";
+    --list: list groups of all types
+    --group-type TYPE: list only classic, consumer, share or streams groups
+    --protocol NAME: list only groups that use this protocol, such as connect
+    --consumer: list only consumer groups, of either type
+    --share: list only share groups
+    --streams: list only streams groups";
 
-/// All groups, in the order of Kafka's tools.
+/// Lists all groups, in the order that Kafka's tools print them.
 pub(super) async fn list(admin: &Admin) -> Result<Vec<GroupListing>> {
     Ok(java::hash_order(admin.list_groups().await?.all()?.into_values().flatten(), |it| {
         java::hash(&it.group_id)

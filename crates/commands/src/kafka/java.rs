@@ -1,4 +1,5 @@
-//! What of Java shows in the output of Kafka's tools: the order of a `HashMap`, and how a `double` prints.
+//! Reproduces the Java behaviour that is visible in the output of Kafka's tools: the iteration order of a
+//! `HashMap` and the formatting of a `double`.
 
 use klamm_client::{Properties, TopicPartition};
 
@@ -10,12 +11,13 @@ pub(super) fn partition_hash(at: &TopicPartition) -> u32 {
     at.partition.cast_unsigned().wrapping_add(31).wrapping_mul(31).wrapping_add(hash(&at.topic))
 }
 
-/// As a `new HashMap<>()` gives them back. Those that share a bucket keep their order.
+/// Sorts `items` into the iteration order of a `new HashMap<>()`. Items in the same bucket keep their
+/// relative order.
 pub(super) fn hash_order<T>(items: impl IntoIterator<Item = T>, hash: impl Fn(&T) -> u32) -> Vec<T> {
     sized_hash_order(16, items, hash)
 }
 
-/// As a `new HashMap<>(capacity)` does.
+/// Sorts `items` into the iteration order of a `new HashMap<>(capacity)`.
 pub(super) fn sized_hash_order<T>(
     capacity: usize,
     items: impl IntoIterator<Item = T>,
@@ -36,7 +38,7 @@ pub(super) fn double<T: Copy + Into<f64> + std::fmt::Debug + std::fmt::UpperExp>
     if text.contains('.') { text } else { text.replace('E', ".0E") }
 }
 
-/// Whatever is not `true` is false.
+/// Reads a boolean property as Java does: any value other than `true` is false.
 pub(super) fn boolean(properties: &Properties, key: &str) -> Option<bool> {
     properties.get(key).map(|value| value.trim().eq_ignore_ascii_case("true"))
 }

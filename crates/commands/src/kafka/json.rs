@@ -1,4 +1,4 @@
-//! The JSON files that Kafka's tools take.
+//! Parses the JSON files that Kafka's tools accept.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::options::Options;
 use crate::session::read_text;
 
-/// The file that an option names.
+/// Reads the JSON file given with the option `name`.
 pub(super) fn read(options: &Options, name: &str) -> Result<Value> {
     let text = read_text(&options.required::<PathBuf>(name)?)?;
     let json: Value = serde_json::from_str(&text).context("The input string is not a valid JSON")?;
@@ -22,14 +22,14 @@ pub(super) fn read(options: &Options, name: &str) -> Result<Value> {
     Ok(json)
 }
 
-/// The objects of `{"partitions": [{"topic": "t", "partition": 0}]}`.
+/// Returns the entries of `{"partitions": [{"topic": "t", "partition": 0}]}`, keyed by partition.
 pub(super) fn partitions(json: &Value) -> Result<BTreeMap<TopicPartition, &Value>> {
     let mut all = BTreeMap::new();
     for it in json["partitions"].as_array().context("Missing partitions field")? {
         let at =
             || Some(TopicPartition::new(it["topic"].as_str()?, it["partition"].as_i64()?.try_into().ok()?));
         let at = at().with_context(|| format!("{it} needs a topic and a partition"))?;
-        ensure!(all.insert(at.clone(), it).is_none(), "the file has {at} twice");
+        ensure!(all.insert(at.clone(), it).is_none(), "the file lists {at} twice");
     }
     Ok(all)
 }

@@ -22,20 +22,21 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = r#"
-    --election-type TYPE: preferred; or unclean, which can lose records
-    --topic NAME: in one partition of this topic
-    --partition N: that one
-    --all-topic-partitions: or wherever it is needed
-    --path-to-json-file FILE: or in {"partitions":[{"topic":"t","partition":0}]}"#;
+    --election-type TYPE: preferred, or unclean, which can lose records
+    --topic NAME: the topic of the partition to elect a leader for
+    --partition N: the partition to elect a leader for
+    --all-topic-partitions: elect leaders for all partitions that need one
+    --path-to-json-file FILE: elect leaders for the partitions in {"partitions":[{"topic":"t","partition":0}]}"#;
 
 async fn run(options: &Options) -> Result<()> {
     let kind = options.required::<String>("election-type")?.to_uppercase();
-    ensure!(kind == "PREFERRED" || kind == "UNCLEAN", wrong_use("--election-type is preferred or unclean"));
-    options.only_with("topic", &["partition"])?;
-    let (scope, admin) = (
-        options.exactly_one(&["topic", "all-topic-partitions", "path-to-json-file"])?,
-        options.admin().await?,
+    ensure!(
+        kind == "PREFERRED" || kind == "UNCLEAN",
+        wrong_use("--election-type must be preferred or unclean")
     );
+    options.only_with("topic", &["partition"])?;
+    let scope = options.exactly_one(&["topic", "all-topic-partitions", "path-to-json-file"])?;
+    let admin = options.admin().await?;
     let partitions = match scope {
         "topic" => {
             singleton(TopicPartition::new(options.required::<String>(scope)?, options.required("partition")?))
@@ -43,7 +44,9 @@ async fn run(options: &Options) -> Result<()> {
         "all-topic-partitions" => partitions_of(&admin, &[]).await?,
         _ => json::partitions(&json::read(options, scope)?)?.into_keys().collect_ordered(),
     };
-    let (mut elected, mut unchanged, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut elected = Vec::new();
+    let mut unchanged = Vec::new();
+    let mut failed = Vec::new();
     for (at, result) in admin.elect_leaders(partitions, kind == "UNCLEAN").await? {
         match result {
             Ok(()) => elected.push(at),
@@ -51,8 +54,8 @@ async fn run(options: &Options) -> Result<()> {
             Err(error) => failed.push((at, Exception::of(&error))),
         }
     }
-    let [elected, unchanged] =
-        [elected, unchanged].map(|all| joined(java::hash_order(all, java::partition_hash), ", "));
+    let elected = joined(java::hash_order(elected, java::partition_hash), ", ");
+    let unchanged = joined(java::hash_order(unchanged, java::partition_hash), ", ");
     if !elected.is_empty() {
         out!("Successfully completed leader election ({kind}) for partitions {elected}");
     }

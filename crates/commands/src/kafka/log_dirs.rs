@@ -1,4 +1,4 @@
-//! `kafka-log-dirs`. Its JSON is written by hand, for Kafka's order of fields.
+//! `kafka-log-dirs`. The JSON is formatted by hand so that the fields are in the same order as Kafka's.
 
 use anyhow::{Result, ensure};
 use klamm_client::admin::{Each, LogDir};
@@ -19,15 +19,16 @@ pub(super) const TOOL: Tool = Tool {
 
 const GRAMMAR: &str = "
     --describe: print the size of each replica, as JSON
-    --topic-list a,b: only of these topics
-    --broker-list 1,2: only on these brokers";
+    --topic-list a,b: describe only these topics
+    --broker-list 1,2: describe only these brokers";
 
 async fn run(options: &Options) -> Result<()> {
     options.exactly_one(&["describe"])?;
-    let (topics, ids) = (options.list("topic-list")?, options.list::<i32>("broker-list")?);
+    let topics = options.list("topic-list")?;
+    let ids = options.list::<i32>("broker-list")?;
     let Each(mut all) = options.admin().await?.describe_log_dirs().await?;
-    let (missing, alive) =
-        (joined(ids.iter().filter(|id| !all.contains_key(id)), ","), joined(all.keys(), ","));
+    let missing = joined(ids.iter().filter(|id| !all.contains_key(id)), ",");
+    let alive = joined(all.keys(), ",");
     ensure!(
         missing.is_empty(),
         wrong_use(format!(

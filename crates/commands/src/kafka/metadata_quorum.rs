@@ -15,8 +15,8 @@ pub(super) const TOOL: Tool = Tool {
         is_argparse: true,
         refused: &[
             NO_CONTROLLERS,
-            ("add-controller", "the quorum is only described"),
-            ("remove-controller", "the quorum is only described"),
+            ("add-controller", "this tool can only describe the quorum"),
+            ("remove-controller", "this tool can only describe the quorum"),
         ],
         ..Syntax::new("klamm cluster quorum", GRAMMAR)
     },
@@ -25,17 +25,21 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    describe: the controllers, and who follows their log
-    --status: a summary
-    --replication: a line for each node
-    --human-readable: with ages in place of times";
+    describe: describe the voters and observers of the metadata quorum
+    --status: print a summary
+    --replication: print one line per node
+    --human-readable: print ages instead of timestamps";
 
 async fn run(options: &Options) -> Result<()> {
     options.only_with("replication", &["human-readable"])?;
-    let (view, admin) = (options.exactly_one(&["status", "replication"])?, options.admin().await?);
+    let view = options.exactly_one(&["status", "replication"])?;
+    let admin = options.admin().await?;
     let quorum = admin.describe_quorum().await?;
-    let leader =
-        quorum.voters.iter().find(|it| it.id == quorum.leader_id).context("no voter leads the quorum")?;
+    let leader = quorum
+        .voters
+        .iter()
+        .find(|it| it.id == quorum.leader_id)
+        .context("the quorum's leader is not among its voters")?;
     if view == "status" {
         print_status(&admin.describe_cluster().await?.cluster_id, &quorum, leader);
         return Ok(());
@@ -44,7 +48,8 @@ async fn run(options: &Options) -> Result<()> {
         if options.has("human-readable") { format!("{} ms ago", now_ms() - ms) } else { ms.to_string() }
     };
     let row = |it: &QuorumReplica, status: &str| {
-        let [fetched, caught_up] = [it.last_fetch_ms, it.last_caught_up_ms].map(|ms| or(ms.map(time), "-1"));
+        let fetched = or(it.last_fetch_ms.map(time), "-1");
+        let caught_up = or(it.last_caught_up_ms.map(time), "-1");
         let lag = leader.log_end_offset.saturating_sub(it.log_end_offset);
         cells![it.id, it.directory_id, it.log_end_offset, lag, fetched, caught_up, status]
     };

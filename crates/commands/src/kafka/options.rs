@@ -1,4 +1,5 @@
-//! Command lines as Kafka's two parsers, JOpt Simple and argparse4j, read them. A tool's help text is its grammar.
+//! Parses command lines as Kafka's two parsers, JOpt Simple and argparse4j, do. A tool's help text also
+//! serves as its grammar.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -7,43 +8,46 @@ use anyhow::Result;
 
 use crate::exit::wrong_use;
 
-/// What one tool takes.
+/// The command-line syntax of one tool.
 pub(super) struct Syntax {
-    /// Our command for the same job.
+    /// The `klamm` command that does the same job.
     pub(super) counterpart: &'static str,
-    /// A line for each option: `--flag`, `--once VALUE`, `--repeated VALUE...` or `--optional [VALUE]`, then `: ` and what
-    /// it does. A line without dashes is a subcommand, and the options below it are its own.
+    /// One line per option: `--flag`, `--once VALUE`, `--repeated VALUE...` or `--optional [VALUE]`, followed
+    /// by `: ` and a description. A line without dashes is a subcommand, and the options below it belong to
+    /// that subcommand.
     pub(super) grammar: &'static str,
-    /// Kafka's options and subcommands that are not honoured, each with the reason.
+    /// Kafka's options and subcommands that are not supported, each with the reason.
     pub(super) refused: &'static [(&'static str, &'static str)],
-    /// Old and new names (KIP-1147).
+    /// The old and new names of renamed options (KIP-1147).
     pub(super) deprecated: &'static [(&'static str, &'static str)],
-    /// The warning for those, with `OLD` and `NEW`.
+    /// The warning for a deprecated option. `OLD` and `NEW` are replaced with its names.
     pub(super) deprecation: &'static str,
-    /// Letters for options.
+    /// Short options and their long names.
     pub(super) short: &'static [(&'static str, &'static str)],
-    /// With argparse4j the last of two values counts, a repeated option takes several words, and a stray word is an error.
+    /// Whether Kafka's tool uses argparse4j. If so, the last of two values wins, a repeated option takes
+    /// several words, and a stray word is an error.
     pub(super) is_argparse: bool,
     pub(super) takes_operands: bool,
 }
 
 pub(super) const NO_CONTROLLERS: (&str, &str) =
-    ("--bootstrap-controller", "only brokers are asked, so give --bootstrap-server");
+    ("--bootstrap-controller", "this tool connects only to brokers, so use --bootstrap-server");
 
-pub(super) const NO_METRICS: (&str, &str) = ("--print-metrics", "those are metrics of Java's client");
+pub(super) const NO_METRICS: (&str, &str) =
+    ("--print-metrics", "those metrics are specific to the Java client");
 
 const OF_ALL_TOOLS: &str = "\
-    --bootstrap-server HOST:PORT: brokers to begin with
-    --command-config FILE: a client.properties
-    --help: this text
-    --version: the release of Kafka whose tool this stands in for";
+    --bootstrap-server HOST:PORT: the brokers to connect to
+    --command-config FILE: a client.properties file
+    --help: print this help
+    --version: print the Kafka release that this tool imitates";
 
-/// A command line that has been read. Options are named without their dashes, and by their new names.
+/// A parsed command line. Options are looked up by their current names, without the dashes.
 pub(super) struct Options {
     syntax: &'static Syntax,
-    /// In their order; a flag's value is empty.
+    /// The options and their values, in command-line order. A flag has an empty value.
     pub(super) given: Vec<(&'static str, String)>,
-    /// Empty for a tool that has none.
+    /// Empty if the tool has no subcommands.
     pub(super) subcommand: &'static str,
     pub(super) operands: Vec<String>,
     pub(super) deprecations: Vec<String>,
@@ -82,7 +86,8 @@ impl Syntax {
             operands: Vec::new(),
             deprecations: Vec::new(),
         };
-        let (mut words, mut spellings) = (words.iter().copied().peekable(), BTreeMap::new());
+        let mut words = words.iter().copied().peekable();
+        let mut spellings = BTreeMap::new();
         while let Some(word) = words.next() {
             if word == "--" {
                 words.try_for_each(|word| options.add_operand(word))?;
@@ -106,7 +111,7 @@ impl Syntax {
                 _ => {}
             }
             let value = match attached {
-                // Kafka would take `--execute=false` for `--execute`.
+                // Kafka would treat `--execute=false` as `--execute`.
                 Some(value) if shape.is_empty() && value != "true" => {
                     return Err(wrong_use(format!("--{spelling} takes no value")));
                 }
@@ -161,13 +166,13 @@ impl Options {
         self.parsed(name)?.ok_or_else(|| wrong_use(format!("Missing required argument \"[{name}]\"")))
     }
 
-    /// What stands between commas, in all of its values.
+    /// Parses the comma-separated items in all values of the option.
     pub(super) fn list<T: FromStr>(&self, name: &str) -> Result<Vec<T>> {
         let items = self.all(name).into_iter().flat_map(|value| value.split(',')).map(str::trim);
         items.filter(|it| !it.is_empty()).map(|it| parse(name, it)).collect()
     }
 
-    /// Which of these is given; two are an error.
+    /// Returns which of these options was given. Fails if more than one was.
     pub(super) fn at_most_one(&self, names: &[&'static str]) -> Result<Option<&'static str>> {
         let Some(index) = names.iter().position(|name| self.has(name)) else { return Ok(None) };
         self.excludes(names[index], &names[index + 1..]).map(|()| Some(names[index]))
@@ -186,17 +191,19 @@ impl Options {
 
     pub(super) fn only_with(&self, needed: &str, names: &[&str]) -> Result<()> {
         let alone = names.iter().find(|name| self.has(name) && !self.has(needed));
-        alone.map_or(Ok(()), |name| Err(wrong_use(format!("--{name} needs --{needed}"))))
+        alone.map_or(Ok(()), |name| Err(wrong_use(format!("--{name} requires --{needed}"))))
     }
 
-    /// For something that Kafka's tool does and this one does not.
+    /// Returns the error for a feature of Kafka's tool that this one does not support.
     pub(super) fn refuse(&self, what: &str, reason: &str) -> anyhow::Error {
         wrong_use(format!("{what} is not supported: {reason}; see `{}`", self.syntax.counterpart))
     }
 
-    /// The whole spelling of what was written; the option's name, and the shape of its value.
+    /// Resolves an option that may be abbreviated. Returns its full spelling, its current name, and the shape
+    /// of its value.
     fn look_up(&self, written: &str) -> Result<(&'static str, (&'static str, &'static str))> {
-        let (mut known, mut applies) = (BTreeMap::new(), true);
+        let mut known = BTreeMap::new();
+        let mut applies = true;
         for (head, _) in self.syntax.lines() {
             match head.strip_prefix("--").map(|it| it.split_once(' ').unwrap_or((it, ""))) {
                 Some(option) => known.extend(applies.then_some((option.0, option))),
@@ -236,13 +243,13 @@ impl Options {
     fn check_subcommand(&self) -> Result<()> {
         let all: Vec<_> = self.syntax.subcommands().collect();
         if self.subcommand.is_empty() && !all.is_empty() && !self.has("help") && !self.has("version") {
-            return Err(wrong_use(format!("a command is needed: {}", all.join(", "))));
+            return Err(wrong_use(format!("a subcommand is required: {}", all.join(", "))));
         }
         Ok(())
     }
 }
 
-/// One value of the option `name`.
+/// Parses one value of the option `name`.
 pub(super) fn parse<T: FromStr>(name: &str, value: &str) -> Result<T> {
     value.parse().map_err(|_| wrong_use(format!("Cannot parse argument '{value}' of option {name}")))
 }
@@ -251,9 +258,9 @@ fn complete(prefix: &str, names: impl Iterator<Item = &'static str>) -> Result<&
     let found: Vec<_> = names.filter(|name| !prefix.is_empty() && name.starts_with(prefix)).collect();
     match (found.iter().find(|name| **name == prefix), &found[..]) {
         (Some(name), _) | (None, [name]) => Ok(name),
-        (None, []) => Err(wrong_use(format!("{prefix} is not a recognized option; --help lists them"))),
+        (None, []) => Err(wrong_use(format!("{prefix} is not a recognized option; see --help"))),
         (None, _) => {
-            Err(wrong_use(format!("{prefix} is not a recognized option; it begins {}", found.join(", "))))
+            Err(wrong_use(format!("{prefix} is not a recognized option; it could mean {}", found.join(", "))))
         }
     }
 }
@@ -286,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_values_and_old_names() {
+    fn parses_prefixes_values_and_deprecated_names() {
         assert_eq!(read(&JOPT, "--li stray -topic -1 --topic-i=a=b"), "list: topic:-1 topic-id:a=b stray");
         assert_eq!(read(&JOPT, "--state --set a --set=b -- --list"), "state: set:a set:b --list");
         assert_eq!(read(&JOPT, "--state x --old f"), "state:x command-config:f old.config>command-config");
@@ -294,9 +301,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unclear_or_not_honoured_is_an_error() {
+    fn ambiguous_or_unsupported_options_are_errors() {
         for (syntax, line, part) in [
-            (&JOPT, "--top a", "it begins topic, topic-id"),
+            (&JOPT, "--top a", "it could mean topic, topic-id"),
             (&JOPT, "--topic", "requires an argument"),
             (&JOPT, "--topic a --topic b", "twice"),
             (&JOPT, "--list=false", "takes no value"),
@@ -313,7 +320,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_line_panics(line in "(-{0,3}[a-eltä=]{0,3} ){0,5}") {
+        fn no_command_line_panics(line in "(-{0,3}[a-eltä=]{0,3} ){0,5}") {
             super::super::TOOLS.iter().for_each(|tool| drop(read(&tool.syntax, &line)));
         }
     }

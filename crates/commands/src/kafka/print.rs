@@ -1,26 +1,27 @@
-//! Lines and tables on stdout. As in Java, a stdout that is closed stops no change half-way.
+//! Prints lines and tables on stdout. As in Java, write errors are ignored, so that a closed stdout does not
+//! interrupt a change halfway.
 
 use std::io::Write;
 
-/// A line, as `format!` makes it.
+/// Prints a line. Takes the same arguments as `format!`.
 macro_rules! out {
     ($($part:tt)*) => { $crate::kafka::print::write(&(format!($($part)*) + "\n")) };
 }
 
-/// A row of whatever prints.
+/// Builds a table row from values that implement `Display`.
 macro_rules! cells {
     ($($cell:expr),* $(,)?) => { vec![$($cell.to_string()),*] };
 }
 pub(super) use {cells, out};
 
-/// How far a column is padded.
+/// The width that a column is padded to.
 #[derive(Clone, Copy)]
 pub(super) enum Width {
-    /// To that; a longer cell shifts the rest of its line.
+    /// Pads to this width. A longer cell shifts the rest of its line.
     Fixed(usize),
-    /// To its longest cell, and at least to that. Its heading does not count.
+    /// Pads to the longest cell, but at least to this width. The heading is not considered.
     Fit(usize),
-    /// It is left out.
+    /// The column is omitted.
     Hidden,
 }
 
@@ -35,12 +36,12 @@ pub(super) fn write(text: &str) {
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
-/// Headings and rows with a blank between cells, and no end to the last line.
+/// Formats headings and rows with a space between cells and no trailing newline.
 pub(super) fn table(columns: &[(&str, Width)], rows: &[Vec<String>]) -> String {
     joined(padded(columns, rows).iter().map(|cells| cells.join(" ")), "\n")
 }
 
-/// The same with a tab behind each cell; `headings` has blanks between them.
+/// Formats a table with a tab after each cell. `headings` is a space-separated list.
 pub(super) fn tabbed(headings: &str, rows: &[Vec<String>]) -> String {
     let columns: Vec<_> = headings.split(' ').map(|heading| (heading, Width::Fit(heading.len()))).collect();
     joined(padded(&columns, rows).iter().map(|cells| cells.join("\t") + "\t"), "\n")
@@ -59,7 +60,8 @@ pub(super) fn capitalized(word: &str) -> String {
 }
 
 fn padded(columns: &[(&str, Width)], rows: &[Vec<String>]) -> Vec<Vec<String>> {
-    let (length, mut lines) = (|cell: &str| cell.encode_utf16().count(), vec![Vec::new(); rows.len() + 1]);
+    let length = |cell: &str| cell.encode_utf16().count();
+    let mut lines = vec![Vec::new(); rows.len() + 1];
     for (index, (heading, width)) in columns.iter().enumerate() {
         let cells = rows.iter().map(|row| row.get(index).map_or("", String::as_str));
         let width = match *width {

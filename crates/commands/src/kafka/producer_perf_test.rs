@@ -1,4 +1,5 @@
-//! `kafka-producer-perf-test`. As in Kafka's, latency counts from the call that sends, and `linger.ms` runs its course.
+//! `kafka-producer-perf-test`. As in Kafka's tool, latency is measured from the send call, and batches wait
+//! for the full `linger.ms`.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -31,38 +32,39 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --topic NAME: where to write
-    --num-records N: how many records
-    --throughput N: how many a second; -1 for as many as go
-    --record-size BYTES: values of so many letters
-    --payload-monotonic: or 0, 1, 2 and so on
-    --payload-file FILE: or lines of this file, at random
-    --payload-delimiter REGEX: what ends a line in it
-    --key-distribution HOW: none, range for keys in turn, or random
-    --record-key-range N: keys are numbers below this
-    --random-seed N: for keys and values
-    --command-property KEY=VALUE...: properties of the producer
-    --transactional-id ID: write in transactions
-    --transaction-duration-ms MS: commit after so long; else 3000
-    --warmup-records N: print a second summary without the first so many
-    --reporting-interval MS: between lines of progress; else 5000";
+    --topic NAME: the topic to write to
+    --num-records N: the number of records to send
+    --throughput N: records per second; -1 for no limit
+    --record-size BYTES: send values of this many letters
+    --payload-monotonic: send the values 0, 1, 2 and so on
+    --payload-file FILE: send random lines of this file as values
+    --payload-delimiter REGEX: the line delimiter in that file
+    --key-distribution HOW: none, range (round-robin) or random
+    --record-key-range N: use numbers below N as keys
+    --random-seed N: the seed for keys and values
+    --command-property KEY=VALUE...: set producer properties
+    --transactional-id ID: write in transactions with this transactional ID
+    --transaction-duration-ms MS: commit each transaction after this long (default: 3000)
+    --warmup-records N: print a second summary that excludes the first N records
+    --reporting-interval MS: the time between progress lines (default: 5000)";
 
-/// What Kafka's tools call MB.
+/// The unit that Kafka's tools call MB.
 pub(super) const MIB: f64 = 1_048_576.0;
 
-/// As in `klamm bench`: above what brokers take in one request.
+/// The same limit as in `klamm bench`. It is above what brokers accept in one request.
 const SIZE_BYTES_MAX: usize = 1 << 27;
 
-/// An option that sizes an allocation.
+/// Parses a size option. The value is bounded because it determines the size of an allocation.
 pub(super) fn size(options: &Options, name: &str) -> Result<usize> {
     let size = options.parsed(name)?.unwrap_or(0);
-    ensure!(size <= SIZE_BYTES_MAX, wrong_use(format!("--{name} is at most {SIZE_BYTES_MAX}")));
+    ensure!(size <= SIZE_BYTES_MAX, wrong_use(format!("--{name} must be at most {SIZE_BYTES_MAX}")));
     Ok(size)
 }
 
 async fn run(options: &Options) -> Result<()> {
     let properties = options.client_properties(&[("client.id", "perf-producer-client")])?;
-    let (mut load, duration_ms) = (Load::new(options)?, options.parsed("transaction-duration-ms")?);
+    let mut load = Load::new(options)?;
+    let duration_ms = options.parsed("transaction-duration-ms")?;
     let builder = || {
         let settled = load.settled.clone();
         Producer::builder(&properties).on_delivery(move |_| settled.notify_one())
@@ -73,8 +75,8 @@ async fn run(options: &Options) -> Result<()> {
     {
         let mut producer = patiently(&properties, || builder().connect_transactional(id)).await?;
         while load.sent_count < load.count {
-            let (transaction, limit) =
-                (producer.begin().await?, Duration::from_millis(duration_ms.unwrap_or(3_000)));
+            let transaction = producer.begin().await?;
+            let limit = Duration::from_millis(duration_ms.unwrap_or(3_000));
             load.send(limit, async |record| transaction.enqueue(record).await).await?;
             load.meter.during(&load.settled, transaction.commit()).await?.map_err(Error::from)?;
         }
@@ -120,37 +122,40 @@ struct Load {
     count: u64,
     sent_count: u64,
     payload: Payload,
-    /// How many keys, and whether they are drawn at random.
+    /// The number of distinct keys, and whether they are chosen at random.
     keys: Option<(u64, bool)>,
     seed: u64,
     pace: Pace,
     meter: Meter,
-    /// Tells that a batch is settled; to await a `Delivery` would end its linger.
+    /// Notified when a batch completes. Awaiting a `Delivery` instead would send its batch before `linger.ms`
+    /// has passed.
     settled: Arc<Notify>,
 }
 
 impl Load {
     fn new(options: &Options) -> Result<Self> {
-        let (count, warmup_count) =
-            (options.required("num-records")?, options.parsed("warmup-records")?.unwrap_or(0));
-        ensure!(count > warmup_count, wrong_use("--num-records must be above 0 and above --warmup-records"));
+        let count = options.required("num-records")?;
+        let warmup_count = options.parsed("warmup-records")?.unwrap_or(0);
+        ensure!(
+            count > warmup_count,
+            wrong_use("--num-records must be greater than 0 and greater than --warmup-records")
+        );
         let keys =
             match (options.get("key-distribution").unwrap_or("none"), options.parsed("record-key-range")?) {
                 ("none", None) => None,
                 (how @ ("range" | "random"), Some(count @ 1..)) => Some((count, how == "random")),
                 _ => {
                     return Err(wrong_use(
-                        "--key-distribution range or random and --record-key-range go together",
+                        "--key-distribution range or random must be used together with \
+                         --record-key-range",
                     ));
                 }
             };
         let rate = options.required::<String>("throughput")?;
         let rate =
             (!rate.starts_with('-')).then(|| crate::load::rate(&rate)).transpose().map_err(wrong_use)?;
-        let (payload, interval) = (
-            Payload::new(options)?,
-            Duration::from_millis(options.parsed("reporting-interval")?.unwrap_or(5_000)),
-        );
+        let payload = Payload::new(options)?;
+        let interval = Duration::from_millis(options.parsed("reporting-interval")?.unwrap_or(5_000));
         if warmup_count > 0 {
             out!(
                 "Warmup first {warmup_count} records. Steady state results will print after the complete test summary."
@@ -169,7 +174,7 @@ impl Load {
         })
     }
 
-    /// At least one record, and more until `limit` has passed.
+    /// Sends at least one record, and continues until `limit` has passed or all records are sent.
     async fn send(
         &mut self,
         limit: Duration,
@@ -190,7 +195,9 @@ impl Load {
             };
             let sending = async {
                 self.pace.next().await;
-                (Instant::now(), enqueue(Record::to(&self.topic).key(key.as_deref()).value(value)).await)
+                let sent = Instant::now();
+                let delivery = enqueue(Record::to(&self.topic).key(key.as_deref()).value(value)).await;
+                (sent, delivery)
             };
             let (sent, delivery) = self.meter.during(&self.settled, sending).await?;
             self.meter.unsettled.push_back((sent, value.len(), delivery?));
@@ -205,7 +212,7 @@ impl Load {
 
 #[derive(Default)]
 struct Meter {
-    /// When each was sent, and its bytes.
+    /// The unacknowledged records, each with its send time and size in bytes.
     unsettled: VecDeque<(Instant, usize, Delivery)>,
     warmup_count: u64,
     interval: Duration,
@@ -215,7 +222,7 @@ struct Meter {
 }
 
 impl Meter {
-    /// Counts acknowledgements while `work` waits, and when it is done.
+    /// Runs `work`, and records acknowledgements while it is pending and once it has finished.
     async fn during<T>(&mut self, settled: &Notify, work: impl Future<Output = T>) -> Result<T> {
         let mut work = std::pin::pin!(work);
         loop {
@@ -230,8 +237,8 @@ impl Meter {
     async fn count(&mut self) -> Result<()> {
         while let Some((sent, size_bytes, delivery)) = self.unsettled.pop_front_if(|it| it.2.is_settled()) {
             delivery.await.map_err(|error| error.cause)?;
-            let (now, is_steady) =
-                (Instant::now(), (1..=self.total.latencies.count).contains(&self.warmup_count));
+            let now = Instant::now();
+            let is_steady = (1..=self.total.latencies.count).contains(&self.warmup_count);
             for tally in
                 [&mut self.total, &mut self.window].into_iter().chain(is_steady.then_some(&mut self.steady))
             {
@@ -241,7 +248,8 @@ impl Meter {
                 tally.latencies.add(now - sent);
             }
             if self.window.began.is_some_and(|began| now - began >= self.interval) {
-                let (count, [rate, mib, mean, max]) = (self.window.latencies.count, self.window.figures());
+                let count = self.window.latencies.count;
+                let [rate, mib, mean, max] = self.window.figures();
                 out!(
                     "{count} records sent, {rate:.1} records/sec ({mib:.2} MB/sec), {mean:.1} ms avg latency, \
                      {max:.1} ms max latency."
@@ -262,10 +270,10 @@ struct Tally {
 }
 
 impl Tally {
-    /// Records and MiB a second; the mean and the longest latency in milliseconds.
+    /// Returns records per second, MiB per second, and the mean and maximum latency in milliseconds.
     fn figures(&self) -> [f64; 4] {
-        let (seconds, count) =
-            (self.began.map_or(0.0, |it| it.elapsed().as_secs_f64()), self.latencies.count as f64);
+        let seconds = self.began.map_or(0.0, |it| it.elapsed().as_secs_f64());
+        let count = self.latencies.count as f64;
         let mean_ms = self.latency_sum.as_secs_f64() * 1e3 / count;
         [
             count / seconds,
@@ -276,7 +284,8 @@ impl Tally {
     }
 
     fn print_summary(&self, kind: &str) {
-        let (count, [rate, mib, mean, max]) = (self.latencies.count, self.figures());
+        let count = self.latencies.count;
+        let [rate, mib, mean, max] = self.figures();
         let [p50, p95, p99, p999] =
             [0.5, 0.95, 0.99, 0.999].map(|share| self.latencies.quantile_ms(share) as u64);
         out!(
