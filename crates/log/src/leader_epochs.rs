@@ -1,7 +1,8 @@
-//! Which leader epoch began at which offset, and Kafka's `leader-epoch-checkpoint` file.
+//! The start offset of each leader epoch, and Kafka's `leader-epoch-checkpoint` file that stores them.
 //!
-//! Answers OffsetForLeaderEpoch (KIP-101, KIP-320). **Invariant:** epochs and start offsets
-//! both rise strictly.
+//! This is used to serve `OffsetForLeaderEpoch` requests (KIP-101, KIP-320).
+//!
+//! **Invariant:** both the epochs and the start offsets are strictly increasing.
 
 use std::path::Path;
 
@@ -13,50 +14,50 @@ use crate::error::LogError;
 use crate::files::LEADER_EPOCH_CHECKPOINT;
 use crate::limits::OFFSET_MAX;
 
-/// Where one epoch begins.
+/// The start of one leader epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochStart {
-    /// The epoch.
+    /// The leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The first offset written in it.
+    /// The first offset written in this epoch.
     pub start_offset: Offset,
 }
 
-/// What an epoch question was answered with: the epoch found and the offset behind its last record.
+/// The result of an epoch lookup: the epoch that was found and the offset after its last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochEnd {
-    /// The largest known epoch not above the one asked for; -1 if none is known.
+    /// The largest known epoch that is not greater than the requested one, or -1 if none is known.
     pub leader_epoch: LeaderEpoch,
-    /// Where that epoch ends; -1 if unknown.
+    /// The end offset of that epoch, or -1 if it is unknown.
     pub end_offset: Offset,
 }
 
-/// The epochs of one log, oldest first.
+/// The leader epochs of one log, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaderEpochs(Vec<EpochStart>);
 
 impl LeaderEpochs {
-    /// The newest epoch.
+    /// Returns the latest epoch.
     #[must_use]
     pub fn latest(&self) -> Option<EpochStart> {
         self.0.last().copied()
     }
 
-    /// All of them, oldest first.
+    /// Returns all epochs, oldest first.
     #[must_use]
     pub fn entries(&self) -> &[EpochStart] {
         &self.0
     }
 
-    /// The epoch in which `offset` was written.
+    /// Returns the epoch in which `offset` was written.
     #[must_use]
     pub fn epoch_for_offset(&self, offset: Offset) -> Option<LeaderEpoch> {
         let after = self.0.partition_point(|entry| entry.start_offset <= offset);
         after.checked_sub(1).map(|index| self.0[index].leader_epoch)
     }
 
-    /// The largest epoch not above `requested` and where it ends; -1 and -1 if `requested`
-    /// is above all that is known here (KIP-320).
+    /// Returns the largest epoch that is not greater than `requested`, and its end offset. Both are -1 if
+    /// `requested` is greater than every known epoch (KIP-320).
     #[must_use]
     pub fn end_offset_for(&self, requested: LeaderEpoch, log_end: Offset) -> EpochEnd {
         let unknown = EpochEnd { leader_epoch: LeaderEpoch(-1), end_offset: Offset(-1) };
@@ -69,12 +70,14 @@ impl LeaderEpochs {
         }
         let above = self.0.partition_point(|entry| entry.leader_epoch <= requested);
         let end_offset = self.0[above].start_offset;
-        // Below everything known: the caller's epoch itself, ending where the log begins to know.
+        // If `requested` is older than every known epoch, return it unchanged, ending where the first known
+        // epoch starts.
         let leader_epoch = above.checked_sub(1).map_or(requested, |index| self.0[index].leader_epoch);
         EpochEnd { leader_epoch, end_offset }
     }
 
-    /// `epoch` begins at `start_offset`. Entries that contradict it go. True if anything changed.
+    /// Records that `epoch` starts at `start_offset`, and removes conflicting entries. Returns whether
+    /// anything changed.
     pub(crate) fn assign(&mut self, epoch: LeaderEpoch, start_offset: Offset) -> bool {
         if epoch.0 < 0
             || self
@@ -88,14 +91,15 @@ impl LeaderEpochs {
         true
     }
 
-    /// Forgets what begins at or behind `end`. True if anything changed.
+    /// Removes the epochs that start at or after `end`. Returns whether anything changed.
     pub(crate) fn truncate_from_end(&mut self, end: Offset) -> bool {
         let before = self.0.len();
         self.0.retain(|entry| entry.start_offset < end);
         self.0.len() != before
     }
 
-    /// Forgets what ends at or below `start`; the epoch that contains it begins there.
+    /// Removes the epochs that end at or before `start`, and moves the start of the epoch that contains
+    /// `start` to that offset. Returns whether anything changed.
     pub(crate) fn truncate_from_start(&mut self, start: Offset) -> bool {
         let covering = self.0.partition_point(|entry| entry.start_offset <= start);
         let Some(kept) = covering.checked_sub(1) else { return false };
@@ -119,7 +123,7 @@ impl LeaderEpochs {
             let entry = parsed.ok_or_else(|| LogError::Malformed {
                 path: path.clone(),
                 line: number,
-                reason: format!("{line:?} is not an epoch and an offset"),
+                reason: format!("expected an epoch and an offset, but found {line:?}"),
             })?;
             epochs.assign(entry.leader_epoch, entry.start_offset);
         }
@@ -151,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn r25_ends_are_those_of_kip_320() {
+    fn epoch_end_offsets_follow_kip_320() {
         let known = epochs(&[(2, 10), (4, 20), (7, 50)]);
         assert_eq!(end(&known, 7), (7, 100));
         assert_eq!(end(&known, 8), (-1, -1));
@@ -166,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_assignment_drops_what_contradicts_it() {
+    fn assigning_an_epoch_removes_conflicting_entries() {
         let mut known = epochs(&[(2, 10), (4, 20), (7, 50)]);
         assert!(!known.assign(LeaderEpoch(7), Offset(60)));
         assert!(known.assign(LeaderEpoch(8), Offset(20)));
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_kafkas() {
+    fn checkpoint_file_uses_kafkas_format() {
         let disk = MemoryDisk::new();
         let dir = Path::new("/t-0");
         disk.create_dir_all(dir).unwrap();

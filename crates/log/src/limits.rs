@@ -1,51 +1,54 @@
-//! Positions in a log, and the six limits that readers go by.
+//! Positions in a log, and the six limits that bound what readers see.
 //!
-//! [`LimitsCell`] publishes them without a lock for readers: the writer holds a mutex and
-//! a sequence number that is odd while it writes; a reader that saw it change looks again.
-//! **Invariants:** `log_start <= high_watermark <= end`, `last_stable <= high_watermark` and
-//! `flushed <= durable <= end`, by offset; every position but `log_start` lies on a batch's border.
+//! [`LimitsCell`] is a seqlock, which lets readers load the limits without locking. The writer holds a mutex
+//! and keeps a sequence number odd while it writes. A reader that sees the number change retries.
+//!
+//! **Invariants:** by offset, `log_start <= high_watermark <= end`, `last_stable <= high_watermark` and
+//! `flushed <= durable <= end`. Every limit except `log_start` is on a batch boundary.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use klamm_protocol::ids::Offset;
 
-/// Nothing beyond it is taken for an offset, so that counting on from one never overflows. Far more
-/// records than anybody writes.
+/// The largest offset that is accepted, so that adding to an offset never overflows. No real log comes close
+/// to it.
 pub(crate) const OFFSET_MAX: Offset = Offset(1 << 62);
 
-/// Where an offset lies: in which segment's file, and how many bytes into it.
+/// The location of an offset: its segment and the byte position in that segment's file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogPosition {
-    /// The offset of the first record at or behind this place.
+    /// The offset of the first record at or after this position.
     pub offset: Offset,
-    /// Base offset of the segment.
+    /// The base offset of the segment.
     pub segment_base: Offset,
-    /// Bytes into the segment's file.
+    /// The byte position in the segment's file.
     pub position: u32,
 }
 
-/// How far the log goes, for whom.
+/// The boundaries of a log for its different kinds of reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// The first offset that may be read.
+    /// The log start offset, which is the first offset that may be read.
     pub log_start: Offset,
-    /// Behind the last batch (Kafka's log end offset).
+    /// The position after the last batch (the log end offset).
     pub end: LogPosition,
-    /// Up to here the segments themselves are durable: a recovery begins here.
+    /// The position up to which the segment files are durable. Recovery starts here.
     pub flushed: LogPosition,
-    /// Up to here the bytes survive a power cut, in the segments or as copies in the commit journal.
+    /// The position up to which data survives a power failure, either in the segments or as copies in the
+    /// commit journal.
     pub durable: LogPosition,
-    /// Up to here clients may read.
+    /// The high watermark, up to which clients may read.
     pub high_watermark: LogPosition,
-    /// Up to here clients that read only committed transactions may read.
+    /// The last stable offset, up to which `read_committed` clients may read.
     pub last_stable: LogPosition,
-    /// Rises with every truncation: what was prepared by limits of an older one is void.
+    /// Incremented by every truncation. Work that was prepared with the limits of an older generation is
+    /// invalid.
     pub generation: u64,
 }
 
 const WORDS: usize = 17;
-/// Looks at a cell that is being written before the reader waits for the writer's mutex.
+/// The number of times that a reader retries during a write before it blocks on the writer's mutex.
 const SPINS_MAX: usize = 64;
 
 pub(crate) struct LimitsCell {
@@ -75,13 +78,14 @@ impl LimitsCell {
             }
             std::hint::spin_loop();
         }
-        // The writer lost its processor in between: wait for it rather than burn ours.
-        *self.writer.lock().expect("an update does not panic")
+        // The writer was preempted during its update. Block on it instead of wasting CPU time.
+        *self.writer.lock().expect("mutex poisoned")
     }
 
-    /// The only way to change: `by` sees what is there and says what shall be, or `None`.
+    /// Updates the limits, which is the only way to change them. `compute` receives the current limits and
+    /// returns the new ones, or `None` to leave them unchanged.
     pub(crate) fn update(&self, by: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
-        let mut current = self.writer.lock().expect("an update does not panic");
+        let mut current = self.writer.lock().expect("mutex poisoned");
         let next = by(&current)?;
         *current = next;
         let sequence = self.sequence.load(Ordering::Relaxed);
@@ -144,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_survives() {
+    fn every_field_round_trips() {
         let place = |n: i64| LogPosition { offset: Offset(n), segment_base: Offset(-n), position: n as u32 };
         let limits = Limits {
             log_start: Offset(-1),
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_never_sees_two_updates_mixed() {
+    fn reader_never_sees_a_torn_update() {
         let cell = LimitsCell::new(uniform(0));
         std::thread::scope(|scope| {
             for _ in 0..2 {
@@ -173,7 +177,7 @@ mod tests {
             while last < 40_000 {
                 let seen = cell.load();
                 assert_eq!(seen, uniform(seen.log_start.0));
-                assert!(seen.log_start.0 >= last, "went back");
+                assert!(seen.log_start.0 >= last, "the limits went backwards");
                 last = seen.log_start.0;
             }
         });

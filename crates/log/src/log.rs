@@ -1,11 +1,11 @@
-//! A partition's log: the one writer of its files.
+//! A partition's log, which is the only writer of its files.
 //!
-//! Everything that changes the log goes through `&mut Log`; everyone else reads the
-//! published [`PartitionView`]. This file holds the log itself, rolling and
-//! closing; opening, planning, writing and cutting are files of their own.
+//! Every change to the log goes through `&mut Log`. All other code reads the published [`PartitionView`].
+//! This file contains the log itself, rolling and closing. Opening, planning, writing and truncating have
+//! their own modules.
 //!
-//! Deliberately absent: threads, clocks, waiting, retries. After a failure that leaves the
-//! files in an unknown state the log refuses to go on.
+//! The log deliberately has no threads, clocks, waiting or retries. After a failure that leaves its files in
+//! an unknown state, the log is poisoned and rejects further changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,14 +27,14 @@ use crate::read::{PartitionView, Segments};
 use crate::removal::Outgoing;
 use crate::segment::Segment;
 
-/// A flush writes the index files too once so many entries wait.
+/// A flush also writes the index files once this many entries are unwritten.
 const INDEX_ENTRIES_WAITING_MAX: usize = 256;
 
 /// The writer of one partition's log.
 pub struct Log {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    /// The directory's name, as messages show it.
+    /// The name of the partition's directory, for use in messages.
     pub(crate) name: String,
     pub(crate) config: LogConfig,
     pub(crate) view: Arc<PartitionView>,
@@ -42,15 +42,16 @@ pub struct Log {
     pub(crate) producers: ProducerState,
     pub(crate) verifications: Verifications,
     pub(crate) epochs: LeaderEpochs,
-    /// Rises with every change, so that a plan knows that it is old.
+    /// Incremented by every change, so that a stale plan can be detected.
     pub(crate) version: u64,
     pub(crate) last_snapshot: Offset,
-    /// Where it lies: a segment's base and a position. What was found at the start is at 0.
+    /// The location of the last snapshot's offset, as a segment base offset and a position. A snapshot that
+    /// was found at startup has position 0.
     pub(crate) snapshot_position: (Offset, u32),
-    /// The newest epoch has no batch yet, and is in memory alone.
+    /// Whether the latest epoch exists only in memory, because it has no batch yet.
     pub(crate) has_unstored_epochs: bool,
     pub(crate) poisoned: Option<String>,
-    /// Segments that left the head and still have their names.
+    /// Segments that were removed from the head of the log but whose files have not been renamed yet.
     pub(crate) outgoing: Arc<Outgoing>,
 }
 
@@ -61,38 +62,38 @@ impl Drop for Log {
 }
 
 impl Log {
-    /// What readers use.
+    /// Returns the view through which the log is read.
     #[must_use]
     pub fn view(&self) -> Arc<PartitionView> {
         Arc::clone(&self.view)
     }
 
-    /// The partition's directory.
+    /// Returns the partition's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The settings.
+    /// Returns the log's settings.
     #[must_use]
     pub fn config(&self) -> &LogConfig {
         &self.config
     }
 
-    /// Changes the settings for what comes.
+    /// Changes the settings for future operations.
     pub fn set_config(&mut self, config: LogConfig) {
         self.config = config;
         self.version += 1;
     }
 
-    /// The producers, as of the end.
+    /// Returns the producer state as of the log end offset.
     #[must_use]
     pub fn producers(&self) -> &ProducerState {
         &self.producers
     }
 
-    /// Forgets producers idle since `producer.id.expiration.ms`, and what was asked about transactions so
-    /// long ago; tells how many producers.
+    /// Expires producers that have been idle for `producer.id.expiration.ms`, and transaction verifications
+    /// of the same age. Returns the number of expired producers.
     pub fn expire_producers(&mut self, clocks: impl Into<Clocks>) -> usize {
         let clocks = clocks.into();
         self.version += 1;
@@ -100,26 +101,27 @@ impl Log {
         self.producers.expire(clocks, self.config.producer_id_expiration_ms)
     }
 
-    /// Where recovery would begin: everything below is durable.
+    /// Returns the offset at which recovery would start. Everything below it is durable.
     #[must_use]
     pub fn recovery_point(&self) -> Offset {
         self.view.limits().flushed.offset
     }
 
-    /// Bytes of all segments.
+    /// Returns the total size of all segments.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.view.size_bytes()
     }
 
-    /// A leader's first act in a new epoch: it begins where the log ends.
+    /// Starts a new leader epoch at the log end offset. A new leader calls this first.
     pub fn assign_leader_epoch(&mut self, epoch: LeaderEpoch) -> Result<(), LogError> {
         self.refuse_if_poisoned()?;
         let end = self.view.limits().end.offset;
         if self.epochs.latest().is_some_and(|latest| latest.leader_epoch >= epoch) {
             return Ok(());
         }
-        // Written down with its first batch: a start with 20,000 idle partitions flushes nothing.
+        // The epoch is only stored with its first batch, so that starting with 20,000 idle partitions flushes
+        // nothing.
         if self.epochs.assign(epoch, end) {
             self.has_unstored_epochs = true;
             self.view.publish_epochs(self.epochs.clone());
@@ -127,7 +129,8 @@ impl Log {
         Ok(())
     }
 
-    /// Rolls if a batch with timestamp `now` would. True if it did.
+    /// Rolls the active segment if a batch with timestamp `now` would cause a roll. Returns whether it
+    /// rolled.
     pub fn roll_if_due(&mut self, now: WallMs) -> Result<bool, LogError> {
         let end = self.view.limits().end.offset;
         let is_due = self.active.shape.must_roll(&self.config, 0, now.0, end, now);
@@ -138,7 +141,7 @@ impl Log {
         Ok(is_due)
     }
 
-    /// Begins a flush of everything appended so far, index entries included.
+    /// Begins a flush of everything appended so far, including index entries.
     pub fn begin_flush(&mut self) -> Result<FlushJob, LogError> {
         self.refuse_if_poisoned()?;
         if self.active.has_many_unwritten(INDEX_ENTRIES_WAITING_MAX) {
@@ -147,25 +150,27 @@ impl Log {
         Ok(self.view.begin_flush())
     }
 
-    /// Flushes everything. A failure ends the log: what was lost is not known.
+    /// Flushes everything. A failure poisons the log, because it is unknown what was lost.
     pub fn flush(&mut self) -> Result<(), LogError> {
         self.begin_flush()?.run().map(drop)
     }
 
-    /// A durable snapshot of the producers at the end, for a recovery that begins here.
+    /// Writes a durable snapshot of the producer state at the log end offset, so that recovery can start
+    /// there.
     pub fn snapshot_producers(&mut self) -> Result<(), LogError> {
         self.take_snapshot(self.view.limits().end.offset, true)
     }
 
-    /// Makes every record durable, and writes what else the next open of a cleanly stopped log trusts. What a full disk has
-    /// no room for costs that open time and nothing else.
-    /// `.kafka_cleanshutdown` is the log directory's business.
+    /// Makes every record durable and writes the other files that are trusted when the log is next opened
+    /// after a clean shutdown. If those files do not fit on a full disk, the next open only takes longer.
+    ///
+    /// This does not write `.kafka_cleanshutdown`, which belongs to the log directory.
     pub fn close(mut self) -> Result<(), LogError> {
         self.refuse_if_poisoned()?;
         let is_cut = self.cut_room()?;
         self.view.begin_flush().run()?;
         if is_cut {
-            // A flush that finds nothing new does nothing.
+            // Sync explicitly, because the flush does nothing if there are no new batches.
             let file = self.active.segment.file();
             let synced = file.get().and_then(|open| open.sync_data());
             synced.map_err(LogError::io("flush", file.path()))?;
@@ -175,11 +180,12 @@ impl Log {
         self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))
     }
 
-    /// As [`Log::close`], for many logs at a time: nothing is durable before a sync of the whole file system, which what is
-    /// returned has to [hear of](FlushJob::covered).
+    /// Like [`Log::close`], but for closing many logs together. Nothing is durable until the whole file
+    /// system is synced. Pass the result of that sync to [`FlushJob::finish_after_syncfs`] on the returned
+    /// job.
     ///
     /// # Errors
-    /// As [`Log::close`].
+    /// See [`Log::close`].
     pub fn close_unsynced(mut self) -> Result<FlushJob, LogError> {
         self.refuse_if_poisoned()?;
         self.cut_room()?;
@@ -187,11 +193,11 @@ impl Log {
         Ok(self.view.begin_flush())
     }
 
-    /// What the next open of a cleanly stopped log trusts beside the records.
+    /// Writes the indexes and the producer snapshot, which the next open trusts after a clean shutdown.
     fn write_last_words(&mut self, is_durable: bool) -> Result<(), LogError> {
         let base = self.active.segment.base_offset();
         if let Err(error) = self.active.finish(&*self.disk, &self.dir) {
-            // One may be ahead of the other, and would be believed.
+            // Delete both indexes, because one may be ahead of the other and the next open would trust it.
             for suffix in [INDEX, TIME_INDEX] {
                 remove_if_there(&*self.disk, &files::segment_file(&self.dir, base, suffix))?;
             }
@@ -205,7 +211,7 @@ impl Log {
         unless_full(self.take_snapshot(self.view.limits().end.offset, is_durable))
     }
 
-    /// True after a failure that left the files in an unknown state.
+    /// Returns whether a failure has left the files in an unknown state.
     #[must_use]
     pub fn is_poisoned(&self) -> bool {
         self.poisoned.is_some() || self.view.flush_failure().is_some()
@@ -228,9 +234,10 @@ impl Log {
 
     pub(crate) fn store_epochs(&mut self) -> Result<(), LogError> {
         if let Err(error) = self.epochs.store(&*self.disk, &self.dir) {
-            // As published, or the next append would take the epoch for one that is stored.
+            // Revert to the published epochs. Otherwise the next append would assume that the epoch is
+            // already stored.
             self.epochs = (*self.view.leader_epochs()).clone();
-            // A failed sync of the directory may have lost other names.
+            // A failed directory sync may have lost other directory entries too.
             if error.is_disk_failure() {
                 self.poison(error.to_string());
             }
@@ -261,21 +268,21 @@ impl Log {
         Ok(())
     }
 
-    /// Cuts off what was filled beforehand and is not needed: closed files end with their last batch.
-    /// True if something may have been cut.
+    /// Truncates the unused prefilled space, so that a closed segment ends with its last batch. Returns
+    /// whether the file may have been shortened.
     fn cut_room(&mut self) -> Result<bool, LogError> {
         let size = self.active.size;
         let is_beyond = self.active.prefill.is_beyond(size);
         if is_beyond {
             let file = self.active.segment.file();
             let cut = file.get().and_then(|open| open.set_len(u64::from(size)));
-            cut.map_err(LogError::io("cut", file.path()))?;
+            cut.map_err(LogError::io("truncate", file.path()))?;
             self.active.prefill = Prefill::new(size, self.view.own_flushes());
         }
         Ok(is_beyond)
     }
 
-    /// Closes the active segment and begins a new one at `base`, the next batch's offset.
+    /// Closes the active segment and starts a new one at `base`, which is the offset of the next batch.
     pub(crate) fn roll(&mut self, base: Offset, now: WallMs) -> Result<(), LogError> {
         self.active
             .finish(&*self.disk, &self.dir)
@@ -285,18 +292,21 @@ impl Log {
         let next = match ActiveSegment::create(&self.disk, &self.dir, base, now) {
             Ok(next) => next,
             Err(error) => {
-                // Left there, an empty file would end the log at the next start, although
-                // smaller batches may still go to the segment before it.
+                // If the empty file stayed, it would mark the end of the log at the next startup, even though
+                // smaller batches may still be appended to the previous segment.
                 let path = files::segment_file(&self.dir, base, LOG);
                 if let Err(repair) = remove_if_there(&*self.disk, &path) {
-                    self.poison(format!("a roll that failed ({error}) and left its file ({repair})"));
+                    self.poison(format!(
+                        "a segment roll failed ({error}) and its new file could not be deleted ({repair})"
+                    ));
                 }
-                // The next flush makes it durable that the file is gone.
+                // The next flush makes the deletion durable.
                 self.view.note_new_names();
                 return Err(error);
             }
         };
-        // Before any limit lies in it: a flush that reaches the segment makes its name durable.
+        // Record the new file before any limit points into it, so that a flush that reaches the segment also
+        // makes its directory entry durable.
         self.view.note_new_names();
         let (_, segments) = self.view.load();
         let mut list: Vec<Arc<Segment>> = segments.to_vec();
@@ -313,7 +323,7 @@ impl Log {
     }
 }
 
-/// A full disk is no error where its next open can do without what was to be written.
+/// Ignores a disk-full error. This is for files that the next open can do without.
 fn unless_full(written: Result<(), LogError>) -> Result<(), LogError> {
     written.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
 }

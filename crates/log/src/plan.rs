@@ -1,8 +1,9 @@
-//! Deciding an append without doing it: offsets, idempotence (KIP-98), where to roll.
+//! Plans an append without performing it: assigns offsets, checks idempotence (KIP-98) and decides where to
+//! roll.
 //!
-//! [`Log::plan`] does no I/O and changes nothing: it runs the batches in order over a
-//! provisional copy of the producers they touch. A rejected batch leaves no trace there and
-//! fails alone (`log/tests/model.rs`); a duplicate is answered with where the original lies.
+//! [`Log::plan`] does no I/O and changes nothing. It applies the batches in order to a provisional copy of
+//! the producers that they affect. A rejected batch does not change that copy and does not affect the other
+//! batches (see `log/tests/model.rs`). A duplicate gets the offsets of the original batch.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerId};
@@ -17,39 +18,40 @@ use crate::producer::{
     AppendCheck, AppendOrigin, EndMarker, ProducerEntry, ProducerState, check_batch, end_marker,
 };
 
-/// What holds for all batches of a group.
+/// The parameters that all batches in a group share.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendContext {
     /// The time of the append.
     pub now: WallMs,
-    /// The epoch that the batches are stamped with.
+    /// The leader epoch to write into the batches.
     pub leader_epoch: LeaderEpoch,
-    /// Who brings them.
+    /// The source of the batches.
     pub origin: AppendOrigin,
 }
 
-/// A batch that is in the log, or was before.
+/// The result of appending a batch, or of finding that it is a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchPlaced {
-    /// Offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: Offset,
-    /// Offset of its last record.
+    /// The offset of the batch's last record.
     pub last_offset: Offset,
-    /// The append time where the log sets it, else -1; of a duplicate, the original's timestamp.
+    /// The append time if the topic uses `LogAppendTime`, and -1 otherwise. For a duplicate, this is the
+    /// timestamp of the original.
     pub log_append_time_ms: i64,
-    /// Where the log started.
+    /// The log start offset at the time of the append.
     pub log_start_offset: Offset,
-    /// True if the batch was there before and nothing was written.
+    /// Whether the batch was already in the log, so that nothing was written.
     pub is_duplicate: bool,
-    /// Bytes written.
+    /// The number of bytes written.
     pub bytes: u32,
 }
 
-/// An append that was decided; good for the log as it was then.
-#[must_use = "nothing is written before Log::write"]
+/// A planned append. It is only valid as long as the log does not change.
+#[must_use = "nothing is written until the plan is passed to `Log::write`"]
 pub struct Plan {
     pub(crate) steps: Vec<Step>,
-    /// Where the log must still end, and in which state of change.
+    /// The log end offset and the log version that must still be current when the plan is written.
     pub(crate) end: Offset,
     pub(crate) version: u64,
     pub(crate) now: WallMs,
@@ -69,36 +71,40 @@ pub(crate) struct PlannedBatch {
     pub placed: BatchPlaced,
 }
 
-/// Wraps a batch that this process or its leader made, for an append that is not a client's.
+/// Wraps a batch that this process or the partition's leader created, for an append that does not come from a
+/// client.
 ///
 /// # Errors
-/// [`AppendError::InvalidBatch`] unless `bytes` is exactly one batch of magic 2.
+/// Returns [`AppendError::InvalidBatch`] unless `bytes` is exactly one batch with magic 2.
 pub fn trusted_batch(bytes: Bytes) -> Result<ValidatedBatch, AppendError> {
     let header = BatchHeader::parse(&bytes).map_err(|error| AppendError::InvalidBatch(error.to_string()))?;
     if header.batch_bytes as usize != bytes.len() || header.last_offset_delta < 0 {
         return Err(AppendError::InvalidBatch(format!(
-            "a batch of {} bytes with last offset delta {} in {} bytes",
+            "invalid batch: the header declares {} bytes and last offset delta {}, and the buffer has \
+             {} bytes",
             header.batch_bytes,
             header.last_offset_delta,
             bytes.len()
         )));
     }
-    let (max_timestamp, offset_delta_of_max_timestamp) = (header.max_timestamp, header.last_offset_delta);
+    let max_timestamp = header.max_timestamp;
+    let offset_delta_of_max_timestamp = header.last_offset_delta;
     Ok(ValidatedBatch { bytes, header, max_timestamp, offset_delta_of_max_timestamp })
 }
 
-/// How far the plan has got.
+/// The provisional state of the log after the batches planned so far.
 struct Progress {
     next_offset: Offset,
     shape: SegmentShape,
     producers: ProducerState,
-    /// Whose transactions a marker of the plan ends: nothing that was verified before counts behind it.
+    /// The producers whose transaction is ended by a marker in this plan. Earlier verifications do not apply
+    /// to their batches after the marker.
     ended: Vec<ProducerId>,
     log_start: Offset,
 }
 
 impl Plan {
-    /// Why the first batch that the log would not take is refused.
+    /// Returns the error of the first batch that was rejected, if any.
     #[must_use]
     pub fn refusal(&self) -> Option<&AppendError> {
         self.steps.iter().find_map(|step| match step {
@@ -107,7 +113,7 @@ impl Plan {
         })
     }
 
-    /// True if nothing is left to write: every batch is a duplicate or was rejected.
+    /// Returns whether there is nothing to write, because every batch is a duplicate or was rejected.
     #[must_use]
     pub fn writes_nothing(&self) -> bool {
         self.steps.iter().all(|step| matches!(step, Step::Done(_)))
@@ -115,7 +121,7 @@ impl Plan {
 }
 
 impl Log {
-    /// Decides how `batches` would be appended now.
+    /// Plans the append of `batches` to the log in its current state.
     pub fn plan(&self, context: &AppendContext, batches: &[ValidatedBatch]) -> Plan {
         let limits = self.view.limits();
         let mut progress = Progress {
@@ -145,11 +151,11 @@ impl Log {
         let batch_bytes = header.batch_bytes;
         if batch_bytes as usize != batch.bytes.len() || batch.bytes.len() < BATCH_HEADER_BYTES {
             return Err(AppendError::InvalidBatch(format!(
-                "a batch of {batch_bytes} bytes in {} bytes",
+                "invalid batch: the header declares {batch_bytes} bytes, but the buffer has {} bytes",
                 batch.bytes.len()
             )));
         }
-        // What a leader has taken is taken here, too: it gets a segment of its own.
+        // A follower accepts whatever its leader accepted. An oversized batch gets a segment to itself.
         if batch_bytes > self.config.segment_bytes && context.origin != AppendOrigin::Replication {
             return Err(AppendError::RecordBatchTooLarge {
                 batch_bytes,
@@ -171,7 +177,8 @@ impl Log {
         }
         if header.next_offset() > OFFSET_MAX {
             return Err(AppendError::InvalidBatch(format!(
-                "behind it {} would end at offset {}, and there is none beyond {OFFSET_MAX}",
+                "the batch would move the log end offset of {} to {}, which exceeds the maximum \
+                 offset {OFFSET_MAX}",
                 self.name,
                 header.next_offset()
             )));
@@ -211,8 +218,8 @@ impl Log {
         Ok(Step::Append(PlannedBatch { head, bytes: batch.bytes.clone(), header, marker, rolls, placed }))
     }
 
-    /// Checks a batch with a producer id and notes it provisionally; the original's place
-    /// if it is a duplicate.
+    /// Checks a batch that has a producer id and applies it to the provisional state. Returns the offsets of
+    /// the original if the batch is a duplicate.
     fn check_producer(
         &self,
         context: &AppendContext,
@@ -255,7 +262,7 @@ impl Log {
             check_batch(&check, &entry, header, marker)?;
         }
         progress.producers.restore(id, entry, None);
-        // Where a transaction begins matters to readers, not to a check.
+        // The position at which a transaction starts only matters to readers, not to these checks.
         progress.producers.apply(header, LogPosition::default(), marker, context.now);
         Ok(None)
     }

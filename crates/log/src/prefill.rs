@@ -1,57 +1,65 @@
-//! Room ahead of a log's end: how many zeros an append leaves behind its batches.
+//! Decides how much space to prefill with zeros ahead of the log end.
 //!
-//! A flush that finds its bytes inside the file writes them and nothing else; one that finds the
-//! file longer writes the inode too (docs/adr/0002-group-commit.md has the figures). The zeros cost a
-//! second write of every byte, so they pay only where little is flushed at a time, file by
-//! file, and somebody waits: the caller counts such flushes. Pure; who writes, and who cuts the
-//! rest off when the segment is closed, is the log.
+//! If the flushed bytes lie within the existing file, a flush writes only those bytes. If the file has grown,
+//! it must write the inode too (`docs/adr/0002-group-commit.md` has the measurements). Prefilling writes
+//! every byte twice, so it only pays off for small flushes of individual files that a caller waits for. The
+//! caller counts such flushes.
 //!
-//! Kafka's tools take a length of zero for corruption, and one that is larger than the file for its end: so the room
-//! begins with [`END_MARK`], which each append moves on.
+//! This module does no I/O. The log writes the zeros and truncates the unused ones when it closes the
+//! segment.
 //!
-//! **Invariants:** zeros are only ever put where the file had nothing or zeros; they go with a roll and with a clean
-//! stop, so that a closed segment ends with its last batch (`log/tests/prefill.rs`).
+//! Kafka's tools treat a batch length of zero as corruption, and a length that exceeds the file as the end of
+//! the file. The prefilled space therefore starts with [`END_MARK`], which each append moves forward.
+//!
+//! **Invariants:** zeros are only written past the end of the file or over other zeros. They are removed when
+//! the segment rolls and at a clean shutdown, so a closed segment ends with its last batch (see
+//! `log/tests/prefill.rs`).
 
-/// The largest window. One flush in so many bytes carries the zeros, about 0.1 ms more: at 1 KiB an append
-/// one in 240, which no p99 sees. With 64 KiB it saw it; 1 MiB gained nothing and made that one flush slow.
+/// The largest prefill window. One flush per window writes the zeros and takes about 0.1 ms longer. With 1
+/// KiB appends, that is one flush in 240, which does not affect the p99 latency. A 64 KiB window did affect
+/// it, and a 1 MiB window gained nothing and made that one flush slow.
 const WINDOW_BYTES_MAX: u32 = 256 << 10;
-/// Above so many bytes a flush the second write costs more than the inode.
+/// Above this average flush size, writing the bytes twice costs more than writing the inode.
 const FLUSH_BYTES_MAX: u64 = 32 << 10;
-/// So many flushes tell what comes.
+/// The number of flushes needed to predict the workload.
 const FLUSHES_MIN: u64 = 2;
 
-/// The beginning of a batch at offset 0 of two gigabytes.
+/// The start of a batch header with base offset 0 and a length of 2 GiB.
 pub(crate) const END_MARK: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff];
 
-/// What one growing segment's file has beyond its batches.
+/// The prefilled space after the last batch of an active segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prefill {
-    /// The file has zeros up to here, or ends before: room that could not be made is not tried again
-    /// before the log has come so far.
+    /// The end of the last window. The file may be shorter if writing the zeros failed, and that is not
+    /// retried until the log reaches this position.
     end: u32,
-    /// The file does have them up to here.
+    /// The position up to which the zeros have actually been written.
     made_end: u32,
-    /// Where the last window was decided, and how many flushes there had been.
+    /// The segment size and the flush count at the time when the last window was chosen.
     decided_at: u32,
     flushes: u64,
 }
 
 impl Prefill {
-    /// A file that ends with its batches, after so many flushes.
+    /// Creates the state for a file that ends with its last batch. `flushes` is the current flush count.
     pub(crate) fn new(size: u32, flushes: u64) -> Self {
         Self { end: size, made_end: size, decided_at: size, flushes }
     }
 
-    /// How many zeros to write behind batches that end at `size`, after so many `flushes`.
-    /// Twice what came since the last window, so that a log which hardly grows has little; never
-    /// beyond what the segment may hold.
+    /// Returns the number of zeros to write after batches that end at `size`. `flushes` is the current flush
+    /// count.
+    ///
+    /// The window is twice the number of bytes appended since the last window, so a log that grows slowly
+    /// gets a small one. It never extends past the maximum segment size.
     pub(crate) fn window(&mut self, size: u32, flushes: u64, segment_bytes: u32) -> u32 {
         let since = flushes.saturating_sub(self.flushes);
         if size < self.end || since < FLUSHES_MIN {
             return 0;
         }
         let bytes = size.saturating_sub(self.decided_at);
-        (self.decided_at, self.flushes, self.end) = (size, flushes, size);
+        self.decided_at = size;
+        self.flushes = flushes;
+        self.end = size;
         if u64::from(bytes) / since > FLUSH_BYTES_MAX {
             return 0;
         }
@@ -61,18 +69,18 @@ impl Prefill {
         window
     }
 
-    /// The last window is in the file.
+    /// Records that the last window has been written to the file.
     pub(crate) fn is_made(&mut self) {
         self.made_end = self.end;
     }
 
-    /// True if there is room for [`END_MARK`] behind batches that end at `size`: it must not need any of its own, which a
-    /// full disk may not have.
+    /// Returns whether [`END_MARK`] fits into the prefilled space after batches that end at `size`. The mark
+    /// must not need additional disk space, because the disk may be full.
     pub(crate) fn has_room_for_mark(&self, size: u32) -> bool {
         self.made_end.saturating_sub(size) as usize >= END_MARK.len()
     }
 
-    /// True if the file may be longer than its batches, which end at `size`.
+    /// Returns whether the file may extend past its batches, which end at `size`.
     pub(crate) fn is_beyond(&self, size: u32) -> bool {
         self.end > size
     }
@@ -84,7 +92,8 @@ mod tests {
 
     const KIB: u32 = 1 << 10;
 
-    /// Appends of `bytes`, each flushed alone; the windows that were wanted.
+    /// Simulates `count` appends of `bytes` that are each flushed separately, and returns the non-empty
+    /// windows.
     fn windows(bytes: u32, count: u32, segment_bytes: u32) -> Vec<u32> {
         let mut prefill = Prefill::new(0, 0);
         let window = |index: u32| prefill.window((index + 1) * bytes, u64::from(index), segment_bytes);
@@ -100,18 +109,18 @@ mod tests {
     }
 
     #[test]
-    fn large_flushes_and_unflushed_appends_get_none() {
+    fn large_flushes_and_unflushed_appends_are_not_prefilled() {
         assert!(windows(40 * KIB, 100, u32::MAX).is_empty());
         let mut prefill = Prefill::new(0, 7);
-        assert!((1..100).all(|index| prefill.window(index * KIB, 7, u32::MAX) == 0), "nobody flushed");
+        assert!((1..100).all(|index| prefill.window(index * KIB, 7, u32::MAX) == 0), "there were no flushes");
         assert!(!prefill.is_beyond(99 * KIB));
     }
 
     #[test]
-    fn nothing_is_wanted_beyond_the_segment_or_while_there_is_room() {
+    fn no_prefill_past_the_segment_size_or_while_prefilled_space_remains() {
         let mut prefill = Prefill::new(0, 0);
         assert_eq!(prefill.window(2 * KIB, 2, 5 * KIB), 3 * KIB);
-        assert_eq!(prefill.window(4 * KIB, 9, 5 * KIB), 0, "there is room");
+        assert_eq!(prefill.window(4 * KIB, 9, 5 * KIB), 0, "prefilled space remains");
         assert!(prefill.is_beyond(4 * KIB));
         assert_eq!(prefill.window(5 * KIB, 10, 5 * KIB), 0, "the segment is full");
         assert!(!prefill.is_beyond(5 * KIB));

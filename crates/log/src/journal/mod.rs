@@ -1,16 +1,19 @@
-//! The commit journal of a log directory: copies of small appends, durable by one flush for all partitions.
+//! The commit journal of a log directory. It holds copies of small appends, so that one flush makes them
+//! durable for all partitions.
 //!
-//! To flush the segments of many partitions takes as long as they are many. One round of group commit instead writes
-//! what is new in all of them to one file whose room was made beforehand, and flushes that; the segments follow
-//! within a second. From then on the copies are of no use, and are emptied. After a crash a recovery puts back what
-//! the segments had not got yet ([`put_back`]). docs/adr/0014-commit-journal.md has the reasons and figures.
+//! Flushing segments takes time in proportion to the number of partitions. A round of group commit instead
+//! writes the new batches of all partitions to one preallocated file and flushes only that file. The segments
+//! are flushed within a second, after which the copies are no longer needed and are cleared. After a crash,
+//! recovery restores the batches that had not reached the segments (see [`restore`]).
+//! `docs/adr/0014-commit-journal.md` has the reasons and the measurements.
 //!
-//! Deliberately absent: which rounds come here and when the segments are flushed (the flusher knows), and what a file
-//! was called: a copy belongs to an offset of a topic's partition, so it fits wherever that log ends, and nowhere else.
+//! The flusher, not this module, decides which rounds use the journal and when segments are flushed. The
+//! journal deliberately stores no file names. A copy belongs to an offset in a topic partition, so it applies
+//! only where that log ends, whichever file that is.
 //!
-//! **Invariants:** the file has two halves. Rounds go to one of them while the segments of the other one's are
-//! flushed; a half is written again only once it was emptied durably. What lies behind a round that is not whole does
-//! not count.
+//! **Invariants:** the file has two halves. Rounds are written to one half while the segments that the other
+//! half covers are flushed. A half is reused only after it has been durably cleared. Everything after an
+//! incomplete round is ignored.
 
 mod put_back;
 mod read;
@@ -27,14 +30,15 @@ pub use put_back::JournaledBatches;
 pub use read::{JournaledTails, read_journal};
 pub use round::JournalRound;
 
-/// Beside the partitions' directories; Kafka looks at directories alone.
+/// The journal's file name. It sits next to the partition directories, where Kafka ignores everything but
+/// directories.
 const JOURNAL: &str = "klamm-commit-journal";
 
-/// The journal of one log directory, as its one writer has it.
+/// The writer of a log directory's commit journal.
 pub struct CommitJournal {
-    /// For rounds.
+    /// The handle for writing rounds.
     file: Arc<dyn DiskFile>,
-    /// For emptying beside them: each handle is told once of a write that was lost.
+    /// A second handle for clearing a half while rounds are written. Each handle reports a lost write once.
     file_to_empty: Arc<dyn DiskFile>,
     path: PathBuf,
     half_bytes: u32,
@@ -42,27 +46,29 @@ pub struct CommitJournal {
 }
 
 struct Writer {
-    /// Where rounds go: 0 or 1.
+    /// The half that rounds are written to: 0 or 1.
     half: u8,
-    /// Rises with every half that is begun, so that what an earlier one left is not taken for its continuation.
+    /// Incremented whenever a half is started, so that stale rounds from its previous use are not mistaken
+    /// for new ones.
     generation: u64,
-    /// Rounds in the half, and where the next one begins in it.
+    /// The number of rounds in the current half. `position` is where the next round starts within that half.
     round_count: u32,
     position: u32,
 }
 
-/// A half that takes no more rounds.
-#[must_use = "its room is given back by CommitJournal::empty"]
+/// A half of the journal that accepts no more rounds.
+#[must_use = "pass the half to `CommitJournal::clear` so that it can be reused"]
 pub struct FullHalf {
     half: u8,
     has_rounds: bool,
 }
 
 impl CommitJournal {
-    /// Makes an empty journal of two halves. Whatever an earlier process left must be in the segments by now.
+    /// Creates an empty journal with two halves. Any batches that an earlier process left in the journal must
+    /// already be in the segments.
     ///
     /// # Errors
-    /// [`LogError::Io`] if the disk refuses; nothing is left behind then.
+    /// Returns [`LogError::Io`] if a disk operation fails. No file is left behind in that case.
     pub fn create(disk: &dyn Disk, dir: &Path, half_bytes: u32) -> Result<Self, LogError> {
         let path = dir.join(JOURNAL);
         let made = || {
@@ -85,15 +91,17 @@ impl CommitJournal {
             }
             Err(error) => {
                 let _ = disk.remove_file(&path);
-                Err(LogError::io("make", &path)(error))
+                Err(LogError::io("create", &path)(error))
             }
         }
     }
 
-    /// Makes a round durable; false, and nothing counts, if the half has no room for it or it cannot be written.
+    /// Writes a round and makes it durable. Returns `false` if the round does not fit into the current half
+    /// or the write fails, in which case the round has no effect.
     ///
     /// # Errors
-    /// As after any failed flush nobody knows what is durable: the log directory must go offline.
+    /// Fails if the flush fails. As after any failed flush, it is unknown what is durable, so the log
+    /// directory must go offline.
     pub fn write(&self, round: JournalRound) -> Result<bool, LogError> {
         let mut writer = self.locked();
         let bytes = round.finish(writer.generation, writer.round_count);
@@ -106,19 +114,20 @@ impl CommitJournal {
             return Ok(false);
         }
         self.file.sync_data().map_err(LogError::io("flush", &self.path))?;
-        writer.position = u32::try_from(end).expect("at most a half");
+        writer.position = u32::try_from(end).expect("the end is within one half");
         writer.round_count += 1;
         Ok(true)
     }
 
-    /// True if the half that rounds go to is used up by more than three quarters.
+    /// Returns whether the current half is more than three quarters full.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         self.locked().position > self.half_bytes / 4 * 3
     }
 
-    /// Lets rounds go to the other half, which must have been emptied. What lies in this one is in logs that were dirty
-    /// before: once a flush that begins now has covered them, it can be emptied.
+    /// Switches to the other half, which must have been cleared, and returns the current one. The batches in
+    /// the returned half belong to logs that are already dirty, so it can be cleared once a flush that starts
+    /// now has covered those logs.
     pub fn turn(&self) -> FullHalf {
         let mut writer = self.locked();
         let full = FullHalf { half: writer.half, has_rounds: writer.round_count > 0 };
@@ -129,17 +138,17 @@ impl CommitJournal {
         full
     }
 
-    /// The segments have durably what lies in this half.
+    /// Clears a half whose batches are all durable in the segments.
     ///
     /// # Errors
-    /// As [`CommitJournal::write`].
+    /// See [`CommitJournal::write`].
     pub fn empty(&self, full: FullHalf) -> Result<(), LogError> {
         if !full.has_rounds {
             return Ok(());
         }
         write_all_at(&*self.file_to_empty, &[0; round::HEADER_BYTES], self.start_of(full.half))
             .and_then(|()| self.file_to_empty.sync_data())
-            .map_err(LogError::io("empty", &self.path))
+            .map_err(LogError::io("clear", &self.path))
     }
 
     fn start_of(&self, half: u8) -> u64 {
@@ -147,14 +156,14 @@ impl CommitJournal {
     }
 
     fn locked(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().expect("nothing panics in here")
+        self.writer.lock().expect("mutex poisoned")
     }
 }
 
-/// Removes a directory's journal: after a clean stop, when the segments have everything.
+/// Deletes a directory's journal. Call this after a clean shutdown, when all data is in the segments.
 ///
 /// # Errors
-/// [`LogError::Io`] if the disk refuses.
+/// Returns [`LogError::Io`] if a disk operation fails.
 pub fn remove_journal(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = dir.join(JOURNAL);
     match disk.remove_file(&path) {

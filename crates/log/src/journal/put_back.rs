@@ -1,12 +1,12 @@
-//! Putting back what a segment has lost.
+//! Restores batches from the commit journal that a segment has lost.
 //!
-//! A recovery walks a segment until no valid batch follows. If the journal has the batch with exactly the next offset,
-//! it is written there with those that follow it, and the walk goes on, so that also what lies behind a hole is found
-//! again.
+//! Recovery scans a segment until no valid batch follows. If the journal has a batch with exactly the next
+//! offset, that batch and its successors are written at that position. The scan then continues, so it also
+//! finds the batches after a hole.
 //!
-//! **Invariant:** a copy from before a later leader wrote at its offset is left alone (`log/tests/journal.rs`:
-//! `copies_of_an_earlier_leader_do_not_follow_what_a_later_one_wrote`). So copies may be older than the log: what
-//! they say is there already, or was replaced.
+//! **Invariant:** a copy is not restored if a later leader has written at its offset (see
+//! `log/tests/journal.rs`). Copies may therefore be older than the log: their batches are either already in
+//! it or have been replaced.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,13 +18,13 @@ use klamm_protocol::records::BatchHeader;
 use crate::disk::{DiskFile, write_all_at};
 use crate::leader_epochs::LeaderEpochs;
 
-/// The batches that a journal has of one partition, by their base offsets.
+/// The batches of one partition in the journal, keyed by base offset.
 #[derive(Clone, Debug, Default)]
 pub struct JournaledBatches(BTreeMap<Offset, Bytes>);
 
 impl JournaledBatches {
-    /// Adds batches that lie one after the other. They were written later than all before them, so whatever had their
-    /// offsets or higher ones was cut off in between.
+    /// Adds consecutive batches. They were written after all batches added so far, so any earlier batch at
+    /// the same or a higher offset must have been truncated and is dropped.
     pub(super) fn add(&mut self, mut batches: Bytes) {
         while let Ok(header) = BatchHeader::parse(&batches) {
             let size_bytes = header.batch_bytes as usize;
@@ -36,7 +36,8 @@ impl JournaledBatches {
         }
     }
 
-    /// Writes the batches from `offset` on, and below `next`, at `position`; tells how many, and where they end.
+    /// Writes the batches from `offset` up to, but not including, `next` at `position`. Returns the number of
+    /// batches written and the position where they end.
     pub(crate) fn put_back(
         &self,
         file: &dyn DiskFile,
@@ -45,7 +46,9 @@ impl JournaledBatches {
         next: Option<Offset>,
         epochs: &LeaderEpochs,
     ) -> io::Result<(u64, u64)> {
-        let (mut count, mut end, mut expected) = (0, u64::from(position), offset);
+        let mut count = 0;
+        let mut end = u64::from(position);
+        let mut expected = offset;
         for (base, batch) in self.0.range(offset..next.unwrap_or(Offset(i64::MAX)).max(offset)) {
             let Ok(header) = BatchHeader::parse(batch) else { break };
             let is_later = epochs.epoch_for_offset(*base).is_some_and(|known| known > header.leader_epoch);
@@ -53,7 +56,9 @@ impl JournaledBatches {
                 break;
             }
             write_all_at(file, batch, end)?;
-            (count, end, expected) = (count + 1, end + batch.len() as u64, header.next_offset());
+            count += 1;
+            end += batch.len() as u64;
+            expected = header.next_offset();
         }
         Ok((count, end))
     }

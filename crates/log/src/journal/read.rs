@@ -1,6 +1,6 @@
-//! What a crash left in the journal: for each partition the batches that its segments may lack.
+//! Reads the journal after a crash, to find the batches that each partition's segments may be missing.
 //!
-//! **Invariant:** nothing is allocated beyond what the file really holds.
+//! **Invariant:** no allocation is larger than the actual content of the file.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -15,16 +15,16 @@ use super::round::FoundRound;
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::error::LogError;
 
-/// Larger than any journal: what is longer is none.
+/// An upper bound for the size of a journal. A longer file is not a valid journal.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
 
-/// What a journal has of each partition.
+/// The journal's batches for each partition.
 pub type JournaledTails = BTreeMap<(TopicId, PartitionIndex), JournaledBatches>;
 
-/// Reads the journal of a log directory; nothing if there is none.
+/// Reads the journal of a log directory. The result is empty if there is no journal.
 ///
 /// # Errors
-/// [`LogError::Io`] if it is there and cannot be read.
+/// Returns [`LogError::Io`] if the journal exists but cannot be read.
 pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogError> {
     let path = dir.join(JOURNAL);
     let failed = LogError::io("read", &path);
@@ -33,7 +33,7 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(JournaledTails::new()),
         Err(error) => return Err(failed(error)),
     };
-    let len = file.len().map_err(LogError::io("look at", &path))?;
+    let len = file.len().map_err(LogError::io("stat", &path))?;
     let half_bytes = if len > JOURNAL_BYTES_MAX { 0 } else { len / 2 };
     let mut halves = Vec::new();
     for start in [0, half_bytes] {
@@ -50,7 +50,7 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
     Ok(tails)
 }
 
-/// The rounds of a half, up to the first that is not whole or does not continue the one before it.
+/// Parses the rounds of one half, up to the first one that is incomplete or out of sequence.
 fn rounds(mut half: Bytes) -> Vec<FoundRound> {
     let mut found: Vec<FoundRound> = Vec::new();
     while let Some(round) = FoundRound::parse(&half) {

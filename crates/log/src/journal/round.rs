@@ -1,19 +1,20 @@
-//! One round in the journal: a header, then for each partition its topic's id, its number and its new batches.
+//! The format of one round in the journal. A header is followed by one entry per partition, which holds the
+//! topic id, the partition index and the new batches.
 //!
 //! | header | bytes |
 //! |---|---|
 //! | magic `KCJ1` | 4 |
-//! | CRC-32C of all that follows | 4 |
+//! | CRC-32C of the rest of the round | 4 |
 //! | generation of the half | 8 |
-//! | number of the round in it | 4 |
-//! | bytes of the entries | 4 |
+//! | number of the round within the half | 4 |
+//! | size of the entries | 4 |
 //!
 //! | entry | bytes |
 //! |---|---|
 //! | topic id | 16 |
 //! | partition | 4 |
-//! | bytes of the batches | 4 |
-//! | batches, as the segment has them | |
+//! | size of the batches | 4 |
+//! | batches, as stored in the segment | |
 
 use bytes::{Buf, Bytes};
 use crc_fast::{CrcAlgorithm, checksum};
@@ -25,13 +26,13 @@ use crate::flush::FlushJob;
 const MAGIC: [u8; 4] = *b"KCJ1";
 pub(super) const HEADER_BYTES: usize = 24;
 const ENTRY_HEADER_BYTES: usize = 24;
-/// Magic and the checksum itself.
+/// The checksum covers everything after the magic and the checksum itself.
 const CHECKED_FROM: usize = 8;
 
-/// What one round of group commit makes durable, as it is gathered.
+/// A buffer that collects the batches for one round of group commit.
 pub struct JournalRound(Vec<u8>);
 
-/// A round that was read, and its bytes in the file.
+/// A round that was read from the journal, with its size in the file.
 pub(super) struct FoundRound {
     pub generation: u64,
     pub number: u32,
@@ -40,17 +41,18 @@ pub(super) struct FoundRound {
 }
 
 impl JournalRound {
-    /// A round of nothing.
+    /// Creates an empty round.
     #[must_use]
     pub fn new() -> Self {
         Self(vec![0; HEADER_BYTES])
     }
 
-    /// Adds what `job` would make durable. False, and nothing is added, if that needs more than a copy of some
-    /// batches: a new segment's name, or bytes of several segments.
+    /// Adds the batches that `job` would make durable. Returns `false`, and adds nothing, if a copy of the
+    /// batches is not enough, because the job includes a new segment's directory entry or spans several
+    /// segments.
     ///
     /// # Errors
-    /// What reading the segment says.
+    /// Fails if the segment cannot be read.
     pub fn add(
         &mut self,
         topic: TopicId,
@@ -64,7 +66,7 @@ impl JournalRound {
         match job.copy_new_batches(&mut self.0) {
             Ok(true) => {
                 let count = self.0.len() - start - ENTRY_HEADER_BYTES;
-                let count = u32::try_from(count).expect("a segment has less than 4 GiB");
+                let count = u32::try_from(count).expect("a segment is smaller than 4 GiB");
                 self.0[start + 20..start + ENTRY_HEADER_BYTES].copy_from_slice(&count.to_be_bytes());
                 Ok(true)
             }
@@ -94,12 +96,14 @@ impl Default for JournalRound {
 }
 
 impl FoundRound {
-    /// The round at the beginning of `bytes`; `None` if none begins there, or it is not whole.
+    /// Parses the round at the start of `bytes`. Returns `None` if no round starts there or if it is
+    /// incomplete.
     pub(super) fn parse(bytes: &Bytes) -> Option<Self> {
         let mut header = bytes.get(..HEADER_BYTES)?;
         let magic = header.get_u32();
         let crc = header.get_u32();
-        let (generation, number) = (header.get_u64(), header.get_u32());
+        let generation = header.get_u64();
+        let number = header.get_u32();
         let size_bytes = HEADER_BYTES.checked_add(usize::try_from(header.get_u32()).ok()?)?;
         let checked = bytes.get(CHECKED_FROM..size_bytes)?;
         if magic.to_be_bytes() != MAGIC || checksum(CrcAlgorithm::Crc32Iscsi, checked) as u32 != crc {
@@ -108,7 +112,8 @@ impl FoundRound {
         let mut rest = bytes.slice(HEADER_BYTES..size_bytes);
         let mut entries = Vec::new();
         while rest.len() >= ENTRY_HEADER_BYTES {
-            let (topic, partition) = (TopicId(Uuid(rest.get_u128())), PartitionIndex(rest.get_i32()));
+            let topic = TopicId(Uuid(rest.get_u128()));
+            let partition = PartitionIndex(rest.get_i32());
             let count = usize::try_from(rest.get_u32()).ok().filter(|count| *count <= rest.len())?;
             entries.push((topic, partition, rest.split_to(count)));
         }

@@ -1,7 +1,8 @@
-//! What a batch must pass against what is known of its producer (KIP-98, KIP-360), by who brings it.
+//! Validates a batch against its producer's state (KIP-98, KIP-360). The origin of the batch determines which
+//! checks apply.
 //!
-//! Pure. The checks follow Kafka 4.3: an unknown producer may begin with any sequence
-//! number, a new epoch begins with 0, sequence numbers wrap behind 2^31 - 1.
+//! This module does no I/O. The checks follow Kafka 4.3: an unknown producer may start with any sequence
+//! number, a new epoch starts with 0, and sequence numbers wrap around after 2^31 - 1.
 
 use klamm_protocol::ids::{Offset, ProducerEpoch};
 use klamm_protocol::records::BatchHeader;
@@ -11,36 +12,36 @@ use super::marker::EndMarker;
 use super::verification::Verification;
 use crate::error::AppendError;
 
-/// Where a batch comes from; decides which checks it must pass.
+/// The source of a batch, which determines the checks that it must pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOrigin {
-    /// A producer: every check.
+    /// A producer. All checks apply.
     Client,
-    /// A coordinator of this broker: control batches allowed, no sequence check.
+    /// A coordinator on this broker. Control batches are allowed, and sequence numbers are not checked.
     Coordinator,
-    /// A transaction coordinator's markers; the transaction's version decides which epochs they may have
+    /// Markers from a transaction coordinator. The transaction version determines which epochs are valid
     /// (KIP-1228).
     Marker {
-        /// `transaction.version` of the transaction that they end.
+        /// The `transaction.version` of the transaction that the markers end.
         transaction_version: i16,
     },
-    /// A leader's log: offsets and epochs stay, nothing is checked again.
+    /// Replication from the leader. Offsets and epochs are preserved, and nothing is checked again.
     Replication,
-    /// The metadata log: as a coordinator's.
+    /// The leader of the metadata log. It is treated like a coordinator.
     RaftLeader,
 }
 
-/// What a batch is checked for, and how its place is named in messages.
+/// The context for checking a batch, including the offset and partition name for error messages.
 pub(crate) struct AppendCheck<'a> {
     pub origin: AppendOrigin,
     pub offset: Offset,
     pub partition: &'a str,
-    /// What the coordinator was asked about the transaction that the batch begins.
+    /// The verification state of the transaction that the batch begins.
     pub verification: Option<&'a Verification>,
 }
 
-/// Checks a batch of a producer id against what is known of it, which is the default
-/// entry for an unknown one. Nothing is changed.
+/// Checks a batch against its producer's `entry`, without changing anything. For an unknown producer, pass
+/// the default entry.
 pub(crate) fn check_batch(
     check: &AppendCheck<'_>,
     entry: &ProducerEntry,
@@ -48,8 +49,10 @@ pub(crate) fn check_batch(
     marker: Option<&EndMarker>,
 ) -> Result<(), AppendError> {
     let AppendCheck { origin, offset, partition, .. } = *check;
-    let (id, epoch, current) = (header.producer_id, header.producer_epoch, entry.producer_epoch);
-    // A follower takes what its leader has taken.
+    let id = header.producer_id;
+    let epoch = header.producer_epoch;
+    let current = entry.producer_epoch;
+    // A follower accepts whatever its leader accepted.
     if origin == AppendOrigin::Replication {
         return Ok(());
     }
@@ -81,14 +84,16 @@ pub(crate) fn check_batch(
     Ok(())
 }
 
-/// Which epoch a marker may have (KIP-890, KIP-1228). In version 2 each transaction has an epoch of its own and
-/// its marker the next one: a marker that is late could otherwise end the transaction that follows.
+/// Checks the epoch of a marker (KIP-890, KIP-1228). In transaction version 2, each transaction has its own
+/// epoch and its marker has the next one. Otherwise a delayed marker could end the following transaction.
 fn check_marker_epoch(
     check: &AppendCheck<'_>,
     entry: &ProducerEntry,
     header: &BatchHeader,
 ) -> Result<(), AppendError> {
-    let (id, epoch, current) = (header.producer_id, header.producer_epoch, entry.producer_epoch);
+    let id = header.producer_id;
+    let epoch = header.producer_epoch;
+    let current = entry.producer_epoch;
     let transaction_version = match check.origin {
         AppendOrigin::Marker { transaction_version } => transaction_version,
         _ => 0,
@@ -96,7 +101,8 @@ fn check_marker_epoch(
     let is_valid = if transaction_version < 2 {
         epoch >= current
     } else {
-        // Again, after an answer that was lost; or the last epoch there is, which has no next one.
+        // The same epoch is valid for a retry after a lost response, and for the maximum epoch, which cannot
+        // be bumped.
         let may_repeat = entry.current_txn_first_offset.is_none() || epoch == ProducerEpoch(i16::MAX);
         epoch > current || epoch == current && may_repeat
     };
@@ -117,14 +123,17 @@ fn check_sequence(
     header: &BatchHeader,
 ) -> Result<(), AppendError> {
     let AppendCheck { offset, partition, .. } = *check;
-    let (id, epoch, sequence) = (header.producer_id, header.producer_epoch, header.base_sequence);
-    let (current, last) = (entry.producer_epoch, entry.last_sequence());
+    let id = header.producer_id;
+    let epoch = header.producer_epoch;
+    let sequence = header.base_sequence;
+    let current = entry.producer_epoch;
+    let last = entry.last_sequence();
     if let Some(asked) = check.verification {
         if asked.bumps_epoch && sequence != 0 && entry.batches().is_empty() {
             return Err(AppendError::OutOfOrderSequence(format!(
-                "Invalid sequence number for producer {id} at offset {offset} in partition {partition}: {sequence} \
-                 (incoming seq. number). Expected sequence 0 of a producer with an epoch for each transaction and \
-                 no batch here"
+                "Invalid sequence number for producer {id} at offset {offset} in partition \
+                 {partition}: {sequence} (incoming seq. number). Expected sequence 0, because the \
+                 producer bumps its epoch for each transaction and has no batches in this partition"
             )));
         }
         if let Some(lowest) = asked.earlier_than(sequence) {
@@ -134,7 +143,7 @@ fn check_sequence(
             )));
         }
     }
-    // All of an unknown producer's records may be gone by retention: any number may follow.
+    // Retention may have deleted all records of an unknown producer, so any sequence number is accepted.
     if current == ProducerEpoch(-1) {
         return Ok(());
     }

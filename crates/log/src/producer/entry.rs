@@ -1,37 +1,40 @@
-//! One producer: its epoch, its last five batches, its open transaction. Pure.
+//! The state of one producer: its epoch, its last five batches and its open transaction. This module does no
+//! I/O.
 
 use klamm_protocol::ids::{Offset, ProducerEpoch};
 use klamm_protocol::records::{BatchHeader, NO_SEQUENCE};
 use klamm_protocol::time::WallMs;
 
-/// How many batches of a producer are remembered: what a client has in flight at most.
+/// The number of batches that are retained per producer, which is the most that a client can have in flight.
 const BATCHES_MAX: usize = 5;
 
-/// A batch as its producer would repeat it.
+/// The metadata that is needed to recognise a retry of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchMetadata {
-    /// Sequence number of the last record.
+    /// The sequence number of the last record.
     pub last_sequence: i32,
-    /// Offset of the last record.
+    /// The offset of the last record.
     pub last_offset: Offset,
-    /// Records in the batch less one.
+    /// The number of records in the batch minus one.
     pub offset_delta: i32,
-    /// The batch's largest timestamp; if a snapshot had to tell, when it was appended.
+    /// The batch's largest timestamp, or its append time if the metadata was loaded from a snapshot.
     pub timestamp: i64,
 }
 
-/// What is known of one producer.
+/// The state of one producer.
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerEntry {
-    /// Its newest epoch.
+    /// The producer's latest epoch.
     pub producer_epoch: ProducerEpoch,
-    /// The epoch of the transaction coordinator that wrote the last marker; -1 without one.
+    /// The epoch of the transaction coordinator that wrote the last marker, or -1 if there is no marker.
     pub coordinator_epoch: i32,
-    /// The largest timestamp of its last batch or marker; until the next one after a start, when that was appended.
+    /// The largest timestamp of the producer's last batch or marker. After a restart, this is the append time
+    /// instead until the producer writes again.
     pub last_timestamp: i64,
-    /// When that was appended, by this broker's clock, or later. A backfill's records are old, and its producer is not.
+    /// When the last batch or marker was appended according to this broker's clock, or a later time. This
+    /// differs from the record timestamps: a producer that backfills old records is still active.
     pub last_append: WallMs,
-    /// Where its open transaction begins.
+    /// The first offset of the producer's open transaction.
     pub current_txn_first_offset: Option<Offset>,
     batches: [BatchMetadata; BATCHES_MAX],
     batch_count: u8,
@@ -47,13 +50,13 @@ impl BatchMetadata {
         }
     }
 
-    /// Sequence number of the first record.
+    /// Returns the sequence number of the first record.
     #[must_use]
     pub fn first_sequence(&self) -> i32 {
         (i64::from(self.last_sequence) - i64::from(self.offset_delta)).rem_euclid(1 << 31) as i32
     }
 
-    /// Offset of the first record.
+    /// Returns the offset of the first record.
     #[must_use]
     pub fn first_offset(&self) -> Offset {
         Offset(self.last_offset.0.saturating_sub(i64::from(self.offset_delta)))
@@ -74,7 +77,8 @@ impl Default for ProducerEntry {
     }
 }
 
-/// Of what the log says: who reads it again does not know when it was told.
+/// Compares only what is stored in the log. `last_append` is ignored, because replaying the log cannot
+/// recover it.
 impl PartialEq for ProducerEntry {
     fn eq(&self, other: &Self) -> bool {
         self.producer_epoch == other.producer_epoch
@@ -88,25 +92,26 @@ impl PartialEq for ProducerEntry {
 impl Eq for ProducerEntry {}
 
 impl ProducerEntry {
-    /// The remembered batches of the current epoch, oldest first.
+    /// Returns the retained batches of the current epoch, oldest first.
     #[must_use]
     pub fn batches(&self) -> &[BatchMetadata] {
         &self.batches[..usize::from(self.batch_count)]
     }
 
-    /// Sequence number of the last record; -1 if no batch of this epoch is known.
+    /// Returns the sequence number of the last record, or -1 if no batch of this epoch is known.
     #[must_use]
     pub fn last_sequence(&self) -> i32 {
         self.batches().last().map_or(NO_SEQUENCE, |batch| batch.last_sequence)
     }
 
-    /// True if a transaction of this epoch is open; of a later epoch it would be another one.
+    /// Returns whether a transaction is open in `epoch`. A later epoch would belong to a different
+    /// transaction.
     #[must_use]
     pub fn has_open_transaction(&self, epoch: ProducerEpoch) -> bool {
         self.current_txn_first_offset.is_some() && self.producer_epoch == epoch
     }
 
-    /// The remembered batch that `header` repeats.
+    /// Returns the retained batch of which `header` is a duplicate, if any.
     #[must_use]
     pub fn duplicate_of(&self, header: &BatchHeader) -> Option<BatchMetadata> {
         if header.producer_epoch != self.producer_epoch {
@@ -125,7 +130,7 @@ impl ProducerEntry {
         }
     }
 
-    /// Notes a data batch that was appended.
+    /// Records a data batch that was appended.
     pub(crate) fn add_batch(&mut self, header: &BatchHeader) {
         self.adopt_epoch(header.producer_epoch);
         if self.is_full() {
@@ -137,8 +142,8 @@ impl ProducerEntry {
         self.last_timestamp = header.max_timestamp;
     }
 
-    /// Completes what a snapshot left out, while the log is read backwards: the timestamp
-    /// of the oldest known batch, or the batch directly before it.
+    /// Fills in what a snapshot omits, while the log is read backwards. `header` supplies either the
+    /// timestamp of the oldest known batch or the batch directly before it.
     pub(crate) fn recall_batch(&mut self, header: &BatchHeader) {
         let count = usize::from(self.batch_count);
         let older = BatchMetadata::of(header);
@@ -159,7 +164,7 @@ impl ProducerEntry {
         }
     }
 
-    /// True if nothing older could be told apart from it.
+    /// Returns whether no older batch could be added to this entry.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_full() || self.batches().first().is_none_or(|batch| batch.first_sequence() == 0)
     }
@@ -168,7 +173,7 @@ impl ProducerEntry {
         usize::from(self.batch_count) == BATCHES_MAX
     }
 
-    /// From a snapshot, which holds the last batch only.
+    /// Sets the last batch from a snapshot, which stores only that batch.
     pub(crate) fn with_last_batch(mut self, batch: BatchMetadata) -> Self {
         self.batches[0] = batch;
         self.batch_count = 1;
@@ -176,7 +181,7 @@ impl ProducerEntry {
     }
 }
 
-/// Sequence numbers wrap behind 2^31 - 1.
+/// Returns the next sequence number, wrapping around after 2^31 - 1.
 pub(super) fn next_sequence(sequence: i32) -> i32 {
     sequence.checked_add(1).unwrap_or(0)
 }

@@ -1,8 +1,13 @@
-//! Producer state: who wrote what last (KIP-98), and which transactions are open.
+//! Producer state: the last batches of each producer (KIP-98) and the open transactions.
 //!
-//! `entry` holds one producer, `state` all of them, `check` what a batch must pass against them, `verification` who may
-//! begin a transaction, `marker` what ends one, `snapshot` Kafka's `.snapshot` files; `replay` goes through a segment's
-//! batches again. Only the last three read or write files.
+//! - `entry` holds the state of one producer, and `state` that of all producers.
+//! - `check` validates a batch against this state.
+//! - `verification` tracks which producers may begin a transaction.
+//! - `marker` parses the markers that end transactions.
+//! - `snapshot` reads and writes Kafka's `.snapshot` files.
+//! - `replay` rebuilds the state from a segment's batches.
+//!
+//! Only the last three modules access files.
 
 mod check;
 mod entry;
