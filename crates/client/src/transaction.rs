@@ -1,4 +1,5 @@
-//! Transactions. Each step takes the one before by value or by borrow, so what must not be done next does not compile.
+//! The transaction API. Each step consumes or borrows the previous one, so calls in an invalid order do not
+//! compile.
 
 use crate::bootstrap::Bootstrap;
 use crate::consumer::{Consumer, ConsumerHandle};
@@ -12,7 +13,27 @@ use crate::partition::Offsets;
 use crate::producer::{Producer, ProducerBuilder};
 use crate::record::Record;
 
-/// Writes records that readers with `isolation.level=read_committed` see all or not at all; one transaction at a time.
+/// A producer that writes records in transactions.
+///
+/// Consumers with `isolation.level=read_committed` see either all of a transaction's records or none of them.
+/// Call [`begin`](Self::begin) to start a transaction, or [`begin_with`](Self::begin_with) to commit a
+/// consumer's offsets in the same transaction.
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Error, Record, TransactionalProducer};
+///
+/// # async fn run() -> Result<(), Error> {
+/// let mut producer = TransactionalProducer::connect("localhost:9092", "payments-1").await?;
+/// let transaction = producer.begin().await?;
+/// transaction.enqueue(Record::to("debits").key("alice").value("10")).await?;
+/// transaction.enqueue(Record::to("credits").key("bob").value("10")).await?;
+/// transaction.commit().await?;
+/// # Ok(()) }
+/// ```
+///
+/// A transaction borrows its producer, so only one can be open at a time. This does not compile:
 ///
 /// ```compile_fail,E0499
 /// # async fn f(mut producer: klamm_client::TransactionalProducer) {
@@ -23,10 +44,12 @@ use crate::record::Record;
 pub struct TransactionalProducer(Producer);
 
 impl ProducerBuilder {
-    /// As [`TransactionalProducer::connect`].
+    /// Connects a [`TransactionalProducer`] with this builder's settings. See
+    /// [`TransactionalProducer::connect`].
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Fails in the same cases as [`TransactionalProducer::connect`].
     pub async fn connect_transactional(self, transactional_id: &str) -> Result<TransactionalProducer, Error> {
         let this = TransactionalProducer(self.set("transactional.id", transactional_id).start(true).await?);
         this.ready().await?;
@@ -35,33 +58,49 @@ impl ProducerBuilder {
 }
 
 impl TransactionalProducer {
-    /// Takes the id over: whoever had it is fenced, and an open transaction of theirs is ended.
+    /// Connects to a cluster and takes over `transactional_id`.
+    ///
+    /// Any earlier producer with the same id is fenced, and its open transaction is ended.
     ///
     /// # Errors
-    /// Those of [`Producer::connect`]; the coordinator refuses, or has not answered within `max.block.ms`.
+    ///
+    /// Fails in the same cases as [`Producer::connect`], or if the transaction coordinator rejects the
+    /// request or does not respond within `max.block.ms`.
     pub async fn connect(to: impl Into<Bootstrap>, transactional_id: &str) -> Result<Self, Error> {
         Producer::builder(to).connect_transactional(transactional_id).await
     }
 
-    /// Begins one. Waits for the abort of one that was dropped.
+    /// Begins a transaction. If the previous transaction was dropped, this first waits until it has been
+    /// aborted.
     ///
     /// # Errors
-    /// Retriable after `max.block.ms`; fatal when the producer is fenced.
+    ///
+    /// Returns a retriable error if `max.block.ms` elapses, and a fatal error if the producer has been
+    /// fenced.
     pub async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
         Transaction { producer: self, consumer: None, offsets: None, stage: Stage::Over }.open().await
     }
 
-    /// Begins one that also holds how far `consumer` has read: a commit commits the offsets of all records that it has
-    /// handed out, and after any other end it gives them again. So each record takes effect exactly once. To commit only part of a
-    /// poll, name the offsets with [`Transaction::send_offsets`].
+    /// Begins a transaction that also commits the offsets of `consumer`, so that each consumed record takes
+    /// effect exactly once.
     ///
-    /// The consumer may be polled for more while the transaction is open; while it is being committed it hands out nothing. It
-    /// outlasts the producer: after a fatal error it asks its group where to go on. Give it `isolation.level=read_committed`,
-    /// or it copies what others have aborted.
+    /// Committing the transaction commits the offsets of all records that the consumer has returned. If the
+    /// transaction ends in any other way, the consumer rewinds and returns those records again. To commit
+    /// only part of a poll, pass the offsets to [`Transaction::send_offsets`].
+    ///
+    /// You can keep polling the consumer while the transaction is open, but it returns no records while the
+    /// commit is in progress. The consumer stays usable after a fatal producer error: it then resumes from
+    /// its group's committed offsets.
+    ///
+    /// Set `isolation.level=read_committed` on the consumer. Otherwise it also processes records from aborted
+    /// transactions.
     ///
     /// # Errors
-    /// Those of [`begin`](Self::begin), which take the consumer back, as cancelling does: drop its records, and poll. The consumer has no
-    /// `group.id`, or has not `enable.auto.commit=false`.
+    ///
+    /// Fails in the same cases as [`begin`](Self::begin). These errors rewind the consumer, and so does
+    /// cancelling the future, so discard the records that you hold and poll again.
+    ///
+    /// It also fails if the consumer has no `group.id`, or does not have `enable.auto.commit=false`.
     pub fn begin_with<'p>(
         &'p mut self,
         consumer: &Consumer,
@@ -75,7 +114,7 @@ impl TransactionalProducer {
         }
     }
 
-    /// As [`Producer::metrics`].
+    /// Returns the producer's metrics. See [`Producer::metrics`].
     #[must_use]
     pub fn metrics(&self) -> std::collections::BTreeMap<&'static str, u64> {
         self.0.metrics()
@@ -87,7 +126,8 @@ impl TransactionalProducer {
 
     fn wait<'a>(&'a self, verdict: &'a Verdict) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            let (runtime, limit_ms) = (&self.0.shared().cluster.runtime, self.0.shared().block_ms_max);
+            let runtime = &self.0.shared().cluster.runtime;
+            let limit_ms = self.0.shared().block_ms_max;
             let given = runtime.until(runtime.mono().plus_ms(limit_ms), verdict.wait()).await.cloned();
             given.unwrap_or_else(|| {
                 Err(Error::timed_out("max.block.ms", limit_ms, self.0.change(|sender| sender.last_error())))
@@ -110,7 +150,10 @@ impl From<&TransactionalProducer> for Bootstrap {
     }
 }
 
-/// An open transaction. Dropping it aborts it.
+/// An open transaction.
+///
+/// End it with [`commit`](Self::commit) or [`abort`](Self::abort). Both methods consume the transaction, and
+/// dropping it aborts it. It cannot be ended twice, so this does not compile:
 ///
 /// ```compile_fail,E0382
 /// # async fn f(transaction: klamm_client::Transaction<'_>) {
@@ -118,7 +161,7 @@ impl From<&TransactionalProducer> for Bootstrap {
 /// let _ = transaction.abort().await;
 /// # }
 /// ```
-#[must_use = "a transaction that is dropped is aborted"]
+#[must_use = "dropping a transaction aborts it"]
 #[derive(Debug)]
 pub struct Transaction<'p> {
     producer: &'p TransactionalProducer,
@@ -137,10 +180,15 @@ enum Stage {
 }
 
 impl<'p> Transaction<'p> {
-    /// As [`Producer::enqueue`]. The delivery only tells the offset: [`commit`](Self::commit) has the verdict on every record.
+    /// Adds a record to the transaction, in the same way as [`Producer::enqueue`].
+    ///
+    /// You need the returned [`Delivery`] only to learn the record's offset, because [`commit`](Self::commit)
+    /// fails if any record has failed.
     ///
     /// # Errors
-    /// Any record that fails loses the transaction: [`Class::Abortable`].
+    ///
+    /// Any record that fails causes the whole transaction to fail, with an error of class
+    /// [`Class::Abortable`].
     pub async fn enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         self.producer.0.enqueue(record).await.map_err(|error| {
             self.producer.change(|transactions| {
@@ -150,12 +198,16 @@ impl<'p> Transaction<'p> {
         })
     }
 
-    /// Makes the transaction commit exactly these offsets, instead of the positions of the consumer that was
-    /// passed to [`begin_with`](TransactionalProducer::begin_with). Each offset is that of the next record to
-    /// read. Later calls add to earlier ones.
+    /// Sets the exact offsets to commit, instead of the positions of the consumer that was passed to
+    /// [`begin_with`](TransactionalProducer::begin_with).
     ///
-    /// The offsets are sent with [`commit`](Self::commit). If the transaction is aborted, the consumer goes back to the first
-    /// record that no transaction has committed: drop the rest of its last poll, and poll again.
+    /// Each offset is that of the next record to read. Later calls add to earlier ones.
+    ///
+    /// The offsets are sent by [`commit`](Self::commit). If the transaction is aborted, the consumer rewinds
+    /// to the first record that no transaction has committed. In that case, discard the rest of its last poll
+    /// and poll again.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # use klamm_client::*;
@@ -173,10 +225,11 @@ impl<'p> Transaction<'p> {
     /// ```
     ///
     /// # Errors
-    /// The transaction was begun without a consumer, or an offset is negative. If a partition is not assigned to the
-    /// consumer, `commit` fails and the transaction is aborted.
+    ///
+    /// Fails if the transaction was begun without a consumer, or if an offset is negative. If a partition is
+    /// not assigned to the consumer, `commit` fails and the transaction is aborted.
     pub fn send_offsets(&mut self, offsets: Offsets) -> Result<(), Error> {
-        // Without a consumer from the start, an abort before this call could not take it back.
+        // The consumer must be known from the start, so that an abort before this call can rewind it.
         if self.consumer.is_none() {
             return Err(Error::Invalid(
                 "a transaction that commits offsets must be begun with begin_with".to_owned(),
@@ -189,10 +242,17 @@ impl<'p> Transaction<'p> {
         Ok(())
     }
 
-    /// Sends what is left, and commits. To cancel this is to drop an [`Undecided`].
+    /// Sends the remaining records and commits the transaction.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancelling this future has the same effect as dropping an [`Undecided`]: the outcome is unknown, and
+    /// the producer cannot be used any more.
     ///
     /// # Errors
-    /// It was aborted, it is not decided yet, or the producer is done. `.map_err(Error::from)?` passes any of them on.
+    ///
+    /// Returns a [`CommitError`] if the transaction was aborted, its outcome is not known yet, or the
+    /// producer has failed. Use `.map_err(Error::from)?` to propagate any of these.
     pub async fn commit(mut self) -> Result<(), CommitError<'p>> {
         let offsets = self
             .consumer
@@ -209,16 +269,18 @@ impl<'p> Transaction<'p> {
         self.verdict().await
     }
 
-    /// Aborts, and waits until the coordinator has it.
+    /// Aborts the transaction and waits for the coordinator to confirm it.
     ///
     /// # Errors
-    /// Retriable after `max.block.ms`: the abort goes on, and `begin` waits for it. Fatal when the producer is fenced.
+    ///
+    /// Returns a retriable error if `max.block.ms` elapses. The abort then continues in the background, and
+    /// the next `begin` waits for it. Returns a fatal error if the producer has been fenced.
     pub async fn abort(mut self) -> Result<(), Error> {
         self.give_up();
         self.producer.ready().await
     }
 
-    /// If this fails or is cancelled, the drop takes the consumer back.
+    /// Opens the transaction. If this fails or is cancelled, `Drop` rewinds the consumer.
     async fn open(mut self) -> Result<Self, Error> {
         self.producer.ready().await?;
         self.producer.change(Transactions::begin)?;
@@ -229,13 +291,16 @@ impl<'p> Transaction<'p> {
     fn give_up(&mut self) {
         match self.stage {
             Stage::Open => self.producer.change(|transactions| {
-                transactions.lose(Error::Invalid("it was aborted".to_owned()));
+                transactions.lose(Error::Invalid("the application aborted it".to_owned()));
                 transactions.end(None);
             }),
-            // If it went on, it could commit offsets after the consumer has looked them up.
+            // The producer must stop. If the commit continued, it could commit offsets after the consumer has
+            // already fetched the committed ones.
             Stage::Committing(_) => self.producer.change(|transactions| {
                 transactions.fail(Error::Invalid(
-                    "a commit was left undecided; a new producer with this id decides it".to_owned(),
+                    "a commit was abandoned before its outcome was known; create a new producer with \
+                     the same transactional.id to resolve it"
+                        .to_owned(),
                 ));
             }),
             Stage::Committed | Stage::Over => return,
@@ -244,8 +309,10 @@ impl<'p> Transaction<'p> {
     }
 
     async fn verdict(mut self) -> Result<(), CommitError<'p>> {
-        let Stage::Committing(verdict) = &self.stage else { unreachable!("asked after a commit") };
-        let result = match self.producer.wait(verdict).await {
+        let Stage::Committing(promise) = &self.stage else {
+            unreachable!("this is only called after a commit has started")
+        };
+        let result = match self.producer.wait(promise).await {
             Err(cause @ Error::TimedOut { .. }) => {
                 return Err(CommitError::Undecided(Undecided { transaction: self, cause }));
             }
@@ -277,14 +344,18 @@ impl Drop for Transaction<'_> {
     }
 }
 
-/// A commit that did not succeed, or not yet. It borrows the producer; as an [`Error`] it does not.
+/// The error returned when a commit has failed or has not completed yet.
+///
+/// It borrows the producer. Convert it into an [`Error`] to end the borrow.
 #[derive(Debug)]
 pub enum CommitError<'p> {
-    /// It was aborted instead; begin the next. The class of its [`root`](Error::root) says whether the same records can succeed.
+    /// The transaction was aborted, and you can begin a new one. The class of the error's
+    /// [`root`](Error::root) tells you whether a retry with the same records can succeed.
     Aborted(Error),
-    /// `max.block.ms` has passed, which decides nothing.
+    /// `max.block.ms` elapsed before the outcome was known. The transaction may still be committed.
     Undecided(Undecided<'p>),
-    /// Make a new producer. If an answer was lost before, the transaction may be committed.
+    /// The producer has failed, and you must create a new one. If an earlier response was lost, the
+    /// transaction may have been committed.
     Fatal(Error),
 }
 
@@ -292,7 +363,9 @@ impl std::fmt::Display for CommitError<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Aborted(error) | Self::Fatal(error) => error.fmt(f),
-            Self::Undecided(undecided) => write!(f, "the commit is undecided: {}", undecided.cause),
+            Self::Undecided(undecided) => {
+                write!(f, "the outcome of the commit is not known yet: {}", undecided.cause)
+            }
         }
     }
 }
@@ -316,17 +389,20 @@ impl From<CommitError<'_>> for Error {
     }
 }
 
-/// A commit that can only be waited for again. Dropping it ends the producer.
+/// A commit whose outcome is not known yet.
+///
+/// Call [`retry`](Self::retry) to keep waiting. Dropping this value makes the producer unusable.
 pub struct Undecided<'p> {
     transaction: Transaction<'p>,
     cause: Error,
 }
 
 impl<'p> Undecided<'p> {
-    /// Waits for another `max.block.ms`.
+    /// Waits for the outcome for up to another `max.block.ms`.
     ///
     /// # Errors
-    /// As [`Transaction::commit`].
+    ///
+    /// Fails in the same cases as [`Transaction::commit`].
     pub async fn retry(self) -> Result<(), CommitError<'p>> {
         self.transaction.verdict().await
     }

@@ -1,4 +1,7 @@
-//! Any request in any version, and other worlds to run in: for tests, benchmarks and tools. Outside semver.
+//! Low-level interfaces for tests, benchmarks and tools: a connection that sends any request in any version,
+//! and the [`Runtime`] trait for running the client in another environment.
+//!
+//! This module is not covered by semantic versioning.
 
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
@@ -15,19 +18,23 @@ pub use crate::schema_registry::recent::Recent;
 pub use crate::schema_registry::transport::{RegistryRequest, RegistryResponse, RegistryTransport};
 
 impl Connection {
-    /// Connects to the first address, with TLS and a login if the properties say so.
+    /// Connects to the first bootstrap address, using TLS and authentication if the properties enable them.
     ///
     /// # Errors
-    /// It cannot be reached, or does not let the client in.
+    ///
+    /// Fails if the broker cannot be reached, or the TLS handshake or authentication fails.
     pub async fn open(to: impl Into<Bootstrap>) -> Result<Self, Error> {
         let to = to.into();
-        let (values, (runtime, tokens)) = (to.values(Role::Any)?, to.into_world());
-        let (address, dialer) = (Metadata::new(&values, 0)?.source, Dialer::new(&values, runtime, tokens)?);
+        let values = to.values(Role::Any)?;
+        let (runtime, tokens) = to.into_world();
+        let address = Metadata::new(&values, 0)?.source;
+        let dialer = Dialer::new(&values, runtime, tokens)?;
         Ok(dialer.dial(&address, None).await?.connection)
     }
 }
 
-/// Where Kafka's default partitioner puts a key, among `count` partitions.
+/// Returns the partition that Kafka's default partitioner chooses for `key` in a topic with `count`
+/// partitions.
 #[must_use]
 pub fn partition_of(key: &[u8], count: i32) -> i32 {
     (crate::core::producer::partitioner::murmur2(key) % count.max(1) as u32) as i32

@@ -1,4 +1,6 @@
-//! A real broker for your tests, in their process: memory in place of a disk, any free port, up in milliseconds.
+//! Runs real brokers inside your test process.
+//!
+//! The brokers keep their data in memory, listen on any free port, and start in milliseconds.
 //!
 //! ```
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -12,10 +14,13 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Clients of any other library reach it at [`Cluster::address`].
+//! Clients from any other library can connect to [`Cluster::address`].
 //!
-//! In virtual time brokers and `klamm-client` share one thread and a simulated network. Timeouts of minutes take
-//! milliseconds, tokio's timers go by the same clock, and one seed gives one history:
+//! # Virtual time
+//!
+//! In a simulation, the brokers and `klamm-client` run on one thread and communicate over a simulated
+//! network. Timeouts of several minutes pass in milliseconds, and tokio's timers follow the same virtual
+//! clock. The same seed always produces the same run:
 //!
 //! ```
 //! use klamm_client::{Producer, Record};
@@ -28,7 +33,9 @@
 //! });
 //! ```
 //!
-//! What cannot be set up panics, as a test should.
+//! # Panics
+//!
+//! The functions in this crate panic if the cluster cannot be set up, which fails the test.
 #![deny(missing_docs)]
 
 mod cluster;

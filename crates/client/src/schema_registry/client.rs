@@ -1,7 +1,9 @@
-//! The client of any registry with Confluent's API: plain calls, and records decoded by the schemas that they name.
+//! A client for any schema registry with Confluent's API. It makes REST calls, and decodes records with the
+//! schemas that they refer to.
 //!
-//! **Invariant:** data cannot make it ask much. Any record may begin with a zero byte, so failures are remembered: each
-//! id's, a subject's once it has had many, and the registry's as a whole.
+//! **Invariant:** record data cannot cause a flood of requests. Any record may happen to begin with a zero
+//! byte and so appear to have a schema id. Failures are therefore cached for each id, for a subject that has
+//! had many failures, and for the registry as a whole.
 #![allow(
     clippy::disallowed_methods,
     reason = "a registry is reached over real HTTP, and is not part of the simulation"
@@ -26,14 +28,15 @@ use crate::config::Properties;
 use crate::driver::runtime::BoxFuture;
 use crate::records::ConsumedRecord;
 
-/// Of the texts of parsed schemas, each counted as `SCHEMA_BYTES_MIN` or more.
+/// The limit for the total text size of the cached schemas. Each schema counts as at least
+/// `SCHEMA_BYTES_MIN`.
 const CACHE_BYTES_MAX: usize = 8 << 20;
 const SCHEMA_BYTES_MIN: usize = 4 << 10;
 const FAILURE_TIME: Duration = Duration::from_secs(10);
 const FAILURES_MAX: usize = 4096;
-/// So many ids of one subject may fail within `FAILURE_TIME`; further ones are not asked for.
+/// The number of ids of one subject that may fail within `FAILURE_TTL`. Further ids are not requested.
 const MISSES_MAX: u32 = 32;
-/// Of all that one schema refers to, directly or not.
+/// The limit for the number of schemas that one schema refers to, directly or indirectly.
 const REFERENCES_MAX: usize = 1000;
 const REFERENCES_BYTES_MAX: usize = 32 << 20;
 
@@ -43,7 +46,8 @@ pub struct SchemaRegistry(Arc<Shared>);
 
 struct Shared {
     servers: Servers,
-    /// By subject and the bytes of the id: each context counts its own ids.
+    /// The cached schemas, keyed by subject and encoded id. The subject is part of the key because each
+    /// context has its own ids.
     schemas: Recent<(String, Vec<u8>), Arc<Schema>>,
     failures: Recent<Failed, Failure>,
 }
@@ -62,16 +66,16 @@ struct Failure {
     count: u32,
 }
 
-/// Why a call to a registry, a serialization or a deserialization failed.
+/// The error returned when a registry call, a serialization or a deserialization fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegistryError {
-    /// The registry refused the request.
+    /// The registry rejected the request.
     #[error("{message} ({code})")]
     Refused {
-        /// The API's `error_code`, or without one the HTTP status.
+        /// The `error_code` from the response, or the HTTP status if it has none.
         code: u32,
-        /// The registry's message.
+        /// The registry's error message.
         message: String,
     },
     /// None of the registry's URLs responded. The same call may succeed later.
@@ -83,13 +87,14 @@ pub enum RegistryError {
     /// A URL, a property or an option of a serializer is invalid.
     #[error("{0}")]
     Config(String),
-    /// One value does not fit its schema or its Rust type. Other records are not affected.
+    /// A value does not match its schema or its Rust type. Other records are not affected.
     #[error("{0}")]
     Data(String),
 }
 
 impl RegistryError {
-    /// The API's `error_code`, such as 40401; its first three digits are the HTTP status.
+    /// Returns the registry's `error_code`, such as 40401, if the registry rejected the request. The first
+    /// three digits are the HTTP status.
     #[must_use]
     pub fn code(&self) -> Option<u32> {
         match self {
@@ -99,59 +104,73 @@ impl RegistryError {
     }
 }
 
-/// A key or a value, read by its schema.
+/// A key or value that has been decoded to JSON with its schema.
 #[derive(Clone, Debug)]
 pub struct Decoded {
-    /// As the record names its schema.
+    /// The schema id, as it appears in the record.
     pub id: SchemaId,
-    /// Of that schema.
+    /// The type of the schema.
     pub schema_type: SchemaType,
-    /// The content.
+    /// The decoded data, as JSON text.
     pub json: String,
 }
 
-/// Percent-encodes a subject for a path or a query.
+/// Percent-encodes a subject name for use in a URL path or query.
 #[must_use]
 pub fn escape(subject: &str) -> String {
     utf8_percent_encode(subject, NON_ALPHANUMERIC).to_string()
 }
 
 impl SchemaRegistry {
-    /// `url` is one URL, or several separated by commas. Each may contain `user:password@`. Nothing is sent until the first call.
+    /// Creates a client for the registry at `url`.
+    ///
+    /// `url` is one URL, or several separated by commas. Each may contain `user:password@`. No request is
+    /// sent until the first call.
     ///
     /// # Errors
-    /// The URL is invalid.
+    ///
+    /// Fails if the URL is invalid.
     pub fn new(url: &str) -> Result<Self, RegistryError> {
         Self::with_properties(url, &Properties::new())
     }
 
-    /// Like [`new`](Self::new), with `basic.auth.user.info`, `bearer.auth.token`, `http.read.timeout.ms` and
-    /// the `ssl.*` properties. Each may have the prefix `schema.registry.`, which takes precedence.
+    /// Like [`new`](Self::new), but also applies `properties`.
+    ///
+    /// The supported properties are `basic.auth.user.info`, `bearer.auth.token`, `http.read.timeout.ms` and
+    /// `ssl.*`. Each can also be given with the prefix `schema.registry.`, and the prefixed form takes
+    /// precedence.
     ///
     /// # Errors
-    /// The URL is invalid, or a key store cannot be read.
+    ///
+    /// Fails if the URL is invalid or a key store cannot be read.
     pub fn with_properties(url: &str, properties: &Properties) -> Result<Self, RegistryError> {
         Servers::at(url, properties).map(Self::of).map_err(RegistryError::Config)
     }
 
-    /// A client that sends its requests through `transport`. Outside semver.
+    /// Creates a client that sends its requests through `transport`. This method is not covered by semantic
+    /// versioning.
     #[cfg(feature = "wire")]
     #[must_use]
     pub fn over(transport: Arc<dyn super::transport::RegistryTransport>) -> Self {
         Self::of(Servers::over(transport))
     }
 
-    /// The same registry with this `Authorization` header or none, and with an empty cache. Outside semver.
+    /// Returns a client for the same registry that sends this `Authorization` header, or none, and starts
+    /// with an empty cache. This method is not covered by semantic versioning.
     #[cfg(feature = "wire")]
     #[must_use]
     pub fn as_caller(&self, authorization: Option<String>) -> Self {
         Self::of(self.0.servers.with_authorization(authorization))
     }
 
-    /// Reads a record's value with the schema that it names. A null value is `None` for an `Option`, and otherwise an error.
+    /// Deserializes a record's value with the schema that it refers to.
+    ///
+    /// A null value is an error, unless `T` is an `Option`.
     ///
     /// # Errors
-    /// [`RegistryError::Data`] if the value names no schema or does not fit `T`; any other if its schema cannot be fetched.
+    ///
+    /// Returns [`RegistryError::Data`] if the value has no schema id or does not match `T`, and another
+    /// variant if the schema cannot be fetched.
     pub async fn deserialize_value<T: DeserializeOwned>(
         &self,
         record: &ConsumedRecord<'_>,
@@ -159,10 +178,11 @@ impl SchemaRegistry {
         self.deserialize(record, "value", record.header(VALUE_SCHEMA_ID_HEADER), record.value()).await
     }
 
-    /// Reads a record's key in the same way.
+    /// Deserializes a record's key with the schema that it refers to.
     ///
     /// # Errors
-    /// As [`deserialize_value`](Self::deserialize_value).
+    ///
+    /// Fails in the same cases as [`deserialize_value`](Self::deserialize_value).
     pub async fn deserialize_key<T: DeserializeOwned>(
         &self,
         record: &ConsumedRecord<'_>,
@@ -195,10 +215,14 @@ impl SchemaRegistry {
         schema.deserialize(&payload).map_err(|why| misfit(&format_args!("cannot be read: {why}")))
     }
 
-    /// One request, such as `("GET", "/subjects?deleted=true", None)`. An answer that is no JSON comes as a string.
+    /// Sends a request to the registry's REST API, for example `call("GET", "/subjects?deleted=true", None)`.
+    ///
+    /// A response body that is not JSON is returned as a JSON string.
     ///
     /// # Errors
-    /// Its status is not 2xx; no URL answers within 10 s, for a change 35 s; the answer is over 32 MiB.
+    ///
+    /// Fails if the status is not 2xx, if the response is larger than 32 MiB, or if no URL responds in time.
+    /// The default timeout is 10 seconds for `GET` and 35 seconds for other methods.
     pub async fn call(
         &self,
         method: &str,
@@ -229,13 +253,17 @@ impl SchemaRegistry {
                     .as_u64()
                     .and_then(|it| it.try_into().ok())
                     .unwrap_or(status.into()),
-                message: answer["message"].as_str().unwrap_or("the schema registry refuses").to_owned(),
+                message: answer["message"]
+                    .as_str()
+                    .unwrap_or("the schema registry rejected the request")
+                    .to_owned(),
             })
         })
     }
 
-    /// A record's key or value as JSON; `None` if it names no schema. `header` is the value of its `__key_schema_id` or
-    /// `__value_schema_id`.
+    /// Decodes a record's key or value to JSON. Returns `None` if it has no schema id.
+    ///
+    /// `header` is the value of the record's `__key_schema_id` or `__value_schema_id` header.
     pub async fn decode(
         &self,
         topic: &str,
@@ -251,11 +279,15 @@ impl SchemaRegistry {
         }))
     }
 
-    /// The schema with this id, or else the subject's latest version, for a tool that writes records. It is asked for each time.
+    /// Fetches the schema with the given id, or the subject's latest version if `id` is `None`.
+    ///
+    /// This is intended for tools that write records. The result is not cached.
     ///
     /// # Errors
-    /// 40401 for an unknown subject; those of [`call`](Self::call); the schema does not parse; it has a rule that transforms
-    /// what is written, such as encryption. A rule that only checks it gets a warning.
+    ///
+    /// Fails with code 40401 if the subject is unknown, and in the same cases as [`call`](Self::call). It
+    /// also fails if the schema cannot be parsed, or has a rule that transforms data on write, such as
+    /// encryption. A rule that only validates data causes a warning.
     pub async fn schema_for_writing(
         &self,
         subject: &str,
@@ -286,11 +318,13 @@ impl SchemaRegistry {
         })
     }
 
-    /// The schema of an id, with all that it refers to; `subject` tells the context.
+    /// Returns the schema with the given id, with all its references resolved. `subject` selects the context
+    /// in which the id is looked up.
     ///
     /// # Errors
-    /// 40403 for an unknown id; those of [`call`](Self::call); the schema does not parse. Errors are cached
-    /// for 10 seconds.
+    ///
+    /// Fails with code 40403 if the id is unknown, in the same cases as [`call`](Self::call), or if the
+    /// schema cannot be parsed. Errors are cached for 10 seconds.
     pub async fn schema(&self, subject: &str, id: SchemaId) -> Result<Arc<Schema>, RegistryError> {
         self.schema_boxed(subject, id).await
     }
@@ -305,13 +339,15 @@ impl SchemaRegistry {
             if let Some(schema) = self.0.schemas.get(&key) {
                 return Ok(schema);
             }
-            let (of_id, of_subject) = (Failed::Id(key.clone()), Failed::Subject(subject.to_owned()));
+            let of_id = Failed::Id(key.clone());
+            let of_subject = Failed::Subject(subject.to_owned());
             if let Some(failure) = self.failure(&of_id).or_else(|| self.failure(&Failed::Registry)) {
                 return Err(failure.error);
             }
             if self.failure(&of_subject).is_some_and(|failure| failure.count >= MISSES_MAX) {
                 let why = format!(
-                    "the schema was not asked for: {MISSES_MAX} other ids of {subject} have just failed"
+                    "the schema was not requested because {MISSES_MAX} other ids of {subject} have \
+                     failed recently"
                 );
                 return Err(RegistryError::Unusable(why));
             }
@@ -333,12 +369,13 @@ impl SchemaRegistry {
     }
 
     fn of(servers: Servers) -> Self {
-        let (schemas, failures) = (Recent::new(CACHE_BYTES_MAX), Recent::new(FAILURES_MAX));
+        let schemas = Recent::new(CACHE_BYTES_MAX);
+        let failures = Recent::new(FAILURES_MAX);
         Self(Arc::new(Shared { servers, schemas, failures }))
     }
 
     fn failure(&self, what: &Failed) -> Option<Failure> {
-        self.0.failures.get(what).filter(|failure| failure.since.elapsed() < FAILURE_TIME)
+        self.0.failures.get(what).filter(|it| it.since.elapsed() < FAILURE_TIME)
     }
 
     fn remember(&self, what: Failed, error: &RegistryError) {
@@ -346,15 +383,17 @@ impl SchemaRegistry {
         self.0.failures.insert(what, Failure { error: error.clone(), since, count }, 1);
     }
 
-    /// With the bytes of all its texts.
+    /// Parses the schema in a response and fetches its references. Also returns the total size of their
+    /// texts.
     pub(super) async fn parsed(
         &self,
         subject: &str,
         answer: &Value,
     ) -> Result<(Arc<Schema>, usize), RegistryError> {
         let name = answer["schemaType"].as_str().unwrap_or("AVRO");
-        let unknown = |_| RegistryError::Unusable(format!("schemas of the type {name} cannot be read"));
-        let (schema_type, text) = (name.parse::<SchemaType>().map_err(unknown)?, text_of(answer)?);
+        let unknown = |_| RegistryError::Unusable(format!("the schema type {name} is not supported"));
+        let schema_type = name.parse::<SchemaType>().map_err(unknown)?;
+        let text = text_of(answer)?;
         let dependencies = self.dependencies(answer["subject"].as_str().unwrap_or(subject), answer).await?;
         let size_bytes = text.len() + dependencies.iter().map(|it| it.text.len()).sum::<usize>();
         let parse = move || {
@@ -363,14 +402,16 @@ impl SchemaRegistry {
         };
         match tokio::task::spawn_blocking(parse).await.unwrap_or_else(|why| Err(why.to_string())) {
             Ok(schema) => Ok((Arc::new(schema), size_bytes)),
-            Err(why) => Err(RegistryError::Unusable(format!("the registry's schema does not parse: {why}"))),
+            Err(why) => Err(RegistryError::Unusable(format!("failed to parse the registry's schema: {why}"))),
         }
     }
 
-    /// Each name once, behind those that it needs.
+    /// Fetches all referenced schemas. Each name appears once, after the schemas that it depends on.
     async fn dependencies(&self, subject: &str, answer: &Value) -> Result<Vec<Dependency>, RegistryError> {
-        let (mut steps, mut seen, mut all, mut size_bytes) =
-            (references_of(subject, answer)?, BTreeSet::new(), Vec::new(), 0);
+        let mut steps = references_of(subject, answer)?;
+        let mut seen = BTreeSet::new();
+        let mut all = Vec::new();
+        let mut size_bytes = 0;
         while let Some(step) = steps.pop() {
             match step {
                 Step::Keep(dependency) => all.push(dependency),
@@ -382,7 +423,9 @@ impl SchemaRegistry {
                     size_bytes += text.len();
                     seen.insert(name.clone());
                     if seen.len() > REFERENCES_MAX || size_bytes > REFERENCES_BYTES_MAX {
-                        return Err(RegistryError::Unusable("the schema refers to too much".to_owned()));
+                        return Err(RegistryError::Unusable(
+                            "the schema has too many references, or they are too large".to_owned(),
+                        ));
                     }
                     steps.push(Step::Keep(Dependency { name, text }));
                     steps.extend(references_of(&subject, &answer)?);
@@ -404,7 +447,7 @@ enum Step {
     Keep(Dependency),
 }
 
-/// The last first.
+/// Returns a fetch step for each reference, in reverse order.
 fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RegistryError> {
     let step = |reference: &Value| {
         Some(Step::Fetch {
@@ -421,7 +464,7 @@ fn text_of(answer: &Value) -> Result<Arc<str>, RegistryError> {
     answer["schema"].as_str().map(Arc::from).ok_or_else(|| lacks("schema"))
 }
 
-/// The enabled rules that a client has to carry out when it writes.
+/// Returns the enabled rules that a client must execute when it writes.
 pub(super) fn rules_for_writing(rule_set: &Value) -> impl Iterator<Item = &Value> {
     let is_for_clients = !matches!(rule_set["enableAt"].as_str(), Some("GATEWAY" | "SERVER" | "NONE"));
     let rules =
@@ -436,11 +479,11 @@ pub(super) fn rule_refusal(subject: &str, rule: &Value) -> RegistryError {
     ))
 }
 
-/// The request path for a schema id. The subject selects the context in which the id is looked up.
+/// Returns the request path for a schema id. The subject selects the context in which the id is looked up.
 pub(super) fn path_of_id(id: i32, subject: &str) -> String {
     format!("/schemas/ids/{id}?subject={}", escape(subject))
 }
 
 pub(super) fn lacks(what: &str) -> RegistryError {
-    RegistryError::Unusable(format!("the schema registry's answer has no {what}"))
+    RegistryError::Unusable(format!("the schema registry's response has no {what}"))
 }

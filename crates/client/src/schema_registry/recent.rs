@@ -1,11 +1,12 @@
-//! A cache that keeps what was used lately, within a weight.
+//! A cache that keeps recently used entries, up to a total weight.
 //!
-//! Two generations: when the young one is full, the old one goes; what is used moves to the young one.
+//! It has two generations. When the young generation is full, the old one is dropped and the young one takes
+//! its place. An entry that is used moves to the young generation.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Shared between threads; values are cloned out.
+/// A thread-safe cache of recently used entries. Lookups return a clone of the value.
 #[derive(Debug)]
 pub struct Recent<K, V> {
     weight_max: usize,
@@ -20,13 +21,14 @@ struct Generations<K, V> {
 }
 
 impl<K: Ord, V: Clone> Recent<K, V> {
-    /// Holds at most `weight_max`, in the unit that `insert` is given.
+    /// Creates a cache that holds a total weight of at most `weight_max`, in the unit of the weights passed
+    /// to `insert`.
     pub fn new(weight_max: usize) -> Self {
         let generations = Generations { young: BTreeMap::new(), old: BTreeMap::new(), young_weight: 0 };
         Self { weight_max, generations: Mutex::new(generations) }
     }
 
-    /// The value, which counts as used.
+    /// Returns the value for `key` and marks it as recently used.
     pub fn get(&self, key: &K) -> Option<V> {
         let mut all = self.lock();
         if let Some((value, _)) = all.young.get(key) {
@@ -37,14 +39,15 @@ impl<K: Ord, V: Clone> Recent<K, V> {
         Some(value)
     }
 
-    /// Keeps a value, in place of any that the key had.
+    /// Inserts a value, replacing any previous value for `key`.
     pub fn insert(&self, key: K, value: V, weight: usize) {
         self.keep(&mut self.lock(), key, value, weight);
     }
 
     fn keep(&self, all: &mut Generations<K, V>, key: K, value: V, weight: usize) {
         if all.young_weight + weight > self.weight_max / 2 {
-            (all.old, all.young_weight) = (std::mem::take(&mut all.young), 0);
+            all.old = std::mem::take(&mut all.young);
+            all.young_weight = 0;
         }
         all.young_weight += weight;
         all.young.insert(key, (value, weight));
@@ -60,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_stays_and_the_rest_goes() {
+    fn used_entries_are_kept_and_others_are_evicted() {
         let recent = Recent::new(10);
         for key in 0..100 {
             recent.insert(key, key, 1);

@@ -1,4 +1,4 @@
-//! Writes serde types with one schema. The schema's id is found once, when the serializer is built.
+//! Serializes serde types with one schema. The schema's id is resolved once, when the serializer is built.
 
 use std::sync::Arc;
 
@@ -11,22 +11,25 @@ use super::client::{
 };
 use crate::driver::runtime::BoxFuture;
 
-/// How the subject of a topic's keys or values is named.
+/// The strategy for naming the subject of a topic's keys or values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SubjectNameStrategy {
-    /// `{topic}-key` or `{topic}-value`.
+    /// The subject is `{topic}-key` or `{topic}-value`.
     #[default]
     Topic,
-    /// The full name of the Avro record or of the Protobuf message, or the `title` of the JSON Schema.
+    /// The subject is the full name of the Avro record or Protobuf message, or the `title` of the JSON
+    /// Schema.
     Record,
-    /// `{topic}-{record name}`.
+    /// The subject is `{topic}-{record name}`.
     TopicRecord,
-    /// This subject.
+    /// The subject is the given name.
     Fixed(String),
 }
 
-/// Builds a [`Serializer`]. Without a schema or an id, it uses the subject's latest version.
+/// Configures a [`Serializer`]. Create one with [`SchemaRegistry::serializer`].
+///
+/// If you set neither a schema nor an id, the serializer uses the subject's latest version.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct SerializerBuilder {
@@ -46,7 +49,7 @@ enum Source {
     Text(SchemaType, String),
 }
 
-/// Turns values into keys or values of one schema, without any further request. It is cheap to clone.
+/// Serializes keys or values with one schema. It makes no requests to the registry, and is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Serializer {
     id: i32,
@@ -90,45 +93,52 @@ impl SerializerBuilder {
         Self { source: Source::Id(id), ..self }
     }
 
-    /// Adds a reference to the given schema. `name` is an Avro type, the target of a `$ref`, or the path of an import.
+    /// Adds a reference from the schema to another registered schema. `name` is the name of an Avro type, the
+    /// target of a `$ref`, or the path of a Protobuf import.
     pub fn reference(mut self, name: &str, subject: &str, version: i32) -> Self {
         self.references.push(json!({ "name": name, "subject": subject, "version": version }));
         self
     }
 
-    /// Chooses the Protobuf message, with or without its package. The default is the file's first.
+    /// Selects the Protobuf message by name, with or without its package. The default is the first message in
+    /// the file.
     pub fn message(self, name: impl Into<String>) -> Self {
         Self { message: Some(name.into()), ..self }
     }
 
-    /// Chooses how the subject is named. The two strategies that use the record's name need a schema or an id.
+    /// Sets how the subject is named. The two strategies that use the record's name require a schema or an
+    /// id.
     pub fn subject_name_strategy(self, strategy: SubjectNameStrategy) -> Self {
         Self { strategy, ..self }
     }
 
-    /// With `false` the given schema must be registered already, like Java's `auto.register.schemas`. The default is `true`.
+    /// Sets whether the schema is registered automatically, like Java's `auto.register.schemas`. The default
+    /// is `true`. With `false`, the schema must already be registered.
     pub fn auto_register(self, registers: bool) -> Self {
         Self { registers, ..self }
     }
 
-    /// With `true` the registry normalizes the given schema, like Java's `normalize.schemas`. The default is `false`.
+    /// Sets whether the registry normalizes the schema, like Java's `normalize.schemas`. The default is
+    /// `false`.
     pub fn normalize(self, normalizes: bool) -> Self {
         Self { normalizes, ..self }
     }
 
-    /// Registers or looks up the schema for the values of `topic`.
+    /// Registers or looks up the schema, and returns a serializer for the values of `topic`.
     ///
     /// # Errors
-    /// The registry cannot be reached or refuses the schema, the options do not fit the schema, or the schema has rules for
-    /// writing.
+    ///
+    /// Fails if the registry cannot be reached or rejects the schema, if the options do not match the schema,
+    /// or if the schema has rules for writing.
     pub async fn for_values(self, topic: &str) -> Result<Serializer, RegistryError> {
         self.build(topic, "value").await
     }
 
-    /// Does the same for the keys of `topic`.
+    /// Registers or looks up the schema, and returns a serializer for the keys of `topic`.
     ///
     /// # Errors
-    /// As [`for_values`](Self::for_values).
+    ///
+    /// Fails in the same cases as [`for_values`](Self::for_values).
     pub async fn for_keys(self, topic: &str) -> Result<Serializer, RegistryError> {
         self.build(topic, "key").await
     }
@@ -137,7 +147,7 @@ impl SerializerBuilder {
         Box::pin(async move {
             if !self.references.is_empty() && !matches!(self.source, Source::Text(..)) {
                 return Err(RegistryError::Config(
-                    "references belong to a schema text, and none is given".to_owned(),
+                    "references require a schema text; set one with avro, json_schema or protobuf".to_owned(),
                 ));
             }
             let subject = match &self.strategy {
@@ -147,7 +157,8 @@ impl SerializerBuilder {
                 SubjectNameStrategy::Fixed(subject) => subject.clone(),
             };
             let id = self.find_id(&subject).await?;
-            // Protobuf records name their message by its position in the registered text, which may differ from the given one.
+            // A Protobuf record identifies its message by its position in the registered text, which may
+            // differ from the text that the caller supplied.
             let target = path_of_id(id, &subject);
             let registered = self.registry.call("GET", &target, None).await?;
             if let Some(rule) = rules_for_writing(&registered["ruleSet"]).next() {
@@ -180,7 +191,8 @@ impl SerializerBuilder {
             }
             Source::Id(id) => self.registry.schema("", SchemaId::Id(*id)).await?,
             Source::Latest => {
-                let why = "a subject that is named after its record needs a schema or an id; or name the subject itself";
+                let why = "naming the subject after the record requires a schema or an id; set one, or use a \
+                     fixed subject name";
                 return Err(RegistryError::Config(why.to_owned()));
             }
         };
@@ -208,18 +220,23 @@ impl SerializerBuilder {
 }
 
 impl Serializer {
-    /// Returns the schema's id followed by the encoded value. To write a null key or value, leave it out of the record.
+    /// Serializes `value`, and returns the schema id followed by the encoded data.
+    ///
+    /// To write a null key or value, leave it out of the record instead.
     ///
     /// # Errors
-    /// [`RegistryError::Data`] if the value does not fit the schema.
+    ///
+    /// Returns [`RegistryError::Data`] if the value does not match the schema.
     pub fn serialize<T: Serialize + ?Sized>(&self, value: &T) -> Result<Vec<u8>, RegistryError> {
         match self.schema.serialize(value, self.message.as_deref()) {
             Ok(payload) => Ok([SchemaId::Id(self.id).prefix(), payload].concat()),
-            Err(why) => Err(RegistryError::Data(format!("the value does not fit schema {}: {why}", self.id))),
+            Err(why) => {
+                Err(RegistryError::Data(format!("the value does not match schema {}: {why}", self.id)))
+            }
         }
     }
 
-    /// The id of its schema in the registry.
+    /// Returns the id of the schema in the registry.
     #[must_use]
     pub fn schema_id(&self) -> i32 {
         self.id

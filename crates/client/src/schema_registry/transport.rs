@@ -1,4 +1,4 @@
-//! One request to a schema registry, sent to the first of its servers that responds.
+//! Sends a request to a schema registry, trying each of its servers until one responds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,34 +10,34 @@ use crate::config::Properties;
 use crate::driver::http::{Http, basic};
 use crate::driver::runtime::{BoxFuture, Runtime, Tokio};
 
-/// A thousand schemas of the usual size are a tenth of it.
+/// The size limit for a response. A thousand schemas of typical size take a tenth of it.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// For each server. A change may wait for a new leader, which the registry gives 30 s.
+/// The timeouts for each server. A write may wait for a new leader, for which the registry allows 30 s.
 const READ_MS_MAX: u64 = 10_000;
 const CHANGE_MS_MAX: u64 = 35_000;
 const PREFIX: &str = "schema.registry.";
 
-/// An HTTP request to a registry. It has no `Debug` output of its headers, which may hold a password.
+/// An HTTP request to a registry. Its `Debug` output omits the headers, which may contain a password.
 #[derive(Clone, Copy)]
 pub struct RegistryRequest<'a> {
-    /// Such as `GET`.
+    /// The HTTP method, such as `GET`.
     pub method: &'a str,
     /// The path and the query.
     pub target: &'a str,
-    /// Names and values.
+    /// The headers, as names and values.
     pub headers: &'a [(&'a str, &'a str)],
-    /// JSON.
+    /// The JSON body, if any.
     pub body: Option<&'a str>,
-    /// A larger response is an error.
+    /// The size limit for the response body. A larger response is an error.
     pub response_bytes_max: usize,
 }
 
-/// The status and the body, or why there are none.
+/// The status and body of a response, or the reason why none was received.
 pub type RegistryResponse = Result<(u16, Bytes), String>;
 
-/// A way to one server of a registry.
+/// A transport to one server of a registry.
 pub trait RegistryTransport: Send + Sync {
-    /// Sends one request. The caller bounds its time.
+    /// Sends one request. The caller applies the timeout.
     fn send<'a>(&'a self, request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse>;
 }
 
@@ -45,7 +45,7 @@ pub trait RegistryTransport: Send + Sync {
 pub(super) struct Servers {
     all: Vec<Server>,
     last_good_index: AtomicUsize,
-    /// In place of the defaults for reads and changes.
+    /// Overrides the default timeouts for reads and writes.
     timeout_ms: Option<u64>,
 }
 
@@ -66,7 +66,8 @@ impl Servers {
             let ssl = own.filter(|(key, _)| key.starts_with("ssl."));
             ssl.fold(Properties::new(), |all, (key, value)| all.set(key, value))
         };
-        // Not mixed: the type and password of the brokers' store do not fit the registry's.
+        // Prefixed and unprefixed properties are never mixed, because the type and password of the brokers'
+        // store do not apply to the registry's store.
         let ssl = Some(ssl_behind(PREFIX)).filter(|own| own.iter().next().is_some());
         let ssl = ssl.unwrap_or_else(|| ssl_behind(""));
         let mut all = Vec::new();
@@ -76,7 +77,7 @@ impl Servers {
                 return Err("the schema registry's URL must begin with http:// or https://, and a / in its user name or \
                      password must be written as %2F".to_owned());
             }
-            let http = Http::new(&url, &ssl).map_err(|why| format!("the schema registry's URL: {why}"))?;
+            let http = Http::new(&url, &ssl).map_err(|why| format!("invalid schema registry URL: {why}"))?;
             all.push(Server { transport: Arc::new(http), authorization: own_login.or(login.clone()) });
         }
         if all.is_empty() {
@@ -96,7 +97,7 @@ impl Servers {
         }
     }
 
-    /// The same servers, with this `Authorization` header in place of the configured one.
+    /// Returns the same servers, with this `Authorization` header instead of the configured one.
     #[cfg(feature = "wire")]
     pub(super) fn with_authorization(&self, authorization: Option<String>) -> Self {
         let all =
@@ -130,7 +131,7 @@ impl Servers {
             };
             let response = runtime.until(runtime.mono().plus_ms(limit_ms), transport.send(request)).await;
             outcome =
-                response.unwrap_or_else(|| Err(format!("no answer within {} s", limit_ms as f64 / 1e3)));
+                response.unwrap_or_else(|| Err(format!("no response within {} s", limit_ms as f64 / 1e3)));
             if matches!(outcome, Ok((..500, _))) {
                 self.last_good_index.store(index, Ordering::Relaxed);
                 break;

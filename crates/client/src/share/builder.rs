@@ -1,4 +1,4 @@
-//! A share consumer's settings.
+//! The builder for a share consumer.
 
 use super::task::Shared;
 use super::{ShareConsumer, ShareHandle};
@@ -8,7 +8,7 @@ use crate::core::share::Settings;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
-/// Makes a [`ShareConsumer`].
+/// Configures and connects a [`ShareConsumer`]. Create one with [`ShareConsumer::builder`].
 #[derive(Debug)]
 #[must_use]
 pub struct ShareConsumerBuilder {
@@ -21,27 +21,34 @@ impl ShareConsumerBuilder {
         Self { bootstrap, topics: None }
     }
 
-    /// Any of the [properties](crate::properties): `.set("share.acquire.mode", "record_limit")`.
+    /// Sets one of the [properties](crate::properties), for example
+    /// `.set("share.acquire.mode", "record_limit")`.
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
         self.bootstrap = self.bootstrap.set(key, value);
         self
     }
 
-    /// `group.id`. Where a new group begins is its own setting, `share.auto.offset.reset`: by default at the end.
+    /// Sets `group.id`.
+    ///
+    /// A new group starts at the end of each partition. To change that, set `share.auto.offset.reset` in the
+    /// group's configuration on the cluster.
     pub fn group(self, group_id: &str) -> Self {
         self.set("group.id", group_id)
     }
 
-    /// As [`ShareConsumer::subscribe`].
+    /// Sets the topics to consume. See [`ShareConsumer::subscribe`].
     pub fn subscribe(mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Self {
         self.topics = Some(topics.into_iter().map(|topic| topic.as_ref().to_owned()).collect());
         self
     }
 
-    /// Asks a broker for metadata. The group is joined with the first poll.
+    /// Connects to the cluster, requests its metadata, and returns the consumer. The consumer joins its group
+    /// at the first poll.
     ///
     /// # Errors
-    /// A wrong property or name; no broker answers, or none lets the client in.
+    ///
+    /// Fails if a property or a topic name is invalid, no broker responds, or the TLS handshake or
+    /// authentication fails.
     pub async fn connect(self) -> Result<ShareConsumer, Error> {
         self.connect_boxed().await
     }

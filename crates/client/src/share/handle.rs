@@ -1,4 +1,4 @@
-//! What may be done to a share consumer from any task.
+//! The operations on a share consumer that are available from any task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,28 +11,38 @@ use crate::error::Error;
 use crate::partition::Partitions;
 use crate::records::ConsumedRecord;
 
-/// Acknowledges, commits and stops, also while another task polls.
+/// A handle to a [`ShareConsumer`](crate::ShareConsumer). It can acknowledge records, commit and stop the
+/// consumer, even while another task is polling.
 #[derive(Clone)]
 pub struct ShareHandle(pub(crate) Arc<Shared>);
 
 impl ShareHandle {
-    /// Says what becomes of a record. That leaves with the next fetch, or by itself soon; [`commit`](Self::commit) tells
-    /// whether it has counted.
+    /// Acknowledges a record with the outcome `kind`.
+    ///
+    /// The acknowledgement is sent with the next fetch, or in a separate request after a short delay. Use
+    /// [`commit`](Self::commit) to find out whether it succeeded.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`]: it is acknowledged already, or its lock or the connection to its leader has ended. In those two
-    /// cases it comes again, to any member.
+    ///
+    /// Returns [`Error::NotAssigned`] if the record is already acknowledged, its lock has expired, or the
+    /// connection to its leader has closed. In the last two cases, the record is delivered again, to any
+    /// member.
     pub fn acknowledge(&self, record: &ConsumedRecord<'_>, kind: Acknowledge) -> Result<(), Error> {
         self.0.change(|core, now| core.acknowledge(now, (record.topic_partition(), record.offset()), kind))
     }
 
-    /// Ends when the leaders have answered all that was acknowledged so far. It fails if any acknowledgement since the last
-    /// commit has: those records may come again. What was accepted before a commit that succeeds never does.
+    /// Returns a future that completes when the leaders have responded to all acknowledgements made so far.
+    ///
+    /// The future fails if any acknowledgement since the previous commit has failed, in which case those
+    /// records may be delivered again. A record that was accepted before a successful commit is never
+    /// delivered again.
     pub fn commit(&self) -> Commit {
         Commit::of(Ok(Some(self.0.change(|core, now| core.commit(now)))))
     }
 
-    /// Makes every poll, one that waits too, give `None`. Acknowledgements work until `close`.
+    /// Stops the consumer. Every poll then returns `None`, including one that is already waiting.
+    ///
+    /// You can still acknowledge records until the consumer is closed.
     pub fn stop(&self) {
         if !self.0.change(|core, _| std::mem::replace(&mut core.is_stopped, true)) {
             self.0.stopped.keep(());
@@ -44,20 +54,23 @@ impl ShareHandle {
         self.0.stopped.wait().await;
     }
 
-    /// The partitions that it fetches from; other members may have them too.
+    /// Returns the partitions that the consumer fetches from. They may be assigned to other members too.
     #[must_use]
     pub fn assignment(&self) -> Partitions {
         self.0.change(|core, _| core.assignment())
     }
 
-    /// Counts under Kafka's names: `records-consumed-total`, `acknowledgements-error-total` and others. An acknowledgement
-    /// counts once it is answered, or has failed.
+    /// Returns the consumer's metrics under their Kafka names, such as `records-consumed-total` and
+    /// `acknowledgements-error-total`.
+    ///
+    /// An acknowledgement is counted when the leader has responded to it or it has failed.
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
         self.0.change(|core, _| core.metrics())
     }
 
-    /// Over this consumer's connections: [`Admin::share_group_offsets`] has the group's lag.
+    /// Returns an admin client that shares this consumer's connections. For example,
+    /// [`Admin::share_group_offsets`] reports the group's lag.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::over(self.0.cluster.clone())

@@ -1,4 +1,5 @@
-//! The share consumer: a task of its own keeps the group and the sessions; records are unpacked on the task that polls.
+//! The share consumer. A background task maintains the group membership and the share sessions, and records
+//! are decoded on the task that polls.
 
 mod builder;
 mod handle;
@@ -14,30 +15,64 @@ use crate::consumer::Commit;
 use crate::error::Error;
 use crate::records::Records;
 
-/// Works off topics as a queue, as a member of a share group (KIP-932): any number of members read one partition, and each
-/// record is locked for one of them until it is acknowledged. It has all methods of [`ShareHandle`] too: `acknowledge`, `commit`.
+/// Consumes topics like a queue, as a member of a share group (KIP-932).
 ///
-/// The next poll, or a commit, accepts all records of which nothing else was said. With `share.acknowledgement.mode=explicit`
-/// they stay this member's until they are acknowledged or their locks end. [`close`](Self::close) and dropping release the rest.
+/// Any number of members can read the same partition. Each record is locked for one member until that member
+/// acknowledges it. This type dereferences to [`ShareHandle`], which provides `acknowledge`, `commit` and
+/// `stop`.
+///
+/// # Acknowledgement
+///
+/// By default, the next poll or commit accepts all records that you have not acknowledged in another way.
+/// With `share.acknowledgement.mode=explicit`, records stay with this member until you acknowledge them or
+/// their locks expire. Calling [`close`](Self::close) or dropping the consumer releases all unacknowledged
+/// records.
+///
+/// # Examples
+///
+/// ```no_run
+/// use klamm_client::{Acknowledge, ShareConsumer};
+///
+/// # async fn run() -> Result<(), klamm_client::Error> {
+/// let builder = ShareConsumer::builder("localhost:9092").group("workers");
+/// let mut consumer = builder.subscribe(["jobs"]).connect().await?;
+/// while let Some(records) = consumer.poll().await? {
+///     for record in &records {
+///         match record.decode::<&str>() {
+///             Ok(job) => println!("{job}"),
+///             Err(_) => consumer.acknowledge(&record, Acknowledge::Reject)?,
+///         }
+///     }
+/// }
+/// consumer.close().await
+/// # }
+/// ```
 pub struct ShareConsumer {
     handle: ShareHandle,
     scratch: std::sync::Mutex<Box<Scratch>>,
 }
 
 impl ShareConsumer {
-    /// Says where from, in which group, and what to read.
+    /// Returns a builder for a share consumer of the cluster `from`. Use it to set the group, the topics and
+    /// other properties.
     pub fn builder(from: impl Into<Bootstrap>) -> ShareConsumerBuilder {
         ShareConsumerBuilder::new(from.into())
     }
 
-    /// The next records; `None` once it is [stopped](ShareHandle::stop). Cancel-safe: what a cancelled poll has acquired is
-    /// given by the next.
+    /// Waits for the next records. Returns `None` once the consumer has been [stopped](ShareHandle::stop).
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Records that a cancelled poll has acquired are returned by the next poll.
     ///
     /// # Errors
-    /// A topic does not exist or may not be read, a batch cannot be read, the group refuses. Polling may go on after any
-    /// error but [`Error::NotLetIn`]. A broker that is away is waited for, and is no error.
+    ///
+    /// Fails if a topic does not exist or the client is not authorized to read it, if a batch cannot be read,
+    /// or if the group rejects the member. You can keep polling after any error except [`Error::NotLetIn`].
+    /// An unavailable broker is not an error: the poll waits for it.
     pub async fn poll(&mut self) -> Result<Option<Records>, Error> {
-        // On a runtime of one thread a caller that always finds records would starve heartbeats.
+        // On a single-threaded runtime, a caller that always finds records would otherwise starve the
+        // heartbeats.
         tokio::task::coop::consume_budget().await;
         let Self { handle: ShareHandle(shared), scratch } = self;
         let _polling = task::Polling::begin(shared);
@@ -52,7 +87,8 @@ impl ShareConsumer {
                 shared.news.raised().await;
                 continue;
             }
-            let scratch = scratch.get_mut().expect("never locked");
+            let scratch =
+                scratch.get_mut().expect("the scratch mutex is never locked, so it cannot be poisoned");
             let unpacked =
                 deliveries.into_iter().map(|it| it.unpack(&shared.settings.consumer, scratch)).collect();
             if let Some(records) = shared.change(|core, now| core.hand_out(now, unpacked)) {
@@ -61,30 +97,35 @@ impl ShareConsumer {
         }
     }
 
-    /// Reads these topics in place of those before.
+    /// Subscribes to `topics`, replacing the previous subscription.
     ///
     /// # Errors
-    /// There is none, or a name is no topic's name.
+    ///
+    /// Fails if `topics` is empty or contains an invalid topic name.
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Result<(), Error> {
         let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect_ordered();
         self.0.change(|core, _| core.subscribe(topics))
     }
 
-    /// From the next fetch on, in the place of `max.poll.records`: for who has room for so many.
+    /// Overrides `max.poll.records`, starting with the next fetch.
+    ///
+    /// Use it to acquire only as many records as you currently have capacity for.
     pub fn set_max_poll_records(&mut self, count: usize) {
         self.0.change(|core, _| core.records_max = count.max(1));
     }
 
-    /// To acknowledge and stop from other tasks.
+    /// Returns a handle with which other tasks can acknowledge records and stop the consumer.
     #[must_use]
     pub fn handle(&self) -> ShareHandle {
         self.handle.clone()
     }
 
-    /// Sends what is acknowledged, releases all other records, and leaves the group; within `default.api.timeout.ms`.
+    /// Sends the pending acknowledgements, releases all other records, and leaves the group. This takes at
+    /// most `default.api.timeout.ms`.
     ///
     /// # Errors
-    /// Acknowledgements that were still on their way have failed.
+    ///
+    /// Fails if any of the pending acknowledgements fails.
     pub async fn close(self) -> Result<(), Error> {
         let shared = self.0.clone();
         let answered = Commit::of(Ok(Some(shared.change(|core, _| core.close()))));
@@ -103,7 +144,10 @@ impl std::ops::Deref for ShareConsumer {
 
 impl Drop for ShareConsumer {
     fn drop(&mut self) {
-        self.0.change(|core, _| (core.is_closing, core.needs_poll) = (true, true));
+        self.0.change(|core, _| {
+            core.is_closing = true;
+            core.needs_poll = true;
+        });
         self.0.cluster.runtime.block_if_outside(Box::pin(async { _ = self.0.closed.wait().await }));
     }
 }

@@ -1,4 +1,5 @@
-//! The share consumer's task: it sends what the core asks for, and brings it the answers.
+//! The share consumer's background task. It sends the state machine's requests and passes the responses back
+//! to it.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,7 +19,7 @@ pub(crate) struct Shared {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) settings: Arc<Settings>,
     core: Mutex<Core>,
-    /// For the poll that waits.
+    /// Wakes the poll that is waiting for records.
     pub(super) news: Signal,
     pub(super) stopped: Promise<()>,
     pub(super) closed: Promise<()>,
@@ -46,7 +47,7 @@ impl Shared {
         this
     }
 
-    /// Wakes the task only if the core says so.
+    /// Applies a change to the state machine, and wakes the background task only if it has work to do.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Core, MonoMs) -> T) -> T {
         let mut core = lock(&self.core);
         let result = change(&mut core, self.cluster.runtime.mono());
@@ -58,7 +59,7 @@ impl Shared {
     }
 }
 
-/// Lives as long as a poll, also one that is cancelled.
+/// A guard that marks a poll as in progress. Dropping it ends the poll, even if the poll was cancelled.
 pub(super) struct Polling<'a>(&'a Shared);
 
 impl<'a> Polling<'a> {
@@ -80,8 +81,8 @@ struct Task {
     has_finished: bool,
 }
 
-/// The runtime drops an unfinished task when it shuts down. Waiting callers are then woken, and the group is left over a new
-/// connection. The leaders release the member's records when its old connections close.
+/// The runtime drops an unfinished task when it shuts down. The task then wakes waiting callers and leaves
+/// the group over a new connection. The leaders release the member's records when its old connections close.
 impl Drop for Task {
     fn drop(&mut self) {
         let cluster = &self.shared.cluster;
@@ -100,11 +101,14 @@ impl Drop for Task {
 impl Task {
     async fn run(mut self) {
         let shared = self.shared.clone();
-        let (cluster, runtime) = (&shared.cluster, &*shared.cluster.runtime);
-        let (mut wake_at, mut gives_up_at) = (runtime.mono(), NEVER);
+        let cluster = &shared.cluster;
+        let runtime = &*shared.cluster.runtime;
+        let mut wake_at = runtime.mono();
+        let mut gives_up_at = NEVER;
         loop {
             let answers = self.calls.next(runtime, &cluster.signal, wake_at).await;
-            let (mut timer, view) = (Timer::at(runtime.mono()), cluster.view());
+            let mut timer = Timer::at(runtime.mono());
+            let view = cluster.view();
             let mut core = lock(&shared.core);
             answers.into_iter().for_each(|handle| handle(&mut core, timer.now));
             if !Arc::ptr_eq(&view, &core.view) {
@@ -133,7 +137,8 @@ impl Task {
                 let coordinator = Target::Coordinator(KeyType::Group, self.shared.settings.group_id.clone());
                 self.ask((coordinator, Lane::Group), request, Core::handle_heartbeat);
             }
-            // A session ends with the connection that has opened it, so both go the same way.
+            // A session ends with the connection that opened it, so fetches and acknowledgements use the same
+            // connection.
             Action::Leader(node, Request::Fetch(request)) => {
                 let handle = move |core: &mut Core, now, answer| core.handle_fetched(now, node, answer);
                 self.ask((Target::Broker(node), Lane::Records), request, handle);
