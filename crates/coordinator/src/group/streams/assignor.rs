@@ -1,11 +1,13 @@
-//! The assignor `sticky`: tasks stay where their state is, as far as an even load allows.
+//! The `sticky` assignor, which keeps tasks where their state is, as far as an even load allows.
 //!
-//! An active task goes to who had it, else to who has a copy of its state, else to the least loaded process. So does each
-//! standby, but first of all to a process whose tags differ from those of the task's other holders.
+//! An active task goes to its previous owner, or else to a member with a copy of its state, or else to the
+//! least loaded process. Standby tasks follow the same order, but above all prefer a process whose tags
+//! differ from those of the task's other holders.
 //!
-//! Invariants, whatever the members had before:
-//! - every task is active on one member, and the members' numbers of active tasks differ by one at most;
-//! - a task with state has as many standbys as are wanted and as there are other processes, each on another one.
+//! These invariants hold regardless of the previous assignment:
+//! - Every task is active on exactly one member, and the members' active task counts differ by at most one.
+//! - A stateful task has the configured number of standbys, limited by the number of other processes, and
+//!   each is on a different process.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,23 +16,25 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::tasks::{Role, Task, Tasks};
 
-/// As StreamsGroupDescribe tells it.
+/// The assignor name that StreamsGroupDescribe reports.
 pub(super) const NAME: &str = "sticky";
-/// Among so many of the least loaded processes one with other tags is looked for: it bounds the work for a standby.
+/// How many of the least loaded processes are searched for one with different tags. This bounds the work per
+/// standby.
 const COMPARED_MAX: usize = 256;
 
-/// A member as the assignor sees it.
+/// The assignor's view of a member.
 pub(super) struct Worker<'a> {
     pub process_id: &'a str,
-    /// Its value for each tag that the group spreads standbys over.
+    /// The member's value for each tag that the group spreads standbys over.
     pub tags: Vec<Option<&'a str>>,
-    /// Its target until now.
+    /// The member's current target assignment.
     pub had: Option<&'a Tasks>,
-    /// How far it has the state of tasks on its disk.
+    /// The offset up to which the member has each task's state on disk.
     pub restored: Option<&'a BTreeMap<Task, i64>>,
 }
 
-/// What each of `workers` shall have, in their order. `tasks` tells how many standbys each wants.
+/// Returns the target assignment of each of `members`, in the same order. `tasks` gives the desired number of
+/// standbys for each task.
 pub(super) fn assign(workers: &[Worker<'_>], tasks: &BTreeMap<Task, usize>) -> Vec<Tasks> {
     if workers.is_empty() {
         return Vec::new();
@@ -42,13 +46,13 @@ pub(super) fn assign(workers: &[Worker<'_>], tasks: &BTreeMap<Task, usize>) -> V
     table.hands
 }
 
-/// A task while it is dealt.
+/// A task while it is being assigned.
 struct Slot<'a> {
     task: &'a Task,
     holders_wanted: usize,
-    /// Workers that have its state, the best first, with the role that they had.
+    /// The members that have the task's state, best first, with their previous role.
     claims: Vec<(Role, Reverse<i64>, usize)>,
-    /// Workers; the first is the active one.
+    /// The members that the task is assigned to. The first has the active task.
     holders: Vec<usize>,
 }
 
@@ -60,7 +64,7 @@ fn slots<'a>(
     let mut claims = BTreeMap::<&Task, Vec<_>>::new();
     for (index, worker) in workers.iter().enumerate() {
         let had = worker.had.into_iter().flatten().map(|(task, role)| (task, *role));
-        // State that only lies on a disk ranks behind state that is kept up.
+        // State that is only on disk ranks below state that is kept up to date.
         let on_disk = worker.restored.into_iter().flatten().map(|(task, _)| (task, Role::Warmup));
         for (task, role) in had.chain(on_disk) {
             let offset = worker.restored.and_then(|offsets| offsets.get(task)).copied().unwrap_or(0);
@@ -83,12 +87,12 @@ fn slots<'a>(
 #[derive(Default)]
 struct Process {
     task_count: usize,
-    /// By their numbers of tasks.
+    /// The process's members, ordered by their task count.
     workers: BTreeSet<(usize, usize)>,
 }
 
 impl Process {
-    /// Tasks a worker, in fixed point.
+    /// Returns the number of tasks per member, in fixed point.
     fn load(&self) -> u64 {
         ((self.task_count as u64) << 32) / self.workers.len() as u64
     }
@@ -100,15 +104,17 @@ struct Table<'a> {
     process_of: Vec<usize>,
     processes: Vec<Process>,
     by_load: BTreeSet<(u64, usize)>,
-    /// What every worker may have.
+    /// The number of tasks that every member may have.
     quota: usize,
-    /// How many may still get one more than that.
+    /// How many members may still get one task more than the quota.
     extra_count: usize,
 }
 
 impl<'a> Table<'a> {
     fn new(workers: &'a [Worker<'a>]) -> Self {
-        let (mut places, mut processes, mut process_of) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut places = BTreeMap::new();
+        let mut processes = Vec::new();
+        let mut process_of = Vec::new();
         for (index, worker) in workers.iter().enumerate() {
             let place = *places.entry(worker.process_id).or_insert(processes.len());
             processes.resize_with(places.len(), Process::default);
@@ -122,7 +128,8 @@ impl<'a> Table<'a> {
 
     fn deal_active(&mut self, slots: &mut [Slot<'_>]) {
         self.set_quota(slots.len());
-        // Who has too many keeps some of each subtopology: they differ in their work.
+        // A member over its quota keeps some tasks of each subtopology, because subtopologies differ in their
+        // workload.
         slots.sort_by_key(|slot| slot.task.partition);
         for rank in [Role::Active, Role::Standby, Role::Warmup] {
             for slot in slots.iter_mut().filter(|slot| slot.holders.is_empty()) {
@@ -137,7 +144,7 @@ impl<'a> Table<'a> {
         for slot in slots.iter_mut().filter(|slot| slot.holders.is_empty()) {
             let worker =
                 self.neighbours(slot).chain(self.least_loaded()).find(|worker| self.has_room(*worker));
-            self.give(slot, worker.expect("the quotas add up to the tasks"));
+            self.give(slot, worker.expect("the quotas add up to the number of tasks"));
         }
     }
 
@@ -156,7 +163,7 @@ impl<'a> Table<'a> {
                 self.give(slot, worker);
             }
         }
-        // Beyond the quota if need be: a standby is worth more than an even load (KAFKA-20899).
+        // Exceed the quota if necessary, because a standby matters more than an even load (KAFKA-20899).
         for slot in slots {
             while let Some(worker) = self.best_standby(slot) {
                 self.give(slot, worker);
@@ -164,7 +171,8 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Who is to get it if nobody has its state; `None` if it has all its standbys.
+    /// Returns the best member for the task's next standby if no member has its state, or `None` if the task
+    /// has all of its standbys.
     fn best_standby(&self, slot: &Slot<'_>) -> Option<usize> {
         if slot.holders.len() >= slot.holders_wanted {
             return None;
@@ -178,7 +186,7 @@ impl<'a> Table<'a> {
         slot.holders.iter().all(|holder| self.process_of[*holder] != self.process_of[worker])
     }
 
-    /// How often a tag of the worker is not known to differ from a holder's.
+    /// Counts how often one of the member's tags is not known to differ from that of a holder of the task.
     fn clashes(&self, slot: &Slot<'_>, worker: usize) -> usize {
         let pairs = slot
             .holders
@@ -187,12 +195,12 @@ impl<'a> Table<'a> {
         pairs.filter(|(theirs, own)| own.is_none() || theirs == own).count()
     }
 
-    /// One worker of each process that has the task's state: they share a disk.
+    /// Returns one member of each process that has the task's state. The members of a process share a disk.
     fn neighbours(&self, slot: &Slot<'_>) -> impl Iterator<Item = usize> {
         slot.claims.iter().filter_map(|(.., worker)| self.idlest_of(self.process_of[*worker]))
     }
 
-    /// One worker of each process, that of the least loaded first.
+    /// Returns one member of each process, starting with the least loaded process.
     fn least_loaded(&self) -> impl Iterator<Item = usize> {
         self.by_load.iter().filter_map(|(_, place)| self.idlest_of(*place))
     }
@@ -212,7 +220,8 @@ impl<'a> Table<'a> {
     }
 
     fn give(&mut self, slot: &mut Slot<'_>, worker: usize) {
-        let (count, place) = (self.hands[worker].len(), self.process_of[worker]);
+        let count = self.hands[worker].len();
+        let place = self.process_of[worker];
         let role = if slot.holders.is_empty() { Role::Active } else { Role::Standby };
         self.hands[worker].insert((slot.task.clone(), role));
         slot.holders.push(worker);
@@ -256,9 +265,9 @@ mod tests {
     }
 
     proptest! {
-        /// With KAFKA-20899: no standby is left out while a process could take it.
+        /// Also covers KAFKA-20899: no standby is left unassigned while a process could take it.
         #[test]
-        fn k6_every_task_has_its_holders_on_processes_apart(
+        fn every_task_has_its_holders_on_distinct_processes(
             count in 0..20_i32,
             standby_count in 0..3_usize,
             drawn in vec((0..4_usize, vec((0..22_i32, any::<bool>()), 0..8)), 1..9),
@@ -286,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn k6_a_lost_task_goes_to_its_standby_and_standbys_stay() {
+    fn task_of_a_departed_member_goes_to_its_standby_and_other_standbys_stay() {
         let had = [[(task(0), Role::Standby)].into(), Tasks::new(), [(task(0), Role::Standby)].into()];
         let hands = assign(&workers(&["a", "b", "c"], &had), &tasks(1, 1));
         assert_eq!(hands, [[(task(0), Role::Active)].into(), Tasks::new(), had[2].clone()]);
@@ -294,21 +303,23 @@ mod tests {
     }
 
     #[test]
-    fn k6_after_a_restart_a_task_goes_to_who_has_most_of_its_state() {
-        let (little, much) = ([(task(0), 5)].into(), [(task(0), 50)].into());
+    fn after_a_restart_a_task_goes_to_the_member_with_most_of_its_state() {
+        let little = [(task(0), 5)].into();
+        let much = [(task(0), 50)].into();
         let mut workers = workers(&["a", "b", "c"], &[]);
-        (workers[1].restored, workers[2].restored) = (Some(&little), Some(&much));
+        workers[1].restored = Some(&little);
+        workers[2].restored = Some(&much);
         assert_eq!(active(&assign(&workers, &tasks(1, 0))[2]), [0]);
     }
 
     #[test]
-    fn k6_new_tasks_spread_over_processes() {
+    fn new_tasks_are_spread_over_processes() {
         let hands = assign(&workers(&["a", "a", "b", "b"], &[]), &tasks(2, 0));
         assert_eq!(Vec::from_iter(hands.iter().map(Tasks::len)), [1, 0, 1, 0]);
     }
 
     #[test]
-    fn k6_a_standby_moves_to_another_zone() {
+    fn standby_moves_to_another_zone() {
         let had = [[(task(0), Role::Active)].into(), [(task(0), Role::Standby)].into()];
         let mut workers = workers(&["a", "b", "c"], &had);
         workers

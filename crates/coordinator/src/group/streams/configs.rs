@@ -1,4 +1,4 @@
-//! What a streams group's configuration says: its own, else the broker's.
+//! The effective configuration of a streams group: its own overrides, or else the broker's defaults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 use super::super::GroupCtx;
 use super::super::settings::{StreamsGroupSettings, own_number};
 
-/// Of the group `id`.
+/// Returns the configuration of the group `id`.
 pub(super) fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
     let broker = &cx.settings.streams;
     let Some(own) = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone())) else {
@@ -33,7 +33,7 @@ pub(super) fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
     }
 }
 
-/// Those that a target depends on, as the group's record has them.
+/// Returns the settings that the target assignment depends on, as they are stored in the group's record.
 pub(super) fn of_assignment(configs: &StreamsGroupSettings) -> BTreeMap<String, String> {
     let mut noted = BTreeMap::from([("num.standby.replicas".to_owned(), configs.standby_count.to_string())]);
     if !configs.rack_tags.is_empty() {

@@ -1,4 +1,4 @@
-//! StreamsGroupDescribe, versions 0 and 1: a group as it is, one answer per group.
+//! StreamsGroupDescribe, versions 0 and 1, which returns the current state of each requested group.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,8 @@ impl GroupCoordinator {
     }
 }
 
-/// With the partitions that internal topics have in `image`; without one, as the application gave them.
+/// Describes a topology. Internal topics have their partition counts from `image`, or the counts that the
+/// application specified if there is no image.
 fn describe_topology(topology: &Topology, image: Option<&MetadataImage>) -> described::Topology {
     let describe = |topic: &TopicInfo| described::TopicInfo {
         name: topic.name.clone(),

@@ -1,7 +1,8 @@
-//! Which member's endpoint answers interactive queries for which partitions.
+//! The mapping from partitions to the member endpoints that serve interactive queries for them.
 //!
-//! Members only hand the epoch of this back. Here it is a hash of what they were told and no counter: one that began
-//! anew with a load would meet a member's number again, and leave it with old endpoints.
+//! Members only echo the epoch of this mapping. Here the epoch is a hash of the mapping rather than a
+//! counter. A counter would restart after a load and could reach a member's old value again, which would
+//! leave that member with stale endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,8 @@ use super::tasks::Role;
 use super::topology::sources;
 
 impl Plan<'_, '_> {
-    /// One entry for all threads of an instance: clients before KAFKA-20782 keep the last of an endpoint's entries.
+    /// Returns one entry per endpoint, which covers all threads of an instance. Clients before KAFKA-20782
+    /// only keep an endpoint's last entry.
     pub fn endpoints<'m>(&self, members: impl Iterator<Item = &'m Member>) -> Vec<EndpointToPartitions> {
         let mut by_endpoint = BTreeMap::<_, Vec<_>>::new();
         for (member, endpoint) in members.filter_map(|it| Some((it, it.profile.user_endpoint.as_ref()?))) {
@@ -37,7 +39,7 @@ impl Plan<'_, '_> {
         let tasks = members.iter().flat_map(|member| member.progress.assigned.iter());
         for (task, _) in tasks.filter(|(_, role)| (*role == Role::Active) == is_active) {
             for topic in self.topology.subtopology(&task.subtopology).into_iter().flat_map(sources) {
-                // A source may be narrower than its subtopology.
+                // A source topic may have fewer partitions than its subtopology has tasks.
                 if partition_count(self.cx.image, topic).is_some_and(|count| task.partition < count) {
                     by_topic.entry(topic).or_default().insert(task.partition);
                 }
@@ -51,10 +53,11 @@ impl Plan<'_, '_> {
     }
 }
 
-/// The same in any order. 0, with which members begin, for none; else positive.
+/// Returns the epoch of these endpoints, independent of their order. It is 0, the members' initial value, if
+/// there are none, and positive otherwise.
 pub(super) fn epoch_of(endpoints: &[EndpointToPartitions]) -> i32 {
     let sum = endpoints.iter().map(hash).fold(0, u64::wrapping_add);
-    i32::try_from(sum >> 33).expect("31 bits").max(i32::from(!endpoints.is_empty()))
+    i32::try_from(sum >> 33).expect("the value fits in 31 bits").max(i32::from(!endpoints.is_empty()))
 }
 
 fn hash(endpoint: &EndpointToPartitions) -> u64 {

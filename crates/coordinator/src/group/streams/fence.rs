@@ -1,6 +1,6 @@
-//! Members that go: they left, they were silent for too long, or they did not give up their tasks in time.
+//! Fencing of members that left, whose session expired, or that did not revoke their tasks in time.
 //!
-//! Invariant: every member has a timer of its session; a timer of one that is gone does nothing.
+//! Invariant: every member has a session timer, and a timer for a member that no longer exists has no effect.
 
 use std::sync::Arc;
 
@@ -69,7 +69,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// These records of the group were not written: their members are watched as after a load.
+    /// Handles the rejection of these records of the group. The timers of the affected members are restarted
+    /// as after a load.
     pub(in crate::group) fn refused_streams(
         &mut self,
         cx: &GroupCtx<'_>,
@@ -83,7 +84,8 @@ impl GroupCoordinator {
             return;
         };
         let soft = self.streams_soft.entry(id.clone()).or_default();
-        (soft.survey, soft.endpoint_epoch) = (None, None);
+        soft.survey = None;
+        soft.endpoint_epoch = None;
         for record in records {
             let GroupRecord::StreamsGroupCurrentMemberAssignment(key, _) = record else { continue };
             if let Some((member_id, member)) = group.members().get_key_value(&*key.member_id) {
@@ -100,7 +102,8 @@ impl StreamsGroup {
         self.members().iter().for_each(|(member_id, member)| watch(cx, id, member_id, member, out));
     }
 
-    /// Static members stay in the group when they have stopped, and shall be able to start again.
+    /// Returns whether all members other than `member_id` have stopped. Static members stay in the group
+    /// after they stop, and must be able to start again.
     fn have_all_stopped_but(&self, member_id: &Arc<str>) -> bool {
         self.members().iter().all(|(id, other)| id == member_id || other.progress.epoch == STATIC_LEAVE_EPOCH)
     }
@@ -109,13 +112,13 @@ impl StreamsGroup {
         remove(id, member_id, out);
         out.write(records::epoch(id, self.epoch + 1, &self.basis));
         if self.members().len() == 1 {
-            // No other record has a time; from this one on the group's offsets grow old.
+            // This is the only record with a timestamp, and offset expiration counts from it.
             out.write(records::target_epoch(id, self.epoch + 1, cx.wall.0));
         }
     }
 }
 
-/// Takes the member's records and timers away.
+/// Writes the member's tombstones and cancels its timers.
 pub(super) fn remove(id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
     out.records.extend(records::member_tombstones(id, member_id));
     for timer in [StreamsTimer::Session, StreamsTimer::Rebalance] {
@@ -123,7 +126,7 @@ pub(super) fn remove(id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome
     }
 }
 
-/// The member has the whole of its timeouts from now on.
+/// Restarts the member's session timer and, if it is revoking tasks, its rebalance timer.
 fn watch(cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, member: &Member, out: &mut GroupOutcome) {
     set_timer(
         cx,

@@ -1,6 +1,7 @@
-//! A streams group as its records say it, and what is known of it beside them.
+//! The durable and soft state of a streams group.
 //!
-//! Invariant: the indexes say what the members say, in whichever order their records come.
+//! Invariant: the indexes are consistent with the members, regardless of the order in which their records are
+//! applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,69 +14,69 @@ use super::reconcile::Progress;
 use super::tasks::{Role, Task, Tasks};
 use super::topology::Topology;
 
-/// Where Kafka's groups begin: there is an assignment, of nothing, to nobody.
+/// As in Kafka, a new group starts at this epoch with an empty assignment.
 pub(super) const FIRST_EPOCH: i32 = 1;
-/// In the place of a topology's epoch.
+/// The value of `validated_topology_epoch` while the topology is not validated.
 pub(super) const NOT_VALIDATED: i32 = -1;
 
 /// A streams group.
 #[derive(Debug)]
 pub struct StreamsGroup {
-    /// Rises whenever the target must be computed again.
+    /// The group epoch, which is bumped whenever the target assignment must be recomputed.
     pub(super) epoch: i32,
     pub(super) basis: Basis,
     pub(super) topology: Option<Arc<Topology>>,
-    /// The group epoch that the target was computed for.
+    /// The group epoch that the target assignment was computed for.
     pub(super) assignment_epoch: i32,
-    /// When it was, wall clock, or when the last member went; 0 if that is not known.
+    /// When the target assignment was computed or the last member left (wall clock), or 0 if unknown.
     pub(super) assignment_timestamp: i64,
-    /// Who is not in it shall have nothing.
+    /// The target assignment by member id. A member without an entry gets no tasks.
     pub(super) targets: BTreeMap<Arc<str>, Tasks>,
     members: BTreeMap<Arc<str>, Member>,
     /// Member ids by instance id.
     static_members: BTreeMap<Arc<str>, Arc<str>>,
-    /// Who has a task, or has not given it up yet.
+    /// The members that own each task or have not revoked it yet.
     holders: BTreeMap<Task, Vec<(Arc<str>, Role)>>,
     with_endpoint: BTreeSet<Arc<str>>,
 }
 
-/// What a target depends on beside the members.
+/// The inputs of a target assignment, apart from the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Basis {
     pub metadata_hash: i64,
-    /// The topology's epoch while all its topics are as it needs them.
+    /// The topology's epoch, as long as all topics exist and are partitioned as the topology requires.
     pub validated_topology_epoch: i32,
     pub configs: BTreeMap<String, String>,
 }
 
-/// What a member says of itself; its tags are in order.
+/// The metadata that a member reports about itself. Its tags are sorted.
 pub(super) type Profile = StreamsGroupMemberMetadataValue;
 
-/// One thread of the application.
+/// A member, which is one stream thread of the application.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     pub profile: Profile,
     pub progress: Arc<Progress>,
 }
 
-/// What a reload forgets, and the going of the last member. Kept beside the group: it begins before the group's first
-/// record is applied.
+/// The state that is discarded by a reload or when the last member leaves. It is stored separately from the
+/// group, because it starts before the group's first record is applied.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Soft {
     pub(super) survey: Option<Survey>,
-    /// The initial delay is not over.
+    /// Whether the initial rebalance delay is still running.
     pub(super) is_gathering: bool,
-    /// The member that has asked all to stop.
+    /// The member that requested the shutdown of the application.
     pub(super) shutdown_by: Option<Arc<str>>,
-    /// Why internal topics were not created, and until when nobody tries again.
+    /// Why the internal topics could not be created, and the earliest time for another attempt.
     pub(super) creation_failure: Option<(String, MonoMs)>,
-    /// Of the members as they are applied; `None` if it is to be computed.
+    /// The endpoint epoch for the members as currently applied, or `None` if it must be recomputed.
     pub(super) endpoint_epoch: Option<i32>,
-    /// By member id.
+    /// The reported task offsets, by member id.
     pub(super) restored: BTreeMap<Arc<str>, Restored>,
 }
 
-/// The topology beside one version of the cluster's topics.
+/// The topology's layout for one version of the cluster's topics.
 #[derive(Clone, Debug)]
 pub(super) struct Survey {
     pub topics_version: u64,
@@ -83,7 +84,8 @@ pub(super) struct Survey {
     pub layout: Arc<Layout>,
 }
 
-/// How far a member has the state of tasks, and how far their changelogs go: sums of offsets.
+/// How far a member has restored each task's state, and where each task's changelogs end. Both are sums of
+/// offsets.
 #[derive(Debug, Default)]
 pub(super) struct Restored {
     pub offsets: BTreeMap<Task, i64>,
@@ -128,7 +130,7 @@ impl StreamsGroup {
         self.with_endpoint.iter().map(|id| (id, &self.members[id]))
     }
 
-    /// Makes the member if it is not there.
+    /// Applies `change` to a member, creating the member if it does not exist.
     pub(super) fn change_member(&mut self, id: &str, change: impl FnOnce(&mut Member)) {
         let mut member = self.remove_member(id).unwrap_or_default();
         change(&mut member);

@@ -1,6 +1,7 @@
-//! StreamsGroupHeartbeat, versions 0 and 1, of a member that joins or stays.
+//! StreamsGroupHeartbeat, versions 0 and 1, from a member that joins or stays in the group.
 //!
-//! Invariants: all that can refuse it comes before the first change; a heartbeat that changes nothing writes nothing.
+//! Invariants: every check that can reject the request runs before the first change, and a heartbeat that
+//! changes nothing writes no records.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ impl GroupCoordinator {
             _ => self.streams_beat(cx, request, version, client, out),
         });
         answered.unwrap_or_else(|refusal| {
-            let (error_code, error_message) = (refusal.error.code(), Some(refusal.message.into()));
+            let error_code = refusal.error.code();
+            let error_message = Some(refusal.message.into());
             StreamsHeartbeat {
                 response: Response { error_code, error_message, ..Default::default() },
                 ..Default::default()
@@ -54,7 +56,8 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) -> Result<StreamsHeartbeat, Refusal> {
         let id = &Arc::<str>::from(&*request.group_id);
-        let (new_group, is_joining) = (StreamsGroup::default(), request.member_epoch == 0);
+        let new_group = StreamsGroup::default();
+        let is_joining = request.member_epoch == 0;
         let group = match self.groups.get(id) {
             None if is_joining => &new_group,
             None => {
@@ -86,7 +89,7 @@ impl GroupCoordinator {
     }
 }
 
-/// The last one, unless a topic of the topology has changed.
+/// Returns the topology's layout, reusing `last` unless one of the topology's topics has changed.
 fn survey(
     cx: &GroupCtx<'_>,
     topics: &mut Topics,
@@ -105,7 +108,7 @@ fn survey(
     Ok(Survey { topics_version, metadata_hash, layout })
 }
 
-/// A heartbeat that is accepted.
+/// The context for handling a heartbeat that has passed validation.
 struct Visit<'a, 'c> {
     plan: Plan<'a, 'c>,
     sender: &'a Sender<'a>,
@@ -132,7 +135,7 @@ impl<'a> Visit<'a, '_> {
         answer
     }
 
-    /// What no record holds.
+    /// Updates the soft state and the timers.
     fn take_notes(&mut self) {
         let Plan { cx, id, group, configs, layout, .. } = self.plan;
         let member_id = &self.sender.id;
@@ -155,7 +158,8 @@ impl<'a> Visit<'a, '_> {
         }
     }
 
-    /// Writes what the member says of itself. Tells whether the assignor would take it for another one.
+    /// Writes the member's metadata. Returns the member, and whether it changed in a way that affects the
+    /// assignment.
     fn enrol(&mut self, client: &Client) -> (Member, bool) {
         let (id, member_id) = (self.plan.id, &self.sender.id);
         let Some((old_id, old)) = self.sender.known else {
@@ -164,7 +168,8 @@ impl<'a> Visit<'a, '_> {
             self.out.write(records::profile(id, member_id, Some(&profile)));
             return (Member { profile, ..Member::default() }, true);
         };
-        let (was, profile) = (&old.profile, request::profile(old.profile.clone(), self.request, client));
+        let was = &old.profile;
+        let profile = request::profile(old.profile.clone(), self.request, client);
         if old_id != member_id {
             fence::remove(id, old_id, self.out);
             self.out.write(records::target(id, member_id, Some(self.last_target().unwrap_or(&Tasks::new()))));
@@ -176,13 +181,13 @@ impl<'a> Visit<'a, '_> {
         let is_another = has_moved
             || (profile.topology_epoch, &profile.rack_id, &profile.client_tags)
                 != (was.topology_epoch, &was.rack_id, &was.client_tags);
-        // Its new process may have some of its tasks already.
+        // The member's new process may already run some of its tasks.
         let progress =
             if has_moved && self.request.member_epoch == 0 { Arc::default() } else { old.progress.clone() };
         (Member { profile, progress }, is_another)
     }
 
-    /// Raises it if a target would come out otherwise.
+    /// Returns the group epoch, after bumping it if the inputs of the target assignment have changed.
     fn group_epoch(&mut self, have_members_changed: bool, metadata_hash: i64) -> i32 {
         let Plan { id, group, configs, topology, layout, .. } = self.plan;
         let validated_topology_epoch = if layout.is_ready() { topology.epoch() } else { NOT_VALIDATED };
@@ -195,7 +200,7 @@ impl<'a> Visit<'a, '_> {
         group.epoch + 1
     }
 
-    /// The setting for which the target of `epoch` waits.
+    /// Returns the name of the setting that delays the target assignment for `epoch`, if any.
     fn delay(&self, epoch: i32) -> Option<&'static str> {
         let Plan { cx, group, configs, .. } = self.plan;
         if self.soft.is_gathering {
@@ -210,16 +215,17 @@ impl<'a> Visit<'a, '_> {
         self.plan.group.targets.get(self.sender.known?.0)
     }
 
-    /// The member's part of a new target.
+    /// Computes a new target assignment and returns the member's part of it.
     fn assign(&mut self, epoch: i32, profile: &Profile) -> Tasks {
         let mut entrants: Vec<_> = self.plan.entrants().filter(|(id, ..)| !self.sender.is(id)).collect();
-        // In its place: the target does not depend on whose heartbeat came first.
+        // Insert the member in sorted order, so that the target does not depend on whose heartbeat arrived
+        // first.
         let place = entrants.partition_point(|(id, ..)| **id < self.sender.id);
         entrants.insert(place, (&self.sender.id, profile, self.last_target()));
         self.plan.assign(epoch, &entrants, self.soft, self.out).swap_remove(place)
     }
 
-    /// Leads the member one step towards its target.
+    /// Moves the member one step towards its target assignment.
     fn lead(&mut self, member: &mut Member, target_epoch: i32, target: &Tasks) {
         let Plan { cx, id, group, .. } = self.plan;
         let is_free = &|task: &Task, role: Role| {
@@ -236,15 +242,18 @@ impl<'a> Visit<'a, '_> {
         }
     }
 
-    /// Also to a member that says it has others, or is behind with its epoch: it may have missed an answer, and be about
-    /// to begin what the one before told it.
+    /// Fills in the member's epoch, its intervals and, if they changed, its tasks.
+    ///
+    /// The tasks are also sent to a member that reports different tasks or an older epoch. It may have missed
+    /// a response and be about to start the tasks from the response before that.
     fn tell_tasks(&self, progress: &Progress, response: &mut Response) {
         response.member_id = wire(&self.sender.id);
         response.member_epoch = progress.epoch;
         response.heartbeat_interval_ms = self.plan.configs.timing.heartbeat_interval_ms;
         response.task_offset_interval_ms = self.plan.configs.task_offset_interval_ms;
         response.acceptable_recovery_lag = self.plan.configs.acceptable_recovery_lag;
-        let (epoch, before) = (self.request.member_epoch, self.sender.known.map(|(_, old)| &old.progress));
+        let epoch = self.request.member_epoch;
+        let before = self.sender.known.map(|(_, old)| &old.progress);
         if epoch == 0
             || before.is_some_and(|before| before.epoch != epoch || before.assigned != progress.assigned)
             || self.sender.owned.as_ref().is_some_and(|owned| *owned != progress.assigned)

@@ -1,7 +1,7 @@
-//! A topology beside the cluster's topics: how many partitions its internal topics need, how many tasks there are, and
-//! what keeps it from running.
+//! The layout of a topology over the cluster's topics: the partition counts of its internal topics, its
+//! number of tasks, and anything that prevents it from running.
 //!
-//! Takes any topology, in time that grows with its size and not with the square of it.
+//! Any topology is accepted as input, and the running time grows with its size, not quadratically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +16,21 @@ use super::status::StatusCode;
 use super::tasks::TASKS_MAX;
 use super::topology::{Topology, names, sources};
 
-/// Topics that a status names.
+/// The maximum number of topics that a status names.
 const NAMED_MAX: usize = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Layout {
-    /// Why nothing can be assigned.
+    /// The reason why no tasks can be assigned, if any.
     pub obstacle: Option<(StatusCode, String)>,
-    /// By subtopology; empty with an obstacle.
+    /// The number of tasks of each subtopology. It is empty if the layout is not ready.
     pub task_counts: BTreeMap<String, i32>,
     pub missing_topics: Vec<NewTopic>,
 }
 
 impl Layout {
-    /// A topology that can never run is refused also while its sources are missing: the group would keep it for good.
+    /// Computes the layout. A topology that can never run is rejected even while its source topics are
+    /// missing, because the group would otherwise keep it permanently.
     pub fn of(topology: &Topology, image: &MetadataImage) -> Result<Self, Refusal> {
         check_form(topology)?;
         let parts = in_kafkas_order(topology);
@@ -69,7 +70,7 @@ impl Layout {
     }
 }
 
-/// `None` if there is no such topic.
+/// Returns the topic's partition count, or `None` if it does not exist.
 pub(super) fn partition_count(image: &MetadataImage, topic: &str) -> Option<i32> {
     image.topic_by_name(topic).map(|topic| i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX))
 }
@@ -78,17 +79,17 @@ pub(super) fn invalid(message: String) -> Refusal {
     Refusal::new(ErrorCode::StreamsInvalidTopology, message)
 }
 
-/// Numbers of partitions while they are worked out.
+/// Partition counts while they are being computed.
 struct Counts<'a> {
     image: &'a MetadataImage,
-    /// What repartition topics shall have.
+    /// The required partition count of each repartition topic.
     decided: BTreeMap<&'a str, i32>,
-    /// Those of them for which the application says so.
+    /// The repartition topics whose partition count the application specifies.
     fixed: BTreeSet<&'a str>,
 }
 
 impl<'a> Counts<'a> {
-    /// What the topic has, or will have.
+    /// Returns the topic's current partition count, or the count that it will be created with.
     fn of(&self, topic: &str) -> i32 {
         partition_count(self.image, topic).or_else(|| self.decided.get(topic).copied()).unwrap_or(0)
     }
@@ -97,8 +98,11 @@ impl<'a> Counts<'a> {
         sources(part).map(|topic| self.of(topic)).max().unwrap_or(0)
     }
 
-    /// A repartition topic is as wide as the widest known source of the first subtopology that writes it, in rounds over
-    /// all of them. One is looked at again only when a source of it has become known.
+    /// Determines the partition counts of the repartition topics.
+    ///
+    /// A repartition topic gets the largest known partition count among the sources of the first subtopology
+    /// that writes to it. The subtopologies are processed in rounds, and one is only revisited when one of
+    /// its sources has become known.
     fn decide_repartitions(&mut self, parts: &[&'a Subtopology]) -> Result<(), Refusal> {
         let mut readers = BTreeMap::<&str, Vec<usize>>::new();
         for (place, part) in parts.iter().enumerate() {
@@ -138,7 +142,7 @@ impl<'a> Counts<'a> {
         Err(invalid(format!("Failed to compute number of partitions for all repartition topics{why}")))
     }
 
-    /// The internal topics that are missing, or which topics are wrongly partitioned.
+    /// Returns the missing internal topics, or an error that says which topics are incorrectly partitioned.
     fn settle(&mut self, parts: &[&'a Subtopology]) -> Result<Vec<NewTopic>, String> {
         for part in parts {
             for group in &part.copartition_groups {
@@ -169,19 +173,20 @@ impl<'a> Counts<'a> {
         Ok(missing.into_values().collect())
     }
 
-    /// Makes topics that are joined equally wide: as the external ones, else as the fixed ones, else as the widest.
+    /// Gives copartitioned topics the same partition count. The count comes from the external topics, or else
+    /// from the fixed ones, or else from the largest.
     fn copartition(&mut self, topics: &BTreeSet<&'a str>) -> Result<(), String> {
         let counted = topics.iter().map(|topic| (*topic, self.of(topic)));
         let (internal, external): (Vec<_>, Vec<_>) =
             counted.partition(|(topic, _)| self.decided.contains_key(topic));
         let fixed: Vec<_> =
             internal.iter().copied().filter(|(topic, _)| self.fixed.contains(topic)).collect();
-        let (deciding, shown) =
-            if external.is_empty() { (&fixed, &internal) } else { (&external, &external) };
+        let deciding = if external.is_empty() { &fixed } else { &external };
+        let shown = if external.is_empty() { &internal } else { &external };
         let widest = internal.iter().max_by_key(|(_, count)| *count);
         let Some(&(_, agreed)) = deciding.first().or(widest) else { return Ok(()) };
         if deciding.iter().any(|(_, count)| *count != agreed) {
-            // A status is a string of the protocol: a hundred names fit.
+            // The status must fit in a protocol string, which is large enough for a hundred names.
             let shown: Vec<_> =
                 shown.iter().take(100).map(|(topic, count)| format!("{topic}={count}")).collect();
             return Err(format!(
@@ -219,8 +224,10 @@ fn check_form(topology: &Topology) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The order decides where a topic has several writers, or a writer several sources. Kafka's is that of a Java hash
-/// table of the ids; with another one, topics that it has created would count as wrongly partitioned.
+/// Returns the subtopologies in Kafka's order, which is the iteration order of a Java hash table keyed by id.
+///
+/// The order matters when a topic has several writers or a writer has several sources. With any other order,
+/// topics that Kafka created could count as incorrectly partitioned.
 fn in_kafkas_order(topology: &Topology) -> Vec<&Subtopology> {
     let mut parts: Vec<_> = topology.record().subtopologies.iter().collect();
     let bucket_count = (parts.len() * 4).div_ceil(3).next_power_of_two().max(16);
@@ -232,7 +239,7 @@ fn in_kafkas_order(topology: &Topology) -> Vec<&Subtopology> {
     parts
 }
 
-/// `None` if an index names no topic.
+/// Returns the topics of a copartition group, or `None` if one of its indexes is out of range.
 fn members_of<'a>(part: &'a Subtopology, group: &CopartitionGroup) -> Option<BTreeSet<&'a str>> {
     let place = |index: &i16| usize::try_from(*index).ok();
     let external = group.source_topics.iter().map(|index| Some(&**part.source_topics.get(place(index)?)?));

@@ -1,13 +1,17 @@
-//! Streams groups (KIP-1071): the coordinator assigns the tasks of a Kafka Streams application.
+//! Streams groups (KIP-1071), in which the coordinator assigns the tasks of a Kafka Streams application.
 //!
-//! The first member brings the application's `topology`. With the cluster's topics that gives a `layout`: how many
-//! tasks there are, and which internal topics they need. Once all are there the `assignor` computes a `target`, and
-//! each member is led to its part by its own `heartbeat`s (`reconcile`).
+//! The first member supplies the application's `topology`. Combined with the cluster's topics, it yields a
+//! `layout`: the number of tasks and the internal topics that they need. Once all topics exist, the
+//! `assignor` computes a `target` assignment, and each member converges on its part through its own
+//! `heartbeat`s (`reconcile`).
 //!
-//! What it deliberately does not do: authorize; create topics (it names them to the handler, which knows the member's
-//! rights); warm tasks up before they move, or change a group's topology, neither of which Kafka 4.4 does.
+//! This module deliberately does not:
+//! - authorize requests;
+//! - create topics (it returns them to the handler, which knows the member's permissions);
+//! - warm up tasks before moving them, or update a group's topology. Kafka 4.4 does neither.
 //!
-//! Invariants: a task is active on one member at most, and no two members of a process have the same task.
+//! Invariants: a task is active on at most one member, and no two members of the same process have the same
+//! task.
 
 mod assignor;
 mod configs;
@@ -45,27 +49,27 @@ use super::settings::GroupSettings;
 use super::{Group, GroupCtx, GroupOutcome, GroupTimer};
 use tasks::Task;
 
-/// What a StreamsGroupHeartbeat is answered with.
+/// The result of a StreamsGroupHeartbeat.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StreamsHeartbeat {
-    /// For the member.
+    /// The response for the member.
     pub response: StreamsGroupHeartbeatResponse,
-    /// Internal topics to be created, if the member may.
+    /// The internal topics to create, if the member is authorized to create them.
     pub missing_topics: Vec<NewTopic>,
 }
 
 /// A timer of a streams group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamsTimer {
-    /// The member must have sent a heartbeat by then.
+    /// The deadline for the member's next heartbeat.
     Session(Arc<str>),
-    /// The member must have given up the tasks that it was to.
+    /// The deadline for the member to revoke its tasks.
     Rebalance(Arc<str>),
-    /// A group that was empty has waited long enough for more members.
+    /// The end of the delay during which a previously empty group waits for more members.
     InitialDelay,
 }
 
-/// Whether streams groups are switched on, here and in the cluster.
+/// Returns whether streams groups are enabled both on this broker and in the cluster.
 #[must_use]
 pub fn is_served(settings: &GroupSettings, image: &MetadataImage) -> bool {
     settings.serves_streams_groups && image.feature_level(STREAMS_VERSION) >= 1
@@ -98,12 +102,12 @@ impl StreamsGroup {
         if self.is_empty() { Ok(()) } else { Err(ErrorCode::NonEmptyGroup) }
     }
 
-    /// Of a group without members.
+    /// Writes the tombstones of an empty group.
     pub(super) fn write_tombstones(&self, id: &str, out: &mut GroupOutcome) {
         out.records.extend(records::group_tombstones(id));
     }
 
-    /// Whether `committer` may commit offsets of these partitions.
+    /// Checks whether `committer` may commit offsets for these partitions.
     pub(super) fn validate_commit<'a>(
         &self,
         committer: &Committer<'_>,
@@ -116,7 +120,7 @@ impl StreamsGroup {
         if !committer.is_transactional && committer.version < EPOCH_COMMIT_VERSION_MIN {
             return Err(ErrorCode::UnsupportedVersion);
         }
-        // A commit that was on its way when the epoch rose is good for the tasks that the member kept.
+        // A commit that was in flight when the epoch was bumped is valid for the tasks that the member kept.
         let keeps = |(topic, partition)| {
             let reader = self.topology.as_ref().and_then(|topology| topology.reader_of(topic));
             let since =
@@ -131,7 +135,7 @@ impl StreamsGroup {
         }
     }
 
-    /// Whether a member, if one is named, may fetch offsets.
+    /// Checks whether a member may fetch offsets. A request that names no member is always allowed.
     pub(super) fn validate_fetch(&self, member_id: Option<&str>, epoch: i32) -> Result<(), ErrorCode> {
         if member_id.is_none() && epoch < 0 {
             return Ok(());
@@ -140,7 +144,7 @@ impl StreamsGroup {
         if member.progress.epoch == epoch { Ok(()) } else { Err(ErrorCode::StaleMemberEpoch) }
     }
 
-    /// When offsets of topics that nobody reads expire.
+    /// Returns the expiration rule for offsets of unsubscribed topics.
     pub(super) fn expiration(&self) -> Expiration {
         if self.is_empty() {
             Expiration::SinceEmpty(self.assignment_timestamp)
@@ -149,7 +153,8 @@ impl StreamsGroup {
         }
     }
 
-    /// The topology of an empty group keeps no offsets alive (KAFKA-19372).
+    /// Returns whether the topology reads `topic`. The topology of an empty group does not prevent offsets
+    /// from expiring (KAFKA-19372).
     pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
         !self.is_empty() && self.topology.as_ref().is_some_and(|topology| topology.reader_of(topic).is_some())
     }
