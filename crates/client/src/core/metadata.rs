@@ -1,6 +1,8 @@
-//! What the client knows of brokers, topics and leaders, whom it asks, and when.
+//! The client's metadata about brokers, topics and leaders, and the logic that decides when to refresh it and
+//! from which broker.
 //!
-//! **Invariant:** a partition's leader epoch never goes back, unless the topic is a new one of the same name.
+//! **Invariant:** A partition's leader epoch never decreases, unless the topic was recreated under the same
+//! name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +31,7 @@ impl Address {
         Self { host: host.into(), port: u16::try_from(port).unwrap_or(0) }
     }
 
-    /// `host:port`, `[::1]:9092`, `SSL://host:port`, or a host alone for Kafka's usual port.
+    /// Parses `host:port`, `[::1]:9092`, `SSL://host:port`, or a bare host, which gets the default port 9092.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let (host, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, "9092"));
@@ -45,7 +47,8 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// Kafka's rule. A name that no request can carry would stop the metadata of all topics.
+/// Checks a topic name against Kafka's rules. A name that no request can carry would block the metadata of
+/// all topics.
 pub(crate) fn check_topic_name(name: &str) -> Result<(), Error> {
     let is_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if is_legal && name.len() <= 249 && !["", ".", ".."].contains(&name) {
@@ -54,29 +57,30 @@ pub(crate) fn check_topic_name(name: &str) -> Result<(), Error> {
     Err(Error::refused(
         Code::InvalidTopicException,
         format_args!("topic {name:.300}"),
-        Some("a name is 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-'"),
+        Some("a topic name must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"),
     ))
 }
 
-/// What is known at one moment; replaced, never changed.
+/// An immutable snapshot of the metadata. Each update replaces it with a new one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
     pub(crate) brokers: BTreeMap<i32, Address>,
     pub(crate) controller: i32,
     pub(crate) topics: BTreeMap<Arc<str>, Arc<Topic>>,
-    /// Topics that were asked for in vain, with the time from which on that is final.
+    /// The requested topics that the broker did not return, each with its error and the time at which that
+    /// error becomes final.
     pub(crate) missing: BTreeMap<Arc<str>, (Error, MonoMs)>,
     pub(crate) has_all_topics: bool,
-    /// Why the last request had no answer.
+    /// The error of the last metadata request, if it failed.
     pub(crate) failure: Option<Error>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Topic {
-    /// Zero before Kafka 2.8.
+    /// The topic ID, which is zero before Kafka 2.8.
     pub(crate) id: Uuid,
     pub(crate) is_internal: bool,
-    /// By partition; never empty.
+    /// The leaders, indexed by partition. This is never empty.
     pub(crate) leaders: Vec<Leader>,
 }
 
@@ -87,7 +91,8 @@ pub(crate) struct Leader {
 }
 
 impl View {
-    /// Whether a producer should stop waiting for a topic or one of its partitions, after `view_count` fresh views without it.
+    /// Returns whether a producer should stop waiting for a topic or one of its partitions, after
+    /// `view_count` fresh views without it.
     pub(crate) fn is_hopeless(&self, topic: &str, view_count: u64, now: MonoMs) -> bool {
         /// Partitions that were just added reach every broker within this many views, which take 1.5 s.
         const VIEWS_FOR_A_PARTITION: u64 = 5;
@@ -111,12 +116,12 @@ impl View {
         self.topics.get(topic).map_or(0, |topic| topic.leaders.len() as i32)
     }
 
-    /// Whether a broker has said anything of it.
+    /// Returns whether a broker has reported on the topic, either with its metadata or with an error.
     pub(crate) fn tells_of(&self, topic: &str) -> bool {
         self.topics.contains_key(topic) || self.missing.contains_key(topic)
     }
 
-    /// Why [`View::leader`] has none.
+    /// Returns the error that explains why [`View::leader`] has no leader for this partition.
     pub(crate) fn obstacle(&self, at: &TopicPartition) -> Error {
         let count = self.partition_count(&at.topic);
         match (&self.failure, self.missing.get(&at.topic)) {
@@ -132,7 +137,7 @@ impl View {
         }
     }
 
-    /// One broker, 1, that leads these topics in `epoch`.
+    /// Creates a view with brokers 1 and 2, in which broker 1 leads all of these topics in `epoch`.
     #[cfg(test)]
     pub(crate) fn of(topics: &[(&str, usize)], epoch: i32) -> Arc<Self> {
         let topics = topics.iter().zip(1..).map(|((name, count), id)| {
@@ -153,13 +158,13 @@ impl View {
     }
 }
 
-/// What another core has learnt, or wants to know.
+/// What another state machine has learned about the metadata, or needs from it.
 #[derive(Debug, Default)]
 pub(crate) struct Hints {
     pub(crate) is_stale: bool,
-    /// The topics of interest from here on, and whether all others are too.
+    /// The new set of topics to track, and whether all other topics are needed too.
     pub(crate) wanted: Option<(BTreeSet<Arc<str>>, bool)>,
-    /// Out of refusals (KIP-951).
+    /// New leaders that brokers have named in error responses (KIP-951).
     pub(crate) leaders: Vec<(TopicPartition, Leader)>,
     pub(crate) brokers: Vec<(i32, Address)>,
 }
@@ -169,7 +174,8 @@ impl Hints {
         !self.is_stale && self.wanted.is_none() && self.leaders.is_empty()
     }
 
-    /// A broker has refused a partition, and may have named its leader.
+    /// Records that a broker has rejected a request for a partition. Uses the leader that the broker named if
+    /// it is newer, and otherwise marks the metadata as stale.
     pub(crate) fn moved(&mut self, view: &View, at: &TopicPartition, node: i32, epoch: i32) {
         match node >= 0 && view.leader(at).is_some_and(|known| known.epoch < epoch) {
             true => self.leaders.push((at.clone(), Leader { node, epoch })),
@@ -181,13 +187,13 @@ impl Hints {
 pub(crate) struct Metadata {
     pub(crate) view: Arc<View>,
     pub(crate) bootstrap: Vec<Address>,
-    /// Who is asked: the one that answered last, until it fails.
+    /// The broker that receives metadata requests. It is the one that responded last, until it fails.
     pub(crate) source: Address,
     turn: usize,
     wanted: BTreeSet<Arc<str>>,
     wants_all: bool,
     asked_for_all: bool,
-    /// Something new is wanted: no reason to wait.
+    /// Whether a new topic is needed, in which case the next request does not wait.
     is_urgent: bool,
     is_stale: bool,
     answered_at: MonoMs,
@@ -199,21 +205,23 @@ pub(crate) struct Metadata {
     creates_topics: bool,
 }
 
-/// After so long without a request the next trouble is a new one.
+/// After this long without a request, the next failure counts as a new problem and the backoff is reset.
 const CALM_MS: u64 = 5_000;
 
 impl Metadata {
     pub(crate) fn new(values: &Values, seed: u64) -> Result<Self, Error> {
         let key = "bootstrap.servers";
-        let parse =
-            |text| Address::parse(text).ok_or_else(|| values.error(key, format!("{text:?} is no HOST:PORT")));
+        let parse = |text| {
+            Address::parse(text)
+                .ok_or_else(|| values.error(key, format!("{text:?} is not a valid HOST:PORT")))
+        };
         let bootstrap: Vec<_> =
             values.list(key).flat_map(str::split_whitespace).map(parse).collect::<Result<_, _>>()?;
         let rebootstraps = values.text("metadata.recovery.strategy") == "rebootstrap";
         Ok(Self {
             source: bootstrap
                 .first()
-                .ok_or_else(|| values.error(key, "names no broker; give HOST:PORT"))?
+                .ok_or_else(|| values.error(key, "must name at least one broker as HOST:PORT"))?
                 .clone(),
             bootstrap,
             view: Arc::default(),
@@ -237,7 +245,8 @@ impl Metadata {
         self.is_stale |= hints.is_stale;
         if let Some((wanted, wants_all)) = hints.wanted {
             self.is_urgent |= !wanted.is_subset(&self.wanted) || wants_all && !self.wants_all;
-            (self.wanted, self.wants_all) = (wanted, wants_all);
+            self.wanted = wanted;
+            self.wants_all = wants_all;
         }
         if hints.leaders.is_empty() {
             return;
@@ -256,7 +265,8 @@ impl Metadata {
         self.view = Arc::new(view);
     }
 
-    /// The request for [`Metadata::source`], if one is due. One at a time.
+    /// Returns the request to send to [`Metadata::source`], if one is due. The caller must have only one in
+    /// flight at a time.
     pub(crate) fn poll(&mut self, timer: &mut Timer) -> Option<MetadataRequest> {
         let due = if self.is_stale { MonoMs(0) } else { self.answered_at.plus_ms(self.age_ms_max) };
         if !self.is_urgent && !timer.is_due(due.max(self.backoff.until)) {
@@ -269,7 +279,9 @@ impl Metadata {
     }
 
     pub(crate) fn request(&mut self) -> MetadataRequest {
-        (self.is_urgent, self.is_stale, self.asked_for_all) = (false, false, self.wants_all);
+        self.is_urgent = false;
+        self.is_stale = false;
+        self.asked_for_all = self.wants_all;
         let topics = self
             .wanted
             .iter()
@@ -281,7 +293,10 @@ impl Metadata {
         }
     }
 
-    /// `has_epochs`: before version 9 they may be stale during a reassignment (KAFKA-9212).
+    /// Handles the result of a metadata request.
+    ///
+    /// The flag in `response` says whether its leader epochs can be trusted. Before version 9, they may be
+    /// stale during a reassignment (KAFKA-9212).
     pub(crate) fn handle_answer(&mut self, now: MonoMs, answer: Result<(MetadataResponse, bool), Error>) {
         self.backoff.fail(now);
         let answer = answer.and_then(|(answer, has_epochs)| {
@@ -290,7 +305,7 @@ impl Metadata {
                 true => Err(Error::refused(
                     Code::BrokerNotAvailable,
                     &self.source,
-                    Some("it knows no broker yet"),
+                    Some("the metadata response lists no brokers yet"),
                 )),
                 false => Ok((answer, has_epochs)),
             }
@@ -299,7 +314,8 @@ impl Metadata {
             Ok(answer) => answer,
             Err(error) => return self.handle_failure(now, error),
         };
-        (self.answered_at, self.failing_since) = (now, None);
+        self.answered_at = now;
+        self.failing_since = None;
         let brokers =
             answer.brokers.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))).collect_ordered();
         let mut view = View {
@@ -328,7 +344,7 @@ impl Metadata {
 
     fn miss(&self, view: &mut View, now: MonoMs, name: Arc<str>, code: i16) {
         let error = Error::refused(code, format_args!("topic {name}"), None);
-        // A topic that is being created is unknown too, for a moment.
+        // A topic that is being created is also briefly unknown, so the error is not final at once.
         let final_at =
             self.view.missing.get(&name).map_or(now.plus_ms(self.propagation_ms), |before| before.1);
         let final_at = if error.is_retriable() { final_at } else { now };
@@ -336,7 +352,8 @@ impl Metadata {
     }
 
     fn merged(&self, name: &str, topic: &MetadataResponseTopic, has_epochs: bool) -> Topic {
-        // Without ids a lower epoch may be that of a new topic.
+        // Without topic IDs, a lower epoch may belong to a recreated topic, so the previous epochs cannot be
+        // used.
         let before = self
             .view
             .topics
@@ -369,11 +386,13 @@ impl Metadata {
             view.brokers.clear();
         }
         view.failure = Some(error);
-        (self.view, self.is_stale) = (Arc::new(view), true);
+        self.view = Arc::new(view);
+        self.is_stale = true;
         self.pass_over(&self.source.clone());
     }
 
-    /// Turns to the next broker, and after the last to the bootstrap addresses (KIP-899).
+    /// Switches to the next broker if `failed` is the current source. After the last broker, it falls back to
+    /// the bootstrap addresses (KIP-899).
     pub(crate) fn pass_over(&mut self, failed: &Address) {
         let bootstrap =
             self.bootstrap.iter().filter(|_| self.rebootstrap_ms.is_some() || self.view.brokers.is_empty());
@@ -426,8 +445,10 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_names_the_leader_saves_the_request() {
-        let (mut it, mut hints, at) = (metadata(), Hints::default(), TopicPartition::new("t", 0));
+    fn a_leader_hint_avoids_a_metadata_request() {
+        let mut it = metadata();
+        let mut hints = Hints::default();
+        let at = TopicPartition::new("t", 0);
         tell(&mut it, 7, 1, 5);
         hints.moved(&it.view, &at, 2, 6);
         it.handle_hints(hints);
@@ -436,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn it_bootstraps_again_when_told_or_after_five_minutes() {
+    fn rebootstraps_when_required_or_after_five_minutes_of_failures() {
         for (ms, code, is_again) in [
             (299_999, Code::RequestTimedOut, false),
             (300_000, Code::RequestTimedOut, true),

@@ -1,7 +1,12 @@
-//! The parallel consumer: which record may run, and what counts as done.
+//! The scheduler of the parallel consumer, which decides which records may run and which offsets are done.
 //!
-//! **Invariants:** of one chain (a key, a partition, or a record alone) one job runs at a time, also across assignments;
-//! the committed offset is that of the first record that is not done.
+//! A chain is a sequence of records that must run in order: those of one key, those of one partition, or a
+//! single record.
+//!
+//! **Invariants:**
+//!
+//! - Each chain has at most one job running at a time, even across assignments.
+//! - The committed offset is that of the first record that is not done.
 
 pub(crate) mod progress;
 #[cfg(test)]
@@ -15,7 +20,7 @@ use self::progress::Progress;
 use super::timing::Timer;
 use crate::partition::{CommittedOffset, TopicPartition};
 
-/// What must stay in order within a partition.
+/// Identifies the records of a partition that must run in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Strand {
     Hash(u32),
@@ -36,7 +41,7 @@ pub(crate) struct Item<R> {
 
 struct Chain<R> {
     waiting: VecDeque<Item<R>>,
-    /// Its items that are handed out.
+    /// The number of this chain's items that are running.
     out: usize,
 }
 
@@ -45,14 +50,14 @@ pub(crate) struct Lane {
     assignment: u64,
     pub(crate) is_closing: bool,
     pub(crate) out: usize,
-    /// Its last record is not due before.
+    /// The time before which the partition's last record is not due.
     pub(crate) rests_until: MonoMs,
 }
 
 pub(crate) struct Scheduler<R> {
     pub(crate) lanes: BTreeMap<TopicPartition, Lane>,
     chains: BTreeMap<ChainId, Chain<R>>,
-    /// Chains of which nothing is out: by when their first is due, or was, and its offset.
+    /// The chains that have no running item, ordered by the due time and then the offset of their first item.
     ready: BTreeSet<(MonoMs, i64, ChainId)>,
     assignment_count: u64,
 }
@@ -62,7 +67,10 @@ impl<R> Scheduler<R> {
         Self { lanes: BTreeMap::new(), chains: BTreeMap::new(), ready: BTreeSet::new(), assignment_count: 0 }
     }
 
-    /// Reading is at `position`. A partition begins with what was committed; one whose log has gone back begins anew.
+    /// Records that reading has reached `position`, and returns the partition's state.
+    ///
+    /// A new partition starts from its committed offset. A partition whose position has moved backwards
+    /// starts again with no progress.
     pub(crate) fn reach(
         &mut self,
         at: &TopicPartition,
@@ -88,10 +96,10 @@ impl<R> Scheduler<R> {
                 },
             );
         }
-        self.lanes.get_mut(at).expect("it was made")
+        self.lanes.get_mut(at).expect("the partition's state exists or was just inserted")
     }
 
-    /// After [`Scheduler::reach`] of its offset.
+    /// Queues a record. Call [`Scheduler::advance_to`] with its offset first.
     pub(crate) fn push(
         &mut self,
         at: &TopicPartition,
@@ -100,7 +108,7 @@ impl<R> Scheduler<R> {
         not_before: MonoMs,
         record: R,
     ) {
-        let lane = self.lanes.get_mut(at).expect("reached");
+        let lane = self.lanes.get_mut(at).expect("`advance_to` has created the partition's state");
         if !lane.progress.take_in(offset) {
             return;
         }
@@ -119,35 +127,36 @@ impl<R> Scheduler<R> {
         self.offer(id);
     }
 
-    /// Up to `count_max` records for one job; those of a chain in their order.
+    /// Takes up to `count_max` records for one job. The records of each chain stay in order.
     pub(crate) fn take(&mut self, timer: &mut Timer, count_max: usize) -> Vec<Item<R>> {
         let mut items = Vec::new();
         while items.len() < count_max && self.ready.first().is_some_and(|first| timer.is_due(first.0)) {
-            let (_, _, id) = self.ready.pop_first().expect("looked at");
-            let (Some(lane), Some(chain)) =
-                (self.lanes.get_mut(&id.0).filter(|lane| !lane.is_closing), self.chains.get_mut(&id))
-            else {
-                continue;
-            };
+            let (_, _, id) =
+                self.ready.pop_first().expect("the loop condition has checked that a chain is ready");
+            let Some(lane) = self.lanes.get_mut(&id.0).filter(|lane| !lane.is_closing) else { continue };
+            let Some(chain) = self.chains.get_mut(&id) else { continue };
             while let Some(item) =
                 chain.waiting.pop_front_if(|item| items.len() < count_max && item.not_before <= timer.now)
             {
-                (chain.out, lane.out) = (chain.out + 1, lane.out + 1);
+                chain.out += 1;
+                lane.out += 1;
                 items.push(item);
             }
         }
         items
     }
 
-    /// False for a result of an earlier assignment.
+    /// Returns whether the item belongs to the partition's current assignment. Results from an earlier
+    /// assignment are ignored.
     pub(crate) fn counts(&self, item: &Item<R>) -> bool {
         self.lanes.get(&item.chain.0).is_some_and(|lane| lane.assignment == item.assignment)
     }
 
-    /// Takes an item back, as done or to run again; of several that are not done, the last first.
+    /// Takes back an item, either as done or to be run again. To keep their order, release several unfinished
+    /// items last first.
     pub(crate) fn give_back(&mut self, item: Item<R>, is_done: bool) {
         let id = item.chain.clone();
-        let chain = self.chains.get_mut(&id).expect("it stays while anything is out");
+        let chain = self.chains.get_mut(&id).expect("a chain is kept while any of its items is running");
         chain.out -= 1;
         if let Some(lane) = self.lanes.get_mut(&id.0).filter(|lane| lane.assignment == item.assignment) {
             lane.out -= 1;

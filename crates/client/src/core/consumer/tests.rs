@@ -1,4 +1,5 @@
-//! The assignors beside Java's and against their promises; chunks against a plain log.
+//! Tests the assignors against Java's results and their own guarantees, and tests chunks against a simple
+//! model of a log.
 
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::messages::fetch::AbortedTransaction;
@@ -34,7 +35,7 @@ fn counts(digits: &str) -> Counts {
 }
 
 #[test]
-fn assignors_agree_with_javas() {
+fn assignors_match_the_java_client() {
     for line in include_str!("java_assignments.txt").lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<Vec<_>> = line.split(' ').map(|word| word.split(':').collect()).collect();
         let members = words[2..].iter().enumerate().map(|(index, it)| Applicant {
@@ -47,7 +48,8 @@ fn assignors_agree_with_javas() {
             .iter()
             .map(|it| partitions(words[2 + it.member_id[1..].parse::<usize>().unwrap()][3]))
             .collect();
-        // Who of equals keeps one more goes by the order of a hash map there.
+        // In Java, the order of a hash map decides which of several equal members keeps an extra partition,
+        // so compare only the sizes and the stickiness.
         let shape = |shares: &[Partitions]| {
             let mut sizes: Vec<_> = shares.iter().map(Partitions::len).collect();
             sizes.sort_unstable();
@@ -61,7 +63,7 @@ fn assignors_agree_with_javas() {
 }
 
 #[test]
-fn a_claim_of_an_older_generation_does_not_count_and_of_two_equal_ones_neither() {
+fn stale_and_conflicting_claims_are_ignored() {
     let assign = |generation| {
         Assignor::CooperativeSticky
             .assign(&mut [applicant(0, "a", "a0", 4), applicant(1, "a", "a0", generation)], &counts("1"))
@@ -70,7 +72,7 @@ fn a_claim_of_an_older_generation_does_not_count_and_of_two_equal_ones_neither()
 }
 
 #[test]
-fn an_eager_member_claims_what_it_had_and_a_cooperative_one_what_it_has() {
+fn eager_members_claim_their_last_assignment_and_cooperative_members_what_they_own() {
     for (assignor, claims) in [(Assignor::Sticky, "a0,b1"), (Assignor::CooperativeSticky, "a0")] {
         let bytes =
             embedded::encode_subscription(assignor, &applicant(0, "ab", "a0,b1", 7), &partitions("a0"), None);
@@ -82,7 +84,7 @@ fn an_eager_member_claims_what_it_had_and_a_cooperative_one_what_it_has() {
 
 proptest! {
     #[test]
-    fn each_partition_gets_one_subscriber_and_none_what_another_has(
+    fn each_partition_goes_to_one_subscriber_and_cooperative_rounds_never_take_owned_ones(
         assignor in prop::sample::select(&Assignor::ALL[..]),
         rounds in prop::collection::vec((prop::collection::vec("a?b?c?", 1..6), "[0-9]{3}"), 1..4),
     ) {
@@ -104,13 +106,18 @@ proptest! {
         }
     }
 
-    /// A batch is a producer (0 for none), which of its four offsets compaction has left, and whether and how its transaction ends.
+    /// Each generated batch has a producer (0 for none), flags for which of its four offsets survived
+    /// compaction, whether and how its transaction ends, and a codec.
     #[test]
-    fn a_chunk_gives_the_committed_records_of_its_range(
+    fn a_chunk_yields_the_committed_records_in_its_range(
         batches in prop::collection::vec((0..3_i64, any::<[bool; 4]>(), any::<Option<bool>>(), prop::sample::select(&Codec::ALL[..])), 1..10),
         from in 0..4_i64, end in 4..60_i64, count_max in 1..5_usize, torn_bytes in 0..61_usize,
     ) {
-        let (mut log, mut next, mut visible, mut aborted, mut begun) = (Vec::new(), 0, Vec::new(), Vec::new(), [None; 3]);
+        let mut log = Vec::new();
+        let mut next = 0;
+        let mut visible = Vec::new();
+        let mut aborted = Vec::new();
+        let mut begun = [None; 3];
         for (producer, kept, is_commit, codec) in batches {
             let mut builder = BatchBuilder::new().base_offset(Offset(next)).last_offset_delta(3).codec(codec);
             builder = if producer > 0 { builder.producer(ProducerId(producer), ProducerEpoch(0), 0).transactional() } else { builder };
@@ -123,14 +130,18 @@ proptest! {
             next += 4;
             if let Some(is_commit) = is_commit.filter(|_| producer > 0) {
                 log.extend(BatchBuilder::end_transaction_marker(is_commit, 0, ProducerId(producer), ProducerEpoch(0), 0).base_offset(Offset(next)).build());
-                (next, begun[producer as usize]) = (next + 1, None);
+                next += 1;
+                begun[producer as usize] = None;
                 aborted.extend((!is_commit).then_some(AbortedTransaction { producer_id: producer, first_offset }));
                 visible.retain(|it| is_commit || it.1 != producer || it.0 < first_offset);
             }
         }
         log.extend_from_within(..torn_bytes);
-        let (mut chunk, mut records) = (Chunk::new(TopicPartition::new("t", 0), (1, 1), log.into(), aborted), crate::records::RunList::default());
-        let ([mut fetch, mut mark], settings) = ([Mark { offset: from, epoch: -1 }; 2], Settings::of(&Values::default()).unwrap());
+        let mut chunk = Chunk::new(TopicPartition::new("t", 0), (1, 1), log.into(), aborted);
+        let mut records = crate::records::RunList::default();
+        let mut fetch = Mark { offset: from, epoch: -1 };
+        let mut mark = fetch;
+        let settings = Settings::of(&Values::default()).unwrap();
         chunk.skim(&mut fetch);
         while !chunk.is_done() && mark.offset < end {
             chunk.read(&mut mark, end, count_max, &settings, &mut Scratch::new()).unwrap().into_iter().for_each(|run| records.push(run));

@@ -1,7 +1,9 @@
-//! What is done in one partition, as an offset and the metadata of its commit.
+//! Tracks which offsets of one partition are done, and encodes them as a committed offset and its metadata.
 //!
-//! The metadata is `k1.` and, in base64, varints: the offset that it belongs to, then by turns how many offsets are not
-//! done and how many are. Whatever else is found there, or belongs to another offset, says that nothing is done.
+//! The metadata is `k1.` followed by base64-encoded varints. The first varint is the offset that the metadata
+//! belongs to. The others alternate between the length of a run that is not done and the length of a run that
+//! is done. Metadata in any other format, or for another offset, means that nothing above the committed
+//! offset is done.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -13,10 +15,10 @@ use crate::partition::CommittedOffset;
 const PREFIX: &str = "k1.";
 
 pub(crate) struct Progress {
-    /// Below it all is done but `open`.
+    /// Every offset below this one is done, except those in `pending`.
     next: i64,
     pub(crate) open: BTreeSet<i64>,
-    /// From `next` on: what was done before this assignment.
+    /// The ranges from `next` on that were done before this assignment.
     done: VecDeque<Range<i64>>,
 }
 
@@ -28,13 +30,13 @@ impl Progress {
         this
     }
 
-    /// False if that lies behind.
+    /// Moves to `position`. Returns false if that is a move backwards.
     pub(crate) fn reach(&mut self, position: i64) -> bool {
         while self.done.pop_front_if(|run| run.end <= position).is_some() {}
         std::mem::replace(&mut self.next, position) <= position
     }
 
-    /// Whether it is still to be done.
+    /// Registers an offset that was read, and returns whether it still has to be processed.
     pub(crate) fn take_in(&mut self, offset: i64) -> bool {
         let is_done = self.done.front().is_some_and(|run| run.contains(&offset));
         self.reach(offset + 1);
@@ -45,7 +47,8 @@ impl Progress {
         self.open.remove(&offset);
     }
 
-    /// With how many offsets are done and found no room in `bytes_max`.
+    /// Returns the offset to commit, and the number of done offsets that did not fit into `bytes_max` bytes
+    /// of metadata.
     pub(crate) fn commit(&self, bytes_max: usize) -> (CommittedOffset, u64) {
         let base = self.open.first().copied().unwrap_or(self.next);
         let between = self
@@ -56,7 +59,9 @@ impl Progress {
         let runs = between
             .chain(self.done.iter().map(|run| run.start.max(self.next)..run.end))
             .filter(|run| !run.is_empty());
-        let (mut bytes, mut at, mut left_out) = (Vec::from_iter(varint(base)), base, 0);
+        let mut bytes = Vec::from_iter(varint(base));
+        let mut at = base;
+        let mut left_out = 0;
         for run in runs {
             let more = varint(run.start - at).chain(varint(run.end - run.start));
             if left_out == 0
@@ -78,7 +83,9 @@ fn varint(number: i64) -> impl Iterator<Item = u8> + Clone {
     groups.map(|rest| rest as u8 & 0x7f | u8::from(rest > 0x7f) << 7)
 }
 
-/// The offsets above a commit that its metadata calls done, in order.
+/// Returns the ranges of offsets above a commit that its metadata marks as done, in order.
+///
+/// Returns `None` if the metadata is not in the parallel consumer's format or belongs to another offset.
 pub fn decode(committed: &CommittedOffset) -> Option<VecDeque<Range<i64>>> {
     let bytes = BASE64
         .decode(committed.metadata.strip_prefix(PREFIX)?)
@@ -88,7 +95,8 @@ pub fn decode(committed: &CommittedOffset) -> Option<VecDeque<Range<i64>>> {
         groups.iter().try_rfold(0_i64, |high, low| Some(high.checked_mul(0x80)? | i64::from(low & 0x7f)))
     };
     let mut numbers = bytes.split_inclusive(|byte| *byte < 0x80).map(number);
-    let (mut at, mut runs) = (numbers.next()?.filter(|base| *base == committed.offset)?, VecDeque::new());
+    let mut at = numbers.next()?.filter(|base| *base == committed.offset)?;
+    let mut runs = VecDeque::new();
     while let Some(gap) = numbers.next() {
         let start = at.checked_add(gap?)?;
         at = start.checked_add(numbers.next()??)?;

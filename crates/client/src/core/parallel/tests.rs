@@ -1,4 +1,4 @@
-//! The scheduler against a plain list of what is done.
+//! Tests the scheduler against a simple list of the records that are done.
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -7,13 +7,17 @@ use super::*;
 
 proptest! {
     #[test]
-    fn no_key_runs_twice_at_once_and_nothing_undone_is_committed(
+    fn a_key_never_runs_concurrently_and_unfinished_records_are_never_committed(
         keys in prop::collection::vec(0..5_u32, 1..40),
         steps in prop::collection::vec((0..12, any::<Index>()), 0..300),
         bytes_max in prop::sample::select(&[0, 12, 4_096][..]),
     ) {
-        let (at, mut scheduler, mut jobs) = (TopicPartition::new("t", 0), Scheduler::<usize>::new(), Vec::<Vec<Item<usize>>>::new());
-        let (mut done, mut next, mut committed) = (vec![false; keys.len()], 0, CommittedOffset::from(0));
+        let at = TopicPartition::new("t", 0);
+        let mut scheduler = Scheduler::<usize>::new();
+        let mut jobs = Vec::<Vec<Item<usize>>>::new();
+        let mut done = vec![false; keys.len()];
+        let mut next = 0;
+        let mut committed = CommittedOffset::from(0);
         for (step, pick) in steps {
             scheduler.reach(&at, next as i64, || Some(committed.clone()));
             match step {
@@ -27,7 +31,7 @@ proptest! {
                         prop_assert!(jobs.iter().flatten().all(|item| keys[item.record] != keys[own]) && (bytes_max < 4_096 || !done[own]));
                         prop_assert!((0..own).all(|before| keys[before] != keys[own] || done[before] || job[..place].iter().any(|item| item.record == before)));
                     }
-                    prop_assert!(!job.is_empty() || !jobs.is_empty() || done[..next].iter().all(|it| *it), "it stands still");
+                    prop_assert!(!job.is_empty() || !jobs.is_empty() || done[..next].iter().all(|it| *it), "the scheduler has stalled");
                     jobs.extend(Some(job).filter(|job| !job.is_empty()));
                 }
                 7..11 if !jobs.is_empty() => {
@@ -50,9 +54,9 @@ proptest! {
     }
 }
 
-/// Commits of a released client are read by every later one.
+/// The format must stay stable, because every later client has to read the commits of a released one.
 #[test]
-fn the_metadata_keeps_its_form_and_belongs_to_its_offset() {
+fn the_metadata_format_is_stable_and_tied_to_its_offset() {
     let mut progress = Progress::new(300, None);
     (300..306).for_each(|offset| _ = progress.take_in(offset));
     [301, 302, 305].into_iter().for_each(|offset| progress.finish(offset));

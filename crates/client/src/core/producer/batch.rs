@@ -1,4 +1,5 @@
-//! The bytes of one batch: records are written into it, it is compressed once, and its header is set when it is sent.
+//! The bytes of one batch. Records are appended to it, it is compressed once, and its header is written when
+//! it is sent.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +27,7 @@ impl Identity {
 }
 
 pub(crate) struct Batch {
-    /// Its identity too.
+    /// The receipt for the batch's deliveries. Its address also identifies the batch.
     pub(crate) receipt: Arc<Receipt>,
     header: BatchHeader,
     body: Body,
@@ -34,19 +35,20 @@ pub(crate) struct Batch {
     pub(crate) sequence: Option<i32>,
     pub(crate) is_in_flight: bool,
     pub(crate) failures: u32,
-    /// It has come back; so have both halves of one that was split, which costs no retry.
+    /// Whether the batch was returned to the queue to be sent again. This also holds for both halves of a
+    /// split batch, although a split does not count as a retry.
     pub(crate) is_retried: bool,
     pub(crate) may_be_written: bool,
 }
 
 enum Body {
     Open(Buffer),
-    /// Somebody compresses it outside the lock; its place in the queue is kept.
+    /// The batch is being compressed outside the lock. It keeps its position in the queue.
     Away,
     Closed(Arc<Buffer>),
 }
 
-/// A reference that keeps the buffer charged while a socket has it.
+/// A reference that keeps the buffer charged to `buffer.memory` while a socket holds it.
 struct Lent(Arc<Buffer>);
 
 impl AsRef<[u8]> for Lent {
@@ -55,18 +57,19 @@ impl AsRef<[u8]> for Lent {
     }
 }
 
-/// A batch that is to be compressed.
+/// A batch that is waiting to be compressed outside the lock.
 pub(crate) struct Packing {
     pub(crate) receipt: Arc<Receipt>,
     buffer: Buffer,
     compression: (Codec, i32),
-    /// Bytes after by bytes before.
+    /// The compressed size divided by the uncompressed size.
     pub(crate) ratio: f64,
 }
 
 impl Packing {
     pub(crate) fn run(&mut self, out: &mut Vec<u8>, scratch: &mut Scratch) {
-        let ((codec, level), bytes) = (self.compression, &mut self.buffer.bytes);
+        let (codec, level) = self.compression;
+        let bytes = &mut self.buffer.bytes;
         out.clear();
         records::compress(codec, level, &bytes[BATCH_HEADER_BYTES..], out, scratch);
         let size_bytes = BATCH_HEADER_BYTES + out.len();
@@ -134,28 +137,32 @@ impl Batch {
         matches!(self.body, Body::Closed(_))
     }
 
-    /// Whether it is open and takes `more_bytes` within `limit_bytes`; it grows for that if the memory allows.
+    /// Returns whether the batch is open and can take `more_bytes` without exceeding `limit_bytes`. The
+    /// buffer grows if that is needed and memory is available.
     pub(crate) fn make_room(&mut self, more_bytes: usize, limit_bytes: usize) -> bool {
         let Body::Open(buffer) = &mut self.body else { return false };
         let size_bytes = buffer.bytes.len() + more_bytes;
         size_bytes <= limit_bytes && (size_bytes <= buffer.bytes.capacity() || buffer.resize(size_bytes))
     }
 
-    /// Gives the record's index.
+    /// Appends a record, and returns its index in the batch.
     pub(crate) fn push(&mut self, record: &EncodedRecord<'_>) -> i32 {
-        let (Body::Open(buffer), header) = (&mut self.body, &mut self.header) else {
-            unreachable!("room was made")
+        let Body::Open(buffer) = &mut self.body else {
+            unreachable!("records are only pushed after space was reserved in an open batch")
         };
-        let (index, delta_ms) = (header.record_count, record.timestamp_ms - header.base_timestamp);
+        let header = &mut self.header;
+        let index = header.record_count;
+        let delta_ms = record.timestamp_ms - header.base_timestamp;
         records::write_record(&mut buffer.bytes, delta_ms, index, record.key, record.value, record.headers);
         header.max_timestamp = header.max_timestamp.max(record.timestamp_ms);
-        (header.last_offset_delta, header.record_count) = (index, index + 1);
+        header.last_offset_delta = index;
+        header.record_count = index + 1;
         index
     }
 
     pub(crate) fn close(&mut self, compression: (Codec, i32)) -> Option<Packing> {
         let Body::Open(buffer) = std::mem::replace(&mut self.body, Body::Away) else {
-            unreachable!("it is closed once")
+            unreachable!("a batch is closed only once")
         };
         self.receipt.is_hurried.store(true, Relaxed);
         if compression.0 == Codec::None {
@@ -170,7 +177,10 @@ impl Batch {
         self.body = Body::Closed(Arc::new(packed.buffer));
     }
 
-    /// What goes into a request. A retry keeps its bytes; only new numbers make a new header.
+    /// Returns the bytes to send in a request.
+    ///
+    /// A retry reuses the same bytes. The header is only rewritten if the producer ID, epoch or sequence has
+    /// changed.
     pub(crate) fn stamped(&mut self, identity: Identity, is_transactional: bool) -> Bytes {
         let Body::Closed(buffer) = &mut self.body else { unreachable!("only closed batches are sent") };
         let header = BatchHeader {
@@ -182,21 +192,24 @@ impl Batch {
             ..self.header
         };
         if header != self.header {
-            let (head, body) =
-                Arc::make_mut(buffer).bytes.split_first_chunk_mut().expect("its place was left free");
+            let (head, body) = Arc::make_mut(buffer)
+                .bytes
+                .split_first_chunk_mut()
+                .expect("the buffer starts with space for the header");
             self.header = BatchHeader { crc: header.crc_of(body), ..header };
             self.header.write_to(head);
         }
         Bytes::from_owner(Lent(buffer.clone()))
     }
 
-    /// Two open batches with its records and their sequences (KIP-126); deliveries follow their record.
+    /// Splits the batch into two open batches that keep the records' sequence numbers (KIP-126). Each
+    /// delivery follows its record into the right half.
     pub(crate) fn split(self) -> [Self; 2] {
-        let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are too large") };
+        let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are split") };
         let packed = Bytes::from_owner(Lent(buffer.clone())).slice(BATCH_HEADER_BYTES..);
-        let codec = self.header.attributes.compression().expect("ours");
-        let payload =
-            records::decompress(codec, &packed, i32::MAX as usize, &mut Scratch::new()).expect("ours");
+        let codec = self.header.attributes.compression().expect("this producer wrote a valid codec");
+        let payload = records::decompress(codec, &packed, i32::MAX as usize, &mut Scratch::new())
+            .expect("this producer compressed the batch");
         let all: Vec<_> = RecordIter::new(&self.header, &payload)
             .flatten()
             .map(|it| (it, it.headers.collect::<Vec<_>>()))
@@ -213,8 +226,8 @@ impl Batch {
             .collect();
         let at = all.len() / 2;
         let halves = [0..at, at..all.len()].map(|range| {
-            let (sequence, records) =
-                (self.sequence.map(|first| sequence_after(first, range.start as i32)), &all[range]);
+            let sequence = self.sequence.map(|first| sequence_after(first, range.start as i32));
+            let records = &all[range];
             let size_bytes =
                 BATCH_HEADER_BYTES + records.iter().map(EncodedRecord::size_bytes_max).sum::<usize>();
             let receipt = Receipt::new(self.receipt.partition.clone(), Waker::noop().clone());
@@ -240,7 +253,7 @@ impl Batch {
     }
 }
 
-/// Sequences wrap from 2^31 - 1 to 0.
+/// Returns the sequence number `count` records after `sequence`. Sequence numbers wrap from 2^31 - 1 to 0.
 pub(crate) fn sequence_after(sequence: i32, count: i32) -> i32 {
     sequence.wrapping_add(count) & i32::MAX
 }

@@ -1,7 +1,10 @@
-//! `buffer.memory`: buffers are charged by their capacity, and given back when their last reference is gone, not when an
-//! answer or a timeout comes. A buffer that was reused under a slow socket once sent records to another topic (KAFKA-19012).
+//! Accounting for `buffer.memory`.
 //!
-//! **Invariant:** buffers in use and idle ones together stay within the limit, but for [`Memory::overdraw`].
+//! A buffer is charged by its capacity. It is released when its last reference is dropped, not when a
+//! response or a timeout arrives. In KAFKA-19012, a buffer that was reused while a slow socket still held it
+//! sent records to the wrong topic.
+//!
+//! **Invariant:** Used and idle buffers together stay within the limit, except after [`Memory::overdraw`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -22,11 +25,12 @@ struct State {
     idle_bytes: usize,
     freed_count: u64,
     is_awaited: bool,
-    /// By capacity. The allocator would give their pages back to the system and fault them in again.
+    /// Buffers that are kept for reuse, by capacity. If they were freed, the allocator would return their
+    /// pages to the system and then fault them in again.
     idle: BTreeMap<usize, Vec<Vec<u8>>>,
 }
 
-/// Never grows beyond the capacity that it was charged for.
+/// A buffer that never grows beyond the capacity that it was charged for.
 pub(crate) struct Buffer {
     pub(crate) bytes: Vec<u8>,
     pub(crate) memory: Arc<Memory>,
@@ -41,12 +45,12 @@ impl Memory {
         lock(&self.state).used_bytes
     }
 
-    /// How many buffers have been freed so far.
+    /// Returns how many buffers have been freed so far.
     pub(crate) fn freed_count(&self) -> u64 {
         lock(&self.state).freed_count
     }
 
-    /// An empty buffer of at least `size_bytes`.
+    /// Returns an empty buffer of at least `size_bytes`, or `None` if not enough memory is available.
     pub(crate) fn take(self: &Arc<Self>, size_bytes: usize) -> Option<Buffer> {
         let state = &mut *lock(&self.state);
         let left_bytes = self.limit_bytes.saturating_sub(state.used_bytes);
@@ -67,7 +71,10 @@ impl Memory {
         Some(Buffer { bytes, memory: self.clone() })
     }
 
-    /// For the halves of a batch that is split, and the copy of one that a socket still has: to wait could be for ever.
+    /// Charges a buffer even if that exceeds the limit.
+    ///
+    /// This is for the halves of a split batch, and for the copy of a batch that a socket still holds.
+    /// Waiting for memory in those cases could take forever.
     pub(crate) fn overdraw(self: &Arc<Self>, bytes: Vec<u8>) -> Buffer {
         lock(&self.state).used_bytes += bytes.capacity();
         Buffer { bytes, memory: self.clone() }
@@ -75,7 +82,8 @@ impl Memory {
 }
 
 impl Buffer {
-    /// Moves into a buffer for `size_bytes`, if there is room for it.
+    /// Moves the contents to a buffer of at least `size_bytes`. Returns false if not enough memory is
+    /// available.
     pub(crate) fn resize(&mut self, size_bytes: usize) -> bool {
         let Some(mut other) = self.memory.take(size_bytes) else { return false };
         other.bytes.extend_from_slice(&self.bytes);
@@ -92,7 +100,8 @@ impl Clone for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let (capacity, mut state) = (self.bytes.capacity(), lock(&self.memory.state));
+        let capacity = self.bytes.capacity();
+        let mut state = lock(&self.memory.state);
         if capacity.is_power_of_two() && state.used_bytes + state.idle_bytes <= self.memory.limit_bytes {
             self.bytes.clear();
             state.idle_bytes += capacity;

@@ -1,5 +1,10 @@
-//! The producer: a record goes by the `partitioner` into the open `batch` of a `queue`, in `memory` that is counted; the
-//! `sender` makes requests of batches, and `transaction` has the producer's id.
+//! The producer's state machines.
+//!
+//! - `partitioner` chooses a record's partition.
+//! - `queue` holds a partition's batches, and the record is appended to its open `batch`.
+//! - `memory` accounts for the buffers of all batches.
+//! - `sender` combines batches into requests.
+//! - `transaction` manages the producer ID and the transaction state.
 
 pub(crate) mod batch;
 mod memory;

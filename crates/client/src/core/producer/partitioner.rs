@@ -1,4 +1,4 @@
-//! Which partition a record goes to.
+//! Chooses the partition of a record.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ pub(crate) type Own = Arc<dyn Fn(&EncodedRecord<'_>, i32) -> Option<i32> + Send 
 
 #[derive(Clone)]
 pub(crate) enum Partitioner {
-    /// The hash of a key; `None` leaves the record to the sticky choice.
+    /// Hashes the key. If the function returns `None`, the record goes to the sticky partition.
     Hashing(fn(Option<&[u8]>) -> Option<u32>),
     RoundRobin,
     Own(Own),
 }
 
 impl Partitioner {
-    /// By librdkafka's names; `murmur2_random` is Java's.
+    /// Returns the partitioner with this librdkafka name. `murmur2_random` is the Java client's default.
     pub(crate) fn named(name: &str) -> Self {
         Self::Hashing(match name {
             "roundrobin" => return Self::RoundRobin,
@@ -30,7 +30,8 @@ impl Partitioner {
         })
     }
 
-    /// `turn` is the topic's own counter.
+    /// Returns the record's partition, or `None` to use the sticky partition. `counter` is the topic's
+    /// round-robin counter.
     pub(crate) fn choose(&self, record: &EncodedRecord<'_>, count: i32, turn: &mut i32) -> Option<i32> {
         record.partition.or_else(|| match self {
             Self::Hashing(hash) => Some((hash(record.key)? % count as u32) as i32),
@@ -40,7 +41,8 @@ impl Partitioner {
     }
 }
 
-/// Of partitions with the lengths of their queues one, the likelier the shorter its queue (KIP-794).
+/// Picks a partition at random from pairs of partition and queue length. A shorter queue is more likely to be
+/// picked (KIP-794).
 pub(crate) fn by_weight(queues: &[(i32, usize)], dice: &mut Dice) -> Option<i32> {
     let longest = queues.iter().map(|queue| queue.1).max()?;
     let weight = |queue: &(i32, usize)| (longest + 1 - queue.1) as i64;
@@ -52,7 +54,7 @@ pub(crate) fn by_weight(queues: &[(i32, usize)], dice: &mut Dice) -> Option<i32>
     drawn.map(|queue| queue.0)
 }
 
-/// MurmurHash2 with Kafka's seed, without its sign.
+/// Computes MurmurHash2 with Kafka's seed, and clears the sign bit.
 pub(crate) fn murmur2(key: &[u8]) -> u32 {
     let mix = |value: u32| value.wrapping_mul(0x5bd1_e995);
     let (words, tail) = key.as_chunks::<4>();
@@ -67,7 +69,7 @@ pub(crate) fn murmur2(key: &[u8]) -> u32 {
     (hash ^ hash >> 15) & 0x7fff_ffff
 }
 
-/// As Sarama has it.
+/// Computes FNV-1a in the same way as Sarama.
 fn fnv1a(key: &[u8]) -> u32 {
     key.iter()
         .fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))

@@ -1,7 +1,12 @@
-//! The unsettled batches of one partition, oldest first, and their sequences: which may go, and under which numbers.
+//! The unfinished batches of one partition, oldest first. The queue decides which batch may be sent, and
+//! assigns the sequence numbers.
 //!
-//! **Invariants:** batches with a sequence come before those without; a batch is numbered anew only when a broker has said
-//! that it does not have it; after any failure one batch goes at a time, so none leaves the broker's memory of five.
+//! **Invariants:**
+//!
+//! - Batches that have a sequence number come before those that do not.
+//! - A batch is only renumbered after a broker has reported that it does not have the batch.
+//! - After any failure, only one batch is sent at a time, so that none drops out of the five batches that the
+//!   broker remembers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,26 +21,30 @@ use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
 use crate::partition::TopicPartition;
 
-/// For so long after an acknowledgement a broker is taken to remember the producer; by default it does for a day.
+/// How long after an acknowledgement a broker is assumed to remember the producer. By default, it does so for
+/// a day.
 const REMEMBERED_MS: u64 = 60_000;
 
 pub(crate) struct Queue {
     pub(crate) partition: TopicPartition,
     pub(crate) leader: Option<Leader>,
     pub(crate) batches: VecDeque<Batch>,
-    /// Requests with a batch of it, also one that has expired meanwhile.
+    /// The number of requests in flight that carry a batch of this partition, including a batch that has
+    /// since expired.
     pub(crate) in_flight: usize,
     pub(crate) backoff: Backoff,
     pub(crate) last_error: Option<Error>,
-    /// Of the last batch before compression: the next begins with so much room.
+    /// The uncompressed size of the last batch, which is the initial capacity of the next.
     pub(crate) usual_bytes: usize,
     sent_to: Option<Leader>,
-    /// The producer's, and the same with this partition's own epoch: a broker counts epochs by partition, and outside of
-    /// transactions no coordinator knows them.
+    /// The producer's ID and epoch, from which `identity` is derived.
     given: Identity,
+    /// The same ID with this partition's own epoch. A broker tracks epochs per partition, and outside
+    /// transactions no coordinator knows them.
     identity: Identity,
     next_sequence: i32,
-    /// A broker that does not know the producer takes any sequence, so a second batch could overtake the first.
+    /// The time until which the broker is assumed to know the producer. A broker that does not know it
+    /// accepts any sequence number, so a second batch in flight could overtake the first.
     remembered_until: MonoMs,
     pub(crate) numbering: Numbering,
 }
@@ -43,9 +52,11 @@ pub(crate) struct Queue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Numbering {
     Whole,
-    /// A batch was given up after it was sent: nothing new until the others are answered, then a new epoch (KIP-360).
+    /// A batch was abandoned after it was sent. No new batch is sent until the others have their responses,
+    /// and then the epoch is bumped (KIP-360).
     Doubtful,
-    /// The broker has refused the oldest for its sequence, so it has none of them.
+    /// The broker has rejected the oldest batch because of its sequence number, so it has none of the
+    /// batches.
     Void,
 }
 
@@ -70,11 +81,12 @@ impl Queue {
 
     pub(crate) fn index_of(&self, receipt: &Arc<Receipt>) -> Option<usize> {
         let is_it = |batch: &Batch| Arc::ptr_eq(&batch.receipt, receipt);
-        // What was sent is at the front, what was compressed mostly at the back.
+        // A batch that was sent is near the front, and one that was just compressed is usually near the back.
         self.batches.iter().take(8).position(is_it).or_else(|| self.batches.iter().rposition(is_it))
     }
 
-    /// Begins at sequence 0 where that is needed and safe. False if it needs a new producer id for that.
+    /// Restarts the sequence numbers at 0 if that is needed and safe. Returns false if it requires a new
+    /// producer ID.
     pub(crate) fn renumber(&mut self, producer: Identity) -> bool {
         let has_sequences = self.numbering != Numbering::Void
             && self.batches.front().is_some_and(|first| first.sequence.is_some());
@@ -83,18 +95,21 @@ impl Queue {
             return true;
         }
         if self.given != producer {
-            (self.given, self.identity) = (producer, producer);
+            self.given = producer;
+            self.identity = producer;
         } else if self.identity.epoch < i16::MAX {
             self.identity.epoch += 1;
         } else {
             return false;
         }
         self.batches.iter_mut().for_each(|batch| batch.sequence = None);
-        (self.next_sequence, self.remembered_until, self.numbering) = (0, MonoMs(0), Numbering::Whole);
+        self.next_sequence = 0;
+        self.remembered_until = MonoMs(0);
+        self.numbering = Numbering::Whole;
         true
     }
 
-    /// The index of the batch whose turn it is.
+    /// Returns the index of the next batch that may be sent.
     pub(crate) fn next(&self, timer: &mut Timer) -> Option<usize> {
         let index = self.batches.iter().position(|batch| !batch.is_in_flight)?;
         let batch = &self.batches[index];
@@ -104,7 +119,7 @@ impl Queue {
             Numbering::Void => false,
         };
         let may_go = match self.in_flight {
-            // A new leader is no reason to wait (KIP-951).
+            // A retry to a new leader skips the backoff (KIP-951).
             0 => self.sent_to != self.leader || timer.is_due(self.backoff.until),
             _ => {
                 let is_remembered = self.identity == Identity::NONE || timer.now < self.remembered_until;
@@ -123,12 +138,15 @@ impl Queue {
             batch.sequence = Some(self.next_sequence);
             self.next_sequence = sequence_after(self.next_sequence, batch.record_count());
         }
-        (batch.is_in_flight, self.in_flight, self.sent_to) = (true, self.in_flight + 1, self.leader);
+        batch.is_in_flight = true;
+        self.in_flight += 1;
+        self.sent_to = self.leader;
         batch.stamped(self.identity, is_transactional)
     }
 
     pub(crate) fn handle_acknowledged(&mut self, now: MonoMs) {
         self.backoff.reset();
-        (self.remembered_until, self.last_error) = (now.plus_ms(REMEMBERED_MS), None);
+        self.remembered_until = now.plus_ms(REMEMBERED_MS);
+        self.last_error = None;
     }
 }

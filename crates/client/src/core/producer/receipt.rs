@@ -1,4 +1,4 @@
-//! What became of a batch: one allocation for the deliveries of all its records.
+//! The outcome of a batch. The deliveries of all its records share this one allocation.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -15,20 +15,21 @@ use crate::record::RecordMetadata;
 pub(crate) struct Receipt {
     pub(crate) partition: TopicPartition,
     pub(crate) outcome: Promise<Outcome>,
-    /// Somebody waits, or it is too late for that to matter.
+    /// Whether the batch should stop lingering, because a caller is awaiting it or because it is already
+    /// closed.
     pub(crate) is_hurried: AtomicBool,
     sender: Waker,
-    /// Failures that a delivery has told.
+    /// The number of failures that deliveries have reported.
     told: AtomicUsize,
 }
 
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// With the place of the first record.
+    /// The batch was written. The metadata is that of its first record.
     Written(RecordMetadata),
-    /// With the broker's words on single records (KIP-467).
+    /// The batch failed. The map holds the broker's errors for individual records (KIP-467).
     Failed(DeliveryError, BTreeMap<i32, Error>),
-    /// Records from that index on are in the second half.
+    /// The batch was split. The records from this index on are in the second half.
     Split(i32, [Arc<Receipt>; 2]),
 }
 
@@ -44,7 +45,11 @@ impl Receipt {
     }
 }
 
-/// The acknowledgement of one record, as a future. Dropping it cancels nothing: `flush` then tells of a failure.
+/// A future that resolves when the broker has acknowledged one record, or when the record has failed.
+///
+/// Returned by [`Producer::enqueue`](crate::Producer::enqueue). You do not have to await it: dropping a
+/// `Delivery` does not cancel the record, and [`Producer::flush`](crate::Producer::flush) then reports any
+/// failure.
 #[derive(Debug)]
 pub struct Delivery {
     pub(crate) receipt: Arc<Receipt>,
@@ -52,7 +57,9 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Whether awaiting it ends at once. Unlike awaiting, asking does not end the linger.
+    /// Returns whether the outcome is known, so that awaiting this delivery would complete immediately.
+    ///
+    /// Awaiting a delivery can end its batch's linger early. Calling this method does not.
     #[must_use]
     pub fn is_settled(&mut self) -> bool {
         while let Some(Outcome::Split(at, halves)) = self.receipt.outcome.get() {
@@ -87,7 +94,8 @@ impl Future for Delivery {
     }
 }
 
-/// What became of one batch, for [`ProducerBuilder::on_delivery`](crate::ProducerBuilder::on_delivery).
+/// The outcome of one batch, as passed to
+/// [`ProducerBuilder::on_delivery`](crate::ProducerBuilder::on_delivery).
 #[derive(Clone, Debug)]
 pub struct BatchReport {
     pub(crate) receipt: Arc<Receipt>,
@@ -95,38 +103,41 @@ pub struct BatchReport {
 }
 
 impl BatchReport {
-    /// Where it was to go.
+    /// Returns the partition that the batch was addressed to.
     #[must_use]
     pub fn partition(&self) -> &TopicPartition {
         &self.receipt.partition
     }
 
-    /// How many records it had.
+    /// Returns the number of records in the batch.
     #[must_use]
     pub fn record_count(&self) -> usize {
         self.record_count
     }
 
-    /// Where the first of them was written.
+    /// Returns the metadata of the batch's first record.
     ///
     /// # Errors
-    /// Why none was acknowledged.
+    ///
+    /// If the batch failed, returns the reason. None of its records were acknowledged in that case.
     pub fn result(&self) -> Result<RecordMetadata, &DeliveryError> {
         match self.receipt.outcome.get() {
             Some(Outcome::Written(first)) => Ok(*first),
             Some(Outcome::Failed(error, _)) => Err(error),
-            _ => unreachable!("reports are of settled batches"),
+            _ => unreachable!("reports are only created for settled batches"),
         }
     }
 }
 
-/// Failures that no delivery has told. They are counted for ever, so that one flush cannot take them from another.
+/// The failures that no `Delivery` has reported.
+///
+/// The count never resets, so that one flush cannot hide failures from another.
 #[derive(Default)]
 pub(crate) struct Untold {
     pub(crate) count: usize,
-    /// The first since a flush, and whether another flush has come.
+    /// The first failure since a flush, and whether a later flush has reported it.
     first: Option<(FlushError, bool)>,
-    /// Those that a delivery may still tell.
+    /// The failed batches that a delivery may still report.
     open: Vec<BatchReport>,
 }
 
@@ -138,6 +149,7 @@ impl Untold {
         self.open.push(report);
     }
 
+    /// Returns an error if there have been more than `known_count` unreported failures.
     pub(crate) fn beyond(&mut self, known_count: usize) -> Result<(), FlushError> {
         self.sum_up(|_| true);
         let Some((first, is_flushed)) = self.first.as_mut().filter(|_| self.count > known_count) else {
