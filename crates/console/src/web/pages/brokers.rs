@@ -1,4 +1,4 @@
-//! Brokers with their disks, the controllers' quorum, features.
+//! The broker pages: brokers and their log directories, the controller quorum, and feature levels.
 
 use super::pieces::say_missing;
 use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
@@ -25,12 +25,14 @@ fn facts(row: &BrokerRow) -> Vec<Cell> {
 }
 
 pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    (page.title, page.is_live) = ("Brokers".to_owned(), true);
+    page.title = "Brokers".to_owned();
+    page.is_live = true;
     let (survey, quorum, features) =
         tokio::join!(visit.survey(), visit.admin.describe_quorum(), visit.admin.describe_features());
     let survey = survey?;
     let mut missing = Missing(survey.missing.0.clone());
-    let (quorum, features) = (missing.note("controllers", quorum), missing.note("features", features));
+    let quorum = missing.note("controllers", quorum);
+    let features = missing.note("features", features);
     say_missing(page, &missing);
     page.table(visit.paged(
         "brokers",
@@ -87,7 +89,7 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, id: &str) -> Shown {
         .parse()
         .ok()
         .and_then(|id| survey.brokers.get(&id))
-        .ok_or_else(|| Stop::not_found("No broker has this id."))?;
+        .ok_or_else(|| Stop::not_found("There is no broker with this id."))?;
     page.facts(COLUMNS, facts(row));
     page.add(Block::Actions(vec![("Configuration", visit.link(&["configs", "broker", id]))]));
     page.heading("Log directories");

@@ -1,4 +1,6 @@
-//! Settings with their sources. A change is checked by the broker and shown as a difference before it is made.
+//! The configuration pages: settings and their sources.
+//!
+//! A change is validated by the broker and shown as a diff before it is applied.
 
 use std::collections::BTreeMap;
 
@@ -31,10 +33,11 @@ async fn entries(visit: &Visit<'_>, of: &ConfigResource) -> Result<BTreeMap<Stri
     if matches!(of.own_source(), ConfigSource::Broker | ConfigSource::BrokerLogger)
         && !brokers.iter().any(|it| it.id.to_string() == of.name)
     {
-        return Err(Stop::not_found("No broker with this id is serving."));
+        return Err(Stop::not_found("No broker with this id is online."));
     }
     let mut all = visit.admin.describe_configs([of.clone()]).await?.one()?;
-    // For all brokers only what is set is told; one of them knows what else could be.
+    // The cluster-wide defaults list only the keys that are set. Get the other keys that could be set from
+    // one of the brokers.
     if of.own_source() == ConfigSource::AllBrokers
         && let Some(one) = brokers.first()
     {
@@ -52,7 +55,7 @@ async fn entries(visit: &Visit<'_>, of: &ConfigResource) -> Result<BTreeMap<Stri
     Ok(all)
 }
 
-/// With what a number of milliseconds or bytes comes to.
+/// Formats a value. A number of milliseconds or bytes is followed by its human-readable form.
 fn told(key: &str, value: Option<&str>) -> String {
     match value.and_then(|it| it.parse().ok()).filter(|it| *it < i64::MAX) {
         Some(ms @ 1_000..) if key.ends_with(".ms") => format!("{ms} ({})", span(ms)),
@@ -61,13 +64,13 @@ fn told(key: &str, value: Option<&str>) -> String {
     }
 }
 
-/// What counts without the resource's own value.
+/// Returns the value that applies if the resource's own value is removed.
 fn fallback(of: &ConfigResource, key: &str, entry: &ConfigEntry) -> String {
     let unit = |key: &str| key.rsplit('.').next().map(str::to_owned);
     match entry.synonyms.iter().find(|it| it.0 != of.own_source()) {
         _ if entry.is_sensitive => SECRET.to_owned(),
         Some((_, name, value)) if unit(name) == unit(key) => told(key, value.as_deref()),
-        Some((_, name, value)) => format!("as {name}={}", told(name, value.as_deref())),
+        Some((_, name, value)) => format!("from {name}={}", told(name, value.as_deref())),
         None => "(the broker's default)".to_owned(),
     }
 }
@@ -89,7 +92,8 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, kind: &str, name: &
         _ => page.title = format!("Configuration of {}", title(&of)),
     }
     page.form(Form::ask(visit.here(), "Search").line("q", "Name"));
-    let (entries, finds) = (entries(visit, &of).await?, visit.finder());
+    let entries = entries(visit, &of).await?;
+    let finds = visit.finder();
     let (unchanged, mut all): (Vec<_>, Vec<_>) =
         entries.iter().filter(|it| finds(it.0)).partition(|it| it.1.source == ConfigSource::Default);
     all.extend(unchanged);
@@ -115,22 +119,24 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, kind: &str, name: &
             .to_owned()),
         ]
     })?);
-    page.text(counted(all.len(), "setting") + ", the changed ones first");
+    page.text(counted(all.len(), "setting") + ", with changed settings first");
     Ok(())
 }
 
 pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name: &str, key: &str) -> Shown {
-    let (of, list) = (resource(kind, name)?, visit.link(&["configs", kind, name]));
-    (page.title, page.trail) =
-        (key.to_owned(), cells![list.clone().named(format!("Configuration of {}", title(&of)))]);
+    let of = resource(kind, name)?;
+    let list = visit.link(&["configs", kind, name]);
+    page.title = key.to_owned();
+    page.trail = cells![list.clone().named(format!("Configuration of {}", title(&of)))];
     let entry =
         entries(visit, &of).await?.remove(key).ok_or_else(|| Stop::not_found("There is no such setting."))?;
     let shown = |value| if entry.is_sensitive { SECRET.to_owned() } else { told(key, value) };
-    let (old, state, form) =
-        (shown(entry.value.as_deref()), digest(&entry), Form::change(visit.here(), "Preview"));
+    let old = shown(entry.value.as_deref());
+    let state = digest(&entry);
+    let form = Form::change(visit.here(), "Preview");
     page.facts(["Value", "Source"], cells![Cell::Code(old.clone()), source(&of, &entry)]);
     let form = match entry.is_sensitive {
-        // A secret has no difference to show, and is not sent back in a second form.
+        // A secret has no preview. There is no diff to show, and it must not be sent back in a second form.
         true => Form::destroy(visit.here(), "Replace the secret").hidden("shown", &state).password(
             "value",
             "New value",
@@ -139,14 +145,15 @@ pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name:
         false => form.line("value", "New value").value(entry.value.as_deref().unwrap_or_default()),
     };
     page.form(if entry.source == of.own_source() {
-        form.check("unset", "Back to the default")
+        form.check("unset", "Reset to the default")
     } else {
         form
     });
     if !visit.is_sent {
         return Ok(());
     }
-    let (value, unsets) = (visit.input.exact("value").trim(), visit.input.is_set("unset"));
+    let value = visit.input.exact("value").trim();
+    let unsets = visit.input.is_set("unset");
     let (change, new) = if unsets {
         (ConfigChange::Delete, fallback(&of, key, &entry))
     } else {
@@ -161,16 +168,17 @@ pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name:
         .one()
         .map_err(|error| Stop::blame("value", error))?;
     if !entry.is_sensitive {
-        page.heading("The cluster would take this");
+        page.heading("The cluster has validated this change");
         page.add(Block::Difference(format!("{key}={old}"), format!("{key}={new}")));
         if key.contains("retention") || key.ends_with("cleanup.policy") {
             page.note(
-            Tone::Warn,
-            "Records that the new value does not keep are deleted, and do not come back with the old one.",
-        );
+                Tone::Warn,
+                "Records that the new value does not retain will be deleted. Restoring the old value does \
+             not bring them back.",
+            );
         }
         page.form(
-            Form::destroy(visit.here(), "Make the change")
+            Form::destroy(visit.here(), "Apply the change")
                 .hidden("shown", &state)
                 .hidden("value", value)
                 .hidden("unset", unsets),
@@ -185,5 +193,5 @@ pub(super) async fn change(visit: &Visit<'_>, page: &mut Page, kind: &str, name:
             || entries(visit, &of).await.is_ok_and(|all| digest(&all.get(key)) != digest(&Some(&entry)))
     })
     .await;
-    Err(Stop::Done(list, format!("{key} of {} is changed from {old} to {new}.", title(&of))))
+    Err(Stop::Done(list, format!("Changed {key} of {} from {old} to {new}.", title(&of))))
 }

@@ -1,4 +1,5 @@
-//! Groups. Offsets and members are asked for as the visitor; the monitor adds what it thinks of those.
+//! The group pages. Offsets and members are fetched with the user's permissions, and the monitor adds its
+//! evaluation of them.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +21,12 @@ const ORDERS: [Order<GroupRow>; 3] =
     [("Lag", |it| it.lag), ("Age", |it| it.age_ms), ("Members", |it| Some(it.member_count? as i64))];
 
 pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    (page.title, page.is_live) = ("Groups".to_owned(), true);
+    page.title = "Groups".to_owned();
+    page.is_live = true;
     page.form(Form::ask(visit.here(), "Search").line("q", "Name"));
-    let (survey, finds, wanted) = (visit.survey().await?, visit.finder(), visit.input.exact("q"));
+    let survey = visit.survey().await?;
+    let finds = visit.finder();
+    let wanted = visit.input.exact("q");
     say_missing(page, &survey.missing);
     visit.say_unwatched(page);
     let all: Vec<_> = survey
@@ -30,8 +34,8 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
         .iter()
         .filter(|it| finds(&it.listing.group_id) || it.risks.keys().any(|risk| risk.name() == wanted))
         .collect();
-    let (count, columns) =
-        (all.len(), ["Group", "Status", "Lag", "Age", "Members", "State", "Reason", "Risks"]);
+    let count = all.len();
+    let columns = ["Group", "Status", "Lag", "Age", "Members", "State", "Reason", "Risks"];
     page.table(visit.sorted("groups", &columns, ("Status", "descending"), &ORDERS, all, |it| {
         cells![
             visit.item("groups", &it.listing.group_id),
@@ -57,7 +61,8 @@ pub(super) async fn ask(visit: &Visit<'_>, name: &str) -> Result<(GroupDescripti
 pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
     visit.head(page, "Groups", None, name);
     page.is_live = true;
-    let ((group, offsets), mut missing) = (ask(visit, name).await?, Missing::default());
+    let (group, offsets) = ask(visit, name).await?;
+    let mut missing = Missing::default();
     let mut owners: BTreeMap<_, _> = offsets.keys().map(|at| (at, None)).collect_ordered();
     owners.extend(
         group.members.iter().flat_map(|member| member.assignment.iter().map(move |at| (at, Some(member)))),
@@ -65,15 +70,16 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
     let bounds = visit.bounds(owners.keys().copied().cloned().collect(), &mut missing).await;
     let lag = visit.cluster.lag.get();
     let watched = lag.groups.get(name);
-    // That it stands still is not said of an offset that has moved since the last round.
+    // Do not report an offset as stuck if it has moved since the monitor's last round.
     let pair = |at: &TopicPartition| {
-        let (pair, offset) =
-            (watched?.pairs.get(&(at.topic.clone(), at.partition))?, offsets.get(at)?.offset);
+        let pair = watched?.pairs.get(&(at.topic.clone(), at.partition))?;
+        let offset = offsets.get(at)?.offset;
         Some(pair)
             .filter(|it| it.last().offset == offset || !matches!(it.status(), Status::Stop | Status::Stall))
     };
     let behind = |at: &TopicPartition| {
-        let (end, offset) = (bounds.get(at)?.end, offsets.get(at)?.offset);
+        let end = bounds.get(at)?.end;
+        let offset = offsets.get(at)?.offset;
         let has_only_markers = pair(at).is_some_and(|it| it.verdict.lag == 0 && it.last().offset == offset)
             && lag.ends_of(at)?.end() == Some(end);
         Some(if has_only_markers { 0 } else { (end - offset).max(0) })
@@ -92,7 +98,7 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
     {
         let words = [
             Some(format!("{at}: {}.", worst.words()).into()),
-            next(at).map(|it| it.named("See the record that it stands at")),
+            next(at).map(|it| it.named("View the first unread record")),
         ];
         page.note(
             if worst.status() == Status::Warn { Tone::Warn } else { Tone::Bad },
@@ -119,7 +125,7 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
             ("Delete the group", visit.link(&["groups", name, "delete"])),
         ],
     );
-    // It is of all its topics together.
+    // The history sums all of the group's topics, so show it only to a user who may see them all.
     if let Some(watched) =
         watched.filter(|it| it.pairs.keys().all(|at| offsets.contains_key(&TopicPartition::new(&at.0, at.1))))
     {
@@ -171,8 +177,9 @@ fn members(visit: &Visit<'_>, page: &mut Page, group: &GroupDescription) -> Show
 
 fn charts(visit: &Visit<'_>, page: &mut Page, history: &History) {
     let grain = usize::from(visit.input.is_set("week"));
-    let (step_ms, points) = (GRAINS[grain].0, || history.points(grain));
-    page.heading(["The last five hours", "The last week"][grain]);
+    let step_ms = GRAINS[grain].0;
+    let points = || history.points(grain);
+    page.heading(["Last five hours", "Last week"][grain]);
     page.add(Block::Chart(Chart {
         title: "Unread records",
         unit: Cell::Count,
@@ -185,10 +192,16 @@ fn charts(visit: &Visit<'_>, page: &mut Page, history: &History) {
         step_ms,
         points: points().filter_map(|it| Some((it.0, it.2?))).collect(),
     }));
-    page.text(visit.here().with("week", grain == 0).named(["Show the week", "Show five hours"][grain]));
+    page.text(
+        visit
+            .here()
+            .with("week", grain == 0)
+            .named(["Show the last week", "Show the last five hours"][grain]),
+    );
 }
 
-/// Brokers take no change of a group that has members.
+/// Warns if the group has members, or fails if the form was submitted. Brokers reject changes to a group that
+/// is not empty.
 pub(super) fn insist_on_empty(visit: &Visit<'_>, page: &mut Page, group: &GroupDescription) -> Shown {
     let who =
         joined(
@@ -199,8 +212,9 @@ pub(super) fn insist_on_empty(visit: &Visit<'_>, page: &mut Page, group: &GroupD
         );
     match group.members.len() {
         0 => {}
-        _ if visit.is_sent => return Err(Stop::Failure(axum::http::StatusCode::CONFLICT, format!("Nothing was done: the group still has members ({who})."))),
-        count => page.note(Tone::Warn, format!("First stop the group's {} ({who}): a consumer that runs keeps its own position, so the cluster takes no change until it has left.", counted(count, "member"))),
+        _ if visit.is_sent => return Err(Stop::Failure(axum::http::StatusCode::CONFLICT, format!("No change was made because the group still has members ({who})."))),
+        count => page.note(Tone::Warn, format!("Stop the group's {} first ({who}). A running consumer keeps its own position, so the cluster \
+             rejects this change until all members have left.", counted(count, "member"))),
     }
     Ok(())
 }
@@ -209,7 +223,14 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Sh
     visit.head(page, "Groups", Some(name), format!("Delete {name}?"));
     let (group, offsets) = ask(visit, name).await?;
     let state = digest(&offsets);
-    page.note(Tone::Bad, format!("Its offsets in {} will be lost. A consumer that comes back under this name begins where its auto.offset.reset says.", counted(offsets.len(), "partition")));
+    page.note(
+        Tone::Bad,
+        format!(
+            "The group's offsets in {} will be lost. A consumer that uses this group id again will start at \
+         the position that auto.offset.reset selects.",
+            counted(offsets.len(), "partition")
+        ),
+    );
     page.table(visit.paged(
         "partitions",
         &["Partition", "Offset"],
@@ -222,5 +243,5 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Sh
         return Ok(());
     }
     visit.admin.delete_groups([name]).await?.one()?;
-    Err(Stop::Done(visit.link(&["groups"]), format!("The group {name} is deleted.")))
+    Err(Stop::Done(visit.link(&["groups"]), format!("Deleted group {name}.")))
 }

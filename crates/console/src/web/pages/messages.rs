@@ -1,4 +1,4 @@
-//! Records: a search, and one of them whole.
+//! The message pages: searching a topic, and showing a single record in full.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,7 +19,7 @@ use crate::survey::sight::{Missing, is_denial};
 use crate::web::visit::{Shown, Stop, Visit};
 use crate::words::{beginning, counted, grouped, size};
 
-/// Then a search shows what it has, and offers to go on.
+/// After this time a search shows what it has found so far, and offers to continue.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(3);
 const SEARCH_BYTES_MAX: i64 = 64 << 20;
 const TEXT_SHOWN_BYTES: usize = 32 << 10;
@@ -27,9 +27,9 @@ const DUMP_SHOWN_BYTES: usize = 1 << 10;
 
 type Offsets = BTreeMap<i32, Range<i64>>;
 
-/// A place, and how many offsets before it.
+/// Parses the start of a search into a position and a number of offsets before that position.
 fn origin(text: &str) -> Result<(Position, i64), &'static str> {
-    let hint = "write end, end:-100, start, an offset, a time such as 2026-01-31 12:00, or an age such as 2h";
+    let hint = "enter end, end:-100, start, an offset, a time such as 2026-01-31 12:00, or an age such as 2h";
     let number = |text: &str| input::number(text.trim()).filter(|it| *it >= 0).ok_or(hint);
     Ok(match text.to_lowercase().split_once(':').unwrap_or((&text.to_lowercase(), "")) {
         ("start" | "beginning" | "earliest", "") => (Position::Beginning, 0),
@@ -44,7 +44,8 @@ fn origin(text: &str) -> Result<(Position, i64), &'static str> {
     })
 }
 
-/// What is left to read, in the order of partitions; without numbers where nothing is.
+/// Encodes where to resume: one offset per partition, in partition order. A finished partition has an empty
+/// entry.
 fn resume(rest: &Offsets, partition_count: i32, goes_back: bool) -> String {
     let each = (0..partition_count).map(|partition| {
         rest.get(&partition)
@@ -56,7 +57,10 @@ fn resume(rest: &Offsets, partition_count: i32, goes_back: bool) -> String {
 fn resumed(text: &str) -> Result<BTreeMap<i32, i64>, &'static str> {
     let each = (0..).zip(text.split('.')).filter(|it| !it.1.is_empty());
     each.map(|(partition, text)| {
-        Ok((partition, i64::from_str_radix(text, 16).or(Err("it is not that of a search"))?))
+        Ok((
+            partition,
+            i64::from_str_radix(text, 16).or(Err("this is not a valid position from an earlier search"))?,
+        ))
     })
     .try_collect_ordered()
 }
@@ -89,19 +93,21 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
             .value("all")
             .line("from", "From")
             .value("end")
-            .hint("start, offset, time, or 2h")
+            .hint("end, start, an offset, a time, or an age such as 2h")
             .choice("dir", "Direction", ["", "older", "newer"])
-            .check("aborted", "Aborted too"),
+            .check("aborted", "Include aborted"),
     );
-    let (input, filter) = (visit.input, Filter::of(visit.input)?);
+    let input = visit.input;
+    let filter = Filter::of(visit.input)?;
     let (place, before) = input.parsed("from", origin)?.unwrap_or((Position::End, 0));
     let directions =
         if (place, before) == (Position::End, 0) { ["older", "newer"] } else { ["newer", "older"] };
-    let (goes_back, reads_committed) =
-        (input.one_of("dir", &directions)? == "older", !input.is_set("aborted"));
-    let (hits_max, cursors) =
-        (input.number("limit", 1..=500)?.unwrap_or(50) as usize, input.parsed("resume", resumed)?);
-    let (topic, mut missing) = (visit.topic(name).await?, Missing::default());
+    let goes_back = input.one_of("dir", &directions)? == "older";
+    let reads_committed = !input.is_set("aborted");
+    let hits_max = input.number("limit", 1..=500)?.unwrap_or(50) as usize;
+    let cursors = input.parsed("resume", resumed)?;
+    let topic = visit.topic(name).await?;
+    let mut missing = Missing::default();
     let mut bounds = visit.bounds(visit.chosen("p", &topic)?, &mut missing).await;
     if reads_committed {
         hide_unstable(visit, page, &mut bounds).await?;
@@ -109,7 +115,7 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
     let places = missing
         .note_each("offsets", visit.admin.offsets(Vec::from_iter(bounds.keys().cloned()), place).await);
     say_missing(page, &missing);
-    // Backwards from an offset, that offset is the first to be shown.
+    // A backward search from an offset includes that offset.
     let shift = i64::from(goes_back && matches!(place, Position::Offset(_))) - before;
     let whole = from(&bounds, goes_back, |at| Some(places.get(at)?.saturating_add(shift)));
     let wanted = cursors
@@ -135,7 +141,7 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
         deadline: tokio::time::Instant::now() + SEARCH_TIME_MAX,
     };
     let mut found = search.run(wanted).await?;
-    // A partition that is away for this page keeps its place for the next.
+    // A partition that is unavailable for this page keeps its position for the next page.
     let away = cursors
         .into_iter()
         .flatten()
@@ -152,8 +158,8 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
 }
 
 async fn hide_unstable(visit: &Visit<'_>, page: &mut Page, bounds: &mut Bounds) -> Shown {
-    let (stable, mut hidden) =
-        (visit.admin.stable_offsets(bounds.keys().cloned().collect()).await?.all()?, 0);
+    let stable = visit.admin.stable_offsets(bounds.keys().cloned().collect()).await?.all()?;
+    let mut hidden = 0;
     for (at, it) in bounds {
         let end = stable[at].clamp(it.start, it.end);
         hidden += std::mem::replace(&mut it.end, end) - end;
@@ -162,7 +168,7 @@ async fn hide_unstable(visit: &Visit<'_>, page: &mut Page, bounds: &mut Bounds) 
         page.note(
             Tone::Plain,
             format!(
-                "An open transaction hides up to {}; “Aborted too” shows them.",
+                "An open transaction hides up to {}. Select “Include aborted” to show them.",
                 counted(hidden, "record")
             ),
         );
@@ -179,7 +185,7 @@ fn show(visit: &Visit<'_>, page: &mut Page, search: &Search<'_>, found: &Found, 
     }
     let read = grouped((whole - count(&found.rest)).max(0));
     let mut progress = cells![format!(
-        "{} found; read {read} of {}",
+        "{} found; searched {read} of {}",
         grouped(found.hits.len() as i64),
         counted(whole, "record")
     )];
@@ -189,23 +195,29 @@ fn show(visit: &Visit<'_>, page: &mut Page, search: &Search<'_>, found: &Found, 
             .into_iter()
             .flat_map(|time| cells![if search.goes_back { "back to" } else { "up to" }, Cell::Time(time)]),
     );
-    progress.extend(
-        search
-            .first
-            .map(|it| format!("(first partition {it}, where Kafka's partitioner puts this key)").into()),
-    );
+    progress.extend(search.first.map(|it| {
+        format!(
+            "(searching partition {it} first, because Kafka's default partitioner assigns this key to \
+                 it)"
+        )
+        .into()
+    }));
     page.text(progress);
     if let Some((count, why)) = &found.undecoded {
         page.note(
             Tone::Warn,
-            format!("{} could not be decoded, and may be missed: {why}", counted(*count, "record")),
+            format!(
+                "{} could not be decoded, so matches may have been missed: {why}",
+                counted(*count, "record")
+            ),
         );
     }
     if let Some((hit, why)) = found.hits.iter().find_map(|hit| Some((hit, hit.problem.as_ref()?))) {
         page.note(
             Tone::Warn,
             format!(
-                "Offset {} of partition {} is shown as it is, since no schema decodes it: {why}",
+                "Offset {} of partition {} is shown undecoded, because decoding it with a schema \
+                 failed: {why}",
                 hit.offset, hit.partition
             ),
         );
@@ -236,13 +248,14 @@ pub(super) async fn one(
     page.trail.push(visit.link(&["topics", topic, "messages"]).named("Messages"));
     let held = visit.record(place).await?;
     let record = held.record.get();
-    let (at, offset, is_exact) =
-        (record.topic_partition(), record.offset(), input::number(asked) == Some(record.offset()));
+    let at = record.topic_partition();
+    let offset = record.offset();
+    let is_exact = input::number(asked) == Some(record.offset());
     if visit.input.is_set("download") {
         let part = visit.input.one_of("download", &["key", "value"])?;
         let file = is_exact
             .then(|| format!("{at}-{offset}.{part}"))
-            .ok_or_else(|| Stop::not_found("This record is gone."))?;
+            .ok_or_else(|| Stop::not_found("This record no longer exists."))?;
         return Err(Stop::Download(
             file,
             held.into_download(visit, if part == "key" { Part::Key } else { Part::Value })?,
@@ -250,12 +263,21 @@ pub(super) async fn one(
     }
     page.title = format!("Offset {offset} of {at}");
     if !is_exact {
-        page.note(Tone::Plain, format!("Offset {asked} is compacted away, aborted, or a transaction's marker. This is the next record."));
+        page.note(
+            Tone::Plain,
+            format!(
+                "Offset {asked} was removed by compaction, was aborted, or is a transaction marker. This is \
+             the next record."
+            ),
+        );
     }
     let mut actions = Vec::new();
     if let Some(group) = visit.input.given("group") {
         page.trail = cells![visit.link(&["groups"]).named("Groups"), visit.item("groups", group)];
-        page.text("The group has not committed this record. A consumer that commits in batches may hang on a newer one.");
+        page.text(
+            "The group has not committed this record. A consumer that commits in batches may be stuck on \
+             a later record.",
+        );
         let reset = visit.link(&["groups", group, "reset"]).with("topic", topic).with("p", partition);
         actions.push(("Skip it", reset.with("to", "offset").with("at", offset + 1)));
     }
@@ -287,13 +309,13 @@ pub(super) async fn whole(visit: &Visit<'_>, page: &mut Page, record: &ConsumedR
         let Some(Decoded { bytes, text, by, problem }) = part.decode(record, visit.registry.as_ref()).await
         else {
             page.text(if part == Part::Key {
-                "There is none."
+                "This record has no key."
             } else {
-                "There is none: this is a tombstone."
+                "This record has no value. It is a tombstone."
             });
             continue;
         };
-        problem.inspect(|why| page.note(Tone::Warn, format!("No schema decodes this: {why}")));
+        problem.inspect(|why| page.note(Tone::Warn, format!("Decoding with a schema failed: {why}")));
         let json = text.as_deref().and_then(indented);
         let kind = by
             .as_deref()
@@ -302,7 +324,7 @@ pub(super) async fn whole(visit: &Visit<'_>, page: &mut Page, record: &ConsumedR
             .unwrap_or("bytes");
         let text = json.as_deref().or(text.as_deref());
         let cut = if text.map_or(bytes.len() > DUMP_SHOWN_BYTES, |it| it.len() > TEXT_SHOWN_BYTES) {
-            "; this is its beginning"
+            "; only the beginning is shown"
         } else {
             ""
         };
@@ -318,7 +340,7 @@ pub(super) async fn whole(visit: &Visit<'_>, page: &mut Page, record: &ConsumedR
     }
     if record.headers().len() > 0 {
         page.heading("Headers");
-        // Dead letters have a stack trace in one.
+        // Allow long values, because a dead-letter record has a stack trace in a header.
         let shown = |bytes| {
             Cell::Code(Decoded::plain(bytes).line(TEXT_SHOWN_BYTES / record.headers().len().min(100)))
         };

@@ -1,4 +1,4 @@
-//! Is data at risk? Then: who is stuck? Then: what is busy?
+//! The overview page. It shows whether data is at risk, then the unhealthy groups, then the busiest topics.
 
 use super::pieces::{say_missing, tone_of};
 use crate::lag::pair::Status;
@@ -17,16 +17,17 @@ pub(in crate::web) fn verdict(survey: &Survey) -> (Tone, String) {
     let (tone, words) = match survey.risks.first_key_value() {
         Some((risk, count)) => (tone_of(*risk), format!("Data is at risk: {}.", risk.words(*count))),
         None if survey.is_whole => (Tone::Good, "No data is at risk.".to_owned()),
-        None => (Tone::Plain, "No data is at risk, as far as can be seen.".to_owned()),
+        None => (Tone::Plain, "No data is at risk, based on the available information.".to_owned()),
     };
     match in_trouble(survey).len() {
         0 => (tone, words),
-        count => (tone.max(Tone::Warn), format!("{words} {} in trouble.", counted(count, "group"))),
+        count => (tone.max(Tone::Warn), format!("{words} {} with problems.", counted(count, "group"))),
     }
 }
 
 pub(super) async fn show(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    (page.title, page.is_live) = ("It is not known whether data is at risk.".to_owned(), true);
+    page.title = "It is not known whether data is at risk.".to_owned();
+    page.is_live = true;
     let survey = visit.survey().await?;
     page.title = verdict(&survey).1;
     for (risk, count) in &survey.risks {
@@ -36,12 +37,14 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page) -> Shown {
         );
     }
     if survey.brokers.len() == 1 {
-        page.text("There is one broker, so each record has one copy and lasts as long as its disk.");
+        page.text(
+            "This cluster has one broker, so records are not replicated and are lost if its disk fails.",
+        );
     }
     say_missing(page, &survey.missing);
     visit.say_unwatched(page);
     if let groups @ [_, ..] = in_trouble(&survey) {
-        page.heading("Groups in trouble");
+        page.heading("Groups with problems");
         let rows = groups
             .iter()
             .take(ROWS_MAX)
@@ -72,9 +75,9 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page) -> Shown {
     );
     if own.is_empty() {
         page.text(if visit.cluster.is_cut {
-            "There is no topic that you may see."
+            "There are no topics that you are authorized to see."
         } else {
-            "There is no topic yet."
+            "There are no topics yet."
         });
         visit.offer(page, vec![("Create a topic", visit.link(&["new-topic"]))]);
         return Ok(());

@@ -1,4 +1,4 @@
-//! Which page is where, under `/c/CLUSTER/`.
+//! Maps each path under `/c/CLUSTER/` to its page handler.
 
 use axum::http::StatusCode;
 use futures_util::future::{BoxFuture, FutureExt as _, err};
@@ -32,7 +32,7 @@ pub(in crate::web) fn show<'a>(visit: &'a Visit<'_>, page: &'a mut Page) -> BoxF
             Some(change) if visit.may_change => change,
             Some(_) => err(Stop::Failure(
                 StatusCode::FORBIDDEN,
-                "Nothing can be changed here, by klamm.console.anonymous=read.".to_owned(),
+                "The console is read-only because of klamm.console.anonymous=read.".to_owned(),
             ))
             .boxed(),
             None => err(Stop::not_found("There is no such page.")).boxed(),
@@ -42,7 +42,7 @@ pub(in crate::web) fn show<'a>(visit: &'a Visit<'_>, page: &'a mut Page) -> BoxF
 
 fn change<'a>(visit: &'a Visit<'_>, page: &'a mut Page) -> Option<BoxFuture<'a, Shown>> {
     Some(match *visit.path {
-        // Not under `topics/`, where every name may be a topic's.
+        // This page is not under `topics/`, because any name there could be a topic's name.
         ["new-topic"] => topic_changes::create(visit, page).boxed(),
         ["topics", topic, "partitions"] => topic_changes::add_partitions(visit, page, topic).boxed(),
         ["topics", topic, "delete-records"] => topic_changes::delete_records(visit, page, topic).boxed(),

@@ -1,4 +1,4 @@
-//! What several pages have or ask in the same way.
+//! Helpers that several pages share.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +24,7 @@ use crate::words::beginning;
 const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 pub(super) type Bounds = BTreeMap<TopicPartition, Range<i64>>;
-/// A column, and a number by which the greatest comes first.
+/// A sortable column and its sort key. Rows are sorted in descending order.
 pub(super) type Order<T> = (&'static str, fn(&T) -> Option<i64>);
 
 impl From<Status> for Cell {
@@ -54,22 +54,23 @@ pub(super) fn tone_of(risk: Risk) -> Tone {
     if risk.is_acute() { Tone::Bad } else { Tone::Warn }
 }
 
-/// What is not seen is said, not guessed.
+/// Adds a note that lists the data that could not be fetched.
 pub(super) fn say_missing(page: &mut Page, missing: &Missing) {
     if !missing.0.is_empty() {
         let all: Vec<_> = missing.0.iter().map(|(what, why)| format!("{what}: {why}")).collect();
-        page.note(Tone::Plain, format!("Not all is seen here – {}.", all.join("; ")));
+        page.note(Tone::Plain, format!("Some information is unavailable – {}.", all.join("; ")));
     }
 }
 
-/// A record, with its place among those who may hold one.
+/// A record, with the reader slot that limits how many records are held in memory.
 pub(super) struct Held {
     pub(super) record: OwnedRecord,
     _place: Slot,
 }
 
 impl Held {
-    /// It takes another kind of place, which a slow browser may keep for minutes.
+    /// Returns the key or the value as a response body. It swaps the reader slot for a download slot, because
+    /// a slow browser may hold it for minutes.
     pub(super) fn into_download(self, visit: &Visit<'_>, part: Part) -> Result<Bytes, Stop> {
         struct Owner {
             record: OwnedRecord,
@@ -84,7 +85,7 @@ impl Held {
         let busy = || {
             Stop::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "Too many downloads are under way; try again when one has ended.".to_owned(),
+                "Too many downloads are in progress. Try again when one has finished.".to_owned(),
             )
         };
         Ok(Bytes::from_owner(Owner {
@@ -96,7 +97,7 @@ impl Held {
 }
 
 impl Visit<'_> {
-    /// A name in a list, as a link.
+    /// Returns a link to an item of a list, labelled with its name.
     pub(super) fn item(&self, list: &str, name: &str) -> Cell {
         self.link(&[list, name]).named(beginning(name, 250))
     }
@@ -105,11 +106,12 @@ impl Visit<'_> {
         self.link(&["topics", &at.topic, "messages", &at.partition.to_string(), &offset.to_string()])
     }
 
-    /// Title and trail of a page under a list, or under one of its items.
-    pub(super) fn head(&self, page: &mut Page, list: &str, item: Option<&str>, title: impl Into<String>) {
+    /// Sets the title and the breadcrumbs of a page that is under a list, or under one of the list's items.
+    pub(super) fn head(&self, page: &mut Page, list: &str, parent: Option<&str>, title: impl Into<String>) {
         let path = list.to_lowercase();
-        (page.title, page.trail) = (title.into(), cells![self.link(&[&path]).named(list)]);
-        page.trail.extend(item.map(|name| self.item(&path, name)));
+        page.title = title.into();
+        page.trail = cells![self.link(&[&path]).named(list)];
+        page.trail.extend(parent.map(|name| self.item(&path, name)));
     }
 
     pub(super) fn topic_head(&self, page: &mut Page, topic: &str) {
@@ -122,22 +124,28 @@ impl Visit<'_> {
         page.tabs.extend(self.may_change.then(|| ("Produce", self.link(&["topics", topic, "produce"]))));
     }
 
-    /// What the monitor lacks, and since when.
+    /// Adds a note for each kind of data that the monitor cannot fetch, with the time since when.
     pub(super) fn say_unwatched(&self, page: &mut Page) {
         let lag = self.cluster.lag.get();
         if lag.grain.interval_ms == 0 {
-            page.note(Tone::Plain, "Statuses, rates and history are off by klamm.lag.interval.ms=0.");
+            page.note(Tone::Plain, "Statuses, rates and history are disabled by klamm.lag.interval.ms=0.");
         }
         for (what, (since, why)) in &lag.missing {
             let why = if self.cluster.is_cut { String::new() } else { format!("({why})") };
             page.note(
                 Tone::Plain,
-                cells![format!("The lag monitor has lacked the {what} since"), Cell::Time(*since), why],
+                cells![
+                    format!("The lag monitor has been unable to fetch the {what} since"),
+                    Cell::Time(*since),
+                    why
+                ],
             );
         }
     }
 
-    /// As [`Visit::paged`], in the order that `sort` names. Without it rows stay as they come, which is by `natural`.
+    /// Like [`RequestContext::paginate`], but sorts by the column in the `sort` parameter.
+    ///
+    /// Without that parameter the rows keep their order, whose column and direction are given by `natural`.
     pub(super) fn sorted<T>(
         &self,
         name: &'static str,
@@ -148,7 +156,8 @@ impl Visit<'_> {
         row: impl Fn(&T) -> Vec<Cell>,
     ) -> Result<Table, Stop> {
         let names = Vec::from_iter([natural.0].into_iter().chain(orders.iter().map(|it| it.0)));
-        let (by, mut direction) = (self.input.one_of("sort", &names)?, natural.1);
+        let by = self.input.one_of("sort", &names)?;
+        let mut direction = natural.1;
         if let Some((_, key)) = orders.iter().find(|it| it.0 == by) {
             all.sort_by_cached_key(|it| std::cmp::Reverse(key(it)));
             direction = "descending";
@@ -168,12 +177,14 @@ impl Visit<'_> {
 
     pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Error> {
         if name.len() > TOPIC_NAME_BYTES_MAX {
-            return Err(Error::Invalid(format!("a topic's name has {TOPIC_NAME_BYTES_MAX} letters at most")));
+            return Err(Error::Invalid(format!(
+                "a topic name can have at most {TOPIC_NAME_BYTES_MAX} characters"
+            )));
         }
         self.admin.describe_topics([name]).await?.one()
     }
 
-    /// The partition that a parameter names, or all.
+    /// Returns the partition that `parameter` selects, or all partitions.
     pub(super) fn chosen(
         &self,
         parameter: &'static str,
@@ -189,7 +200,8 @@ impl Visit<'_> {
             .collect())
     }
 
-    /// From the first offset to the end. A partition without a leader is not waited for.
+    /// Returns the range from the start offset to the end offset of each partition. Partitions without a
+    /// leader are skipped instead of waited for.
     pub(super) async fn bounds(&self, mut partitions: Vec<TopicPartition>, missing: &mut Missing) -> Bounds {
         let names =
             partitions.iter().map(|at| at.topic.clone()).collect_ordered::<std::collections::BTreeSet<_>>();
@@ -207,7 +219,8 @@ impl Visit<'_> {
         ends.into_iter().map(|(at, end)| (at.clone(), starts[&at].min(end)..end)).collect_ordered()
     }
 
-    /// The same for a change, which is not planned on a part.
+    /// Like [`Self::bounds`], but fails if any partition is missing. A change must not be planned on partial
+    /// data.
     pub(super) async fn all_bounds(&self, partitions: Vec<TopicPartition>) -> Result<Bounds, Stop> {
         let mut missing = Missing::default();
         let bounds = self.bounds(partitions, &mut missing).await;
@@ -218,17 +231,15 @@ impl Visit<'_> {
             .map_or(Ok(bounds), |why| Err(Stop::Failure(StatusCode::SERVICE_UNAVAILABLE, why)))
     }
 
-    /// The first at an offset or behind it, as a consumer would get it.
+    /// Fetches the first record at or after an offset, as a consumer would receive it.
     pub(super) async fn record(&self, [topic, partition, offset]: [&str; 3]) -> Result<Held, Stop> {
         let number = |name, text| {
             input::number(text)
                 .filter(|it| *it >= 0)
-                .ok_or_else(|| Mistake(name, "it is a number from 0 on".to_owned()))
+                .ok_or_else(|| Mistake(name, "must be a non-negative number".to_owned()))
         };
-        let (at, mut offset) = (
-            TopicPartition::new(topic, number("partition", partition)?.try_into().unwrap_or(i32::MAX)),
-            number("offset", offset)?,
-        );
+        let at = TopicPartition::new(topic, number("partition", partition)?.try_into().unwrap_or(i32::MAX));
+        let mut offset = number("offset", offset)?;
         let place = self.cluster.readers.take(self.caller).await;
         while offset < i64::MAX {
             let mut fetched = self
@@ -241,28 +252,29 @@ impl Visit<'_> {
             }
             offset = fetched.next_offset();
         }
-        Err(Stop::not_found("There is no committed record at this offset or behind it."))
+        Err(Stop::not_found("There is no committed record at or after this offset."))
     }
 }
 
-/// A number for each partition, as a form carries it from a preview to its change: ends move meanwhile.
+/// Returns the offsets that the preview showed, one per partition. The form carries them to the change,
+/// because end offsets move in between.
 pub(super) fn pinned(visit: &Visit<'_>, count: usize) -> Result<Vec<i64>, Mistake> {
     let all: Option<Vec<_>> =
         visit.input.exact("offsets").split(' ').map(|it| it.parse().ok().filter(|it| *it >= 0)).collect();
     all.filter(|all| all.len() == count)
-        .ok_or_else(|| Mistake("offsets", "they are not those of a preview".to_owned()))
+        .ok_or_else(|| Mistake("offsets", "these offsets do not come from a preview".to_owned()))
 }
 
 pub(super) fn joined(all: impl IntoIterator<Item: ToString>, by: &str) -> String {
     all.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(by)
 }
 
-/// Of a change by partition, the part that is done must not go unsaid.
+/// Fails if a change failed for any partition. The message lists the partitions for which it succeeded.
 pub(super) fn all_done<T>(each: klamm_client::admin::Each<TopicPartition, T>) -> Result<(), Stop> {
     let done = joined(each.iter().filter(|it| it.1.is_ok()).map(|it| it.0), ", ");
     each.all().map(drop).map_err(|error| match Stop::from(error) {
         Stop::Failure(status, why) if !done.is_empty() => {
-            Stop::Failure(status, format!("{why}. It is done for {done}."))
+            Stop::Failure(status, format!("{why}. The change was applied to {done}."))
         }
         stop => stop,
     })

@@ -1,4 +1,4 @@
-//! A record is written: typed by hand, or as a copy of one.
+//! The pages that produce a record, either from a form or as a copy of an existing record.
 
 use axum::http::StatusCode;
 use base64::Engine as _;
@@ -12,30 +12,31 @@ use crate::page::model::{Page, Tone};
 use crate::web::visit::{Shown, Stop, Visit, digest};
 
 const FORMATS: [&str; 4] = ["text", "JSON", "base64", "schema"];
-/// The broker's limit is the one that counts.
+/// The producer's limit is set high so that the broker's limit is the one that applies.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
 pub(super) async fn by_hand(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
     visit.topic_head(page, name);
-    let (topic, input) = (visit.topic(name).await?, visit.input);
+    let topic = visit.topic(name).await?;
+    let input = visit.input;
     let formats = &FORMATS[..3 + usize::from(visit.registry.is_some())];
     page.form(
         Form::change(visit.here(), "Send the record")
             .line("key", "Key")
-            .hint("Empty for none")
-            .choice("key-format", "The key is", formats)
+            .hint("Leave empty for a null key")
+            .choice("key-format", "Key format", formats)
             .lines("value", "Value")
-            .choice("value-format", "The value is", formats)
+            .choice("value-format", "Value format", formats)
             .hint(if visit.registry.is_some() {
-                "With schema, JSON is encoded by the newest schema of the topic's subject"
+                "The schema format encodes JSON with the latest schema of the topic's subject"
             } else {
                 ""
             })
-            .check("tombstone", "No value: a tombstone")
+            .check("tombstone", "Send a tombstone (null value)")
             .lines("headers", "Headers")
-            .hint("One a line, as NAME=VALUE")
+            .hint("One per line, as NAME=VALUE")
             .line("p", "Partition")
-            .hint("Empty to go by the key"),
+            .hint("Leave empty to partition by key"),
     );
     if !visit.is_sent {
         return Ok(());
@@ -45,7 +46,7 @@ pub(super) async fn by_hand(visit: &Visit<'_>, page: &mut Page, name: &str) -> S
         _ => Some(encoded(visit, name, "key", input.one_of("key-format", formats)?).await?),
     };
     let value = match (input.is_set("tombstone"), input.text("value")) {
-        (true, Some(_)) => return Err(Mistake("value", "a tombstone has none".to_owned()).into()),
+        (true, Some(_)) => return Err(Mistake("value", "a tombstone cannot have a value".to_owned()).into()),
         (true, None) => None,
         (false, _) => Some(encoded(visit, name, "value", input.one_of("value-format", formats)?).await?),
     };
@@ -69,8 +70,8 @@ async fn encoded(
     part: &'static str,
     format: &str,
 ) -> Result<Vec<u8>, Mistake> {
-    let (text, wrong) =
-        (visit.input.exact(part), |why: &dyn std::fmt::Display| Mistake(part, why.to_string()));
+    let text = visit.input.exact(part);
+    let wrong = |why: &dyn std::fmt::Display| Mistake(part, why.to_string());
     match (format, &visit.registry) {
         ("JSON", _) => {
             serde_json::from_str(text).map(|serde::de::IgnoredAny| text.into()).map_err(|why| wrong(&why))
@@ -79,7 +80,7 @@ async fn encoded(
             let letters = text.replace(char::is_whitespace, "").replace('-', "+").replace('_', "/");
             STANDARD_NO_PAD
                 .decode(letters.trim_end_matches('='))
-                .map_err(|why| wrong(&format!("this is not base64: {why}")))
+                .map_err(|why| wrong(&format!("invalid base64: {why}")))
         }
         ("schema", Some(registry)) => {
             let (id, schema) = registry
@@ -97,24 +98,32 @@ async fn encoded(
 pub(super) async fn again(visit: &Visit<'_>, page: &mut Page, place @ [name, ..]: [&str; 3]) -> Shown {
     visit.head(page, "Topics", Some(name), "Send this record again?");
     let held = visit.record(place).await?;
-    let (record, topic) = (held.record.get(), visit.input.text("topic").unwrap_or(name));
+    let record = held.record.get();
+    let topic = visit.input.text("topic").unwrap_or(name);
     let state = digest(&(record.offset(), record.timestamp()));
-    page.note(Tone::Warn, "A copy with the same key, value and headers is written at the end, with a new time. Every group that reads the topic gets it.");
+    page.note(
+        Tone::Warn,
+        "A copy with the same key, value and headers will be appended with a new timestamp. Every group \
+         that consumes the topic will receive it.",
+    );
     page.form(
         Form::change(visit.again(&["topic"]), "Send the copy")
             .hidden("shown", &state)
-            .line("topic", "To the topic")
+            .line("topic", "Destination topic")
             .value(name)
-            .hint("In its own topic it keeps its partition; in another the key decides"),
+            .hint(
+                "In the same topic, the copy goes to the same partition. In another topic, it is \
+                 partitioned by key.",
+            ),
     );
     messages::whole(visit, page, &record).await?;
     if !visit.confirms(&state)? {
         return Ok(());
     }
-    // A slip of the finger must not make a topic.
+    // Check that the topic exists, so that a typo does not auto-create one.
     visit.topic(topic).await.map_err(|error| Mistake("topic", error.to_string()))?;
-    let (headers, partition) =
-        (Vec::from_iter(record.headers()), (topic == name).then(|| record.partition()));
+    let headers = Vec::from_iter(record.headers());
+    let partition = (topic == name).then(|| record.partition());
     send(
         visit,
         topic,
@@ -135,16 +144,17 @@ async fn send(visit: &Visit<'_>, topic: &str, record: Record<'_, Option<&[u8]>, 
             true => Stop::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!(
-                    "It is not known whether the record is written; look before you send it again: {}",
+                    "The record may or may not have been written. Check the topic before you send it \
+                     again: {}",
                     failed.cause
                 ),
             ),
             false => Stop::blame("value", failed.cause),
         })?;
     let at = TopicPartition::new(topic, sent.partition);
-    // It may lie behind a transaction that is open.
+    // Include uncommitted records, because the new record may come after an open transaction.
     Err(Stop::Done(
         visit.record_link(&at, sent.offset).with("aborted", "on"),
-        format!("The record is written to {at} at offset {}.", sent.offset),
+        format!("Wrote the record to {at} at offset {}.", sent.offset),
     ))
 }

@@ -1,4 +1,7 @@
-//! A group's offsets are moved: to exactly those of the preview, and only from those of the preview.
+//! The page that resets a group's offsets.
+//!
+//! The reset applies exactly the offsets that the preview showed, and only if the group's current offsets are
+//! still those of the preview.
 
 use std::collections::BTreeSet;
 
@@ -31,33 +34,32 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
             .choice("topic", "Topic", topics)
             .line("p", "Partition")
             .value("all")
-            .choice("to", "To", PLACES)
+            .choice("to", "Reset to", PLACES)
             .line("at", "Time or offset")
-            .hint("2026-01-31 12:00 in UTC, 2h ago, or 1500"),
+            .hint("For example 2026-01-31 12:00 (UTC), 2h ago, or 1500"),
     );
     if !visit.input.is_set("to") {
         return Ok(());
     }
-    let (place, partitions) = (
-        place(visit)?,
-        match (visit.input.text("topic"), visit.input.text("p")) {
-            (Some(topic), _) => visit.chosen("p", &visit.topic(topic).await?)?,
-            (None, None | Some("all")) if !old.is_empty() => old.keys().cloned().collect(),
-            (None, _) => return Err(Mistake("topic", "choose one".to_owned()).into()),
-        },
-    );
-    let (bounds, found) =
-        (visit.all_bounds(partitions.clone()).await?, visit.admin.offsets(partitions, place).await?.all()?);
+    let position = place(visit)?;
+    let partitions = match (visit.input.text("topic"), visit.input.text("p")) {
+        (Some(topic), _) => visit.chosen("p", &visit.topic(topic).await?)?,
+        (None, None | Some("all")) if !old.is_empty() => old.keys().cloned().collect(),
+        (None, _) => return Err(Mistake("topic", "select a topic".to_owned()).into()),
+    };
+    let bounds = visit.all_bounds(partitions.clone()).await?;
+    let found = visit.admin.offsets(partitions, position).await?.all()?;
     let plan: Vec<_> = bounds
         .iter()
         .map(|(at, it)| {
-            let (old, within) =
-                (old.get(at).map(|it| it.offset), |offset: i64| offset.clamp(it.start, it.end));
+            let old = old.get(at).map(|it| it.offset);
+            let within = |offset: i64| offset.clamp(it.start, it.end);
             (at, old, within(found[at]), old.map_or(0, |old| within(found[at]) - within(old)))
         })
         .collect();
-    let [skipped, repeated] =
-        [1, -1].map(|sign| counted(plan.iter().map(|it| (sign * it.3).max(0)).sum::<i64>(), "record"));
+    let total = |sign: i64| counted(plan.iter().map(|it| (sign * it.3).max(0)).sum::<i64>(), "record");
+    let skipped = total(1);
+    let repeated = total(-1);
     let state = digest(&Vec::from_iter(plan.iter().map(|it| (it.0, it.1))));
     page.note(Tone::Warn, format!("{name} will skip {skipped} and read {repeated} again."));
     page.table(visit.paged(
@@ -86,7 +88,7 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page, name: &str) -> Show
         ", ",
     );
     all_done(visit.admin.alter_group_offsets(name, new).await?)?;
-    Err(Stop::Done(visit.link(&["groups", name]), format!("The offsets are reset: {moves}.")))
+    Err(Stop::Done(visit.link(&["groups", name]), format!("Reset the offsets: {moves}.")))
 }
 
 fn place(visit: &Visit<'_>) -> Result<Position, Mistake> {
@@ -96,7 +98,7 @@ fn place(visit: &Visit<'_>) -> Result<Position, Mistake> {
             input::time_ms(visit.input.needed("at")?).map_err(|why| Mistake("at", why.to_owned()))?,
         ),
         _ if visit.input.text("at").is_some() => {
-            return Err(Mistake("to", "choose time or offset, or leave that field empty".to_owned()));
+            return Err(Mistake("to", "select time or offset, or leave “Time or offset” empty".to_owned()));
         }
         "earliest" => Position::Beginning,
         _ => Position::End,
