@@ -1,30 +1,34 @@
-//! What a state machine can be asked, each question with the type of its answer.
+//! Typed requests to a state machine, which pair a command with the type of its response.
 //!
-//! A machine has one type for all commands and one for all replies: its host moves them about without knowing more. Who
-//! asks gets the one reply that belongs to the question.
+//! A state machine has one type for all commands and one for all replies, so that its host can pass them
+//! around without interpreting them. A typed request lets the caller extract the specific response to its
+//! command.
 
-/// A command with the type of its answer.
+/// A command together with the type of its response.
 #[must_use]
 pub struct Question<C, R, A> {
-    /// What the machine is asked.
+    /// The command for the state machine.
     pub command: C,
-    /// Takes the answer out of the machine's reply.
+    /// Extracts the response from the state machine's reply.
     pub answer: fn(R) -> A,
 }
 
-/// A function for each question to a machine: the command that it stands for, and where in the reply its answer is.
+/// Defines one constructor function for each typed request. An entry gives the command to send and the
+/// patterns that extract the response from the reply.
+///
+/// The calling module must define a `TypedRequest<A>` alias for its own command and reply types.
 #[macro_export]
 macro_rules! questions {
-    ($($(#[$doc:meta])* $name:ident($($argument:ident: $of:ty),*) -> $kind:ty {
-        $command:expr; $($reply:pat => $answer:expr),+
+    ($($(#[$doc:meta])* $name:ident($($argument:ident: $argument_type:ty),*) -> $response_type:ty {
+        $command:expr; $($reply:pat => $response:expr),+
     })*) => {$(
         $(#[$doc])*
-        pub fn $name($($argument: $of),*) -> Question<$kind> {
-            let answer = |reply| match reply {
-                $($reply => $answer,)+
-                other => unreachable!("{other:?} answers another question"),
+        pub fn $name($($argument: $argument_type),*) -> Question<$response_type> {
+            let extract = |reply| match reply {
+                $($reply => $response,)+
+                other => unreachable!("{other:?} is the reply to a different command"),
             };
-            Question { command: $command, answer }
+            Question { command: $command, answer: extract }
         }
     )*};
 }

@@ -1,32 +1,32 @@
-//! The words of client quotas (KIP-546): whom they are for, and what they limit.
+//! The entity types and keys of client quotas (KIP-546).
 
-/// The entity type of a principal's name.
+/// The entity type for a principal's name.
 pub const USER: &str = "user";
-/// That of what a client calls itself.
+/// The entity type for a client id.
 pub const CLIENT_ID: &str = "client-id";
-/// That of an address; it stands alone.
+/// The entity type for an IP address. It cannot be combined with the other types.
 pub const IP: &str = "ip";
 
-/// What is limited, for each second on each broker.
+/// A kind of quota. Each limit applies per second and per broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quota {
     /// Bytes of Produce requests.
     Produce,
     /// Bytes of fetched records.
     Fetch,
-    /// Time of the broker's threads; 100 is one thread (KIP-124).
+    /// Broker thread time as a percentage, where 100 is one full thread (KIP-124).
     Request,
     /// Partitions created or deleted (KIP-599).
     Mutation,
-    /// New connections of an address (KIP-612).
+    /// New connections from an IP address (KIP-612).
     Connection,
 }
 
 impl Quota {
-    /// Those of users and client ids, by their numbers.
+    /// The quotas that apply to users and client ids, in discriminant order.
     pub const OF_CLIENTS: [Self; 4] = [Self::Produce, Self::Fetch, Self::Request, Self::Mutation];
 
-    /// The key that sets it.
+    /// Returns the config key for this quota.
     #[must_use]
     pub fn key(self) -> &'static str {
         match self {

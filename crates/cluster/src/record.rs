@@ -1,11 +1,14 @@
-//! The records of the metadata log: every kind of Kafka 4.4.0, and the framing of a value.
+//! The records of the metadata log, covering every record type of Kafka 4.4.0, and the framing of their
+//! values.
 //!
-//! A record's value is a frame version (1), the record's api key, its version, each an
-//! unsigned varint, and the body. Control records (leader changes, snapshot headers,
-//! voters) are not metadata records: see [`crate::metadata_log`].
+//! A record's value consists of the frame version (1), the record's API key and the record's version, each as
+//! an unsigned varint, followed by the body. Control records (leader changes, snapshot headers, voters) are
+//! not metadata records; see [`crate::metadata_log`].
 //!
-//! Invariants: an unknown kind or version is an error, never skipped, because whoever wrote
-//! it relied on it; `Debug` shows no secret.
+//! Invariants:
+//! - An unknown record type or version is an error and is never skipped, because its writer relied on it
+//!   being applied.
+//! - `Debug` output contains no secrets.
 
 use std::fmt;
 
@@ -23,30 +26,30 @@ use klamm_protocol::wire::{self, DecodeError, EncodeError, Message};
 
 use crate::features::MetadataVersion;
 
-/// The framing's own version; Kafka writes 1 and nothing else.
+/// The version of the framing. Kafka only writes version 1.
 pub const FRAME_VERSION: u32 = 1;
 
-/// Why a record's value does not decode.
+/// The reason that a record's value cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// The record has no value.
-    #[error("a metadata record without a value")]
+    #[error("the metadata record has no value")]
     NoValue,
-    /// The frame breaks off or a number in it is malformed.
-    #[error("a malformed metadata record frame")]
+    /// The frame is truncated or contains a malformed varint.
+    #[error("the metadata record frame is malformed")]
     MalformedFrame,
-    /// Another frame version.
-    #[error("metadata record frame version {0}; this build reads {FRAME_VERSION}")]
+    /// The frame version is not supported.
+    #[error("unsupported metadata record frame version {0}; this build reads version {FRAME_VERSION}")]
     UnknownFrameVersion(u32),
-    /// A kind of record which this build does not know.
+    /// The record type is unknown to this build.
     #[error("unknown metadata record: api key {api_key}, version {version}")]
     UnknownKind {
-        /// The record's api key.
+        /// The record's API key.
         api_key: u32,
         /// The record's version.
         version: u32,
     },
-    /// A version which this build does not know.
+    /// The record version is unknown to this build.
     #[error("{name} version {version} is unknown to this build")]
     UnknownVersion {
         /// The record's name.
@@ -55,11 +58,11 @@ pub enum RecordError {
         version: u32,
     },
     /// The body is malformed.
-    #[error("a malformed {name}")]
+    #[error("the {name} is malformed")]
     Body {
         /// The record's name.
         name: &'static str,
-        /// What is wrong with it.
+        /// The underlying error.
         source: DecodeError,
     },
 }
@@ -73,13 +76,13 @@ macro_rules! metadata_records {
         }
 
         impl MetadataRecord {
-            /// Kafka's number of this kind of record.
+            /// Returns Kafka's API key for this record type.
             #[must_use]
             pub fn api_key(&self) -> i16 {
                 match self { $(Self::$variant(_) => $record::API_KEY,)* }
             }
 
-            /// Kafka's name of this kind of record.
+            /// Returns Kafka's name for this record type.
             #[must_use]
             pub fn name(&self) -> &'static str {
                 match self { $(Self::$variant(_) => stringify!($record),)* }
@@ -94,7 +97,7 @@ macro_rules! metadata_records {
                 }
             }
 
-            fn fmt_plainly(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            fn fmt_unredacted(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 match self { $(Self::$variant(record) => fmt::Debug::fmt(record, f),)* }
             }
 
@@ -112,65 +115,66 @@ macro_rules! metadata_records {
 }
 
 metadata_records! {
-    /// A broker registers; the record's offset is its epoch.
+    /// Registers a broker. The record's offset is the broker's epoch.
     RegisterBroker(RegisterBrokerRecord),
-    /// A broker leaves the cluster for good.
+    /// Removes a broker from the cluster permanently.
     UnregisterBroker(UnregisterBrokerRecord),
-    /// A topic appears, without partitions yet.
+    /// Creates a topic, without any partitions.
     Topic(TopicRecord),
-    /// A partition appears.
+    /// Creates a partition.
     Partition(PartitionRecord),
-    /// A configuration value is set or, without a value, removed.
+    /// Sets a config value, or removes it if the record has no value.
     Config(ConfigRecord),
-    /// Parts of a partition's state change.
+    /// Changes parts of a partition's state.
     PartitionChange(PartitionChangeRecord),
-    /// A broker is fenced, as written before `BrokerRegistrationChangeRecord` existed.
+    /// Fences a broker. This record predates `BrokerRegistrationChangeRecord`.
     FenceBroker(FenceBrokerRecord),
-    /// A broker is unfenced, as written before `BrokerRegistrationChangeRecord` existed.
+    /// Unfences a broker. This record predates `BrokerRegistrationChangeRecord`.
     UnfenceBroker(UnfenceBrokerRecord),
-    /// A topic disappears with its partitions and configuration.
+    /// Deletes a topic with its partitions and configs.
     RemoveTopic(RemoveTopicRecord),
-    /// A delegation token is issued or renewed (KIP-48).
+    /// Issues or renews a delegation token (KIP-48).
     DelegationToken(DelegationTokenRecord),
-    /// A SCRAM credential is set (KIP-554).
+    /// Sets a SCRAM credential (KIP-554).
     UserScramCredential(UserScramCredentialRecord),
-    /// A feature's level is finalized (KIP-584).
+    /// Finalizes a feature level (KIP-584).
     FeatureLevel(FeatureLevelRecord),
-    /// A client quota is set or removed (KIP-546).
+    /// Sets or removes a client quota (KIP-546).
     ClientQuota(ClientQuotaRecord),
-    /// Producer ids up to a number are given out.
+    /// Allocates all producer ids below a given id.
     ProducerIds(ProducerIdsRecord),
-    /// A broker's registration changes: fenced, shutting down, log directories.
+    /// Changes a broker's fencing state, shutdown state or log directories.
     BrokerRegistrationChange(BrokerRegistrationChangeRecord),
-    /// An ACL appears.
+    /// Creates an ACL.
     AccessControlEntry(AccessControlEntryRecord),
-    /// An ACL disappears.
+    /// Deletes an ACL.
     RemoveAccessControlEntry(RemoveAccessControlEntryRecord),
-    /// Nothing; Kafka writes it to see the log advance.
+    /// Has no effect. Kafka writes this record to advance the log.
     NoOp(NoOpRecord),
-    /// The state of a migration from ZooKeeper; read and skipped.
+    /// The state of a migration from ZooKeeper. It is decoded and ignored.
     ZkMigrationState(ZkMigrationStateRecord),
-    /// A SCRAM credential is removed.
+    /// Removes a SCRAM credential.
     RemoveUserScramCredential(RemoveUserScramCredentialRecord),
-    /// A metadata transaction begins (KIP-866).
+    /// Begins a metadata transaction (KIP-866).
     BeginTransaction(BeginTransactionRecord),
-    /// A metadata transaction takes effect.
+    /// Commits a metadata transaction.
     EndTransaction(EndTransactionRecord),
-    /// A metadata transaction is undone.
+    /// Rolls back a metadata transaction.
     AbortTransaction(AbortTransactionRecord),
-    /// A delegation token is removed.
+    /// Removes a delegation token.
     RemoveDelegationToken(RemoveDelegationTokenRecord),
-    /// A controller registers (KIP-919).
+    /// Registers a controller (KIP-919).
     RegisterController(RegisterControllerRecord),
-    /// Eligible leader replicas are forgotten, of one topic or of all (KIP-966).
+    /// Clears the eligible leader replicas of one topic or of all topics (KIP-966).
     ClearElr(ClearElrRecord),
-    /// A controller leaves the cluster for good.
+    /// Removes a controller from the cluster permanently.
     UnregisterController(UnregisterControllerRecord),
 }
 
 impl MetadataRecord {
-    /// The version to write while `metadata_version` is finalized: the newest that the level
-    /// allows, or for a registration change the oldest that carries it, both as Kafka does.
+    /// Returns the record version to write while `metadata_version` is finalized. As in Kafka, this is the
+    /// newest version that the level allows, except that a registration change uses the oldest version that
+    /// can represent it.
     #[must_use]
     pub fn version(&self, metadata_version: MetadataVersion) -> i16 {
         match self {
@@ -181,26 +185,26 @@ impl MetadataRecord {
         }
     }
 
-    /// The record's value, framed, in the version that `metadata_version` allows.
+    /// Encodes the record's framed value in the version that `metadata_version` allows.
     ///
     /// # Errors
-    /// [`EncodeError`] if the record holds what that version cannot carry.
+    /// Returns an [`EncodeError`] if the record contains data that this version cannot represent.
     pub fn encode(&self, metadata_version: MetadataVersion) -> Result<Vec<u8>, EncodeError> {
         let version = self.version(metadata_version);
         let body = self.encode_body(version)?;
         let mut value = Vec::with_capacity(body.len() + 3);
         write_varint(FRAME_VERSION, &mut value);
-        // Both are small and positive.
+        // The API key and the version are both small and non-negative.
         write_varint(u32::from(self.api_key().unsigned_abs()), &mut value);
         write_varint(u32::from(version.unsigned_abs()), &mut value);
         value.extend_from_slice(&body);
         Ok(value)
     }
 
-    /// Reads a record's value.
+    /// Decodes a record's value.
     ///
     /// # Errors
-    /// [`RecordError`] if it is malformed or of a kind or version that is unknown.
+    /// Returns a [`RecordError`] if the value is malformed or has an unknown type or version.
     pub fn decode(value: Option<Bytes>) -> Result<Self, RecordError> {
         let mut value = value.ok_or(RecordError::NoValue)?;
         let frame_version = read_varint(&mut value)?;
@@ -226,7 +230,8 @@ impl fmt::Debug for MetadataRecord {
                 .field("token_id", &record.token_id)
                 .field("owner", &record.owner)
                 .finish_non_exhaustive(),
-            // Broker configuration holds passwords; which keys do is not this module's business.
+            // Broker configs include passwords. This module does not know which keys are sensitive, so it
+            // hides all values.
             Self::Config(record) if record.resource_type == BROKER_RESOURCE => f
                 .debug_struct("ConfigRecord")
                 .field("resource_type", &record.resource_type)
@@ -234,7 +239,7 @@ impl fmt::Debug for MetadataRecord {
                 .field("name", &record.name)
                 .field("has_value", &record.value.is_some())
                 .finish_non_exhaustive(),
-            _ => self.fmt_plainly(f),
+            _ => self.fmt_unredacted(f),
         }
     }
 }

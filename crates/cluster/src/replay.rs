@@ -1,8 +1,8 @@
-//! An image that follows the log and understands metadata transactions (KIP-866).
+//! An image that follows the metadata log and handles metadata transactions (KIP-866).
 //!
-//! Invariants: a transaction takes effect as a whole at its end; one that is aborted, or
-//! still open where the log ends, leaves no trace. Keeping the image from before the
-//! transaction makes undoing it a pointer swap.
+//! Invariant: a transaction takes effect atomically at its end record. A transaction that is aborted, or
+//! still open at the end of the log, has no effect. The image from before the transaction is retained, so a
+//! rollback is a pointer swap.
 
 use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::metadata_records::AbortTransactionRecord;
@@ -10,38 +10,39 @@ use klamm_protocol::messages::metadata_records::AbortTransactionRecord;
 use crate::image::MetadataImage;
 use crate::record::MetadataRecord;
 
-/// Follows the metadata log.
+/// Applies the records of the metadata log to an image.
 #[derive(Clone, Debug, Default)]
 pub struct Replay {
     image: MetadataImage,
-    /// The image from before the transaction that is open.
+    /// The image from before the open transaction, if there is one.
     before: Option<MetadataImage>,
 }
 
 impl Replay {
-    /// Continues from an image, for instance a snapshot's.
+    /// Continues from an image, such as one loaded from a snapshot.
     #[must_use]
     pub fn from_image(image: MetadataImage) -> Self {
         Self { image, ..Self::default() }
     }
 
-    /// The image with everything applied, an open transaction included: what a controller
-    /// decides on.
+    /// Returns the image with all records applied, including those of an open transaction. The controller
+    /// bases its decisions on this image.
     #[must_use]
     pub fn image(&self) -> &MetadataImage {
         &self.image
     }
 
-    /// The image without an open transaction: what brokers may see.
+    /// Returns the image without any open transaction, which is the one that brokers may see.
     #[must_use]
     pub fn stable_image(&self) -> &MetadataImage {
         self.before.as_ref().unwrap_or(&self.image)
     }
 
-    /// Takes in one record.
+    /// Applies one record.
     pub fn apply(&mut self, at: Offset, record: &MetadataRecord) {
         match record {
-            // A second begin cannot be written by a correct controller; the first stands.
+            // A correct controller never writes a nested begin record. If one appears, the first stays in
+            // effect.
             MetadataRecord::BeginTransaction(_) if self.before.is_none() => {
                 self.before = Some(self.image.clone());
             }
@@ -56,19 +57,19 @@ impl Replay {
         self.image.apply(at, record);
     }
 
-    /// Moves past records that are not metadata records.
+    /// Advances the offset past records that are not metadata records.
     pub fn advance_to(&mut self, next_offset: Offset) {
         self.image.advance_to(next_offset);
     }
 
-    /// Whether a transaction is open.
+    /// Returns whether a transaction is open.
     #[must_use]
     pub fn is_in_transaction(&self) -> bool {
         self.before.is_some()
     }
 
-    /// What a new leader must write before anything else: the abort of a transaction which
-    /// its predecessor left open.
+    /// Returns the record that aborts a transaction left open by the previous leader, if there is one. A new
+    /// leader must write it before any other record.
     #[must_use]
     pub fn abort_open_transaction(&self) -> Option<MetadataRecord> {
         self.is_in_transaction().then(|| {

@@ -1,9 +1,9 @@
-//! An image as records, and back.
+//! Converts an image to snapshot records and back.
 //!
-//! The order is one that Kafka accepts: features first (they gate the versions of all that
-//! follows), then nodes, topics each before its partitions, and everything else.
+//! The records are in an order that Kafka accepts. Features come first, because they determine the versions
+//! of all later records. Then come nodes, each topic followed by its partitions, and everything else.
 //!
-//! Invariant: loading the records of an image gives an equal image, whatever it holds.
+//! Invariant: for any image, loading its records produces an equal image.
 
 use klamm_protocol::ids::{DirectoryId, NodeId, Offset, Uuid};
 use klamm_protocol::messages::metadata_records::{
@@ -17,7 +17,7 @@ use crate::features::METADATA_VERSION;
 use crate::image::{BrokerRegistration, MetadataImage, PartitionImage, TopicImage};
 use crate::record::MetadataRecord;
 
-/// The records that rebuild `image`.
+/// Returns the records that rebuild `image`.
 #[must_use]
 pub fn records_of(image: &MetadataImage) -> Vec<MetadataRecord> {
     let mut records = Vec::with_capacity(image.partition_count() + 64);
@@ -40,14 +40,14 @@ pub fn records_of(image: &MetadataImage) -> Vec<MetadataRecord> {
     records
 }
 
-/// The image that a snapshot's records give; it stands for everything below `end_offset`.
+/// Builds the image from the records of a snapshot that covers all offsets below `end_offset`.
 pub fn image_of<'a>(
     end_offset: Offset,
     records: impl IntoIterator<Item = &'a MetadataRecord>,
 ) -> MetadataImage {
     let mut image = MetadataImage::default();
     for record in records {
-        // A snapshot's own offsets mean nothing: the log's end as of the snapshot is what counts.
+        // Offsets within a snapshot have no meaning. Only the snapshot's end offset matters.
         image.apply(Offset(-1), record);
     }
     image.advance_to(end_offset);
@@ -97,7 +97,7 @@ fn nodes(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     }
 }
 
-/// The record by which a broker registers.
+/// Returns the record that registers `broker`.
 #[must_use]
 pub fn register_broker_record(broker: &BrokerRegistration) -> RegisterBrokerRecord {
     RegisterBrokerRecord {
@@ -139,7 +139,7 @@ fn topic_records(topic: &TopicImage, records: &mut Vec<MetadataRecord>) {
     }
 }
 
-/// The record by which a partition appears.
+/// Returns the record that creates `partition`.
 #[must_use]
 pub fn partition_record(topic_id: Uuid, partition_id: i32, partition: &PartitionImage) -> PartitionRecord {
     let unless_empty = |of: &[NodeId]| (!of.is_empty()).then(|| node_ids(of));
@@ -175,7 +175,7 @@ fn principals(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     }
     if image.next_producer_id().0 > 0 {
         let next_producer_id = image.next_producer_id().0;
-        // Who asked for the last block is of no consequence afterwards.
+        // It does not matter which broker requested the last block.
         records.push(ProducerIdsRecord { broker_id: -1, broker_epoch: -1, next_producer_id }.into());
     }
     records.extend(image.acls().iter().map(|(id, acl)| acl.to_record(*id).into()));

@@ -1,4 +1,4 @@
-//! Brokers come, go and come back: who may register, who leads then, and where new replicas go.
+//! Tests of broker registration, of leader election as brokers stop and restart, and of replica placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, PartitionIndex, Uuid
 use crate::reassignment::{alter, cluster, nodes, partition};
 use crate::world::{World, directory, new_topic, registration, settings};
 
-/// A new process of a broker whose last one did not stop cleanly.
+/// Returns the registration for a new process of a broker whose previous process did not shut down cleanly.
 pub fn process(world: &World, node: i32) -> RegisterBroker {
     RegisterBroker {
         node: registration(NodeId(node), 1_000 + world.log.len() as u128),
@@ -36,7 +36,7 @@ pub fn register(world: &mut World, command: RegisterBroker) -> Result<BrokerEpoc
 pub fn start(world: &mut World, node: i32, change: impl FnOnce(&mut RegisterBroker)) {
     let mut command = process(world, node);
     change(&mut command);
-    register(world, command).expect("it may");
+    register(world, command).expect("the registration is valid");
     world.ask(ControllerCommand::UnfenceBroker(world.identity(NodeId(node))));
 }
 
@@ -53,7 +53,7 @@ pub fn configure(world: &mut World, values: &[(&str, &str)]) {
 }
 
 pub fn place(world: &mut World, node: i32, directory: DirectoryId) {
-    let topic = world.image().topic_by_name("a").expect("created").id;
+    let topic = world.image().topic_by_name("a").expect("the topic exists").id;
     let places = vec![ReplicaPlace { topic, partition: PartitionIndex(0), directory }];
     world.ask(ControllerCommand::AssignReplicas(world.identity(NodeId(node)), places));
 }
@@ -61,12 +61,12 @@ pub fn place(world: &mut World, node: i32, directory: DirectoryId) {
 pub const TWO: (&str, &str) = ("min.insync.replicas", "2");
 
 #[test]
-fn b4_b5_who_may_not_register_is_refused() {
+fn invalid_registrations_are_rejected() {
     let refusal = |change: fn(&mut RegisterBroker)| {
         let mut world = cluster();
         let mut command = process(&world, 1);
         change(&mut command);
-        register(&mut world, command).expect_err("refused")
+        register(&mut world, command).expect_err("the registration is invalid")
     };
     assert_eq!(refusal(|it| it.replaces_dead = false), ErrorCode::DuplicateBrokerRegistration);
     assert_eq!(refusal(|it| it.directories.clear()), ErrorCode::InvalidRegistration);
@@ -84,7 +84,7 @@ fn b4_b5_who_may_not_register_is_refused() {
 }
 
 #[test]
-fn b6_a_process_that_asks_again_stays_what_it_is() {
+fn a_retried_registration_keeps_its_epoch_and_state() {
     let mut world = cluster();
     let command = process(&world, 6);
     let epoch = register(&mut world, command.clone());
@@ -94,20 +94,20 @@ fn b6_a_process_that_asks_again_stays_what_it_is() {
 }
 
 #[test]
-fn b7_who_is_back_before_it_was_missed_neither_leads_nor_is_in_sync() {
+fn a_broker_that_restarts_before_it_is_fenced_loses_leadership_and_leaves_the_isr() {
     let mut world = cluster();
     start(&mut world, 1, |_| {});
     assert_eq!((partition(&world).leader, partition(&world).isr), (NodeId(2), nodes(&[2, 3])));
 }
 
 #[test]
-fn b7_after_a_power_cut_is_eligible_who_had_flushed() {
+fn only_a_broker_that_flushed_stays_eligible_after_a_power_failure() {
     let leader = |has_flushed: bool, durability| {
         let mut world = cluster();
         configure(&mut world, &[TWO, ("klamm.durability", durability)]);
         let mark = (KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
         start(&mut world, 2, |it| it.node.features.extend(has_flushed.then_some(mark)));
-        alter(&mut world, &[1, 2, 3]).expect("in sync");
+        alter(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
         fence(&mut world, &[1, 2, 3]);
         start(&mut world, 2, |_| {});
         partition(&world).leader.0
@@ -116,21 +116,21 @@ fn b7_after_a_power_cut_is_eligible_who_had_flushed() {
 }
 
 #[test]
-fn c4_c5_the_last_known_leader_leads_once_nobody_is_eligible() {
+fn the_last_known_leader_is_elected_once_the_elr_is_empty() {
     let mut world = cluster();
     configure(&mut world, &[TWO]);
     fence(&mut world, &[1, 2, 3]);
-    assert_eq!(partition(&world).elr, nodes(&[2, 3]), "the first left an ISR that was large enough");
+    assert_eq!(partition(&world).elr, nodes(&[2, 3]), "broker 1 left while the ISR was still large enough");
     start(&mut world, 1, |_| {});
     start(&mut world, 3, |_| {});
-    assert!(!partition(&world).has_leader(), "the second may have more");
+    assert!(!partition(&world).has_leader(), "broker 2 may have more records");
     start(&mut world, 2, |_| {});
     let elected = partition(&world);
     assert_eq!((elected.leader, elected.recovery_state), (NodeId(3), RecoveryState::Recovering));
 }
 
 #[test]
-fn c4_an_empty_disk_does_not_lead_those_who_have_records() {
+fn a_replica_with_an_empty_disk_is_not_elected_over_replicas_with_records() {
     let mut world = cluster();
     fence(&mut world, &[1, 2, 3]);
     start(&mut world, 1, |_| {});
@@ -141,7 +141,7 @@ fn c4_an_empty_disk_does_not_lead_those_who_have_records() {
 }
 
 #[test]
-fn c6_anybody_leads_where_the_topic_or_the_controllers_file_allows_it() {
+fn unclean_election_is_enabled_by_the_topic_config_or_the_static_config() {
     const UNCLEAN: &str = "unclean.leader.election.enable";
     for is_of_file in [false, true] {
         let mut world = cluster();
@@ -165,14 +165,14 @@ fn c6_anybody_leads_where_the_topic_or_the_controllers_file_allows_it() {
 }
 
 #[test]
-fn c8_a_replica_in_a_directory_that_is_offline_leaves() {
+fn a_replica_in_an_offline_directory_leaves_the_isr() {
     let mut world = cluster();
     place(&mut world, 1, DirectoryId::LOST);
     assert_eq!((partition(&world).leader, partition(&world).isr), (NodeId(2), nodes(&[2, 3])));
 }
 
 #[test]
-fn c11_replicas_go_round_the_racks_and_to_who_is_active() {
+fn replicas_are_spread_across_racks_and_active_brokers() {
     let mut world = World::running();
     let rack = |node: i32| (node - 1) / 2;
     (1..=6).for_each(|node| start(&mut world, node, |it| it.rack = Some(rack(node).to_string())));
@@ -180,7 +180,7 @@ fn c11_replicas_go_round_the_racks_and_to_who_is_active() {
         let topics = vec![NewTopic { replication_factor: 3, ..new_topic(name, 30) }];
         world.ask(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
         let mut counts = [0; 6];
-        for partition in world.image().topic_by_name(name).expect("created").partitions.values() {
+        for partition in world.image().topic_by_name(name).expect("the topic exists").partitions.values() {
             let racks: BTreeSet<_> = partition.replicas.iter().map(|node| rack(node.0)).collect();
             assert_eq!(racks.len(), 3, "{:?}", partition.replicas);
             partition.replicas.iter().for_each(|node| counts[node.0 as usize - 1] += 1);

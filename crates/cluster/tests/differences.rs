@@ -1,4 +1,5 @@
-//! The difference of two images is what the records between them changed, and costs no more than that.
+//! Tests that the delta between two images contains exactly what the records changed, and that computing it
+//! costs no more than the change.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -18,7 +19,7 @@ use proptest::prelude::*;
 use crate::snapshots_of_images::{any_record, applied};
 use crate::world::{World, new_topic};
 
-/// What an image says of the things that a delta names, in maps that share nothing.
+/// A copy of the parts of an image that a delta covers, in maps without structural sharing.
 #[derive(Debug, PartialEq)]
 struct Plain {
     topics: BTreeMap<TopicId, Arc<str>>,
@@ -41,17 +42,17 @@ impl Plain {
         }
     }
 
-    /// Takes over what `delta` names, and nothing else.
+    /// Copies from `new` only the entities that `delta` lists.
     fn follow(&mut self, new: &MetadataImage, delta: &MetadataDelta) {
         for id in delta.topics_deleted.keys() {
             self.topics.remove(id);
             self.partitions.retain(|(of, _), _| of != id);
         }
         for id in &delta.topics_created {
-            self.topics.insert(*id, new.topic(*id).expect("was created").name.clone());
+            self.topics.insert(*id, new.topic(*id).expect("the topic was created").name.clone());
         }
         for (id, index) in &delta.partitions_changed {
-            let state = new.partition(*id, *index).expect("is new or changed");
+            let state = new.partition(*id, *index).expect("the partition was created or changed");
             self.partitions.insert((*id, *index), state.clone());
         }
         for of in &delta.configs_changed {
@@ -65,7 +66,7 @@ impl Plain {
     }
 }
 
-/// What records are about, by the plainest reading of them.
+/// The entities that a sequence of records refers to, computed naively.
 #[derive(Default)]
 struct Named {
     topics: BTreeSet<TopicId>,
@@ -75,7 +76,7 @@ struct Named {
 }
 
 impl Named {
-    /// `image` is what `record` finds.
+    /// Adds the entities that `record` refers to. `image` is the state before the record.
     fn note(&mut self, image: &MetadataImage, record: &MetadataRecord) {
         let topic = match record {
             MetadataRecord::Topic(record) => Some(record.topic_id),
@@ -117,7 +118,7 @@ impl Named {
 
 proptest! {
     #[test]
-    fn the_difference_is_what_the_records_did(
+    fn the_delta_matches_the_applied_records(
         before in prop::collection::vec(any_record(), 0..60),
         after in prop::collection::vec(any_record(), 0..20),
     ) {
@@ -131,7 +132,7 @@ proptest! {
         let delta = MetadataDelta::between(&old, &new);
         let mut followed = Plain::of(&old);
         followed.follow(&new, &delta);
-        prop_assert_eq!(followed, Plain::of(&new), "it leads from the old image to the new one");
+        prop_assert_eq!(followed, Plain::of(&new), "applying the delta to the old image produces the new one");
         let mut topics = delta.topics_created.iter().chain(delta.topics_deleted.keys());
         prop_assert!(topics.all(|id| named.topics.contains(id)));
         let is_named = |of: &(TopicId, PartitionIndex)| named.topics.contains(&of.0) || named.partitions.contains(of);
@@ -143,7 +144,7 @@ proptest! {
 }
 
 #[test]
-fn of_20_000_partitions_only_those_of_the_changed_topic_are_named() {
+fn delta_of_20_000_partitions_lists_only_the_changed_topic() {
     let mut world = World::running();
     for tenth in 0..10 {
         let topics = (0..200).map(|index| new_topic(&format!("t-{tenth}-{index}"), 10)).collect();
@@ -166,7 +167,7 @@ thread_local! {
     static COMPARED: Cell<usize> = const { Cell::new(0) };
 }
 
-/// A key that counts how often it is looked at.
+/// A key that counts its comparisons.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Counted(u32);
 
@@ -185,9 +186,9 @@ impl PartialOrd for Counted {
 
 type Change = fn(&mut OrdMap<Counted, u32>, u32);
 
-/// What the images' maps promise.
+/// Checks the guarantee of the map type that images use.
 #[test]
-fn a_comparison_looks_at_what_changed_and_little_else() {
+fn comparison_cost_is_proportional_to_the_change() {
     let all: OrdMap<Counted, u32> = (0..20_000).map(|key| (Counted(2 * key), 0u32)).collect();
     let changes: [Change; 3] = [
         |map, key| map.extend([(Counted(key), 1u32)]),

@@ -1,4 +1,4 @@
-//! Levels of features change while the cluster runs (C9).
+//! Tests of feature level updates in a running cluster.
 
 use klamm_cluster::controller::{ControllerCommand, ControllerReply, FeatureUpdate, UpdateFeatures};
 use klamm_cluster::features::{GROUP_VERSION, METADATA_VERSION, SHARE_VERSION};
@@ -31,11 +31,11 @@ fn update(world: &mut World, levels: &[(&str, i16)], may_downgrade: bool) -> Res
 }
 
 #[test]
-fn c9_a_level_needs_every_node_and_a_request_counts_whole() {
+fn an_update_needs_support_from_every_node_and_is_atomic() {
     let mut world = World::running();
     let mut older = process(&world, 2);
     older.node.features.insert(SHARE_VERSION.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
-    register(&mut world, older).expect("it may");
+    register(&mut world, older).expect("the registration is valid");
     let both = [(METADATA_VERSION, 31), (SHARE_VERSION, 2)];
     assert!(update(&mut world, &both, false).unwrap_err().ends_with("Broker 2 only supports versions 0-1"));
     assert_eq!(world.image().metadata_version().0, 30);
@@ -49,18 +49,18 @@ fn c9_a_level_needs_every_node_and_a_request_counts_whole() {
 }
 
 #[test]
-fn c9_of_controllers_only_voters_count() {
+fn only_controllers_that_are_voters_must_support_a_level() {
     for (node, is_allowed) in [(2, false), (3, true)] {
         let mut world = World::running();
         let mut older = process(&world, node).node;
         older.features.insert(SHARE_VERSION.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
-        done(&mut world, ControllerCommand::RegisterController(older)).expect("it may");
+        done(&mut world, ControllerCommand::RegisterController(older)).expect("the registration is valid");
         assert_eq!(update(&mut world, &[(SHARE_VERSION, 2)], false).is_ok(), is_allowed);
     }
 }
 
 #[test]
-fn c9_a_downgrade_is_asked_for_as_one_and_loses_nothing() {
+fn a_downgrade_must_be_explicit_and_must_not_lose_metadata() {
     let mut world = World::running();
     assert!(update(&mut world, &[(GROUP_VERSION, 0)], false).is_err());
     assert_eq!(update(&mut world, &[(GROUP_VERSION, 0), (METADATA_VERSION, 31)], true), Ok(()));

@@ -1,4 +1,5 @@
-//! Bytes: what Kafka 4.3.1 wrote is read and written the same, and damage is refused.
+//! Tests of the binary formats: files written by Kafka 4.3.1 round-trip exactly, and corrupt data is
+//! rejected.
 
 use bytes::Bytes;
 use klamm_cluster::features::{BOOTSTRAP_FEATURE_LEVELS, MetadataVersion};
@@ -17,11 +18,11 @@ use proptest::prelude::*;
 const BOOTSTRAP: &[u8] = include_bytes!("kafka-4.3.1/bootstrap.checkpoint");
 const STANDALONE: &[u8] = include_bytes!("kafka-4.3.1/00000000000000000000-0000000000.checkpoint");
 
-/// A log that Kafka wrote: formatted, started, asked to create a topic and alter configuration,
-/// and stopped cleanly.
+/// A log written by Kafka. The node was formatted and started, created a topic, altered configs, and shut
+/// down cleanly.
 const STATIC_LOG: &[u8] = include_bytes!("kafka-4.3.1/static-quorum.log");
 
-/// Encodes what was decoded. All records of one batch of these files carry one timestamp.
+/// Re-encodes a decoded batch. In these files, all records of a batch have the same timestamp.
 fn encoded(batch: &DecodedBatch) -> Bytes {
     let now = WallMs(batch.max_timestamp_ms);
     match &batch.content {
@@ -41,7 +42,7 @@ fn encoded(batch: &DecodedBatch) -> Bytes {
 }
 
 #[test]
-fn kafkas_snapshots_come_out_byte_for_byte() {
+fn kafka_snapshots_round_trip_byte_for_byte() {
     for file in [BOOTSTRAP, STANDALONE] {
         let again: Vec<u8> = decode_batches(&Bytes::from_static(file))
             .flat_map(|batch| encoded(&batch.unwrap()).to_vec())
@@ -51,7 +52,7 @@ fn kafkas_snapshots_come_out_byte_for_byte() {
 }
 
 #[test]
-fn kafkas_bootstrap_snapshot_names_the_levels_that_we_bootstrap() {
+fn bootstrap_feature_levels_match_kafka() {
     let checkpoint = Checkpoint::decode(&Bytes::from_static(BOOTSTRAP)).unwrap();
     assert_eq!(checkpoint.kraft_version, None);
     let levels: Vec<(String, i16)> = checkpoint
@@ -68,7 +69,7 @@ fn kafkas_bootstrap_snapshot_names_the_levels_that_we_bootstrap() {
 }
 
 #[test]
-fn kafkas_standalone_snapshot_names_its_voter() {
+fn kafka_standalone_snapshot_contains_its_voter() {
     let checkpoint = Checkpoint::decode(&Bytes::from_static(STANDALONE)).unwrap();
     assert_eq!(checkpoint.kraft_version, Some(1));
     let voters = checkpoint.voters.unwrap();
@@ -79,7 +80,7 @@ fn kafkas_standalone_snapshot_names_its_voter() {
 }
 
 #[test]
-fn kafkas_log_is_read_and_written_the_same() {
+fn kafka_log_round_trips_byte_for_byte() {
     let mut replay = Replay::default();
     let mut again = Vec::new();
     for batch in decode_batches(&Bytes::from_static(STATIC_LOG)) {
@@ -104,7 +105,7 @@ fn kafkas_log_is_read_and_written_the_same() {
 }
 
 #[test]
-fn unknown_records_are_refused() {
+fn unknown_records_are_rejected() {
     let decode = |value: &'static [u8]| MetadataRecord::decode(Some(Bytes::from_static(value)));
     assert!(matches!(MetadataRecord::decode(None), Err(RecordError::NoValue)));
     assert!(matches!(decode(&[2, 12, 0]), Err(RecordError::UnknownFrameVersion(2))));
@@ -118,7 +119,7 @@ fn unknown_records_are_refused() {
 }
 
 #[test]
-fn more_records_than_a_batch_holds_become_several() {
+fn records_beyond_the_batch_limit_are_split_into_several_batches() {
     let records = vec![MetadataRecord::from(NoOpRecord::default()); 10_001];
     let batches =
         encode_records(Offset(5), LeaderEpoch(2), WallMs(1), MetadataVersion::LATEST, &records).unwrap();
@@ -139,18 +140,19 @@ fn secrets_are_not_shown() {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = MetadataRecord::decode(Some(Bytes::from(bytes.clone())));
         decode_batches(&Bytes::from(bytes)).for_each(drop);
     }
 
     #[test]
-    fn a_flipped_byte_is_noticed_or_harmless(at in 0..BOOTSTRAP.len(), bit in 0..8u8) {
+    fn a_flipped_bit_is_detected_or_harmless(at in 0..BOOTSTRAP.len(), bit in 0..8u8) {
         let mut bytes = BOOTSTRAP.to_vec();
         bytes[at] ^= 1 << bit;
         let whole = Checkpoint::decode(&Bytes::from_static(BOOTSTRAP)).unwrap();
         if let Ok(read) = Checkpoint::decode(&Bytes::from(bytes)) {
-            // Base offset and leader epoch lie outside the checksum, and a snapshot ignores both.
+            // The base offset and the leader epoch are not covered by the checksum, and a snapshot ignores
+            // both.
             prop_assert_eq!(read, whole);
         }
     }

@@ -1,6 +1,7 @@
-//! The controller's state machine and its records, by their public face.
+//! Tests of the controller's state machine and its records through the public API.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this directory are modules of one test executable, so that it is linked once and its tests
+//! run in parallel.
 
 mod world;
 

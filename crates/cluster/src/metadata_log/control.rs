@@ -1,7 +1,7 @@
-//! Control records of the metadata log and its snapshots: key and value.
+//! Encodes and decodes the keys and values of control records in the metadata log and its snapshots.
 //!
-//! A key is a version (0) and a type, both 16 bits. Unknown types are kept by number and
-//! skipped, as Kafka's readers do.
+//! A key consists of a 16-bit version (0) and a 16-bit type. Records of unknown types are represented by
+//! their type number and skipped, as in Kafka's readers.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{DirectoryId, NodeId};
@@ -14,57 +14,57 @@ use klamm_protocol::wire::{self, DecodeError, EncodeError, Message};
 /// A control record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ControlRecord {
-    /// Opens a leader's epoch.
+    /// Starts a leader's epoch.
     LeaderChange(LeaderChange),
-    /// Opens a snapshot.
+    /// Starts a snapshot.
     SnapshotHeader {
-        /// The timestamp of the last record that the snapshot stands for.
+        /// The timestamp of the last record that the snapshot covers.
         last_contained_log_timestamp_ms: i64,
     },
     /// Ends a snapshot.
     SnapshotFooter,
-    /// The quorum's feature level: 0 static, 1 dynamic voters (KIP-853).
+    /// The level of `kraft.version`: 0 for a static quorum and 1 for a dynamic one (KIP-853).
     KraftVersion(i16),
     /// The quorum's voters (KIP-853).
     KraftVoters(Vec<Voter>),
-    /// A type that does not matter here.
+    /// A record of any other type, which is ignored.
     Other(i16),
 }
 
-/// A new leader.
+/// The record of a leader election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderChange {
-    /// Who leads.
+    /// The new leader.
     pub leader: NodeId,
-    /// Who may vote.
+    /// All voters.
     pub voters: Vec<NodeId>,
-    /// Who did vote for it.
+    /// The voters that voted for the leader.
     pub granting_voters: Vec<NodeId>,
 }
 
 /// A voter of a dynamic quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voter {
-    /// Its node id.
+    /// The voter's node id.
     pub node: NodeId,
-    /// The directory of its metadata log, which is its identity.
+    /// The directory that holds the voter's metadata log. It is part of the voter's identity.
     pub directory: DirectoryId,
-    /// Its controller listeners: name, host, port.
+    /// The voter's controller listeners, as name, host and port.
     pub endpoints: Vec<(String, String, u16)>,
 }
 
-/// Bytes that are no control record.
+/// The reason that a control record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlRecordError {
     /// The key is not four bytes long.
-    #[error("a control record's key is not a version and a type")]
+    #[error("the key of a control record must consist of a version and a type")]
     Key,
     /// The value is malformed.
-    #[error("a malformed control record")]
+    #[error("the control record is malformed")]
     Value(#[from] DecodeError),
 }
 
-/// Levels of `kraft.version` that a voter of Kafka 4.3 supports.
+/// The highest level of `kraft.version` that a Kafka 4.3 voter supports.
 const KRAFT_VERSION_MAX: i16 = 1;
 
 const LEADER_CHANGE: i16 = 2;
@@ -74,7 +74,7 @@ const KRAFT_VERSION: i16 = 5;
 const KRAFT_VOTERS: i16 = 6;
 
 impl ControlRecord {
-    /// Its key.
+    /// Encodes the record's key.
     #[must_use]
     pub fn key(&self) -> [u8; 4] {
         let number = match self {
@@ -89,10 +89,10 @@ impl ControlRecord {
         [0, 0, high, low]
     }
 
-    /// Its value.
+    /// Encodes the record's value.
     ///
     /// # Errors
-    /// [`EncodeError`] if a text is too long for the format.
+    /// Returns an [`EncodeError`] if a string is too long for the format.
     pub fn value(&self) -> Result<Bytes, EncodeError> {
         match self {
             Self::LeaderChange(change) => {
@@ -123,10 +123,10 @@ impl ControlRecord {
         }
     }
 
-    /// Reads key and value.
+    /// Decodes a record from its key and value.
     ///
     /// # Errors
-    /// [`ControlRecordError`] if the bytes are not such a record.
+    /// Returns a [`ControlRecordError`] if the key or the value is malformed.
     pub fn decode(key: &[u8], value: Bytes) -> Result<Self, ControlRecordError> {
         let [_, _, high, low] = *key else { return Err(ControlRecordError::Key) };
         let number = i16::from_be_bytes([high, low]);
@@ -198,7 +198,7 @@ fn encode<M: Message>(data: &M) -> Result<Bytes, EncodeError> {
     wire::encode_data(data, 0)
 }
 
-/// Reads a control record's value; its first field is the version to read it in.
+/// Decodes a control record's value, whose first field is its version.
 fn decode<M: Message>(value: Bytes) -> Result<M, DecodeError> {
     let version = value.first_chunk().map_or(0, |bytes| i16::from_be_bytes(*bytes));
     wire::decode_data(value, version)

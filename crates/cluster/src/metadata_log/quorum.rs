@@ -1,28 +1,28 @@
-//! The quorum as a metadata log describes it: its layout, and who votes.
+//! The quorum as described by a metadata log: whether it is static or dynamic, and its voters.
 //!
-//! A static quorum (`kraft.version` 0) is named in configuration; the log repeats its voters
-//! only in LeaderChange, `quorum-state` in `currentVoters`. A dynamic one (`kraft.version` 1,
-//! KIP-853) stands in control records of the log and its snapshots. A layout is kept as it is
-//! found.
+//! A static quorum (`kraft.version` 0) is defined in the configuration. Its voters are repeated only in
+//! LeaderChange records and in the `currentVoters` field of `quorum-state`. A dynamic quorum (`kraft.version`
+//! 1, KIP-853) is defined by control records in the log and its snapshots. An existing quorum keeps the kind
+//! that it has.
 
 use klamm_protocol::ids::NodeId;
 
 use super::checkpoint::Checkpoint;
 use super::control::{ControlRecord, Voter};
 
-/// A quorum, as far as its control records were read.
+/// The quorum according to the control records read so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quorum {
-    /// The level of `kraft.version`; none says as much as 0.
+    /// The level of `kraft.version`. `None` is equivalent to 0.
     pub kraft_version: Option<i16>,
     /// The voters of a dynamic quorum.
     pub voters: Option<Vec<Voter>>,
-    /// Who could vote when the latest leader was elected.
+    /// The voters at the time of the latest leader election.
     pub electorate: Vec<NodeId>,
 }
 
 impl Quorum {
-    /// As a snapshot has it.
+    /// Returns the quorum that a snapshot describes.
     #[must_use]
     pub fn of_checkpoint(checkpoint: &Checkpoint) -> Self {
         Self {
@@ -32,13 +32,14 @@ impl Quorum {
         }
     }
 
-    /// A dynamic quorum of one, as a directory of our own begins (docs/adr/0001).
+    /// Returns a dynamic quorum with one voter, which is how a directory formatted by Klamm starts
+    /// (docs/adr/0001).
     #[must_use]
     pub fn dynamic(voter: Voter) -> Self {
         Self { kraft_version: Some(1), voters: Some(vec![voter]), electorate: Vec::new() }
     }
 
-    /// Takes in a control record of the log.
+    /// Applies a control record from the log.
     pub fn take_in(&mut self, record: &ControlRecord) {
         match record {
             ControlRecord::KraftVersion(version) => self.kraft_version = Some(*version),
@@ -50,7 +51,7 @@ impl Quorum {
         }
     }
 
-    /// Whether the voters stand in the log (KIP-853).
+    /// Returns whether the voters are stored in the log (KIP-853).
     #[must_use]
     pub fn is_dynamic(&self) -> bool {
         self.kraft_version.unwrap_or(0) >= 1

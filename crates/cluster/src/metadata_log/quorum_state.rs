@@ -1,65 +1,65 @@
-//! `quorum-state`: who leads the metadata log, as this node last heard.
+//! The `quorum-state` file, which records the latest leader of the metadata log that this node knows of.
 //!
-//! One flat JSON object in a file beside the log. Version 0 belongs to a static quorum and
-//! lists its voters, version 1 to a dynamic one. Written whole and durably before anything
-//! of the epoch it names.
+//! The file is stored next to the log and contains one flat JSON object. Version 0 is for a static quorum and
+//! lists its voters, and version 1 is for a dynamic quorum. The whole file is written durably before anything
+//! that belongs to the epoch it names.
 
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Uuid};
 
 /// The file's name.
 pub const QUORUM_STATE: &str = "quorum-state";
 
-/// What the file says.
+/// The contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumState {
-    /// Who leads; -1 is "nobody known".
+    /// The leader, or -1 if none is known.
     pub leader: NodeId,
     /// The latest epoch.
     pub epoch: LeaderEpoch,
-    /// For whom this node voted in that epoch; -1 is "nobody".
+    /// The node that this node voted for in that epoch, or -1 if it has not voted.
     pub voted: NodeId,
-    /// Which of the two forms.
+    /// The fields that depend on the file's version.
     pub form: QuorumForm,
 }
 
-/// The form of the file.
+/// The version-specific part of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuorumForm {
     /// `data_version` 0.
     Static {
         /// The cluster's id, which Kafka leaves empty.
         cluster_id: String,
-        /// An offset, which Kafka leaves 0.
+        /// An offset, which Kafka leaves at 0.
         applied_offset: i64,
         /// The voters.
         voters: Vec<NodeId>,
     },
     /// `data_version` 1.
     Dynamic {
-        /// The directory of the voter in `voted`.
+        /// The directory id of the voter in `voted`.
         voted_directory: DirectoryId,
     },
 }
 
-/// Why the file cannot be read.
+/// The reason that the file cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumStateError {
-    /// It is not the flat object that Kafka writes.
+    /// The file is not the flat JSON object that Kafka writes.
     #[error("quorum-state is malformed at byte {at}")]
     Malformed {
-        /// Where.
+        /// The byte position of the error.
         at: usize,
     },
-    /// A field is missing or of another type.
+    /// A field is missing or has the wrong type.
     #[error("quorum-state has no valid {0}")]
     Field(&'static str),
-    /// Another version.
-    #[error("quorum-state has data_version {0}, which this build does not know")]
+    /// The file has an unknown version.
+    #[error("quorum-state has data_version {0}, which this build does not support")]
     UnknownVersion(i64),
 }
 
 impl QuorumState {
-    /// The file's text.
+    /// Encodes the contents of the file.
     #[must_use]
     pub fn encode(&self) -> String {
         let Self { leader, epoch, voted, .. } = self;
@@ -82,10 +82,10 @@ impl QuorumState {
         }
     }
 
-    /// Reads the file's text.
+    /// Parses the contents of the file.
     ///
     /// # Errors
-    /// [`QuorumStateError`] if it is not what Kafka writes.
+    /// Returns a [`QuorumStateError`] if the text is not in the format that Kafka writes.
     pub fn parse(text: &str) -> Result<Self, QuorumStateError> {
         let fields = Parser { text: text.as_bytes(), at: 0 }.document()?;
         let number = |name: &'static str| match fields.iter().find(|(key, _)| key == name) {
@@ -124,7 +124,7 @@ impl QuorumState {
 
 type Object = Vec<(String, Json)>;
 
-/// As much of JSON as the file needs.
+/// The subset of JSON that the file uses.
 enum Json {
     Null,
     Number(i64),
@@ -189,7 +189,7 @@ impl Parser<'_> {
         }
     }
 
-    /// An array of flat objects: the file nests no deeper, so neither does the parser.
+    /// Parses an array of flat objects. The file has no deeper nesting, so the parser supports none.
     fn objects(&mut self) -> Result<Vec<Object>, QuorumStateError> {
         let mut objects = Vec::new();
         self.expect(b'[')?;
@@ -274,12 +274,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// As Kafka 4.3.1 wrote them.
+    /// These files were written by Kafka 4.3.1.
     const STATIC: &str = r#"{"clusterId":"","leaderId":1,"leaderEpoch":1,"votedId":-1,"appliedOffset":0,"currentVoters":[{"voterId":1}],"data_version":0}"#;
     const DYNAMIC: &str = r#"{"leaderId":1,"leaderEpoch":3,"votedId":-1,"votedDirectoryId":"AAAAAAAAAAAAAAAAAAAAAA","data_version":1}"#;
 
     #[test]
-    fn kafkas_files_are_read_and_written() {
+    fn files_written_by_kafka_round_trip() {
         for text in [STATIC, DYNAMIC] {
             assert_eq!(QuorumState::parse(text).unwrap().encode(), text);
         }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn malformed_files_are_rejected() {
         for text in ["", "{}", "[]", "{\"data_version\":2}", &DYNAMIC[..40], &format!("{DYNAMIC}x")] {
             assert!(QuorumState::parse(text).is_err(), "{text}");
         }
@@ -296,7 +296,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in ".*") {
+        fn parsing_never_panics(text in ".*") {
             let _ = QuorumState::parse(&text);
             let _ = QuorumState::parse(&format!("{{{text}"));
         }
