@@ -1,55 +1,55 @@
-//! Ranges of a segment's file that were found corrupt: never served, never copied, never cut.
+//! Ranges of a segment file that were found to be corrupt. They are never served, copied or truncated.
 //!
-//! Remembered in memory only, for as long as the segment is open: whoever reads the range after a restart finds it
-//! again.
+//! The ranges are kept only in memory, for as long as the segment is open. After a restart, the first read of
+//! a range detects the corruption again.
 //!
-//! **Invariants:** ranges do not overlap and are sorted; each begins where a batch should begin and ends where one
-//! does, or at the end of the segment. No range stops a start, and no watermark rises over one
-//! (`log/tests/quarantine.rs`).
+//! **Invariants:** the ranges are sorted and do not overlap. Each starts where a batch should start, and ends
+//! at the start of a batch or at the end of the segment. A range never prevents startup, and the high
+//! watermark never advances over one (see `log/tests/quarantine.rs`).
 
 use std::sync::{Arc, Mutex, OnceLock};
 
 use klamm_protocol::ids::Offset;
 
-/// Bytes of one segment that cannot be believed.
+/// A corrupt range of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantined {
-    /// Where the bad batch begins in the file.
+    /// The position of the corrupt batch in the file.
     pub position: u32,
-    /// Where the next good one begins.
+    /// The position of the next valid batch.
     pub end_position: u32,
     /// The first offset that is lost.
     pub offset: Offset,
-    /// The first offset behind it that can be read.
+    /// The first readable offset after the range.
     pub end_offset: Offset,
-    /// What is wrong.
+    /// A description of the corruption.
     pub cause: String,
 }
 
 impl Quarantined {
-    /// How many bytes.
+    /// Returns the size of the range.
     #[must_use]
     pub fn len_bytes(&self) -> u32 {
         self.end_position - self.position
     }
 }
 
-/// The ranges of one file.
+/// The quarantined ranges of one file.
 pub(crate) type Ranges = Arc<[Quarantined]>;
 
 #[derive(Default)]
 pub(crate) struct Quarantine(OnceLock<Box<Mutex<Ranges>>>);
 
 impl Quarantine {
-    /// `None` while nothing was found: nearly always.
+    /// Returns the ranges, or `None` if no corruption has been found, which is almost always the case.
     pub(crate) fn ranges(&self) -> Option<Ranges> {
-        Some(Arc::clone(&self.0.get()?.lock().expect("no holder panics")))
+        Some(Arc::clone(&self.0.get()?.lock().expect("mutex poisoned")))
     }
 
-    /// Adds a range, unless it meets one that is known. True if it was new.
+    /// Adds a range unless it overlaps a known one. Returns whether it was added.
     pub(crate) fn add(&self, found: Quarantined) -> bool {
         let slot = self.0.get_or_init(|| Box::new(Mutex::new(Ranges::default())));
-        let mut ranges = slot.lock().expect("no holder panics");
+        let mut ranges = slot.lock().expect("mutex poisoned");
         let at = ranges.partition_point(|known| known.end_position <= found.position);
         if ranges.get(at).is_some_and(|known| known.position < found.end_position) {
             return false;
@@ -60,13 +60,13 @@ impl Quarantine {
         true
     }
 
-    /// The range with `offset`.
+    /// Returns the range that contains `offset`.
     pub(crate) fn at_offset(&self, offset: Offset) -> Option<Quarantined> {
         let ranges = self.ranges()?;
         ranges.iter().find(|range| range.offset <= offset && offset < range.end_offset).cloned()
     }
 
-    /// The first range that begins behind `position`.
+    /// Returns the start position of the first range that starts after `position`.
     pub(crate) fn behind(&self, position: u32) -> Option<u32> {
         let ranges = self.ranges()?;
         ranges.iter().map(|range| range.position).find(|start| *start > position)
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_kept_in_order_and_only_once() {
+    fn ranges_are_sorted_and_overlapping_ranges_are_rejected() {
         let quarantine = Quarantine::default();
         let range = |position: u32| Quarantined {
             position,

@@ -1,7 +1,7 @@
-//! What a control batch says: transaction markers, as far as the log must know them.
+//! Parses transaction markers from control batches, to the extent that the log needs them.
 //!
-//! Control records of other kinds (leader change, snapshot header and footer) are none of
-//! its business and read as `None`, and so is a marker whose record compaction removed.
+//! Other control records (leader change, snapshot header and snapshot footer) do not concern the log and are
+//! parsed as `None`. So is a marker whose record was removed by compaction.
 
 use bytes::Bytes;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, Codec, RecordIter};
@@ -12,25 +12,25 @@ use crate::segment::{Entry, Walk, WalkError};
 /// The content of a control record that ends a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EndMarker {
-    /// With a commit, else with an abort.
+    /// Whether the transaction was committed rather than aborted.
     pub is_commit: bool,
-    /// Of the transaction coordinator that wrote it.
+    /// The epoch of the transaction coordinator that wrote the marker.
     pub coordinator_epoch: i32,
 }
 
 const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
-/// A control batch holds one small record.
+/// The size limit for a control batch, which holds only one small record.
 const CONTROL_BATCH_BYTES_MAX: u32 = 4096;
 
-/// The marker in a control batch; `batch` is all of it.
+/// Parses the transaction marker in a control batch. `batch` is the whole batch, including its header.
 pub fn end_marker(header: &BatchHeader, batch: &Bytes) -> Option<EndMarker> {
     if !header.attributes.is_control() || header.attributes.compression() != Ok(Codec::None) {
         return None;
     }
     let payload = batch.get(BATCH_HEADER_BYTES..)?;
     let record = RecordIter::new(header, payload).next()?.ok()?;
-    // Key: version, type. Value: version, coordinator epoch.
+    // The key holds a version and the marker type. The value holds a version and the coordinator epoch.
     let kind = i16::from_be_bytes(record.key?.get(2..4)?.try_into().ok()?);
     let coordinator_epoch = i32::from_be_bytes(record.value?.get(2..6)?.try_into().ok()?);
     match kind {
@@ -40,7 +40,7 @@ pub fn end_marker(header: &BatchHeader, batch: &Bytes) -> Option<EndMarker> {
     }
 }
 
-/// The marker in the control batch that a walk has come to.
+/// Reads the transaction marker from the batch that `walk` has just reached, if it has one.
 pub(crate) fn read_marker(
     walk: &Walk<'_>,
     entry: &Entry,

@@ -1,6 +1,7 @@
-//! Replaying a segment's batches by their headers: what they make of the producers, and which transactions end aborted.
+//! Replays a segment's batch headers to compute the producer state and to find aborted transactions.
 //!
-//! A start brings the producers' state back this way, and a list of aborted transactions that is wrong is made anew.
+//! Recovery uses this to rebuild the producer state. It is also used to rebuild a transaction index that is
+//! wrong.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::disk::Patience;
 use crate::limits::LogPosition;
 use crate::segment::{AbortedTransaction, Entry, Segment, Walk, WalkError, scan_buffer};
 
-/// Applies the batches between two positions; gives the aborted transactions that end there.
+/// Applies the batches within `positions` to `state`. Returns the aborted transactions whose markers are in
+/// that range.
 pub(crate) fn apply_all(
     state: &mut ProducerState,
     segment: &Arc<Segment>,
@@ -43,7 +45,7 @@ pub(crate) fn apply_all(
     Ok(aborted)
 }
 
-/// Calls `each` for every batch with a producer id between two positions.
+/// Calls `visit` for every batch that has a producer id between the positions `start` and `limit`.
 pub(crate) fn walk_headers(
     segment: &Arc<Segment>,
     start: u32,

@@ -1,9 +1,12 @@
-//! Kafka's `.snapshot` files (ProducerSnapshot version 1): every producer at one offset.
+//! Kafka's `.snapshot` files (`ProducerSnapshot` version 1), which hold the state of every producer at one
+//! offset.
 //!
-//! `version: int16, crc: uint32` (CRC-32C of what follows), then the entries. Only the last
-//! batch of a producer is in it. Its timestamp is when that was appended: Kafka's is the record's own, and expires a
-//! backfill's producer at the next start. **Invariant:** a file that is cut, changed or of another
-//! version is never half believed; its reader goes on with an older one.
+//! A file contains `version: int16`, then `crc: uint32` (the CRC-32C of the rest), and then the entries. Only
+//! the last batch of each producer is stored. Its timestamp is the append time. Kafka stores the record's own
+//! timestamp instead, which expires a backfilling producer at the next startup.
+//!
+//! **Invariant:** a file that is truncated, corrupt or of another version is rejected as a whole, and the
+//! reader falls back to an older snapshot.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,15 +23,15 @@ use crate::files::{self, SNAPSHOT};
 const VERSION: i16 = 1;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 46;
-/// More than twenty million producers.
+/// The size limit for a snapshot file. It allows more than twenty million producers.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// Where the snapshot at `offset` lies.
+/// Returns the path of the snapshot at `offset`.
 pub(crate) fn snapshot_path(dir: &Path, offset: Offset) -> PathBuf {
     files::segment_file(dir, offset, SNAPSHOT)
 }
 
-/// The offsets of all snapshots in a partition's directory, rising.
+/// Returns the offsets of all snapshots in a partition's directory, in ascending order.
 pub(crate) fn list_snapshots(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Offset>> {
     let entries = disk.list_dir(dir)?;
     let mut offsets: Vec<Offset> =
@@ -37,8 +40,8 @@ pub(crate) fn list_snapshots(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Offs
     Ok(offsets)
 }
 
-/// Writes the state as it is at `offset`; durable only if `is_durable`. A snapshot that is
-/// torn by a crash fails its CRC and is passed over.
+/// Writes `state` as the snapshot at `offset`, and syncs it only if `is_durable` is set. A snapshot that is
+/// torn by a crash fails its CRC check and is skipped.
 pub(crate) fn write_snapshot(
     disk: &dyn Disk,
     dir: &Path,
@@ -52,7 +55,7 @@ pub(crate) fn write_snapshot(
     if is_durable { file.sync_data() } else { Ok(()) }
 }
 
-/// The producers in a snapshot; `None` if it is not intact.
+/// Reads the producers from a snapshot. Returns `None` if the file is not intact.
 pub(crate) fn read_snapshot(
     disk: &dyn Disk,
     path: &Path,
@@ -65,7 +68,7 @@ fn encode(state: &ProducerState) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + count * ENTRY_BYTES);
     bytes.extend(VERSION.to_be_bytes());
     bytes.extend([0; 4]);
-    bytes.extend(i32::try_from(count).expect("one log's producers fit their count").to_be_bytes());
+    bytes.extend(i32::try_from(count).expect("the number of producers fits in an i32").to_be_bytes());
     for (id, entry) in state.iter() {
         let none =
             BatchMetadata { last_sequence: -1, last_offset: Offset(-1), offset_delta: 0, timestamp: -1 };
@@ -99,7 +102,9 @@ fn decode(bytes: &[u8]) -> Option<Vec<(ProducerId, ProducerEntry)>> {
 fn decode_entry(bytes: &[u8]) -> (ProducerId, ProducerEntry) {
     let i64_at = |at: usize| i64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     let i32_at = |at: usize| i32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-    let (last_sequence, last_offset, timestamp) = (i32_at(10), Offset(i64_at(14)), i64_at(26));
+    let last_sequence = i32_at(10);
+    let last_offset = Offset(i64_at(14));
+    let timestamp = i64_at(26);
     let first_offset = i64_at(38);
     let mut entry = ProducerEntry::default();
     entry.producer_epoch = ProducerEpoch(i16::from_be_bytes([bytes[8], bytes[9]]));
@@ -126,7 +131,7 @@ mod tests {
     use crate::disk::MemoryDisk;
 
     #[test]
-    fn entries_round_trip_and_any_changed_byte_is_noticed() {
+    fn entries_round_trip_and_any_corruption_is_detected() {
         let disk = MemoryDisk::new();
         let dir = Path::new("/t-0");
         disk.create_dir_all(dir).unwrap();
@@ -151,7 +156,7 @@ mod tests {
             let mut changed = intact.clone();
             changed[at] ^= 1;
             assert_eq!(decode(&changed), None, "byte {at}");
-            assert_eq!(decode(&intact[..at]), None, "cut at {at}");
+            assert_eq!(decode(&intact[..at]), None, "truncated at {at}");
         }
     }
 }

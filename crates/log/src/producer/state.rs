@@ -1,8 +1,9 @@
-//! All producers of one log, as its batches make them.
+//! The state of all producers of one log, derived from its batches.
 //!
-//! Pure: [`ProducerState::apply`] is the only way in, for live appends and for replay alike,
-//! so that a rebuilt state equals the one that was lost. A transaction is *unstable* from
-//! its first batch until the watermark has passed its marker.
+//! This module does no I/O. Both live appends and replay go through [`ProducerState::apply`], so a rebuilt
+//! state equals the one that was lost.
+//!
+//! A transaction is *unstable* from its first batch until the high watermark has passed its marker.
 
 use std::collections::BTreeMap;
 
@@ -21,55 +22,57 @@ pub(crate) struct CompletedTransaction {
     pub first_offset: Offset,
     pub last_offset: Offset,
     pub is_aborted: bool,
-    /// The last stable offset that this marker leads to, were it below the watermark.
+    /// The last stable offset once the high watermark has passed this marker.
     pub last_stable_offset: Offset,
 }
 
-/// A transaction that holds the last stable offset back.
+/// A transaction that holds back the last stable offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnstableTransaction {
-    /// Who writes it.
+    /// The id of the transaction's producer.
     pub producer_id: ProducerId,
-    /// In which epoch.
+    /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
-    /// Its first batch.
+    /// The position of the transaction's first batch.
     pub first: LogPosition,
-    /// Its marker's offset; `None` while it is open.
+    /// The offset of the transaction's marker, or `None` while the transaction is open.
     pub last_offset: Option<Offset>,
 }
 
-/// Every producer that wrote to a log, and its unstable transactions.
+/// The producers that have written to a log, and the log's unstable transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerState {
     producers: BTreeMap<ProducerId, ProducerEntry>,
-    /// By first offset.
+    /// The unstable transactions, keyed by first offset.
     unstable: BTreeMap<Offset, UnstableTransaction>,
 }
 
 impl ProducerState {
-    /// What is known of a producer.
+    /// Returns the state of a producer.
     #[must_use]
     pub fn get(&self, id: ProducerId) -> Option<&ProducerEntry> {
         self.producers.get(&id)
     }
 
-    /// All producers, by id.
+    /// Iterates over all producers in order of id.
     pub fn iter(&self) -> impl Iterator<Item = (ProducerId, &ProducerEntry)> {
         self.producers.iter().map(|(id, entry)| (*id, entry))
     }
 
-    /// True if nobody with a producer id is known.
+    /// Returns whether the log has no producer state.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.producers.is_empty()
     }
 
-    /// Transactions without a marker, or with one that the watermark has not passed.
+    /// Iterates over the transactions that have no marker yet, or whose marker the high watermark has not
+    /// passed.
     pub fn unstable(&self) -> impl Iterator<Item = &UnstableTransaction> {
         self.unstable.values()
     }
 
-    /// Notes a batch that is in the log at `first`, and came there at `appended` at the latest.
+    /// Applies a batch that is in the log at `first` and was appended no later than `appended`. Returns the
+    /// transaction that the batch ends, if any.
     pub(crate) fn apply(
         &mut self,
         header: &BatchHeader,
@@ -134,7 +137,7 @@ impl ProducerState {
         })
     }
 
-    /// Takes an entry out of a snapshot; `first` is where its open transaction begins.
+    /// Restores an entry from a snapshot. `first` is the position at which its open transaction starts.
     pub(crate) fn restore(&mut self, id: ProducerId, entry: ProducerEntry, first: Option<LogPosition>) {
         if let (Some(offset), Some(first)) = (entry.current_txn_first_offset, first) {
             let producer_epoch = entry.producer_epoch;
@@ -148,7 +151,7 @@ impl ProducerState {
         self.producers.get_mut(&id)
     }
 
-    /// Forgets transactions whose markers lie below the watermark. True if any did.
+    /// Removes the transactions whose markers are below the high watermark. Returns whether any were removed.
     pub(crate) fn forget_stable(&mut self, high_watermark: Offset) -> bool {
         let before = self.unstable.len();
         self.unstable
@@ -156,7 +159,8 @@ impl ProducerState {
         self.unstable.len() != before
     }
 
-    /// Forgets producers that wrote nothing for `expiration_ms` and have no open transaction.
+    /// Removes the producers that have been idle for `expiration_ms` and have no open transaction. Returns
+    /// how many were removed.
     pub(crate) fn expire(&mut self, clocks: Clocks, expiration_ms: i64) -> usize {
         let before = self.producers.len();
         self.producers.retain(|_, entry| !is_expired(entry, clocks, expiration_ms));
@@ -164,7 +168,8 @@ impl ProducerState {
     }
 }
 
-/// True for a producer that may be forgotten. One that wrote in the future may not: a clock was set back.
+/// Returns whether a producer has expired. A producer whose last append is in the future has not, because
+/// that means that the clock was set back.
 pub(crate) fn is_expired(entry: &ProducerEntry, clocks: Clocks, expiration_ms: i64) -> bool {
     entry.current_txn_first_offset.is_none()
         && clocks.ms_since(entry.last_append.0).is_some_and(|ms| ms >= expiration_ms)

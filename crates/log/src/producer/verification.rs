@@ -1,16 +1,22 @@
-//! Who may begin a transaction in this log: what the transaction coordinator said of it (KIP-890).
+//! Tracks which producers the transaction coordinator has verified to begin a transaction in this log
+//! (KIP-890).
 //!
-//! A batch that would begin a transaction is taken only once the coordinator was asked, or nobody would ever end it.
-//! Asking takes time, in which a marker may come: it takes the entry away, and an answer with a ticket of before says
-//! nothing about what comes behind the marker (`log/tests/transactions.rs`:
-//! `an_answer_from_before_a_marker_is_worth_nothing`).
+//! A batch that begins a transaction is accepted only after the coordinator has verified the transaction.
+//! Otherwise the transaction might never be ended.
 //!
-//! Soft state: a reopened or truncated log knows nothing, and producers ask again; so does whoever was
-//! forgotten because too many ask.
+//! Verification takes time, and a marker may arrive in the meantime. The marker removes the verification
+//! entry, so a response that carries a ticket from before the marker does not verify any batch after it (see
+//! `log/tests/transactions.rs`).
 //!
-//! **Invariants:** a ticket never comes again in a process, so that an answer for a log of before, in another
-//! directory, fits nothing; a batch or a marker of an epoch takes away what was asked for it and for
-//! earlier ones; what is forgotten is not verified.
+//! This is soft state. After a log is reopened or truncated, it has no entries and producers are verified
+//! again. The same applies to an entry that was evicted because there were too many.
+//!
+//! **Invariants:**
+//!
+//! - A ticket is never reused within a process, so a response for an earlier instance of the log, such as one
+//!   in another directory, matches no entry.
+//! - A batch or marker removes the producer's entries for its epoch and for earlier epochs.
+//! - A producer without an entry is not verified.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,67 +25,70 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::records::BatchHeader;
 
-/// Half of all sequence numbers: what is farther ahead lies behind.
+/// Half of the sequence number space. A number that is further ahead than this counts as earlier.
 const SEQUENCES_AHEAD_MAX: i64 = 1 << 30;
 
-/// How many one log remembers. A coordinator that cannot answer leaves an entry for each producer that tries,
-/// for a day: these take half a megabyte at most. So many do not begin at once between question and batch.
+/// The maximum number of entries per log, which take at most half a megabyte. While a coordinator cannot
+/// respond, every producer that tries to begin a transaction leaves an entry behind for a day. In normal
+/// operation, this many producers are never between verification and their first batch at the same time.
 const VERIFICATIONS_MAX: usize = 4096;
 
 static LAST_TICKET: AtomicU64 = AtomicU64::new(0);
 
-/// Names one asking of the coordinator.
+/// Identifies one verification with the transaction coordinator.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct VerificationTicket(u64);
 
 impl VerificationTicket {
-    /// Later ones are larger; nothing else is to be read from the number, which other logs count on.
+    /// Returns a new ticket. Later tickets are larger. The number has no other meaning, because all logs
+    /// share the counter.
     fn next() -> Self {
         Self(LAST_TICKET.fetch_add(1, Ordering::Relaxed) + 1)
     }
 }
 
-/// Without the number: it is another one in the next run.
+/// Omits the number, because it differs from run to run.
 impl fmt::Debug for VerificationTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("VerificationTicket").finish_non_exhaustive()
     }
 }
 
-/// A batch that would begin a transaction.
+/// Describes a batch that would begin a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionClaim {
-    /// Who writes it.
+    /// The id of the batch's producer.
     pub producer_id: ProducerId,
-    /// In which epoch.
+    /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
-    /// The batch's first sequence number; -1 for a coordinator's.
+    /// The batch's first sequence number, or -1 for a batch from a coordinator.
     pub base_sequence: i32,
-    /// Its transactions have an epoch each (transaction version 2).
+    /// Whether the producer bumps its epoch for every transaction (transaction version 2).
     pub bumps_epoch: bool,
 }
 
-/// What was asked about one producer in one epoch.
+/// The verification state of one producer in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verification {
     ticket: VerificationTicket,
     began_ms: i64,
-    /// Whoever lets a later batch through first makes the earlier one fail for ever.
+    /// The lowest sequence number among the batches being verified. If a later batch were accepted first, the
+    /// earlier one would fail permanently.
     lowest_sequence: i32,
     pub bumps_epoch: bool,
     pub is_verified: bool,
-    /// How many wait for an answer, or never got one.
+    /// The number of verification requests that are waiting for a response or never received one.
     asking_count: u32,
 }
 
 impl Verification {
-    /// True if a batch with an earlier sequence number waits to be verified, too; and which.
+    /// Returns the lowest sequence number that is being verified, if it is before `base_sequence`.
     pub(crate) fn earlier_than(&self, base_sequence: i32) -> Option<i32> {
         is_before(self.lowest_sequence, base_sequence).then_some(self.lowest_sequence)
     }
 }
 
-/// What was asked about the producers of one log.
+/// The verification state of all producers of one log.
 #[derive(Debug, Default)]
 pub(crate) struct Verifications {
     of: BTreeMap<(ProducerId, ProducerEpoch), Verification>,
@@ -90,7 +99,8 @@ impl Verifications {
         self.of.get(&(id, epoch))
     }
 
-    /// Joins who asks already. Else the oldest is forgotten where there are too many.
+    /// Begins a verification, or joins the existing one for the same producer and epoch. If there are too
+    /// many entries, the oldest one is evicted.
     pub(crate) fn begin(&mut self, claim: &TransactionClaim, now_ms: i64) -> VerificationTicket {
         let key = (claim.producer_id, claim.producer_epoch);
         if self.of.len() >= VERIFICATIONS_MAX && !self.of.contains_key(&key) {
@@ -114,7 +124,7 @@ impl Verifications {
         entry.ticket
     }
 
-    /// The coordinator knows the transaction.
+    /// Records that the coordinator has verified the transaction.
     pub(crate) fn confirm(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
         if let Some(entry) = self.of.get_mut(&(id, epoch)).filter(|entry| entry.ticket == ticket) {
             entry.asking_count = entry.asking_count.saturating_sub(1);
@@ -122,7 +132,7 @@ impl Verifications {
         }
     }
 
-    /// The coordinator knows of no such transaction, and asking again would not help.
+    /// Records that the coordinator does not know the transaction, and that a retry would not help.
     pub(crate) fn refuse(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
         if let Some(entry) = self.of.get_mut(&(id, epoch)).filter(|entry| entry.ticket == ticket) {
             entry.asking_count = entry.asking_count.saturating_sub(1);
@@ -132,15 +142,18 @@ impl Verifications {
         }
     }
 
-    /// A batch is in the log: the transaction is open from here on, or has ended.
+    /// Removes the entries that an appended batch makes obsolete, because its transaction is now open or has
+    /// ended.
     pub(crate) fn note_batch(&mut self, header: &BatchHeader) {
         if self.of.is_empty() || !header.attributes.is_transactional() {
             return;
         }
-        let (id, epoch) = (header.producer_id, header.producer_epoch);
+        let id = header.producer_id;
+        let epoch = header.producer_epoch;
         let of_producer = (id, ProducerEpoch(i16::MIN))..=(id, epoch);
         let stays = |known: &(ProducerId, ProducerEpoch), entry: &Verification| {
-            // The marker has the epoch of the next transaction, which may be asking already.
+            // The marker carries the epoch of the next transaction, whose verification may already have
+            // begun.
             header.attributes.is_control() && entry.bumps_epoch && known.1 == epoch
         };
         let gone: Vec<_> = self
@@ -154,18 +167,19 @@ impl Verifications {
         }
     }
 
-    /// Forgets what is as old as producers that are forgotten.
+    /// Removes the entries that are older than `expiration_ms`, the expiration time for producers.
     pub(crate) fn expire(&mut self, now_ms: i64, expiration_ms: i64) {
         self.of.retain(|_, entry| now_ms.saturating_sub(entry.began_ms) < expiration_ms);
     }
 
-    /// The log is not what it was when it was asked.
+    /// Removes all entries, because the log has changed since they were created.
     pub(crate) fn clear(&mut self) {
         self.of.clear();
     }
 }
 
-/// Sequence numbers wrap behind 2^31 - 1.
+/// Returns whether the sequence number `first` comes before `second`. Sequence numbers wrap around after
+/// 2^31 - 1.
 fn is_before(one: i32, other: i32) -> bool {
     let ahead = (i64::from(other) - i64::from(one)).rem_euclid(1 << 31);
     ahead > 0 && ahead < SEQUENCES_AHEAD_MAX
@@ -186,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_at_the_same_time_shares_a_ticket_and_the_lowest_sequence() {
+    fn concurrent_verifications_share_a_ticket_and_track_the_lowest_sequence() {
         let mut known = Verifications::default();
         let ticket = known.begin(&claim(0, 5, false), 0);
         assert_eq!(known.begin(&claim(0, 3, false), 1), ticket);
@@ -194,13 +208,13 @@ mod tests {
         let entry = known.get(ID, ProducerEpoch(0)).unwrap();
         assert_eq!([3, 5, i32::MAX].map(|sequence| entry.earlier_than(sequence)), [None, Some(3), None]);
         let next = known.begin(&claim(1, 0, false), 2);
-        assert_ne!(next, ticket, "another epoch is another transaction");
+        assert_ne!(next, ticket, "a new epoch starts a new verification");
         known.confirm(ID, ProducerEpoch(1), ticket);
         assert_eq!((is_verified(&known, 0), is_verified(&known, 1)), (Some(false), Some(false)));
     }
 
     #[test]
-    fn sequences_are_compared_across_their_largest_number() {
+    fn sequence_comparison_handles_wraparound() {
         for (one, other, is) in [
             (0, 1, true),
             (1, 0, false),
@@ -214,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_forgets_what_nobody_else_asks() {
+    fn rejection_removes_the_entry_only_when_no_other_request_is_pending() {
         let mut known = Verifications::default();
         let ticket = known.begin(&claim(0, 0, false), 0);
         known.begin(&claim(0, 1, false), 0);
@@ -223,14 +237,14 @@ mod tests {
         assert_eq!(is_verified(&known, 0), Some(true));
         known.begin(&claim(0, 1, false), 0);
         known.refuse(ID, ProducerEpoch(0), ticket);
-        assert_eq!(is_verified(&known, 0), Some(true), "what was verified stays so");
+        assert_eq!(is_verified(&known, 0), Some(true), "a verified entry stays verified");
         let ticket = known.begin(&claim(1, 0, false), 0);
         known.refuse(ID, ProducerEpoch(1), ticket);
         assert_eq!(is_verified(&known, 1), None);
     }
 
     #[test]
-    fn what_grew_old_is_forgotten() {
+    fn old_entries_expire() {
         let mut known = Verifications::default();
         let ticket = known.begin(&claim(0, 0, false), 10);
         known.confirm(ID, ProducerEpoch(0), ticket);
@@ -241,16 +255,16 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_is_forgotten_where_too_many_ask_and_its_answer_verifies_nothing() {
+    fn oldest_entry_is_evicted_at_the_limit_and_its_ticket_becomes_invalid() {
         let mut known = Verifications::default();
         let of = |id| TransactionClaim { producer_id: ProducerId(id), ..claim(0, 0, false) };
-        // The first to ask has the largest id, and asks once more.
+        // The first producer to be verified has the largest id, and later begins a second verification.
         let first = known.begin(&of(i64::MAX), 0);
         let second = known.begin(&of(0), 0);
         for id in 1..VERIFICATIONS_MAX as i64 - 1 {
             known.begin(&of(id), 0);
         }
-        assert_eq!(known.begin(&of(i64::MAX), 1), first, "all are remembered");
+        assert_eq!(known.begin(&of(i64::MAX), 1), first, "no entry has been evicted yet");
         known.begin(&of(-1), 1);
         assert_eq!(known.of.len(), VERIFICATIONS_MAX);
         let is_verified = |known: &Verifications, id| {
@@ -262,7 +276,7 @@ mod tests {
         known.confirm(ProducerId(i64::MAX), ProducerEpoch(0), first);
         assert_eq!(is_verified(&known, i64::MAX), Some(false));
         known.confirm(ProducerId(0), ProducerEpoch(0), second);
-        assert_eq!(is_verified(&known, 0), None, "the next oldest");
+        assert_eq!(is_verified(&known, 0), None, "the next oldest entry was evicted");
         assert_eq!(is_verified(&known, 1), Some(false));
     }
 }

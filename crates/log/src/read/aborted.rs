@@ -1,14 +1,15 @@
-//! Which transactions a reader of committed records must leave out.
+//! Finds the aborted transactions that a `read_committed` reader must skip.
 //!
-//! The lists come from the transaction indexes of the segments. One that was read from the disk
-//! may be damaged, or lost, which looks like a segment without aborted transactions. So before
-//! bytes with transactions are served, their ends are looked up: the markers behind them, up to
-//! the last one that matters, must be listed. If one is not, the segment's list is made anew.
-//! What this process wrote itself is not looked at.
+//! The aborted transactions come from the segments' transaction indexes. An index on disk may be damaged or
+//! missing, which looks like a segment without aborted transactions. Before transactional batches are served,
+//! the log is therefore scanned for the markers that end their transactions, and every abort marker among
+//! them must be in the index. If one is missing, that segment's index is rebuilt. Data that this process
+//! wrote itself is not checked.
 //!
-//! Deliberately absent: when that may wait for the disk, which the caller knows.
+//! The caller, not this module, decides when this check may block on the disk.
 //!
-//! **Invariant:** no list from the disk is believed before it was compared with the markers (`log/tests/aborted.rs`).
+//! **Invariant:** an index that was read from disk is not trusted until it has been compared with the markers
+//! (see `log/tests/aborted.rs`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -26,11 +27,11 @@ use crate::producer::{ProducerState, apply_all, list_snapshots, read_marker, rea
 use crate::segment::{AbortedTransaction, FileRegion, WalkError, scan_buffer};
 
 impl PartitionView {
-    /// The aborted transactions that a reader of `region`, who asked for `from` and may read
-    /// below `up_to`, must leave out.
+    /// Returns the aborted transactions that a reader of `region` must skip, where the reader requested
+    /// offset `from` and may read below `up_to`.
     ///
     /// # Errors
-    /// As [`PartitionView::read`].
+    /// See [`PartitionView::read`].
     pub fn aborted_transactions(
         &self,
         from: Offset,
@@ -40,10 +41,10 @@ impl PartitionView {
         self.aborted_transactions_as(Patience::Waits, from, region, up_to)
     }
 
-    /// The same for a reader of any patience.
+    /// Like [`PartitionView::aborted_transactions`], but with an explicit blocking mode.
     ///
     /// # Errors
-    /// As [`PartitionView::read_as`].
+    /// See [`PartitionView::read_with_mode`].
     pub fn aborted_transactions_as(
         &self,
         patience: Patience,
@@ -58,10 +59,12 @@ impl PartitionView {
             let entries = segment.transactions.entries_as(patience).map_err(|e| segment.read_error(e))?;
             listed.extend(entries.iter().filter(|entry| entry.last_offset >= from).copied());
         }
-        // The start moves before segments and their files go: a list that may lack some is not given.
+        // The log start offset moves before segments and their files are deleted. Check it last, so that an
+        // incomplete list is never returned.
         let limits = self.limits();
         if from < limits.log_start {
-            let (log_start, end) = (limits.log_start, limits.end.offset);
+            let log_start = limits.log_start;
+            let end = limits.end.offset;
             return Err(ReadError::OffsetOutOfRange { offset: from, log_start, end });
         }
         if listed.is_empty() {
@@ -72,7 +75,7 @@ impl PartitionView {
         Ok(listed)
     }
 
-    /// True if [`PartitionView::aborted_transactions`] may be believed for a region.
+    /// Returns whether the result of [`PartitionView::aborted_transactions`] can be trusted for `region`.
     #[must_use]
     pub fn knows_aborted(&self, region: &FileRegion) -> bool {
         let segments = self.segments();
@@ -80,12 +83,14 @@ impl PartitionView {
         segment.transactions.has_checked(&bytes_of(region))
     }
 
-    /// Compares what is listed for a region with the markers, and lists anew what is wrong: the files
-    /// of which that was needed are added to `repaired`. Reads as far as the region's transactions go; not
-    /// the region itself, if `bytes` are what it holds.
+    /// Compares the transaction indexes with the markers for the transactions in `region`, and rebuilds any
+    /// index that is wrong. The paths of the rebuilt indexes are added to `repaired`.
+    ///
+    /// This reads the log up to the end of the region's transactions. If `bytes` holds the content of the
+    /// region, the region itself is not read again.
     ///
     /// # Errors
-    /// [`ReadError::Io`] if the disk cannot be read.
+    /// Returns [`ReadError::Io`] if the disk cannot be read.
     pub fn check_aborted(
         &self,
         region: &FileRegion,
@@ -96,7 +101,7 @@ impl PartitionView {
         self.check_aborted_in(region.segment_base, bytes_of(region), held, repaired)
     }
 
-    /// The same for any bytes of a segment.
+    /// Like [`PartitionView::check_aborted`], but for any byte range of a segment.
     pub(crate) fn check_aborted_in(
         &self,
         segment_base: Offset,
@@ -120,13 +125,13 @@ impl PartitionView {
                     Ok(())
                 }
                 Err((index, WalkError::Io { source, .. })) => Err(segments[index].read_error(source)),
-                // Batches that cannot be read are found by who reads them.
+                // Corrupt batches are reported by the read that reaches them.
                 Err(_) => Ok(()),
             }
         })
     }
 
-    /// The offset of the first batch behind a region.
+    /// Returns the offset of the first batch after `region`.
     fn offset_behind(
         &self,
         segments: &Segments,
@@ -140,7 +145,7 @@ impl PartitionView {
             return Ok(up_to.offset);
         }
         let end = u32::try_from(region.position + u64::from(region.len_bytes)).unwrap_or(u32::MAX);
-        // Up to the far side of what cannot be read: a transaction too many is none too few.
+        // Skip past unreadable bytes. Returning an extra transaction is harmless, but omitting one is not.
         let found = segment
             .first_at_or_behind(end, segment.limit_for(up_to), patience)
             .map_err(|error| error.into_read_error(segment.file().path()))?;
@@ -157,7 +162,8 @@ fn bytes_of(region: &FileRegion) -> Range<u32> {
     start..start.saturating_add(region.len_bytes)
 }
 
-/// The segments that do not list the end of a transaction with batches in `bytes` of the first one.
+/// Returns the segments whose index is missing an aborted transaction that has batches within `bytes` of the
+/// segment `first`.
 fn find_unlisted(
     limits: &Limits,
     segments: &Segments,
@@ -177,7 +183,7 @@ fn find_unlisted(
         let file = if index == first { held } else { Held::default() }.over(&file);
         let mut walk = segment.walk(&file, start, limit, &mut buffer);
         loop {
-            // Not even the next header is read for nothing.
+            // Stop before reading another header that is not needed.
             if open.is_empty() && (index != first || walk.position() >= u64::from(bytes.end)) {
                 return Ok(unlisted);
             }
@@ -223,8 +229,8 @@ fn list_anew(limits: &Limits, segments: &Segments, index: usize) -> Result<(), R
     segment.transactions.repair(listed, up_to).map_err(|source| segment.read_error(source))
 }
 
-/// The aborted transactions whose markers lie in the segment at `index` before `limit`, from the
-/// newest snapshot before it.
+/// Returns the aborted transactions whose markers are in the segment at `index`, before the position `limit`.
+/// They are computed by replaying from the latest producer snapshot at or before the start of that segment.
 fn aborted_in(
     segments: &Segments,
     index: usize,
@@ -232,12 +238,13 @@ fn aborted_in(
     log_start: Offset,
 ) -> Result<Vec<AbortedTransaction>, LogError> {
     let segment = &segments[index];
-    let (disk, dir) = (segment.transactions.disk(), segment.transactions.path().parent());
-    let dir = dir.expect("a segment lies in a directory");
+    let disk = segment.transactions.disk();
+    let dir = segment.transactions.path().parent();
+    let dir = dir.expect("a segment file has a parent directory");
     let mut state = ProducerState::default();
     let mut first = segments.floor(log_start);
     let offsets = list_snapshots(&**disk, dir).map_err(LogError::io("list", dir))?;
-    // At a segment's base: there replaying can begin.
+    // Replay can only start from a snapshot at a segment's base offset.
     for earlier in (first..=index).rev() {
         let base = segments[earlier].base_offset();
         if offsets.binary_search(&base).is_err() {

@@ -1,8 +1,10 @@
-//! Reading a log: what everyone but the appender sees of it.
+//! The read side of a log, which all code except the appender uses.
 //!
-//! `view` is the published state and finds batches by offset, `timestamps` finds them by time. `verify` checks what comes
-//! from the disk, `aborted` knows which transactions a reader leaves out, `past_cache` reads old segments without pushing
-//! others out of memory.
+//! - `view` holds the published state and finds batches by offset.
+//! - `timestamps` finds batches by timestamp.
+//! - `verify` checks the data that is read from disk.
+//! - `aborted` determines which transactions a reader must skip.
+//! - `direct_io` reads old segments without evicting other data from the page cache.
 
 mod aborted;
 mod past_cache;

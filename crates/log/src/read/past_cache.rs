@@ -1,19 +1,21 @@
-//! Reading old segments past the page cache.
+//! Reads old segments with direct I/O, bypassing the page cache.
 //!
-//! Who catches up reads everything once. Through the page cache it pushes out what others read again
-//! and again, and the kernel reads ahead for it in pieces (8 MiB on some devices) whose bookkeeping holds up
-//! a CPU for milliseconds, with every request on it (ADR 0012). So a cold region of a closed segment goes
-//! straight into the reader's [`ReadBuffer`], is checked there, and is served from there.
+//! A reader that is catching up reads everything once. Through the page cache, it would evict data that other
+//! readers need repeatedly. The kernel would also read ahead for it in large chunks (8 MiB on some devices),
+//! and managing those stalls a CPU, and every request on that CPU, for milliseconds (ADR 0012). A cold region
+//! of a closed segment is therefore read directly into the reader's [`ReadBuffer`], and is checked and served
+//! from there.
 //!
-//! What is read once more may stay in memory: each part of a segment is read past the cache once, and who comes behind
-//! reads through it. Readers of the same data meet in the cache that way.
+//! Data that is read again may stay in memory. Each part of a segment is read directly only once, and later
+//! readers go through the page cache, so readers of the same data share it.
 //!
-//! Deliberately absent: the active segment, whose reads would hold up its appends (the file system locks the file for
-//! both), and systems that cannot tell what lies in memory.
+//! Direct I/O is deliberately not used for the active segment, where reads would delay appends because the
+//! file system locks the file for both. Nor is it used on systems that cannot report what is in the page
+//! cache.
 //!
-//! **Invariants:** what was read past the page cache is checked in the very bytes that are sent, and says nothing of
-//! those that the cache will have (`log/tests/past_cache.rs`); where anything is not as it should be the answer is
-//! "not held", and the page cache serves the region.
+//! **Invariants:** a direct read is verified on the same bytes that are sent, and that verification says
+//! nothing about the bytes that the page cache will later hold (see `log/tests/past_cache.rs`). If anything
+//! is unexpected, the region is not buffered and is served through the page cache.
 
 use std::io;
 use std::ops::Range;
@@ -22,20 +24,22 @@ use std::sync::Arc;
 use crate::disk::{DIRECT_ALIGN_BYTES, ReadAt, Residency, read_full_past_cache};
 use crate::segment::{Entry, FileRegion, Segment};
 
-/// What a [`ReadBuffer`] holds beside the region: the way to its first batch, which is usually the batch before it
-/// (an index entry tells the last offset of its batch), and the header behind it. No batch is longer unless
-/// `max.message.bytes` was raised; memory that is not read into is not used.
+/// The extra capacity of a [`ReadBuffer`] beyond the region. It holds the bytes between the index entry and
+/// the region's first batch, and the header after the region. The former are usually the preceding batch,
+/// because an index entry gives the last offset of its batch. No batch is larger than this unless
+/// `max.message.bytes` was raised. Memory that is never read into is not used.
 const MARGIN_BYTES: u32 = (1 << 20) + (64 << 10);
 
-/// Aligned memory for one region.
+/// An aligned buffer for reading one region with direct I/O.
 pub struct ReadBuffer {
     bytes: Box<[u8]>,
-    /// Where the aligned part begins.
+    /// The index at which the aligned part starts.
     start: usize,
 }
 
 impl ReadBuffer {
-    /// For a region of so many bytes and for what is looked at with it.
+    /// Creates a buffer for a region of up to `region_bytes_max` bytes and the surrounding bytes that are
+    /// checked with it.
     #[must_use]
     pub fn new(region_bytes_max: u32) -> Self {
         let len = (region_bytes_max + MARGIN_BYTES) as usize;
@@ -44,7 +48,7 @@ impl ReadBuffer {
         Self { bytes, start }
     }
 
-    /// What was read into it.
+    /// Returns a range of the bytes that were read into the buffer.
     #[must_use]
     pub fn bytes(&self, range: Range<usize>) -> &[u8] {
         &self.aligned()[range]
@@ -59,13 +63,13 @@ impl ReadBuffer {
         &mut self.bytes[self.start..end]
     }
 
-    /// The longest region that is read into it.
+    /// Returns the size of the largest region that fits.
     pub(crate) fn region_bytes_max(&self) -> u32 {
         u32::try_from(self.aligned().len()).unwrap_or(u32::MAX).saturating_sub(MARGIN_BYTES)
     }
 }
 
-/// Bytes of a file in memory; what they do not cover comes from the file.
+/// A part of a file that is already in memory. Bytes outside it are read from the file.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Held<'a> {
     bytes: &'a [u8],
@@ -73,7 +77,7 @@ pub(crate) struct Held<'a> {
 }
 
 impl<'a> Held<'a> {
-    /// The bytes of a file from there on.
+    /// Wraps `bytes`, which are the content of the file starting at position `from`.
     pub(crate) fn of(bytes: &'a [u8], from: u64) -> Self {
         Self { bytes, from }
     }
@@ -83,7 +87,7 @@ impl<'a> Held<'a> {
     }
 }
 
-/// A file with a part of it in memory.
+/// A file of which one part is already in memory.
 pub(crate) struct Over<'a> {
     held: Held<'a>,
     file: &'a dyn ReadAt,
@@ -104,7 +108,7 @@ impl ReadAt for Over<'_> {
     }
 }
 
-/// Where a region lies in a [`ReadBuffer`], and what else of its file does.
+/// The location of a region in a [`ReadBuffer`], and the range of the file that the buffer holds.
 pub(crate) struct Placed {
     from: u64,
     len: usize,
@@ -117,8 +121,9 @@ impl Placed {
     }
 }
 
-/// Reads a cold region of a closed segment, and what is looked at with it, into `buffer`; the region ends where the buffer
-/// does.
+/// Reads a cold region of a closed segment into `buffer`, together with the surrounding bytes that are
+/// checked with it. The region is shortened if it does not fit. Returns `None` if the region must be read
+/// through the page cache instead.
 pub(crate) fn place(segment: &Segment, region: &mut FileRegion, buffer: &mut ReadBuffer) -> Option<Placed> {
     let len_bytes = region.len_bytes.min(buffer.region_bytes_max());
     let is_cold = region.handle.residency(region.position, u64::from(len_bytes)) == Residency::Cold;
@@ -132,7 +137,7 @@ pub(crate) fn place(segment: &Segment, region: &mut FileRegion, buffer: &mut Rea
     }
     let align = DIRECT_ALIGN_BYTES as u64;
     let from = u64::from(start) / align * align;
-    // The header behind the last batch is looked at, too.
+    // The header after the last batch is checked too.
     let behind = u64::from(end) + align;
     let wanted = (behind.min(u64::from(segment.size_bytes())) - from).next_multiple_of(align);
     let target = buffer.aligned_mut().get_mut(..usize::try_from(wanted).ok()?)?;
@@ -140,7 +145,7 @@ pub(crate) fn place(segment: &Segment, region: &mut FileRegion, buffer: &mut Rea
     let skipped = usize::try_from(region.position - from).ok()?;
     let place = skipped..skipped + len_bytes as usize;
     let bytes = target.get(..len)?.get(place.clone())?;
-    // A reader gets one whole batch at least.
+    // A reader must get at least one complete batch.
     let first = Entry::parse(bytes, region.position, u64::from(region.len_bytes)).ok()?;
     if first.size_bytes > len_bytes {
         return None;

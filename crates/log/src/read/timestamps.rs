@@ -1,8 +1,8 @@
-//! Finding offsets by timestamp, as ListOffsets asks.
+//! Finds offsets by timestamp, for `ListOffsets` requests.
 //!
-//! A segment is chosen by its largest timestamp, a place in it by the time index, the batch
-//! by its header, and only in that batch are records read. Earliest and latest need no
-//! search: they are limits.
+//! The search selects a segment by its largest timestamp, a position in that segment from the time index, and
+//! then a batch by its header. Only the records of that batch are read. The earliest and latest offsets need
+//! no search, because they are among the log's limits.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::error::ReadError;
 use crate::limits::LogPosition;
 use crate::segment::{Entry, Segment, Walk, WalkError, scan_buffer};
 
-/// What one batch may expand to while its timestamps are looked through.
+/// The maximum decompressed size of a batch whose timestamps are searched.
 const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;
 
 /// A record found by its timestamp.
@@ -24,14 +24,14 @@ const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;
 pub struct TimestampOffset {
     /// The record's offset.
     pub offset: Offset,
-    /// Its timestamp.
+    /// The record's timestamp.
     pub timestamp: i64,
-    /// The epoch of the batch; -1 if it has none.
+    /// The leader epoch of the batch, or -1 if it has none.
     pub leader_epoch: LeaderEpoch,
 }
 
 impl PartitionView {
-    /// The first record below `up_to` whose timestamp is at or above `timestamp`.
+    /// Returns the first record below `up_to` whose timestamp is at least `timestamp`.
     pub fn offset_for_timestamp(
         &self,
         timestamp: i64,
@@ -54,8 +54,8 @@ impl PartitionView {
         })
     }
 
-    /// The first record with the largest timestamp (ListOffsets -3, KIP-734), if it lies
-    /// below `up_to` and any record has a timestamp.
+    /// Returns the first record with the largest timestamp (`ListOffsets` timestamp -3, KIP-734). Returns
+    /// `None` if that record is not below `up_to` or if no record has a timestamp.
     pub fn max_timestamp(&self, up_to: LogPosition) -> Result<Option<TimestampOffset>, ReadError> {
         self.look_at(|limits, segments| {
             let mut largest: Option<(i64, &Arc<Segment>)> = None;
@@ -81,14 +81,15 @@ fn search(
     limit: u32,
 ) -> Result<Option<TimestampOffset>, WalkError> {
     let io = |source| WalkError::Io { position: 0, source };
-    // Up to the floor's batch every timestamp is at most the floor's.
+    // No timestamp before the batch of the floor entry is larger than that entry's timestamp.
     let known = segment.time_index.floor(timestamp).and_then(|entry| segment.confirmed(entry)).map_err(io)?;
     let relative = known.map_or(0, |entry| entry.relative_offset);
     let start =
         segment.offset_index.floor(relative, Patience::Waits).map_err(io)?.map_or(0, |entry| entry.position);
     let found = search_from(segment, timestamp, from, start, limit);
     match found {
-        // A wrong index leads past the place or between batches: it is only a proposal.
+        // The index is only a hint. A wrong entry may point past the target or into the middle of a batch, so
+        // search again from the start.
         Ok(None) | Err(WalkError::Invalid { .. } | WalkError::Torn { .. }) if start > 0 => {
             search_from(segment, timestamp, from, 0, limit)
         }
@@ -111,8 +112,8 @@ fn search_from(
         if entry.max_timestamp >= timestamp && entry.last_offset >= from {
             let found = match &entry.header {
                 Some(header) => first_record(&walk, &entry, header, timestamp, from)?,
-                // Offsets inside a compressed set of the old formats are not known without
-                // reading it: the lowest possible one loses nothing.
+                // The offsets inside a compressed message set of the old formats are unknown without reading
+                // it. Returning the lowest possible offset skips no records.
                 None => Some(TimestampOffset {
                     offset: before.max(from),
                     timestamp: entry.max_timestamp,
@@ -120,12 +121,14 @@ fn search_from(
                 }),
             };
             if found.is_some() {
-                // Nothing covers its offset but the batch behind it.
+                // The CRC does not cover the base offset, so check the offset against the next batch.
                 return match walk.next() {
                     Ok(Some(next)) if entry.header.is_some() && next.base_offset <= entry.last_offset => {
                         let position = u64::from(entry.position);
-                        let reason =
-                            format!("offset {} before offset {}", entry.last_offset, next.base_offset);
+                        let reason = format!(
+                            "the batch ends at offset {}, but the next batch starts at offset {}",
+                            entry.last_offset, next.base_offset
+                        );
                         Err(WalkError::Invalid { position, reason })
                     }
                     _ => Ok(found),
