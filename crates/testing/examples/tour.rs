@@ -1,4 +1,4 @@
-//! The examples of the client's first page, one after the other: `cargo run -p klamm-testing --example tour`.
+//! Runs the examples from the client's README in order: `cargo run -p klamm-testing --example tour`.
 
 use klamm_client::{
     Acknowledge, Admin, Class, CommitError, Consumer, NewTopic, Order, Parallel, Producer, Record, Retry,

@@ -1,4 +1,4 @@
-//! The cluster that a test has, and the faults that it can cause.
+//! The test cluster, and the faults that a test can inject into it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,10 +14,11 @@ use klamm_host::{Host, RealHost};
 use crate::line::{Line, Simulated};
 use crate::node::{Life, Lifeline, Node, World};
 
-/// A simulation that is still running then waits for something that will not come.
+/// The limit for a simulation's virtual time. A simulation that reaches it is waiting for something that will
+/// never happen.
 const SIMULATED_TIME_MAX: Duration = Duration::from_hours(6);
 
-/// Says what a [`Cluster`] is to be like.
+/// Configures and starts a [`Cluster`]. Create one with [`Cluster::builder`].
 #[derive(Clone)]
 #[must_use]
 pub struct Builder {
@@ -26,35 +27,52 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// So many nodes, with ids from 1, each a broker and a controller; more than one in virtual time only. Topics have up to
-    /// three replicas then, two of which must be in sync.
+    /// Sets the number of nodes. The default is 1, and more than one requires [`simulate`](Self::simulate).
+    ///
+    /// Each node is both a broker and a controller, and node ids start at 1. Topics get one replica for each
+    /// node, up to three. With three or more nodes, two replicas must be in sync.
     pub fn brokers(self, broker_count: i32) -> Self {
         Self { broker_count, ..self }
     }
 
-    /// One of the broker's properties. Other than in Kafka a new group does not wait for more members.
+    /// Sets a broker property on all nodes.
+    ///
+    /// Unlike in Kafka, `group.initial.rebalance.delay.ms` defaults to 0, so a new group does not wait for
+    /// more members.
     pub fn set(mut self, key: &str, value: impl std::fmt::Display) -> Self {
         self.settings.push(format!("{key}={value}"));
         self
     }
 
-    /// In real time, on threads of its own, at a port of 127.0.0.1 that stays the same through restarts.
+    /// Starts the cluster in real time.
+    ///
+    /// The broker runs on its own threads. It listens on a port of 127.0.0.1 that stays the same across
+    /// restarts.
+    ///
+    /// # Panics
+    ///
+    /// Panics if more than one broker is configured, or if the broker fails to start.
     pub async fn start(self) -> Cluster {
-        assert_eq!(self.broker_count, 1, "several brokers run in virtual time only: see Builder::simulate");
+        assert_eq!(
+            self.broker_count, 1,
+            "a cluster with several brokers requires virtual time; use Builder::simulate"
+        );
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
             .and_then(|it| it.into_std())
-            .expect("a free port");
-        let address = listener.local_addr().expect("it is bound").to_string();
+            .expect("failed to bind a port on 127.0.0.1");
+        let address = listener.local_addr().expect("a bound listener has an address").to_string();
         let node = self.node(
             1,
             &format!("listeners=PLAINTEXT://127.0.0.1:0 advertised.listeners=PLAINTEXT://{address}"),
         );
-        let (line, port) = (Arc::<Line>::default(), node.port.clone());
+        let line = Arc::<Line>::default();
+        let port = node.port.clone();
         let own_line = line.clone();
         let front = World::Real.begin(async move || {
-            let (host, listener) =
-                (RealHost::new(), tokio::net::TcpListener::from_std(listener).expect("it was tokio's"));
+            let host = RealHost::new();
+            let listener =
+                tokio::net::TcpListener::from_std(listener).expect("the listener was created by tokio");
             while let Ok((client, _)) = listener.accept().await {
                 if let port @ 1.. = port.load(Relaxed)
                     && let Ok(broker) = host.connect("127.0.0.1", port).await
@@ -67,8 +85,14 @@ impl Builder {
         Cluster::of(vec![node], (World::Real, Some(front)), Arc::new(Tokio::current()), line, address).await
     }
 
-    /// Runs `test` in virtual time, outside of any runtime, and gives the trace: the same for the same seed, as long as the
-    /// test itself has no chance of its own, such as a `select!` that is not `biased`. After six virtual hours it panics.
+    /// Runs `test` against a cluster in virtual time, and returns the trace of the simulation.
+    ///
+    /// Call this from a plain `#[test]` function, outside any tokio runtime. The same seed produces the same
+    /// trace, as long as the test has no randomness of its own, such as a `select!` that is not `biased`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the test has not finished after six hours of virtual time.
     pub fn simulate(self, seed: u64, test: impl AsyncFnOnce(Cluster)) -> Vec<String> {
         let each = |text: fn(i32) -> String| (1..=self.broker_count).map(text).collect::<Vec<_>>().join(",");
         let listeners = match self.broker_count {
@@ -93,7 +117,7 @@ impl Builder {
             )
             .await;
             let ended = tokio::time::timeout(SIMULATED_TIME_MAX, Box::pin(test(cluster.clone()))).await;
-            assert!(ended.is_ok(), "with seed {seed} the test does not end");
+            assert!(ended.is_ok(), "the test did not finish within six hours of virtual time (seed {seed})");
             (1..=self.broker_count).for_each(|id| cluster.kill(id));
         };
         let with_brokers = async |world| {
@@ -110,7 +134,8 @@ impl Builder {
     }
 
     fn node(&self, id: i32, listeners: &str) -> Node {
-        let (copies, in_sync) = (self.broker_count.min(3), if self.broker_count < 3 { 1 } else { 2 });
+        let copies = self.broker_count.min(3);
+        let in_sync = if self.broker_count < 3 { 1 } else { 2 };
         let own = format!(
             "node.id={id} log.dirs=/data {listeners} group.initial.rebalance.delay.ms=0 offsets.topic.num.partitions=1 \
              transaction.state.log.num.partitions=1 default.replication.factor={copies} offsets.topic.replication.factor={copies} \
@@ -125,14 +150,17 @@ impl Builder {
     }
 }
 
-/// Brokers in this process; they end with the last clone. Every client of `klamm-client` connects to `&cluster`.
+/// A cluster of brokers that run in this process.
+///
+/// Pass `&cluster` to any client of `klamm-client` in place of an address. The brokers stop when the last
+/// clone of the cluster is dropped.
 #[derive(Clone)]
 pub struct Cluster(Arc<Shared>);
 
 struct Shared {
     nodes: Vec<Mutex<Node>>,
     world: World,
-    /// In real time: what listens at `address`.
+    /// In real time, keeps the listener at `address` running.
     _front: Option<Lifeline>,
     runtime: Arc<dyn Runtime>,
     line: Arc<Line>,
@@ -141,12 +169,12 @@ struct Shared {
 }
 
 impl Cluster {
-    /// One broker, in real time.
+    /// Starts a cluster with one broker, in real time.
     pub async fn start() -> Self {
         Self::builder().start().await
     }
 
-    /// For settings, more brokers, or virtual time.
+    /// Returns a builder for a cluster with custom properties, more brokers, or virtual time.
     pub fn builder() -> Builder {
         Builder { broker_count: 1, settings: Vec::new() }
     }
@@ -162,7 +190,7 @@ impl Cluster {
         join_all(starts).await;
         let admin = Admin::connect(Bootstrap::from(&address).runtime(runtime.clone()))
             .await
-            .expect("the broker serves");
+            .expect("failed to connect to the test cluster");
         Self(Arc::new(Shared {
             nodes: nodes.into_iter().map(Mutex::new).collect(),
             world,
@@ -174,45 +202,59 @@ impl Cluster {
         }))
     }
 
-    /// `bootstrap.servers`, for any client. In virtual time the names are of the simulated network.
+    /// Returns the value of `bootstrap.servers`, for use with any Kafka client.
+    ///
+    /// In virtual time, the host names exist only in the simulated network.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.0.address
     }
 
-    /// One that is connected.
+    /// Returns an admin client that is connected to the cluster.
     #[must_use]
     pub fn admin(&self) -> &Admin {
         &self.0.admin
     }
 
-    /// The clients' world, with the seed's random numbers in virtual time. Outside semver, as `klamm_client::wire` is.
+    /// Returns the runtime that the clients use. In virtual time, its random numbers are derived from the
+    /// seed.
+    ///
+    /// Like `klamm_client::wire`, this method is not covered by semantic versioning.
     #[must_use]
     pub fn runtime(&self) -> Arc<dyn Runtime> {
         self.0.runtime.clone()
     }
 
-    /// Ends a broker as `kill -9` does.
+    /// Stops a broker abruptly, as `kill -9` does.
     pub fn kill(&self, id: i32) {
         self.node(id).kill(false);
     }
 
-    /// Ends a broker, and takes from its disk what was not flushed. In virtual time its connections fall silent.
+    /// Simulates a power failure: the broker stops, and its disk loses the data that was not flushed.
+    ///
+    /// In virtual time, its connections stop responding without being closed.
     pub fn cut_power(&self, id: i32) {
         self.node(id).kill(true);
     }
 
-    /// Kills a broker if it runs, and starts it on what its disk has. That begins at once; the future ends when it serves.
+    /// Kills a broker if it is running, and starts it again with the data on its disk.
+    ///
+    /// The restart begins immediately. The returned future completes when the broker is serving requests.
     pub fn restart(&self, id: i32) -> impl Future<Output = ()> + use<> {
         self.kill(id);
         self.node(id).start(&self.0.world)
     }
 
-    /// Stops a broker as SIGSTOP does, or lets it go on; in virtual time only.
+    /// Suspends a broker as `SIGSTOP` does, or resumes it.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the cluster runs in virtual time.
     pub fn set_suspended(&self, id: i32, is_suspended: bool) {
         assert!(
             matches!(self.0.world, World::Simulated(..)),
-            "a broker is suspended in virtual time only; set_delay comes close"
+            "a broker can be suspended only in virtual time; in real time, set_delay has a similar \
+             effect"
         );
         self.node(id)
             .simulated()
@@ -220,12 +262,12 @@ impl Cluster {
             .for_each(|host| if is_suspended { host.suspend() } else { host.resume() });
     }
 
-    /// Closes all connections of clients, whatever is under way on them.
+    /// Closes all client connections, including those with requests in flight.
     pub fn cut_connections(&self) {
         self.0.line.cut.notify_waiters();
     }
 
-    /// Holds each answer back for so long, and the connection's further requests with it.
+    /// Delays every response by `delay`. Later requests on the same connection wait too.
     pub fn set_delay(&self, delay: Duration) {
         self.0.line.delay_ms.store(delay.as_millis() as u64, Relaxed);
     }

@@ -1,4 +1,4 @@
-//! The line between a client and a broker, and what can happen to it.
+//! The proxy between clients and a broker, which can delay responses and close connections.
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct Line {
 }
 
 impl Line {
-    /// Until either side closes, or it is cut.
+    /// Forwards bytes in both directions until either side closes or `disconnect` is notified.
     pub(crate) async fn carry<H: Host>(self: Arc<Self>, host: H, client: impl Stream, broker: H::Transport) {
         tokio::select! {
             biased;
@@ -36,10 +36,12 @@ impl Line {
         mut client: impl Stream,
         mut broker: H::Transport,
     ) -> io::Result<()> {
-        let (mut up, mut down, mut out, mut is_open) =
-            (vec![0; PIECE_BYTES], BytesMut::new(), OutQueue::default(), true);
+        let mut up = vec![0; PIECE_BYTES];
+        let mut down = BytesMut::new();
+        let mut out = OutQueue::default();
+        let mut is_open = true;
         while is_open || !out.is_empty() {
-            // Now and then a frame comes in halves, and may be cut between them.
+            // Occasionally split a frame in two, so that the connection can be closed between the parts.
             let piece_bytes =
                 Some(host.random() as usize % 1_024 + 1).filter(|bytes| *bytes < 128).unwrap_or(PIECE_BYTES);
             tokio::select! {
@@ -71,7 +73,7 @@ impl Line {
     }
 }
 
-/// The world of a client in virtual time.
+/// The client's runtime in virtual time.
 pub(crate) struct Simulated(pub(crate) SimHost, pub(crate) Arc<Line>);
 
 impl Runtime for Simulated {
@@ -102,7 +104,8 @@ impl Runtime for Simulated {
         _: SocketBuffers,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            let (broker, (near, far)) = (self.0.connect(host, port).await?, tokio::io::duplex(PIECE_BYTES));
+            let broker = self.0.connect(host, port).await?;
+            let (near, far) = tokio::io::duplex(PIECE_BYTES);
             tokio::spawn(self.1.clone().carry(self.0.clone(), far, broker));
             Ok(Box::new(near) as Box<dyn Stream>)
         })

@@ -1,4 +1,5 @@
-//! One broker of a test: its disk, which lasts, and its process, which is a runtime of its own or a simulated host.
+//! One test broker. Its disk survives restarts, and its process is either a separate tokio runtime or a
+//! simulated host.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
@@ -11,18 +12,18 @@ use klamm_host::{Host, RealHost};
 use klamm_log::disk::MemoryDisk;
 use tokio::sync::{mpsc, oneshot};
 
-/// Makes a future that stays on its thread, as a broker's start does.
+/// The main function of a process. It returns a future that is not `Send`, because starting a broker is not.
 pub(crate) type Life = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
-/// Where lives are lived.
+/// Where a test broker runs: real or simulated.
 pub(crate) enum World {
-    /// Each on a runtime of its own, whose tasks end with it.
+    /// Each process has its own tokio runtime, whose tasks end with the process.
     Real,
-    /// By whoever has the receiver.
+    /// The task that holds the receiver runs the processes.
     Simulated(SimWorld, mpsc::UnboundedSender<Life>),
 }
 
-/// A life ends when this is dropped.
+/// Stops a process when it is dropped.
 pub(crate) type Lifeline = oneshot::Sender<()>;
 
 impl World {
@@ -39,7 +40,7 @@ impl World {
                     .worker_threads(1)
                     .enable_all()
                     .build()
-                    .expect("start a thread")
+                    .expect("failed to start a tokio runtime")
                     .block_on(life());
             })),
         }
@@ -52,7 +53,7 @@ pub(crate) struct Node {
     settings: Vec<String>,
     disk: Arc<MemoryDisk>,
     process: Option<(Option<SimHost>, Lifeline)>,
-    /// Where it listens; 0 while it does not.
+    /// The port that the broker listens on, or 0 while it is not listening.
     pub(crate) port: Arc<AtomicU16>,
 }
 
@@ -61,7 +62,8 @@ impl Node {
         Self { name, settings, disk: Arc::default(), process: None, port: Arc::default() }
     }
 
-    /// Unless it runs. The future ends when it serves, or is killed.
+    /// Starts the broker unless it is already running. The future completes when the broker is serving or has
+    /// been killed.
     pub(crate) fn start(&mut self, world: &World) -> impl Future<Output = ()> + use<> {
         let (tell, told) = oneshot::channel();
         if self.process.is_none() {
@@ -71,7 +73,8 @@ impl Node {
             );
             let mut config = loaded.unwrap_or_else(|problems| panic!("{problems}")).config;
             config.cluster_id = Some("kLaMmTeStInG000000000A".to_owned());
-            let (disk, port) = (self.disk.clone(), self.port.clone());
+            let disk = self.disk.clone();
+            let port = self.port.clone();
             self.process = Some(match world {
                 World::Simulated(machines, _) => {
                     let host = machines.start(&self.name, disk.clone());
@@ -96,7 +99,7 @@ impl Node {
         }
         async {
             if let Ok(why) = told.await {
-                panic!("the broker does not start: {why}")
+                panic!("the broker failed to start: {why}")
             }
         }
     }
@@ -107,7 +110,8 @@ impl Node {
             (None, _) => {}
             (Some((Some(host), _)), true) => self.disk = host.cut_power(),
             (Some((Some(host), _)), false) => host.kill(),
-            // Its threads end a moment later: the disk that they have takes nothing more, so they acknowledge nothing more.
+            // The broker's threads stop a moment later. Their disk rejects all further writes, so they cannot
+            // acknowledge anything more.
             (Some((None, _)), _) => {
                 self.disk.cut_power_after(0);
                 self.disk =
@@ -121,7 +125,8 @@ impl Node {
     }
 }
 
-/// Publishes the port of a broker that has started, and keeps the broker alive. `failure` is dropped once it serves.
+/// Publishes the port of a started broker and keeps the broker running. `failure` receives the start error,
+/// or is dropped once the broker is serving.
 async fn live<H: Host, B>(
     host: H,
     started: Result<(u16, B), StartError>,
@@ -136,7 +141,7 @@ async fn live<H: Host, B>(
     port.store(bound_port, Relaxed);
     drop(failure);
     loop {
-        // The disk notes all that is done to it, which nobody reads here.
+        // The disk records every operation in a journal. Nothing reads it here, so discard it regularly.
         drop(disk.take_journal());
         host.sleep_until(host.mono().plus_ms(5_000)).await;
     }

@@ -1,5 +1,5 @@
-//! Futures that are dropped at any await point, and sends that start concurrently: order holds, and no record is committed
-//! before it is handled.
+//! Tests that drop futures at random await points and start sends concurrently. Records must stay in order,
+//! and no record may be committed before it is handled.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
@@ -30,7 +30,8 @@ fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
                 Producer::connect(with(to, "max.block.ms=600000 delivery.timeout.ms=600000")).await.unwrap();
             let faults = tokio::spawn(disturb(cluster.clone(), brokers_of(seed)));
             let sends = stream::iter(0..3_000_i64).map(async |number| {
-                // With keys of different sizes, a small record would fit where a large one has to wait.
+                // The keys differ in size, so a small record would fit in the buffer while a large one has to
+                // wait.
                 let key = vec![0_u8; 1 + number as usize % 7 * 100];
                 let record = Record::to(["t", "out"][number as usize % 2]).key(key).value(number);
                 let written = cancel_at_random(&cluster, 12, producer.send(record)).await;
@@ -55,7 +56,7 @@ fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
 }
 
 #[test]
-fn whatever_is_committed_was_handled_wherever_a_consumer_is_cancelled() {
+fn a_cancelled_consumer_commits_only_handled_records() {
     for seed in seeds(9) {
         simulate_seed(seed, 1, 3, async |cluster| {
             fill(with(&cluster, "batch.size=300"), 0..300).await;

@@ -1,4 +1,4 @@
-//! Positions and fetching.
+//! Tests of consumer positions and fetching.
 
 use klamm_protocol::wire::Records::Inline;
 
@@ -17,7 +17,7 @@ fn first(answer: &mut fetch::FetchResponse) -> Option<&mut fetch::PartitionData>
 }
 
 #[test]
-fn reset_policies_say_where_to_begin_and_where_to_go_when_out_of_range() {
+fn the_reset_policy_applies_at_the_start_and_to_an_offset_out_of_range() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..3).await;
         sleep(ms(100_000)).await;
@@ -41,7 +41,7 @@ fn reset_policies_say_where_to_begin_and_where_to_go_when_out_of_range() {
 }
 
 #[test]
-fn it_fetches_ahead_but_not_far_and_a_pause_keeps_what_is_buffered() {
+fn prefetching_is_limited_and_pausing_keeps_buffered_records() {
     simulate(1, async |cluster| {
         for start in [0, 4, 8, 12] {
             fill(&cluster, start..start + 4).await;
@@ -67,7 +67,7 @@ fn it_fetches_ahead_but_not_far_and_a_pause_keeps_what_is_buffered() {
 }
 
 #[test]
-fn a_wrong_crc_a_bomb_and_a_value_that_is_none_are_told_with_their_place_and_reading_goes_on() {
+fn crc_errors_decompression_bombs_and_undecodable_values_report_their_offset_and_can_be_skipped() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..3).await;
         Producer::connect(with(&cluster, "compression.type=zstd"))
@@ -95,13 +95,13 @@ fn a_wrong_crc_a_bomb_and_a_value_that_is_none_are_told_with_their_place_and_rea
         let records = consumer.poll().await.unwrap().unwrap();
         assert_says(
             &records.iter().next().unwrap().decode::<i32>().unwrap_err(),
-            &["t-0, offset 4", "8 bytes are no i32"],
+            &["t-0, offset 4", "cannot decode 8 bytes as i32"],
         );
     });
 }
 
 #[test]
-fn a_new_leader_is_asked_whether_the_log_was_cut() {
+fn the_consumer_checks_for_log_truncation_after_a_leader_change() {
     for policy in ["none", "latest"] {
         simulate(1, async |cluster| {
             fill(&cluster, 0..5).await;
@@ -125,7 +125,7 @@ fn a_new_leader_is_asked_whether_the_log_was_cut() {
 }
 
 #[test]
-fn it_reads_from_the_follower_that_it_is_sent_to_and_goes_back_when_that_lacks_the_offset() {
+fn the_consumer_reads_from_the_preferred_replica_and_falls_back_if_it_lacks_the_offset() {
     simulate_seed(1, 3, 1, async |cluster| {
         fill(&cluster, 0..2).await;
         let replicas = cluster
@@ -138,10 +138,12 @@ fn it_reads_from_the_follower_that_it_is_sent_to_and_goes_back_when_that_lacks_t
             .partitions
             .remove(0)
             .replicas;
-        let (peer, mut count) = (Peer::of(&cluster), 0);
+        let peer = Peer::of(&cluster);
+        let mut count = 0;
         peer.on::<fetch::FetchRequest>(2, move |answer| {
             let data = first(answer)?;
-            (data.records, count) = (None, count + 1);
+            data.records = None;
+            count += 1;
             if count == 1 {
                 set(&mut data.preferred_read_replica, replicas[1])
             } else {
@@ -160,7 +162,7 @@ fn it_reads_from_the_follower_that_it_is_sent_to_and_goes_back_when_that_lacks_t
 }
 
 #[test]
-fn lag_in_time_is_of_the_first_unread_record_and_markers_are_none() {
+fn record_times_returns_the_timestamp_of_the_first_unread_record_and_ignores_markers() {
     simulate(2, async |cluster| {
         let mut producer =
             TransactionalProducer::connect(with(&cluster, "batch.size=500000"), "x").await.unwrap();
@@ -226,7 +228,8 @@ fn a_member_that_had_no_partition_reads_its_share_of_a_topic_that_is_created_aga
             let to = with(&cluster, "allow.auto.create.topics=false metadata.max.age.ms=1000");
             let connect =
                 async || member(&to, kind).set("auto.offset.reset", "latest").connect().await.unwrap();
-            let (mut first, mut second) = (connect().await, connect().await);
+            let mut first = connect().await;
+            let mut second = connect().await;
             let read_count = async |consumer: &mut Consumer| {
                 let mut count = 0;
                 let reading = async {

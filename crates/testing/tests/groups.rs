@@ -1,13 +1,15 @@
-//! Both protocols behind the same calls and events.
+//! Tests that both group protocols work with the same calls and events.
 
 use futures_util::StreamExt;
 
 use crate::peer::set;
 use crate::stage::*;
 
-/// What it is told within twenty seconds, beside records and empty assignments.
+/// Describes the events that the consumer receives within twenty seconds, except for records and empty
+/// assignments.
 async fn events(consumer: &mut Consumer) -> String {
-    let (until, mut told) = (Instant::now() + ms(20_000), Vec::new());
+    let until = Instant::now() + ms(20_000);
+    let mut told = Vec::new();
     while let Ok(event) = tokio::time::timeout_at(until, consumer.next()).await {
         match event.unwrap().unwrap() {
             Event::Assigned(all) if !all.is_empty() => told.push(format!("+{}", all.len())),
@@ -20,13 +22,13 @@ async fn events(consumer: &mut Consumer) -> String {
 }
 
 #[test]
-fn an_eager_member_gives_all_up_and_the_others_only_what_moves_and_each_commits_first() {
+fn eager_members_revoke_all_partitions_cooperative_members_only_those_that_move_and_both_commit_first() {
     for kind in KINDS_OF_GROUPS.into_iter().chain(["range,cooperative-sticky"]) {
         simulate(4, async |cluster| {
             fill(&cluster, 0..8).await;
             let to = with(&cluster, "auto.commit.interval.ms=999999");
-            let (mut one, mut other) =
-                (member(&to, kind).connect().await.unwrap(), member(&to, kind).connect().await.unwrap());
+            let mut one = member(&to, kind).connect().await.unwrap();
+            let mut other = member(&to, kind).connect().await.unwrap();
             assert_eq!(events(&mut one).await, "+4");
             let (first, second) = tokio::join!(events(&mut one), events(&mut other));
             assert_eq!(other.metrics()["records-consumed-total"], 0, "{kind}");
@@ -38,7 +40,7 @@ fn an_eager_member_gives_all_up_and_the_others_only_what_moves_and_each_commits_
 }
 
 #[test]
-fn records_are_committed_when_the_next_poll_has_begun_and_by_close_but_not_by_a_drop() {
+fn records_are_committed_by_the_next_poll_and_by_close_but_not_by_drop() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..9).await;
         let connect = || member(&cluster, "range").set("max.poll.records", 3).connect();
@@ -55,7 +57,7 @@ fn records_are_committed_when_the_next_poll_has_begun_and_by_close_but_not_by_a_
 }
 
 #[test]
-fn a_late_poll_or_a_silent_coordinator_loses_the_partitions_and_the_next_poll_joins_again() {
+fn a_late_poll_or_an_unresponsive_coordinator_loses_the_partitions_and_the_next_poll_rejoins() {
     for (kind, is_mute) in [("range", false), ("consumer", false), ("range", true), ("consumer", true)] {
         simulate(2, async |cluster| {
             let peer = Peer::of(&cluster);
@@ -77,15 +79,17 @@ fn a_late_poll_or_a_silent_coordinator_loses_the_partitions_and_the_next_poll_jo
 }
 
 #[test]
-fn a_static_member_comes_back_without_a_rebalance_and_two_of_one_name_are_one_too_many() {
+fn a_static_member_rejoins_without_a_rebalance_and_a_duplicate_instance_id_is_fatal() {
     for kind in ["range", "consumer"] {
         simulate(2, async |cluster| {
             let connect =
                 async |name| member(&cluster, kind).set("group.instance.id", name).connect().await.unwrap();
-            let (mut one, mut other) = (connect("a").await, connect("b").await);
+            let mut one = connect("a").await;
+            let mut other = connect("b").await;
             tokio::join!(events(&mut one), events(&mut other));
             one.close().await.unwrap();
-            let (mut one, mut twin) = (connect("a").await, connect("a").await);
+            let mut one = connect("a").await;
+            let mut twin = connect("a").await;
             assert_eq!(tokio::join!(events(&mut one), events(&mut other)), ("+1".to_owned(), String::new()));
             let refused =
                 tokio::select! { biased; polled = one.poll() => polled, polled = twin.poll() => polled };
@@ -95,7 +99,7 @@ fn a_static_member_comes_back_without_a_rebalance_and_two_of_one_name_are_one_to
 }
 
 #[test]
-fn new_partitions_of_another_members_topic_and_new_topics_of_a_pattern_are_found() {
+fn new_partitions_of_another_members_topic_and_new_topics_matching_a_pattern_are_discovered() {
     for kind in ["range", "consumer"] {
         simulate(1, async |cluster| {
             let mut leader =
@@ -125,7 +129,7 @@ fn new_partitions_of_another_members_topic_and_new_topics_of_a_pattern_are_found
 }
 
 #[test]
-fn a_heartbeat_says_what_has_changed_and_everything_after_a_failure() {
+fn a_heartbeat_sends_only_changed_fields_except_after_a_failure() {
     use consumer_group_heartbeat::ConsumerGroupHeartbeatRequest as Heartbeat;
     simulate(1, async |cluster| {
         let peer = Peer::of(&cluster);
@@ -163,7 +167,7 @@ fn a_heartbeat_says_what_has_changed_and_everything_after_a_failure() {
 }
 
 #[test]
-fn commits_merge_behind_one_that_is_retried_and_one_that_fails_stops_nothing() {
+fn commits_queued_after_a_retried_commit_are_merged_and_a_failed_commit_does_not_stop_the_consumer() {
     use offset_commit::OffsetCommitRequest as Request;
     simulate(1, async |cluster| {
         let peer = Peer::of(&cluster);

@@ -1,4 +1,4 @@
-//! Which records count as handled, at a close and in the two streams.
+//! Tests of which records count as handled when a consumer closes, and in the two kinds of stream.
 
 use futures_util::{StreamExt, TryStreamExt};
 
@@ -93,7 +93,7 @@ fn an_earlier_pass_over_a_poll_does_not_count() {
 }
 
 #[test]
-fn close_does_not_take_back_an_offset_that_was_committed_by_hand() {
+fn close_does_not_undo_a_manual_commit() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..9).await;
         let mut consumer = member(&cluster, "range").connect().await.unwrap();
@@ -165,7 +165,7 @@ fn a_batch_is_not_committed_while_it_is_held() {
             sleep(ms(30_000)).await;
             committed(&cluster).await
         };
-        tokio::select! { _ = run => panic!("the stream has ended"), got = check => assert_eq!(got, [0]) }
+        tokio::select! { _ = run => panic!("the stream ended unexpectedly"), got = check => assert_eq!(got, [0]) }
     });
 }
 

@@ -1,4 +1,5 @@
-//! Seeded histories: clients at work while connections are cut and delayed, and brokers killed, suspended and without power.
+//! Seeded simulation runs. Clients work while connections are closed and delayed, and while brokers are
+//! killed, suspended or lose power.
 
 use crate::stage::*;
 
@@ -10,12 +11,13 @@ pub fn brokers_of(seed: u64) -> i32 {
     if seed % 4 == 3 { 3 } else { 1 }
 }
 
-/// One fault at a time; all is whole at the end.
+/// Injects random faults, one at a time. The cluster is healthy again when this returns.
 pub async fn disturb(cluster: Cluster, brokers: i32) {
     for _ in 0..12 {
         cluster.set_delay(ms(draw(&cluster, 60)));
         sleep(ms(draw(&cluster, 2_000))).await;
-        let (id, fault) = (1 + draw(&cluster, brokers as u64) as i32, draw(&cluster, 7));
+        let id = 1 + draw(&cluster, brokers as u64) as i32;
+        let fault = draw(&cluster, 7);
         match fault {
             0 | 1 => cluster.kill(id),
             2 => cluster.cut_power(id),
@@ -28,7 +30,7 @@ pub async fn disturb(cluster: Cluster, brokers: i32) {
     cluster.set_delay(ms(0));
 }
 
-/// A client is made at a time when a broker may be away.
+/// Retries `connect` until it succeeds, because a broker may be down when the client is created.
 pub async fn patiently<T, F: Future<Output = Result<T, Error>>>(mut make: impl FnMut() -> F) -> T {
     loop {
         match make().await {
@@ -41,17 +43,16 @@ pub async fn patiently<T, F: Future<Output = Result<T, Error>>>(mut make: impl F
 
 fn producing(seed: u64) -> Vec<String> {
     simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
-        let (codec, limit_ms) = (
-            ["none", "lz4", "zstd"][draw(&cluster, 3) as usize],
-            [2_500, 600_000][draw(&cluster, 2) as usize],
-        );
+        let codec = ["none", "lz4", "zstd"][draw(&cluster, 3) as usize];
+        let limit_ms = [2_500, 600_000][draw(&cluster, 2) as usize];
         let to =
             with(&cluster, "batch.size=200 buffer.memory=16384 request.timeout.ms=2000 max.block.ms=600000");
         let producer =
             Producer::connect(to.set("compression.type", codec).set("delivery.timeout.ms", limit_ms))
                 .await
                 .unwrap();
-        let (faults, mut deliveries) = (tokio::spawn(disturb(cluster.clone(), brokers_of(seed))), Vec::new());
+        let faults = tokio::spawn(disturb(cluster.clone(), brokers_of(seed)));
+        let mut deliveries = Vec::new();
         while !faults.is_finished() {
             for _ in 0..draw(&cluster, 40) {
                 deliveries
@@ -59,13 +60,15 @@ fn producing(seed: u64) -> Vec<String> {
             }
             sleep(ms(draw(&cluster, 600))).await;
         }
-        let (results, mut places, mut last) =
-            (futures_util::future::join_all(deliveries).await, BTreeMap::new(), [-1; 3]);
+        let results = futures_util::future::join_all(deliveries).await;
+        let mut places = BTreeMap::new();
+        let mut last = [-1; 3];
         for record in contents(&cluster, "t").await {
-            let (number, record) = (record.decode::<i64>().unwrap(), record.get());
+            let number = record.decode::<i64>().unwrap();
+            let record = record.get();
             assert!(
                 std::mem::replace(&mut last[record.partition() as usize], number) < number,
-                "{number} is out of order, or twice"
+                "{number} is out of order or duplicated"
             );
             places.insert(number as usize, (record.partition(), record.offset()));
         }
@@ -83,12 +86,12 @@ fn producing(seed: u64) -> Vec<String> {
 }
 
 #[test]
-fn each_record_is_settled_once_and_in_order() {
+fn each_record_completes_once_and_in_order() {
     seeds(12).for_each(|seed| drop(producing(seed)));
 }
 
 #[test]
-fn one_seed_is_one_trace() {
+fn the_same_seed_produces_the_same_trace() {
     assert!(producing(1) == producing(1) && producing(1) != producing(2));
 }
 
@@ -110,7 +113,7 @@ async fn read(to: Peer, kind: &str, me: usize, ledger: Arc<Mutex<Ledger>>, until
             Event::Records(records) => {
                 assert!(
                     records.iter().all(|it| ledger.lock().unwrap().readers[it.topic_partition()] == me),
-                    "two readers"
+                    "two members are reading the same partition"
                 );
                 sleep(ms(400)).await;
                 ledger.lock().unwrap().handled.extend(records.iter().map(|it| it.decode::<i64>().unwrap()));
@@ -122,16 +125,17 @@ async fn read(to: Peer, kind: &str, me: usize, ledger: Arc<Mutex<Ledger>>, until
 }
 
 #[test]
-fn members_come_and_go_and_no_partition_has_two_readers_and_nothing_unhandled_is_committed() {
+fn under_membership_changes_each_partition_has_one_reader_and_only_handled_records_are_committed() {
     for seed in seeds(10) {
         simulate_seed(seed, brokers_of(seed), 5, async |cluster| {
             fill(with(&cluster, "batch.size=300"), 0..600).await;
-            let (kind, ledger) = (KINDS_OF_GROUPS[seed as usize % 5], Arc::<Mutex<Ledger>>::default());
-            let (faults, mut members) =
-                (tokio::spawn(disturb(cluster.clone(), brokers_of(seed))), Vec::new());
+            let kind = KINDS_OF_GROUPS[seed as usize % 5];
+            let ledger = Arc::<Mutex<Ledger>>::default();
+            let faults = tokio::spawn(disturb(cluster.clone(), brokers_of(seed)));
+            let mut members = Vec::new();
             for me in 0..8 {
-                let (peer, life) =
-                    (Peer::of(&cluster), ms(if me == 7 { 1 << 30 } else { draw(&cluster, 30_000) }));
+                let peer = Peer::of(&cluster);
+                let life = ms(if me == 7 { 1 << 30 } else { draw(&cluster, 30_000) });
                 members.push((
                     peer.clone(),
                     tokio::spawn(read(peer, kind, me, ledger.clone(), Instant::now() + life)),
@@ -194,8 +198,8 @@ fn copiers_in_a_group_copy_each_record_exactly_once() {
                     format!("copier-{id}"),
                 ))
             };
-            let (faults, mut copiers) =
-                (tokio::spawn(disturb(cluster.clone(), brokers_of(seed))), [start(0), start(1)]);
+            let faults = tokio::spawn(disturb(cluster.clone(), brokers_of(seed)));
+            let mut copiers = [start(0), start(1)];
             while !faults.is_finished() || committed(&cluster).await != [80; 3] {
                 sleep(ms(draw(&cluster, 15_000))).await;
                 assert!(copiers.iter().all(|copier| !copier.is_finished()));

@@ -1,5 +1,5 @@
-//! The whole client with the real broker, mostly in virtual time. `KLAMM_CLIENT_SEEDS=0..2000` makes the long run of the
-//! seeded tests, and tries every error code.
+//! Tests of the whole client against the real broker, mostly in virtual time. Set
+//! `KLAMM_CLIENT_SEEDS=0..2000` for a long run, which uses more seeds and tries every error code.
 
 mod cancellation;
 mod consumer;
