@@ -1,4 +1,4 @@
-//! What load needs: a pace, values, and a count of latencies.
+//! Building blocks for load generation: rate limiting, record values and a latency histogram.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,11 @@ pub(crate) fn rate(text: &str) -> Result<f64, &'static str> {
     text.parse()
         .ok()
         .filter(|rate| (0.001..=1e9).contains(rate))
-        .ok_or("a rate is a number of records a second, above 0")
+        .ok_or("the rate must be a positive number of records per second")
 }
 
-/// An open loop: each record has its planned time, however late the one before was.
+/// An open-loop rate limiter. Each record has a scheduled time that does not depend on how late the previous
+/// record was.
 pub(crate) struct Pace(Option<(Duration, Option<Instant>)>);
 
 impl Pace {
@@ -20,7 +21,8 @@ impl Pace {
         Self(per_second.map(|rate| (Duration::from_secs_f64(1.0 / rate), None)))
     }
 
-    /// Waits for the next record's time, and gives it; `None` without a rate.
+    /// Waits until the next record's scheduled time and returns that time. Returns `None` if there is no rate
+    /// limit.
     pub(crate) async fn next(&mut self) -> Option<Instant> {
         let (interval, last) = self.0.as_mut()?;
         let planned = *last.insert(last.map_or_else(Instant::now, |last| last + *interval));
@@ -31,14 +33,14 @@ impl Pace {
     }
 }
 
-/// Values of capital letters, each another, which compress as those of Kafka's own tool do.
+/// Generates distinct values of random capital letters, which compress like the values of Kafka's own tool.
 pub(crate) struct Values {
     letters: Vec<u8>,
     size_bytes: usize,
 }
 
 impl Values {
-    /// More than any batch, and prime.
+    /// The length after which the letters repeat. It is prime, and larger than any batch.
     const PERIOD: usize = 2_000_003;
 
     pub(crate) fn new(size_bytes: usize) -> Self {
@@ -59,7 +61,7 @@ impl Values {
     }
 }
 
-/// Microseconds, to within a hundredth, in bounded memory.
+/// A histogram of latencies in microseconds. It is accurate to within 1% and uses bounded memory.
 #[derive(Default)]
 pub(crate) struct Latencies {
     counts: BTreeMap<u64, u64>,
@@ -74,7 +76,7 @@ impl Latencies {
         self.count += 1;
     }
 
-    /// In milliseconds; 1.0 is the longest.
+    /// Returns the latency at `quantile`, in milliseconds. A quantile of 1.0 gives the maximum.
     pub(crate) fn quantile_ms(&self, share: f64) -> f64 {
         let mut seen = 0;
         let found = self.counts.iter().find(|(_, count)| {
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_right_to_a_hundredth() {
+    fn quantiles_are_accurate_to_one_percent() {
         let mut latencies = Latencies::default();
         (1..=1_000).for_each(|ms| latencies.add(Duration::from_millis(ms)));
         assert!(

@@ -1,4 +1,5 @@
-//! Moving partitions: plans in Kafka's JSON, a plan that evens brokers out, and the throttles of a move.
+//! Partition reassignment: parses plans in Kafka's JSON format, generates balanced plans, and manages
+//! replication throttles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,28 +12,36 @@ use serde_json::Value;
 
 use crate::exit::wrong_use;
 
-/// The brokers of each partition, the preferred leader first.
+/// The replicas of each partition, with the preferred leader first.
 pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
 
-/// What goes into which directory of which broker.
+/// The partitions to move, keyed by broker and target log directory.
 pub(crate) type Dirs = BTreeMap<(i32, String), Partitions>;
 
-/// Of one partition in a plan.
+/// The fields of one partition's entry in a plan.
 const FIELDS: [&str; 4] = ["topic", "partition", "replicas", "log_dirs"];
 const SIDES: [&str; 2] = ["leader", "follower"];
 
-/// `{"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}`, with the directories that are not `any`.
+/// Parses a plan such as `{"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}`. Also returns
+/// the target log directories, except those given as `any`.
 pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
-    let json: Value =
-        serde_json::from_str(text).map_err(|error| wrong_use(format!("the plan is no JSON: {error}")))?;
-    let malformed =
-        || wrong_use(r#"a plan is {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#);
-    let (mut plan, mut dirs) = (Plan::new(), Dirs::new());
+    let json: Value = serde_json::from_str(text)
+        .map_err(|error| wrong_use(format!("the plan is not valid JSON: {error}")))?;
+    let malformed = || {
+        wrong_use(
+            r#"a plan must have the form {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#,
+        )
+    };
+    let mut plan = Plan::new();
+    let mut dirs = Dirs::new();
     for (number, it) in (1..).zip(json["partitions"].as_array().ok_or_else(malformed)?) {
         if let Some(name) =
             it.as_object().into_iter().flat_map(|it| it.keys()).find(|name| !FIELDS.contains(&name.as_str()))
         {
-            tracing::warn!("the plan has the unknown field \"{name}\"; the fields are {}", FIELDS.join(", "));
+            tracing::warn!(
+                "the plan contains the unknown field \"{name}\"; the valid fields are {}",
+                FIELDS.join(", ")
+            );
         }
         let fields = FIELDS.into_iter().map(|name| it[name].clone()).collect();
         let (topic, partition, replicas, paths): (String, i32, Vec<i32>, Option<Vec<String>>) =
@@ -48,12 +57,13 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
         {
             dirs.entry(goal).or_default().insert(at.clone());
         }
-        ensure!(plan.insert(at.clone(), replicas).is_none(), "the plan has {at} twice");
+        ensure!(plan.insert(at.clone(), replicas).is_none(), "the plan lists {at} twice");
     }
     Ok((plan, dirs))
 }
 
-/// Finds what the cluster would refuse in a plan, for a dry run. A broker is known if it is alive or holds a replica.
+/// Checks a plan for errors that the cluster would report, for use in a dry run. A broker counts as known if
+/// it is alive or hosts a replica.
 pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()> {
     let (cluster, topics) = tokio::try_join!(admin.describe_cluster(), admin.list_topics())?;
     let holders =
@@ -63,12 +73,12 @@ pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()>
         let count = topics.get(&*at.topic).map_or(0, |topic| topic.partitions.len() as i32);
         ensure!((0..count).contains(&at.partition), "{at}: UNKNOWN_TOPIC_OR_PARTITION");
         if let Some(id) = replicas.iter().find(|id| !known.contains(id)) {
-            bail!("{at}: there is no broker {id}");
+            bail!("{at}: broker {id} does not exist");
         }
         let distinct: BTreeSet<&i32> = replicas.iter().collect_ordered();
         ensure!(
             !replicas.is_empty() && distinct.len() == replicas.len(),
-            "{at}: the replicas must be different brokers, at least one"
+            "{at}: the replica list must not be empty or contain a broker twice"
         );
     }
     if !dirs.is_empty() {
@@ -83,7 +93,7 @@ pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()>
     Ok(())
 }
 
-/// Where these partitions are; those that do not exist are left out.
+/// Returns the current replicas of these partitions. Partitions that do not exist are omitted.
 pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Plan> {
     let topics =
         admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
@@ -91,13 +101,18 @@ pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Pl
     Ok(all.filter(|(at, _)| partitions.contains(at)).map(|(at, it)| (at, it.replicas)).collect_ordered())
 }
 
-/// Onto `racks`' brokers, evenly, with few moves; no move puts more copies of a partition into one rack than must be.
+/// Spreads the replicas evenly over the brokers in `racks`, with few moves. No move puts more replicas of a
+/// partition in one rack than necessary.
 pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> Result<Plan> {
     let mut loads: BTreeMap<_, _> =
         racks.keys().map(|id| (*id, plan.values().filter(|all| all.contains(id)).count())).collect_ordered();
     let slot_count = plan.values().map(Vec::len).max().unwrap_or(0);
-    ensure!(slot_count <= racks.len(), "{slot_count} replicas need as many brokers");
-    // First what must go, then what evens out, until nothing does.
+    ensure!(
+        slot_count <= racks.len(),
+        "a replication factor of {slot_count} requires at least as many brokers"
+    );
+    // Round 0 moves replicas off the brokers that are not in `racks`. Later rounds make moves that improve
+    // the balance, until there are none left.
     for round in 0.. {
         let mut has_moved = round == 0;
         for (turn, replicas) in plan.values_mut().enumerate() {
@@ -119,7 +134,8 @@ pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> R
                 }) {
                     loads.entry(own).and_modify(|load| *load -= 1);
                     loads.entry(id).and_modify(|load| *load += 1);
-                    (replicas[slot], has_moved) = (id, true);
+                    replicas[slot] = id;
+                    has_moved = true;
                 }
             }
         }
@@ -130,14 +146,15 @@ pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> R
     Ok(plan)
 }
 
-/// Limits what `plan` copies between brokers, until [`unthrottle`].
+/// Throttles the replication traffic that `plan` causes, until [`unthrottle`] is called.
 pub(crate) async fn throttle(
     admin: &Admin,
     current: &Plan,
     plan: &Plan,
     bytes_per_second: u64,
 ) -> Result<()> {
-    let (mut lists, mut brokers) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    let mut lists = BTreeMap::<_, Vec<_>>::new();
+    let mut brokers = BTreeSet::new();
     for (at, sources) in current {
         let goals: Vec<_> =
             plan.get(at).into_iter().flatten().filter(|id| !sources.contains(id)).copied().collect();
@@ -166,7 +183,7 @@ pub(crate) async fn throttle(
     Ok(admin.alter_configs(changes).await?.all().map(drop)?)
 }
 
-/// Takes the throttles off these topics and off all brokers.
+/// Removes the throttles from the topics of `partitions` and from all brokers.
 pub(crate) async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result<()> {
     let keys =
         |end| SIDES.map(|side| (format!("{side}.replication.throttled.{end}"), ConfigChange::Delete)).into();
@@ -182,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_is_even_moves_little_and_keeps_racks_apart() {
+    fn generated_plan_is_balanced_minimal_and_rack_aware() {
         let before: Plan = (0..6).map(|index| (TopicPartition::new("t", index), vec![1, 2])).collect();
         let loads = |racks: &[(i32, Option<&str>)]| {
             let plan = spread(

@@ -1,5 +1,5 @@
-//! A group's offsets as CSV: as `klamm group export` and `kafka-consumer-groups --export` write them, and as a spreadsheet
-//! saves them.
+//! Reads a group's offsets from CSV, as written by `klamm group export` or `kafka-consumer-groups --export`,
+//! or as saved by a spreadsheet.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::exit::wrong_use;
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
 
 const HEADER_WORDS: [&str; 3] = ["topic", "partition", "offset"];
-/// Names of columns in lower case and without anything but letters, the preferred ones first.
+/// Column names in lower case with all non-letters removed, in order of preference.
 const OFFSET_COLUMNS: [&str; 5] = ["newoffset", "targetoffset", "offset", "committedoffset", "currentoffset"];
 const GROUP_COLUMNS: [&str; 6] =
     ["group", "groupid", "groupname", "consumergroup", "consumergroupid", "consumer"];
@@ -20,11 +20,11 @@ const GROUP_COLUMNS: [&str; 6] =
 #[derive(Debug, Default)]
 pub(crate) struct OffsetsFile {
     pub(crate) offsets: BTreeMap<TopicPartition, i64>,
-    /// The numbers of the lines that belong to other groups.
+    /// The line numbers of the rows that belong to other groups.
     pub(crate) other_lines: Vec<usize>,
 }
 
-/// Which cell holds what.
+/// The number of columns, and the index of each one.
 #[derive(Clone, Copy)]
 struct Columns {
     count: usize,
@@ -34,7 +34,8 @@ struct Columns {
     offset: usize,
 }
 
-/// Without a header, a row is `TOPIC,PARTITION,OFFSET` or `GROUP,TOPIC,PARTITION,OFFSET`. Text above a header is a title.
+/// Parses the offsets of `group`. Without a header, a row is `TOPIC,PARTITION,OFFSET` or
+/// `GROUP,TOPIC,PARTITION,OFFSET`. Text above a header is ignored as a title.
 pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
     let text = text.replace("\r\n", "\n");
     let lines: Vec<(usize, &str)> = (1..).zip(text.split(['\n', '\r'])).collect();
@@ -48,7 +49,8 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
             let columns = Columns::of_header(&cells);
             header = Some(columns.ok_or_else(|| {
                 wrong_use(format!(
-                    "line {number} of the file names several offsets; call the one to use \"offset\""
+                    "line {number} of the file has several offset columns; rename the one to use to \
+                     \"offset\""
                 ))
             })?);
             continue;
@@ -61,7 +63,8 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
         }
         let columns = match header {
             Some(columns) if cells.len() <= columns.count => Some(columns),
-            // A cell too many may be the rest of a number such as 1,200, unless the row begins with this group.
+            // An extra cell may be the rest of a number such as 1,200, so the row is rejected unless it
+            // starts with this group.
             Some(_) if cells[0] != group => None,
             _ => {
                 cells.retain(|cell| !cell.is_empty());
@@ -71,7 +74,8 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
         let Some((row_group, at, offset)) = columns.and_then(|columns| columns.read(&cells, delimiter))
         else {
             return Err(wrong_use(format!(
-                "line {number} of the file is not TOPIC,PARTITION,OFFSET with two whole numbers: {line:.100}"
+                "line {number} of the file is not TOPIC,PARTITION,OFFSET with an integer partition \
+                 and offset: {line:.100}"
             )));
         };
         if row_group.is_some_and(|it| it != group) {
@@ -85,9 +89,10 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
     Ok(file)
 }
 
-/// A row of data has numbers, even if its topic is called `topic-partition-offsets`.
+/// Returns whether a row is a header. A data row contains numbers, even if its topic is called
+/// `topic-partition-offsets`.
 fn is_header(cells: &[String]) -> bool {
-    // Each word has a cell of its own, unlike in a sentence.
+    // In a header, unlike in a sentence, each of these words is in a separate cell.
     let has = |word: &&str| {
         cells.iter().map(|cell| cell.to_lowercase()).any(|cell| {
             cell.contains(word) && HEADER_WORDS.iter().filter(|other| cell.contains(*other)).count() == 1
@@ -97,7 +102,7 @@ fn is_header(cells: &[String]) -> bool {
 }
 
 impl Columns {
-    /// `None` if it is unclear which column has the offset.
+    /// Returns `None` if it is ambiguous which column holds the offset.
     fn of_header(cells: &[String]) -> Option<Self> {
         let names: Vec<String> = cells
             .iter()
@@ -134,11 +139,11 @@ impl Columns {
     }
 }
 
-/// The cells of a line, without empty ones at its end, by the delimiter that gives the most.
+/// Splits a line with the delimiter that yields the most cells, and drops trailing empty cells.
 fn split(line: &str) -> (char, Vec<String>) {
     let by_each = DELIMITERS.map(|delimiter| (delimiter, split_at(line, delimiter)));
     let (delimiter, mut cells) =
-        by_each.into_iter().max_by_key(|(_, cells)| cells.len()).expect("there are three");
+        by_each.into_iter().max_by_key(|(_, cells)| cells.len()).expect("`DELIMITERS` is not empty");
     while cells.pop_if(|cell| cell.is_empty()).is_some() {}
     (delimiter, cells)
 }
@@ -148,7 +153,7 @@ fn split_at(line: &str, delimiter: char) -> Vec<String> {
     let mut is_quoted = false;
     let mut rest = line.chars().peekable();
     while let Some(character) = rest.next() {
-        let cell = cells.last_mut().expect("there is always one");
+        let cell = cells.last_mut().expect("`cells` is never empty");
         match character {
             '"' if is_quoted && rest.next_if_eq(&'"').is_some() => cell.push('"'),
             '"' => is_quoted = !is_quoted,
@@ -159,12 +164,12 @@ fn split_at(line: &str, delimiter: char) -> Vec<String> {
     cells.iter().map(|cell| cell.trim().to_owned()).collect()
 }
 
-/// Accepts separators between groups of three digits, and a fraction of zeros. A file with semicolons comes from a locale
-/// where the comma is the decimal mark.
+/// Parses an integer that may have thousands separators and a fraction of only zeros. A file with semicolons
+/// comes from a locale in which the comma is the decimal mark.
 fn whole_number(text: &str, delimiter: char) -> Option<i64> {
     let (decimal_mark, separator) = if delimiter == ';' { (',', '.') } else { ('.', ',') };
     let (whole, fraction) = text.split_once(decimal_mark).unwrap_or((text, ""));
-    // Three zeros could as well be a group of digits.
+    // A fraction of three zeros is ambiguous, because it could also be a group of digits.
     if fraction.bytes().any(|digit| digit != b'0') || fraction.len() == 3 {
         return None;
     }
@@ -202,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_is_unclear_is_refused_with_its_line() {
+    fn ambiguous_rows_are_rejected_with_their_line_number() {
         for row in ["t,1", "t,1,1.200", "t,1,\"12,00\"", "t;1;1,200", "t,1,1.2E+10", "t,0,6", "a,b,t,1,5"] {
             assert!(described(&format!("t,0,5\n{row}")).starts_with("line 2"), "{row}");
         }

@@ -1,4 +1,4 @@
-//! `klamm produce`: it stops at the first line that fails, and says which.
+//! `klamm produce`. It stops at the first line that fails, and reports which line that was.
 
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Read, Write};
@@ -19,9 +19,9 @@ use crate::spec;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   echo hello | klamm produce greetings
-  klamm produce orders -K : orders.txt             each line KEY:VALUE
-  klamm produce photos -f '%s' a.jpg b.jpg         each file one record
-  klamm produce orders --value-format avro         each line JSON, written by the schema of orders-value
+  klamm produce orders -K : orders.txt             read each line as KEY:VALUE
+  klamm produce photos -f '%s' a.jpg b.jpg         send each file as one record
+  klamm produce orders --value-format avro         encode each line of JSON with the schema of orders-value
   klamm consume a -o ..end --json | klamm produce b --json -p -1";
 
 const SIGNAL_DELAY_MAX: std::time::Duration = std::time::Duration::from_millis(200);
@@ -30,46 +30,46 @@ const READ_BYTES: usize = 256 << 10;
 #[derive(Args)]
 pub struct Produce {
     topic: String,
-    /// Read these in place of stdin.
+    /// Read these files instead of stdin.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// The key of all records that have none.
+    /// The key for records that have none.
     #[arg(short, long)]
     key: Option<String>,
-    /// What stands before this in a line is its key; a line without it has none.
+    /// Use the part of each line before TEXT as its key. A line without TEXT has no key.
     #[arg(short = 'K', long, value_name = "TEXT", group = "form")]
     key_separator: Option<String>,
-    /// A header for all records.
+    /// Add this header to every record.
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = key_value)]
     headers: Vec<(String, String)>,
-    /// The partition of all records; -1 lets their keys decide, whatever the input says.
+    /// Send all records to this partition. With -1, partition by key and ignore any partition in the input.
     #[arg(short, long, allow_negative_numbers = true)]
     partition: Option<i32>,
-    /// Their time: 2026-01-31T12:00:00Z, milliseconds, or an age such as 2h.
+    /// The timestamp for all records: 2026-01-31T12:00:00Z, epoch milliseconds, or an age such as 2h.
     #[arg(long, value_name = "TIME", value_parser = spec::time_ms)]
     timestamp: Option<i64>,
-    /// A key or value that is this text is null.
+    /// Treat a key or value that equals TEXT as null.
     #[arg(short = 'Z', long, value_name = "TEXT")]
     null: Option<String>,
-    /// The input's form, as `klamm consume --format` has it: '%h\t%k\t%s\n'.
+    /// The input format, as for `klamm consume --format`, for example: '%h\t%k\t%s\n'.
     #[arg(short, long, group = "form")]
     format: Option<Format>,
-    /// The input is what `klamm consume --json` prints.
+    /// Read the format that `klamm consume --json` prints.
     #[arg(long, group = "form")]
     json: bool,
-    /// none, gzip, snappy, lz4 or zstd.
+    /// The compression codec: none, gzip, snappy, lz4 or zstd.
     #[arg(short = 'z', long, value_name = "CODEC")]
     compression: Option<String>,
-    /// Who must have a record before it counts: all, 1 or 0 [default: all]
+    /// The acknowledgements to wait for: all, 1 or 0 [default: all]
     #[arg(long, allow_negative_numbers = true)]
     acks: Option<String>,
-    /// All the input is one transaction.
+    /// Send all input in one transaction, using this transactional ID.
     #[arg(long, value_name = "ID")]
     transactional_id: Option<String>,
-    /// At most so many records a second.
+    /// Send at most this many records per second.
     #[arg(long, value_parser = rate)]
     rate: Option<f64>,
-    /// Print partition and offset of each record.
+    /// Print the partition and offset of each record.
     #[arg(long)]
     print: bool,
     #[command(flatten)]
@@ -89,12 +89,12 @@ struct Feeder<'a> {
     args: &'a Produce,
     format: Format,
     encoders: Vec<Encoder>,
-    /// With the index of the file and the number of the line.
+    /// The unacknowledged records, each with its file index and line number.
     unsettled: VecDeque<((usize, u64), Delivery)>,
     pace: Pace,
     line_bytes_max: usize,
     prints_json: bool,
-    /// Each line is JSON, so an empty one is not a record.
+    /// Set if each line is JSON, in which case a blank line is not a record.
     skips_blank_lines: bool,
     progress: Progress,
     written_count: u64,
@@ -102,11 +102,11 @@ struct Feeder<'a> {
 }
 
 pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
-    // A name that is misspelt shall not be found after half the input is sent.
+    // Check all files first, so that a misspelled name is not discovered after half the input has been sent.
     for path in args.files.iter().filter(|path| *path != "-") {
         path.metadata().map_err(|error| {
             wrong_use(format!(
-                "cannot read the file {}: {error}; records come from files or from stdin",
+                "cannot read the file {}: {error}; records are read from files or from stdin",
                 path.display()
             ))
         })?;
@@ -122,7 +122,7 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let mut format =
         args.format.clone().unwrap_or_else(|| Format::lines(args.key_separator.as_deref(), args.json));
     format.null = args.null.clone().map(String::into_bytes);
-    // JSON makes six bytes of one.
+    // JSON escaping can expand one byte to six.
     let line_bytes_max = properties
         .get("max.request.size")
         .and_then(|it| it.parse().ok())
@@ -134,7 +134,7 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         None => Vec::new(),
     };
     if args.formats.readable && encoders.is_empty() && !args.json {
-        return Err(wrong_use("--readable is for --value-format, --key-format or --json"));
+        return Err(wrong_use("--readable requires --value-format, --key-format or --json"));
     }
     let has_json_values = encoders.iter().any(Encoder::is_for_values) && args.null.as_deref() != Some("");
     let is_typed = args.files.is_empty() && std::io::stdin().is_terminal();
@@ -157,7 +157,7 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         let transaction = producer.begin().await?;
         if let Err(error) = feeder.feed(&Sink::Transaction(&transaction), session).await {
             transaction.abort().await.with_context(|| crate::exit::told(&error))?;
-            return Err(error.context("the transaction is aborted"));
+            return Err(error.context("the transaction was aborted"));
         }
         transaction.commit().await.map_err(Error::from)?;
     } else {
@@ -174,16 +174,18 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
 }
 
 impl Feeder<'_> {
-    /// Whatever ends it, what was read before is settled.
+    /// Sends all input. However the input ends, this waits for the outcome of every record that was already
+    /// read.
     async fn feed(&mut self, sink: &Sink<'_>, session: &Session) -> Result<()> {
         if self.args.files.is_empty() && std::io::stdin().is_terminal() {
-            session.hint("each line is a record; Ctrl-D ends");
+            session.hint("each line is sent as one record; press Ctrl-D to finish");
         }
         let all = async {
             for file in 0..self.args.files.len().max(1) {
                 self.feed_file(sink, file).await?;
             }
-            // Ctrl-C ends whoever writes into the pipe too, and that end of the input may be here before the signal.
+            // Ctrl-C also stops the process that writes to the pipe, so the end of the input may arrive
+            // before the signal. Waiting briefly avoids committing an interrupted transaction.
             if let Sink::Transaction(_) = sink {
                 tokio::time::sleep(SIGNAL_DELAY_MAX).await;
             }
@@ -195,7 +197,7 @@ impl Feeder<'_> {
             outcome = all => outcome,
         };
         if let Sink::Plain(producer) = sink {
-            // Each failure is told below, with its line.
+            // Each failure is reported below, together with its line.
             let _ = producer.flush().await;
         }
         while !self.unsettled.is_empty() {
@@ -203,7 +205,7 @@ impl Feeder<'_> {
         }
         outcome.map_err(|error| match (self.written_count, sink) {
             (count @ 1.., Sink::Plain(_)) => error.context(format!(
-                "stopped with {count} written, the last of {}",
+                "stopped with {count} written, the last from {}",
                 self.place(self.last_written)
             )),
             _ => error,
@@ -212,7 +214,9 @@ impl Feeder<'_> {
 
     async fn feed_file(&mut self, sink: &Sink<'_>, file: usize) -> Result<()> {
         let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
-        let (mut input, mut line, mut is_all) = (Vec::new(), 1, false);
+        let mut input = Vec::new();
+        let mut line = 1;
+        let mut is_all = false;
         while !is_all {
             tokio::select! {
                 biased;
@@ -238,12 +242,14 @@ impl Feeder<'_> {
                         self.settle_finished().await?;
                     }
                 }
-                (rest, line) = (&rest[count..], line + 1);
+                rest = &rest[count..];
+                line += 1;
             }
             input.drain(..input.len() - rest.len());
             if input.len() > self.line_bytes_max {
                 bail!(
-                    "{}: it has no end within {} bytes, which is more than max.request.size allows",
+                    "{}: the record does not end within {} bytes, which is more than max.request.size \
+                     allows",
                     self.place((file, line)),
                     input.len()
                 );
@@ -252,7 +258,7 @@ impl Feeder<'_> {
         Ok(())
     }
 
-    /// Among lines of JSON an empty one is nothing, not a fault.
+    /// Turns a parse error into an empty record if the line is blank and blank lines are skipped.
     fn blank<'a>(&self, input: &[u8], problem: String) -> Result<Option<(Fields<'a>, usize)>> {
         let line = input
             .split_inclusive(|byte| *byte == b'\n')
@@ -288,17 +294,20 @@ impl Feeder<'_> {
         Ok(())
     }
 
-    /// Cancel-safe.
+    /// Waits for the oldest unacknowledged record. This method is cancel safe.
     async fn settle_first(&mut self) -> Result<()> {
         let Some((place, delivery)) = self.unsettled.front_mut() else { return Ok(()) };
-        let (place, result) = (*place, delivery.await);
+        let place = *place;
+        let result = delivery.await;
         self.unsettled.pop_front();
         let written = result.map_err(|error| error.cause).with_context(|| self.place(place))?;
-        (self.written_count, self.last_written) = (self.written_count + 1, place);
+        self.written_count += 1;
+        self.last_written = place;
         self.progress.set(self.written_count);
         if self.args.print {
             let RecordMetadata { partition, offset, .. } = written;
-            // The records matter more than who reads their offsets: a closed pipe ends nothing.
+            // Write errors are ignored. Sending the records matters more than printing their offsets, so a
+            // closed pipe must not stop the command.
             let _ = progress::suspended(|| match self.prints_json {
                 false => writeln!(std::io::stdout(), "{partition}\t{offset}"),
                 true => writeln!(std::io::stdout(), r#"{{"partition":{partition},"offset":{offset}}}"#),
@@ -313,7 +322,8 @@ impl Feeder<'_> {
     }
 }
 
-/// A file or stdin, by a thread: a read that waits cannot be interrupted.
+/// Reads a file, or stdin if `path` is `None`, on a separate thread, because a blocking read cannot be
+/// interrupted.
 pub(crate) fn read_ahead(path: Option<PathBuf>) -> tokio::sync::mpsc::Receiver<std::io::Result<Vec<u8>>> {
     let (sender, chunks) = tokio::sync::mpsc::channel(4);
     std::thread::spawn(move || {

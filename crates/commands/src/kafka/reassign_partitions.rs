@@ -1,4 +1,5 @@
-//! `kafka-reassign-partitions`. `--generate` proposes few moves, where Kafka's places every replica anew at random.
+//! `kafka-reassign-partitions`. Unlike Kafka's tool, which reassigns every replica at random, `--generate`
+//! proposes a plan with few moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,25 +25,25 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = r#"
-    --list: the moves under way
-    --generate: propose a plan
-    --topics-to-move-json-file FILE: for {"topics":[{"topic":"t"}]}
-    --broker-list 1,2: onto these brokers
-    --disable-rack-aware: whatever their racks
-    --execute: begin the moves of a plan
-    --verify: tell how far they are; at their end take the throttles off
-    --cancel: take them back
+    --list: list the reassignments in progress
+    --generate: propose a reassignment plan
+    --topics-to-move-json-file FILE: the topics to plan for, as in {"topics":[{"topic":"t"}]}
+    --broker-list 1,2: the brokers to assign the replicas to
+    --disable-rack-aware: ignore the brokers' racks
+    --execute: start the reassignments in a plan
+    --verify: show the status of a plan, and remove the throttles once it has finished
+    --cancel: cancel the reassignments in a plan
     --reassignment-json-file FILE: the plan
-    --additional: although other moves are under way
-    --throttle BYTES: at most so much a second between brokers
-    --replica-alter-log-dirs-throttle BYTES: the same between the directories of one
-    --timeout MS: how long a move between directories may take to begin
-    --disallow-replication-factor-change: refuse a plan that changes the number of replicas
-    --preserve-throttles: leave the throttles on"#;
+    --additional: start even if other reassignments are in progress
+    --throttle BYTES: limit replication between brokers to this many bytes per second
+    --replica-alter-log-dirs-throttle BYTES: limit moves between a broker's log directories to this many bytes per second
+    --timeout MS: how long to wait for a move between log directories to start
+    --disallow-replication-factor-change: reject a plan that changes the number of replicas
+    --preserve-throttles: do not remove the throttles"#;
 
 const DIR_THROTTLE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 
-/// Partitions by the broker and the directory that they are to lie in.
+/// The partitions to move, keyed by broker and target log directory.
 type Goals = BTreeMap<(i32, String), Partitions>;
 
 async fn run(options: &Options) -> Result<()> {
@@ -57,7 +58,7 @@ async fn run(options: &Options) -> Result<()> {
     act(options, action).await.map_err(Exception::of_future)
 }
 
-/// A failure that is printed without its class.
+/// Creates an error that is printed without its exception class.
 fn terse(message: impl ToString) -> Exception {
     Exception::new("tools.Terse", message)
 }
@@ -105,7 +106,7 @@ async fn list(admin: &Admin) -> Result<()> {
     Ok(())
 }
 
-/// The directories of the brokers that have answered.
+/// The log directories of the brokers that responded.
 #[derive(Default)]
 struct Dirs(BTreeMap<i32, Vec<LogDir>>);
 
@@ -114,7 +115,7 @@ impl Dirs {
         Ok(Self(admin.describe_log_dirs().await?.successes()))
     }
 
-    /// Where a replica is, and where it is going.
+    /// Returns a replica's current log directory and the one that it is moving to.
     fn find(&self, broker_id: i32, at: &TopicPartition) -> [Option<&str>; 2] {
         [false, true].map(|is_future| {
             let has = |dir: &&LogDir| dir.replicas.get(at).is_some_and(|it| it.is_future == is_future);
@@ -139,14 +140,16 @@ impl Dirs {
 
 async fn generate(options: &Options, admin: &Admin) -> Result<()> {
     options.only_with("broker-list", &["generate"])?;
-    let (file, ids) = (json::read(options, "topics-to-move-json-file")?, options.list::<i32>("broker-list")?);
+    let file = json::read(options, "topics-to-move-json-file")?;
+    let ids = options.list::<i32>("broker-list")?;
     let selection = |it: &serde_json::Value| {
         Some(Selection { topic: it["topic"].as_str()?.to_owned(), partitions: Vec::new() })
     };
     let topics: Option<Vec<_>> =
         file["topics"].as_array().and_then(|all| all.iter().map(selection).collect());
-    let topics =
-        topics.filter(|all| !all.is_empty()).context(r#"the file is not {"topics":[{"topic":"t"}]}"#)?;
+    let topics = topics
+        .filter(|all| !all.is_empty())
+        .context(r#"the file must have the form {"topics":[{"topic":"t"}]}"#)?;
     let current = moves::current(admin, &partitions_of(admin, &topics).await?).await?;
     let brokers = admin.describe_cluster().await?.brokers.into_iter().filter(|it| ids.contains(&it.id));
     let racks =
@@ -158,8 +161,9 @@ async fn generate(options: &Options, admin: &Admin) -> Result<()> {
 }
 
 async fn execute(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -> Result<()> {
-    let rate = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
-    let (rate, dir_rate) = (rate("throttle")?, rate("replica-alter-log-dirs-throttle")?);
+    let parse_rate = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
+    let rate = parse_rate("throttle")?;
+    let dir_rate = parse_rate("replica-alter-log-dirs-throttle")?;
     let current = check(options, admin, plan).await?;
     out!("Current partition replica assignment\n\n{}\n", Dirs::of(admin).await?.json(&current));
     out!("Save this to use as the --reassignment-json-file option during rollback");
@@ -192,10 +196,12 @@ async fn execute(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -
     move_to_dirs(options, admin, goals).await
 }
 
-/// Gives where the partitions are, without the replicas that a move is still adding.
+/// Validates `plan` and returns the current assignment, without the replicas that a reassignment is still
+/// adding.
 async fn check(options: &Options, admin: &Admin, plan: &Plan) -> Result<Plan> {
     ensure!(!plan.is_empty(), "Partition reassignment list cannot be empty");
-    let (moving, brokers) = (admin.list_reassignments().await?, admin.describe_cluster().await?.brokers);
+    let moving = admin.list_reassignments().await?;
+    let brokers = admin.describe_cluster().await?.brokers;
     ensure!(
         moving.is_empty() || options.has("additional"),
         terse("Cannot execute because there is an existing partition assignment.  Use --additional.")
@@ -225,10 +231,10 @@ fn failures(results: Each<TopicPartition, ()>) -> String {
 }
 
 async fn move_to_dirs(options: &Options, admin: &Admin, goals: &Goals) -> Result<()> {
-    let (began, limit) =
-        (std::time::Instant::now(), Duration::from_millis(options.parsed("timeout")?.unwrap_or(10_000)));
+    let began = std::time::Instant::now();
+    let limit = Duration::from_millis(options.parsed("timeout")?.unwrap_or(10_000));
     for ((id, path), partitions) in goals {
-        // A broker refuses until it has learnt of its new replica.
+        // A broker rejects the move until it has learned about its new replica.
         while let Err(error) = admin.move_to_log_dir(*id, path, partitions.clone()).await?.all() {
             ensure!(error.class() == Class::Retriable && began.elapsed() < limit, error);
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -240,12 +246,11 @@ async fn move_to_dirs(options: &Options, admin: &Admin, goals: &Goals) -> Result
     Ok(())
 }
 
-/// Whether no partition moves any more, of this plan or another.
+/// Prints the status of each partition in `plan`. Returns whether all reassignments have finished, including
+/// those of other plans.
 async fn verify(admin: &Admin, plan: &Plan) -> Result<bool> {
-    let (moving, current) = (
-        admin.list_reassignments().await?,
-        moves::current(admin, &plan.keys().cloned().collect_ordered()).await?,
-    );
+    let moving = admin.list_reassignments().await?;
+    let current = moves::current(admin, &plan.keys().cloned().collect_ordered()).await?;
     out!("Status of partition reassignment:");
     for (at, wanted) in plan {
         match current.get(at) {
@@ -261,9 +266,11 @@ async fn verify(admin: &Admin, plan: &Plan) -> Result<bool> {
     Ok(moving.is_empty())
 }
 
-/// Whether none of these is moving between directories.
+/// Prints the status of each move between log directories. Returns whether all of them have finished.
 async fn verify_dirs(admin: &Admin, goals: &Goals) -> Result<bool> {
-    let (dirs, mut lines, mut is_over) = (Dirs::of(admin).await?, BTreeMap::new(), true);
+    let dirs = Dirs::of(admin).await?;
+    let mut lines = BTreeMap::new();
+    let mut is_over = true;
     for ((id, goal), at) in goals.iter().flat_map(|(goal, all)| all.iter().map(move |at| (goal, at))) {
         let found = dirs.find(*id, at);
         is_over &= matches!(found, [Some(_), None]);
@@ -308,7 +315,8 @@ async fn cancel(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) ->
             joined(moving, ",")
         ),
     }
-    let (dirs, mut back) = (Dirs::of(admin).await?, Goals::new());
+    let dirs = Dirs::of(admin).await?;
+    let mut back = Goals::new();
     for (id, at) in goals.iter().flat_map(|(goal, all)| all.iter().map(|at| (goal.0, at))) {
         if let [Some(now), Some(_)] = dirs.find(id, at) {
             back.entry((id, now.to_owned())).or_default().insert(at.clone());

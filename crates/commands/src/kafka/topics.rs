@@ -19,8 +19,8 @@ pub(super) const TOOL: Tool = Tool {
     name: "kafka-topics",
     syntax: Syntax {
         refused: &[
-            ("--delete-config", "`klamm config unset topic` does that"),
-            ("--partition-size-limit-per-response", "answers are not limited"),
+            ("--delete-config", "use `klamm config unset topic` instead"),
+            ("--partition-size-limit-per-response", "this tool does not limit the size of responses"),
         ],
         ..Syntax::new("klamm topic", GRAMMAR)
     },
@@ -29,25 +29,25 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    --list: print the names of topics
-    --describe: print their settings and partitions
-    --create: make a topic
+    --list: list the topics
+    --describe: print the configuration and partitions of topics
+    --create: create a topic
     --alter: add partitions
-    --delete: delete topics with their records
-    --topic NAME: a regular expression, except with --create
-    --topic-id ID: describe the topic that has this id
-    --partitions N: how many in all
-    --replication-factor N: how many copies of each
+    --delete: delete topics and their records
+    --topic NAME: the topic; a regular expression, except with --create
+    --topic-id ID: describe the topic with this ID
+    --partitions N: the total number of partitions
+    --replication-factor N: the number of replicas of each partition
     --replica-assignment 1:2,2:3: the brokers of each partition
-    --config KEY=VALUE...: a setting of the new topic
-    --if-exists: no match is no error
-    --if-not-exists: a name that is taken is no error
-    --exclude-internal: without the brokers' own topics
-    --topics-with-overrides: only topics with settings, without their partitions
-    --under-replicated-partitions: only those with a replica out of sync
-    --unavailable-partitions: only those without a leader
-    --under-min-isr-partitions: only those below min.insync.replicas
-    --at-min-isr-partitions: only those just at it";
+    --config KEY=VALUE...: a configuration value for the new topic
+    --if-exists: succeed even if no topic matches
+    --if-not-exists: succeed even if the topic already exists
+    --exclude-internal: omit internal topics
+    --topics-with-overrides: show only topics with configuration overrides, without their partitions
+    --under-replicated-partitions: show only partitions with an out-of-sync replica
+    --unavailable-partitions: show only partitions without a leader
+    --under-min-isr-partitions: show only partitions whose ISR is smaller than min.insync.replicas
+    --at-min-isr-partitions: show only partitions whose ISR size equals min.insync.replicas";
 
 const FILTERS: [&str; 4] = [
     "under-replicated-partitions",
@@ -56,22 +56,25 @@ const FILTERS: [&str; 4] = [
     "at-min-isr-partitions",
 ];
 
-/// How an id that is not known prints.
+/// The string form of an unknown (all-zero) ID.
 pub(super) const ZERO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
-/// A list of topics as Kafka reads it: commas are alternatives, and blanks and quotes are dropped.
+/// Parses a topic pattern as Kafka does: commas separate alternatives, and spaces and quotes are dropped.
 pub(super) fn pattern(text: &str) -> Result<Regex> {
     let plain = text.trim().replace(',', "|").replace(' ', "");
     anchored(plain.trim_matches(['"', '\''])).ok().with_context(|| format!("{plain} is an invalid regex."))
 }
 
 async fn run(options: &Options) -> Result<()> {
-    let (action, admin) = (check(options)?, options.admin().await?);
+    let action = check(options)?;
+    let admin = options.admin().await?;
     if action == "create" {
         return create(options, &admin).await;
     }
-    let (name, id) = (options.get("topic"), options.get("topic-id").filter(|id| *id != ZERO_ID));
-    let (pattern, mut topics) = (pattern(name.unwrap_or(".*"))?, admin.list_topics().await?);
+    let name = options.get("topic");
+    let id = options.get("topic-id").filter(|id| *id != ZERO_ID);
+    let pattern = pattern(name.unwrap_or(".*"))?;
+    let mut topics = admin.list_topics().await?;
     topics.retain(|name, it| {
         id.map_or_else(|| pattern.is_match(name), |id| it.id == id)
             && !(it.is_internal && options.has("exclude-internal"))
@@ -83,7 +86,8 @@ async fn run(options: &Options) -> Result<()> {
         "list" => out!("{}", joined(topics.keys(), "\n")),
         "delete" => _ = admin.delete_topics(topics.keys()).await?.all()?,
         "alter" => {
-            let (count, all) = (options.required("partitions")?, assignment(options)?);
+            let count = options.required("partitions")?;
+            let all = assignment(options)?;
             let grown = topics.into_iter().map(|(topic, it)| NewPartitions {
                 topic,
                 count,
@@ -96,12 +100,12 @@ async fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Gives the action.
+/// Validates the combination of options and returns the action.
 fn check(options: &Options) -> Result<&'static str> {
     let action = options.exactly_one(&["list", "describe", "create", "alter", "delete"])?;
     if action == "alter" && options.has("config") {
         return Err(
-            options.refuse("--config with --alter", "kafka-configs and `klamm config set topic` do that")
+            options.refuse("--config with --alter", "use kafka-configs or `klamm config set topic` instead")
         );
     }
     options.only_with("create", &["config", "replication-factor", "if-not-exists"])?;
@@ -138,8 +142,8 @@ async fn create(options: &Options, admin: &Admin) -> Result<()> {
              collide. To avoid issues it is best to use either, but not both."
         );
     }
-    let (count, factor) =
-        (options.parsed::<i32>("partitions")?, options.parsed::<i16>("replication-factor")?);
+    let count = options.parsed::<i32>("partitions")?;
+    let factor = options.parsed::<i16>("replication-factor")?;
     ensure!(factor.is_none_or(|it| it > 0), "The replication factor must be between 1 and 32767 inclusive");
     ensure!(count.is_none_or(|it| it > 0), "The partitions must be greater than 0");
     match admin.create_topics([topic.partitions(count).replication_factor(factor)]).await?.one() {
@@ -163,9 +167,12 @@ async fn describe(
         admin.list_reassignments(),
         admin.eligible_leaders(topics.keys())
     );
-    let (configs, moves, eligible) = (configs?.all()?, if_served(moves)?, if_served(eligible)?);
+    let configs = configs?.all()?;
+    let moves = if_served(moves)?;
+    let eligible = if_served(eligible)?;
     let is_filtered = FILTERS.iter().any(|filter| options.has(filter));
-    // In Java they pass through two maps, of which the first decides the order within a bucket of the second.
+    // In Java, the topics pass through two hash maps. The first determines the order within each bucket of
+    // the second.
     let topics = java::sized_hash_order(topics.len() * 4 / 3 + 1, topics, |it| java::hash(&it.0));
     for (name, topic) in java::sized_hash_order(topics.len(), topics, |it| java::hash(&it.0)) {
         let config = &configs[&resource(&name)];
@@ -175,7 +182,8 @@ async fn describe(
         let min_isr =
             config.get("min.insync.replicas").and_then(|it| it.value.as_ref()?.parse().ok()).unwrap_or(1);
         for (at, it) in topic.topic_partitions().zip(&topic.partitions) {
-            let (isr_count, is_offline) = (it.isr.len(), it.leader.is_none());
+            let isr_count = it.isr.len();
+            let is_offline = it.leader.is_none();
             let is_short = isr_count < replication_factor(it, moves.get(&at));
             let holds = [is_short, is_offline, is_offline || isr_count < min_isr, isr_count == min_isr];
             let is_picked = FILTERS.iter().zip(holds).any(|(filter, holds)| holds && options.has(filter));
@@ -187,7 +195,8 @@ async fn describe(
     Ok(())
 }
 
-/// An old broker, or a caller without rights to the cluster, gets the description without this.
+/// Returns an empty result if the broker is too old for the request or the caller is not authorized on the
+/// cluster. The description is then printed without this information.
 fn if_served<T: Default>(answer: Result<T, Error>) -> Result<T, Error> {
     match answer {
         Err(
@@ -212,8 +221,8 @@ fn print_topic(
         .filter(|it| it.1.source != ConfigSource::Default);
     let set = joined(set.map(|(key, it)| format!("{key}={}", or(it.value.as_ref(), "null"))), ",");
     let id = if topic.id == ZERO_ID { String::new() } else { format!("\tTopicId: {}", topic.id) };
-    let (count, factor) =
-        (topic.partitions.len(), topic.partitions.first().map_or(0, |it| replication_factor(it, moving)));
+    let count = topic.partitions.len();
+    let factor = topic.partitions.first().map_or(0, |it| replication_factor(it, moving));
     if !(set.is_empty() && options.has("topics-with-overrides")) {
         out!(
             "Topic: {}{id}\tPartitionCount: {count}\tReplicationFactor: {factor}\tConfigs: {set}",
@@ -232,7 +241,8 @@ fn print_partition(
     let moving = moving.map(|it| {
         format!("\tAdding Replicas: {}\tRemoving Replicas: {}", ids(&it.adding), ids(&it.removing))
     });
-    let [elr, last_elr] = [0, 1].map(|index| or(eligible.map(|it| ids(&it[index])), "N/A"));
+    let elr = or(eligible.map(|it| ids(&it[0])), "N/A");
+    let last_elr = or(eligible.map(|it| ids(&it[1])), "N/A");
     out!(
         "\tTopic: {topic}\tPartition: {}\tLeader: {}\tReplicas: {}\tIsr: {}{}\tElr: {elr}\tLastKnownElr: {last_elr}",
         it.partition,

@@ -25,29 +25,29 @@ pub(super) const TOOL: Tool = Tool {
 };
 
 const GRAMMAR: &str = "
-    list: all transactional ids
-    --duration-filter MS: only those whose transaction began longer ago
-    --transactional-id-pattern REGEX: only those that match
-    describe: the last transaction of an id
-    --transactional-id ID: which one
-    describe-producers: the producers that a partition remembers
-    --topic NAME: its topic
-    --partition N: its number
-    --broker-id ID: ask this replica, not the leader
-    find-hanging: open transactions that no coordinator will end
-    --broker-id ID: in the partitions that this broker has
-    --topic NAME: in this topic
-    --partition N: in this partition of it
-    --max-transaction-timeout MINUTES: only those silent for so long; else 15
-    abort: write an abort marker for one that hangs
-    --topic NAME: its topic
-    --partition N: its partition
-    --start-offset N: where it begins
-    --producer-id N: or, for brokers before 3.0, its producer
-    --producer-epoch N: with that epoch
-    --coordinator-epoch N: and that of its coordinator
-    forceTerminateTransaction: abort the transaction of an id, and fence its producer
-    --transactionalId ID: which one";
+    list: list all transactional IDs
+    --duration-filter MS: list only transactions that started more than this long ago
+    --transactional-id-pattern REGEX: list only matching IDs
+    describe: describe the latest transaction of a transactional ID
+    --transactional-id ID: the transactional ID
+    describe-producers: describe the active producers of a partition
+    --topic NAME: the topic
+    --partition N: the partition
+    --broker-id ID: query this replica instead of the leader
+    find-hanging: find open transactions that no coordinator will complete
+    --broker-id ID: search the partitions on this broker
+    --topic NAME: search this topic
+    --partition N: search only this partition of the topic
+    --max-transaction-timeout MINUTES: report only transactions that have been inactive this long (default: 15)
+    abort: write an abort marker for a hanging transaction
+    --topic NAME: the topic
+    --partition N: the partition
+    --start-offset N: the first offset of the transaction
+    --producer-id N: the producer ID, instead of --start-offset for brokers older than 3.0
+    --producer-epoch N: the producer epoch, with --producer-id
+    --coordinator-epoch N: the coordinator epoch, with --producer-id
+    forceTerminateTransaction: abort the transaction of a transactional ID and fence its producer
+    --transactionalId ID: the transactional ID";
 
 const MINUTE_MS: i64 = 60_000;
 
@@ -84,8 +84,8 @@ async fn list(options: &Options, admin: &Admin) -> Result<()> {
 }
 
 async fn describe(admin: &Admin, id: String) -> Result<()> {
-    let (it, coordinator) =
-        (admin.describe_transactions([&id]).await?.one()?, admin.transaction_coordinator(&id).await?);
+    let it = admin.describe_transactions([&id]).await?.one()?;
+    let coordinator = admin.transaction_coordinator(&id).await?;
     let mut row = cells![coordinator.id, id, it.producer_id, it.producer_epoch, it.state, it.timeout_ms];
     row.extend([it.start_time_ms, it.start_time_ms.map(|ms| now_ms() - ms)].map(|ms| or(ms, "None")));
     row.push(joined(it.partitions, ","));
@@ -120,10 +120,11 @@ async fn describe_producers(options: &Options, admin: &Admin) -> Result<()> {
 async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
     ensure!(
         options.has("topic") || options.has("broker-id"),
-        wrong_use("find-hanging needs --topic or --broker-id")
+        wrong_use("find-hanging requires --topic or --broker-id")
     );
     options.only_with("topic", &["partition"])?;
-    let (partitions, broker) = (options.list("partition")?, options.parsed("broker-id")?);
+    let partitions = options.list("partition")?;
+    let broker = options.parsed("broker-id")?;
     let selection = options.parsed("topic")?.map(|topic| Selection { topic, partitions });
     let mut replicas = moves::current(admin, &partitions_of(admin, selection.as_slice()).await?).await?;
     replicas.retain(|_, ids| broker.is_none_or(|id| ids.contains(&id)));
@@ -131,7 +132,8 @@ async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
     let rows =
         admin.hanging_transactions(replicas.into_keys().collect_ordered(), age_ms).await?.into_iter().map(
             |it| {
-                let (at, it) = (it.partition, it.producer);
+                let at = it.partition;
+                let it = it.producer;
                 let mut row =
                     cells![at.topic, at.partition, it.producer_id, it.producer_epoch, it.coordinator_epoch];
                 let minutes = now_ms().saturating_sub(it.last_timestamp_ms) / MINUTE_MS;
