@@ -1,6 +1,7 @@
-//! All partitions of one producer: records in, requests out, and what each answer means for each batch.
+//! The state machine for all partitions of one producer. It accepts records, builds produce requests, and
+//! applies each response to its batches.
 //!
-//! **Invariant:** every record that `append` accepts is settled exactly once.
+//! **Invariant:** Every record that `append` accepts is settled exactly once.
 
 mod answers;
 mod requests;
@@ -36,18 +37,19 @@ pub(crate) struct Sender {
     pub(crate) view: Arc<View>,
     topic_indexes: BTreeMap<Arc<str>, usize>,
     topics: Vec<Topic>,
-    /// Queues with batches, by topic and partition.
+    /// The queues that have batches, sorted by topic and partition.
     active: BTreeSet<Place>,
     waiting: WaitQueues,
     brokers: BTreeMap<i32, Broker>,
     pub(crate) transactions: Transactions,
     backoff: Backoff,
     dice: Dice,
-    /// The task that polls; what a delivery wakes to end a linger.
+    /// Wakes the task that polls the sender. A delivery uses it to end a linger.
     waker: Waker,
-    /// When that task polls anyway.
+    /// The time at which that task will poll next without being woken.
     polls_at: MonoMs,
-    /// For the shell to take: whether to wake that task, batches to compress, settled ones, word for the metadata.
+    /// Whether that task must be woken. The I/O layer takes this flag and the next three fields: the batches
+    /// to compress, the reports of settled batches, and the hints for the metadata.
     pub(crate) needs_poll: bool,
     pub(crate) to_pack: Vec<Packing>,
     pub(crate) reports: Vec<BatchReport>,
@@ -56,20 +58,24 @@ pub(crate) struct Sender {
     counts: Counts,
 }
 
+/// The index of a topic in `Sender::topics`, and a partition of that topic.
 type Place = (usize, usize);
 
 struct Topic {
     name: Arc<str>,
-    /// Only ever grows, so that sequences last; `count` of them exist.
+    /// One queue for each partition. The list never shrinks, so that sequence numbers are kept; only the
+    /// first `partition_count` partitions currently exist.
     queues: Vec<Queue>,
     count: i32,
-    /// `None` once it is too long ago to ask for its metadata.
+    /// When the topic was last used, or `None` once it has been idle for too long to keep requesting its
+    /// metadata.
     used_at: Option<MonoMs>,
-    /// Where records without a key go, and how many bytes went there.
+    /// The partition for records without a key, and the number of bytes that have gone to it.
     sticky: Option<(usize, usize)>,
     turn: i32,
-    /// The guess at bytes after compression by bytes before, and how large a batch grows by it.
+    /// The estimated compression ratio, as compressed size divided by uncompressed size.
     ratio: f64,
+    /// The uncompressed size to which a batch may grow, given `ratio`.
     limit_bytes: usize,
 }
 
@@ -78,7 +84,7 @@ struct Broker {
     in_flight: usize,
     is_dialed: bool,
     failure: Option<Error>,
-    /// The first partition that found no room in the last request is the first of the next.
+    /// The first partition that did not fit into the last request. The next request starts with it.
     resume_at: Place,
 }
 
@@ -92,10 +98,10 @@ struct Counts {
     splits: u64,
 }
 
-/// Why a record is not in a batch.
+/// The reason why a record could not be appended to a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Refusal {
-    /// Of that partition; it is asked for.
+    /// The metadata of this partition is missing, and has been requested.
     NoMetadata(TopicPartition),
     NoMemory,
     Final(Error),
@@ -126,7 +132,8 @@ impl Sender {
         }
     }
 
-    /// Copies a record into its batch. The clock is asked only for a new batch.
+    /// Copies a record into its batch. `now` is only called for a new batch, so most records do not read the
+    /// clock.
     pub(crate) fn append(
         &mut self,
         record: &EncodedRecord<'_>,
@@ -135,7 +142,8 @@ impl Sender {
         self.append_in_turn(record, now, false)
     }
 
-    /// A record that `has_waited` is older than those that are still waiting.
+    /// Appends a record without overtaking the waiting records. A record that `has_waited` is older than
+    /// those that are still waiting.
     #[inline]
     fn append_in_turn(
         &mut self,
@@ -156,7 +164,8 @@ impl Sender {
             Some(partition) => return Err(self.ask_for(index, partition, now())),
             None => self.sticky(index, size_bytes),
         };
-        let (place, limit_bytes) = ((index, partition), self.topics[index].limit_bytes);
+        let place = (index, partition);
+        let limit_bytes = self.topics[index].limit_bytes;
         if self.waiting.refusal((index, Some(partition as i32))).is_some() {
             return Err(Refusal::NoMetadata(self.queue(place).partition.clone()));
         }
@@ -166,7 +175,7 @@ impl Sender {
             }
             self.open(place, BATCH_HEADER_BYTES + size_bytes, record.timestamp_ms, now())?;
         }
-        let batch = self.queue(place).batches.back_mut().expect("opened");
+        let batch = self.queue(place).batches.back_mut().expect("the queue has an open batch");
         let delivery = Delivery { index: batch.push(record), receipt: batch.receipt.clone() };
         if batch.size_bytes() >= limit_bytes {
             self.close(place);
@@ -185,7 +194,7 @@ impl Sender {
         }
         match self.transactions.obstacle() {
             None if record.timestamp_ms < 0 => {
-                Err(Error::Invalid(format!("the timestamp {} is before 1970", record.timestamp_ms)))
+                Err(Error::Invalid(format!("the timestamp {} is before the Unix epoch", record.timestamp_ms)))
             }
             obstacle => obstacle.map_or(Ok(()), |error| Err(error.clone())),
         }
@@ -218,7 +227,8 @@ impl Sender {
 
     fn add_topic(&mut self, name: &str) -> Result<usize, Error> {
         crate::core::metadata::check_topic_name(name)?;
-        let (name, index) = (Arc::<str>::from(name), self.topics.len());
+        let name = Arc::<str>::from(name);
+        let index = self.topics.len();
         self.topic_indexes.insert(name.clone(), index);
         self.topics.push(Topic {
             name,
@@ -248,7 +258,10 @@ impl Sender {
         self.hints.wanted = Some((used.map(|topic| topic.name.clone()).collect_ordered(), false));
     }
 
-    /// Stays until a batch's worth went there, changes at the end of a batch, at twice as much at the latest (KIP-794).
+    /// Returns the partition for a record without a key (KIP-794).
+    ///
+    /// The producer stays on a partition until a batch's worth of bytes has gone to it. It then switches at
+    /// the end of a batch, and at the latest after twice that amount.
     fn sticky(&mut self, index: usize, size_bytes: usize) -> usize {
         let Topic { sticky, queues, limit_bytes, .. } = &mut self.topics[index];
         if let Some((partition, sent_bytes)) = sticky {
@@ -260,7 +273,7 @@ impl Sender {
                     self.close(place);
                 }
                 _ if *sent_bytes < *limit_bytes * if open_bytes.is_some() { 2 } else { 1 } => {
-                    // Without what `size_bytes_max` allows for the longest of numbers.
+                    // Subtract the allowance that `size_bytes_max` makes for the longest varints.
                     *sent_bytes += size_bytes - 28;
                     return *partition;
                 }
@@ -293,7 +306,7 @@ impl Sender {
         let Some(buffer) =
             self.memory.take(size_bytes.max(usual_bytes)).or_else(|| self.memory.take(size_bytes))
         else {
-            // What lingers holds memory that somebody waits for.
+            // Lingering batches hold memory that this record needs, so send them without further delay.
             self.close_all();
             return Err(Refusal::NoMemory);
         };
@@ -303,12 +316,14 @@ impl Sender {
         self.active.insert(place);
         let due = now.plus_ms(self.settings.linger_ms);
         if due < self.polls_at && self.is_next(place) {
-            (self.polls_at, self.needs_poll) = (due, true);
+            self.polls_at = due;
+            self.needs_poll = true;
         }
         Ok(())
     }
 
-    /// Whether nothing but batches in flight stands before the last; else an answer comes first, and brings a poll.
+    /// Returns whether all batches before the last one are in flight. If not, a response must arrive first,
+    /// and it triggers a poll.
     fn is_next(&mut self, place: Place) -> bool {
         self.queue(place).batches.iter().nth_back(1).is_none_or(|before| before.is_in_flight)
     }
@@ -323,7 +338,7 @@ impl Sender {
         }
     }
 
-    /// Ends every linger.
+    /// Closes all open batches, which ends their linger.
     pub(crate) fn close_all(&mut self) {
         self.active.clone().into_iter().for_each(|place| self.close(place));
     }
@@ -335,14 +350,14 @@ impl Sender {
     pub(crate) fn handle_packed(&mut self, packed: Packing) {
         let at = &packed.receipt.partition;
         let place = (self.topic_indexes[&at.topic], at.partition as usize);
-        // Slowly for the better, at once for the worse: a wrong guess costs a split.
+        // Lower the estimate slowly but raise it at once, because an optimistic estimate costs a split.
         let guess = self.topics[place.0].ratio;
         self.set_ratio(
             place.0,
             packed.ratio.max(if packed.ratio > guess { guess + 0.05 } else { guess - 0.005 }),
         );
-        let (queue, most_bytes) =
-            (&mut self.topics[place.0].queues[place.1], self.settings.request_bytes_max);
+        let queue = &mut self.topics[place.0].queues[place.1];
+        let most_bytes = self.settings.request_bytes_max;
         let Some(index) = queue.index_of(&packed.receipt) else { return };
         self.needs_poll |= index <= queue.in_flight;
         let batch = &mut queue.batches[index];
@@ -352,10 +367,12 @@ impl Sender {
         }
     }
 
-    /// `batch.size` means compressed bytes.
+    /// Sets a topic's compression estimate and derives its batch limit, because `batch.size` refers to
+    /// compressed bytes.
     fn set_ratio(&mut self, index: usize, ratio: f64) {
         let Settings { batch_bytes, request_bytes_max, memory_bytes, compression, .. } = self.settings;
-        let (topic, plain_bytes) = (&mut self.topics[index], batch_bytes.min(request_bytes_max));
+        let topic = &mut self.topics[index];
+        let plain_bytes = batch_bytes.min(request_bytes_max);
         topic.ratio = if compression.0 == Codec::None { 1.0 } else { ratio.clamp(0.02, 1.0) };
         topic.limit_bytes = ((plain_bytes as f64 / topic.ratio) as usize)
             .min((memory_bytes / 4).min(1 << 26).max(plain_bytes));
@@ -363,7 +380,9 @@ impl Sender {
 
     fn split(&mut self, place: Place, index: usize) {
         let batches = &mut self.topics[place.0].queues[place.1].batches;
-        for mut half in batches.remove(index).expect("it is there").split().into_iter().rev() {
+        for mut half in
+            batches.remove(index).expect("the index refers to a batch in the queue").split().into_iter().rev()
+        {
             self.to_pack.extend(half.close(self.settings.compression));
             batches.insert(index, half);
         }

@@ -1,4 +1,4 @@
-//! A producer's properties, and the rules between them.
+//! A producer's settings, and the checks that involve more than one property.
 
 use klamm_protocol::records::Codec;
 use klamm_protocol::wire::WireStr;
@@ -8,7 +8,7 @@ use crate::config::Values;
 use crate::error::Error;
 use crate::partition::text;
 
-/// A broker remembers so many batches of a producer.
+/// The number of a producer's most recent batches that a broker remembers for each partition.
 const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
 
 #[derive(Clone)]
@@ -19,7 +19,7 @@ pub(crate) struct Settings {
     pub(crate) in_flight_max: usize,
     pub(crate) batch_bytes: usize,
     pub(crate) linger_ms: u64,
-    /// `linger.ms` is not set, so who waits for a record ends its linger.
+    /// Whether awaiting a record ends its batch's linger. This is the case when `linger.ms` is not set.
     pub(crate) can_hurry: bool,
     pub(crate) memory_bytes: usize,
     pub(crate) request_bytes_max: usize,
@@ -37,8 +37,9 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn of(values: &Values) -> Result<Self, Error> {
         let in_flight = "max.in.flight.requests.per.connection";
-        let (acks, retries, in_flight_max) =
-            (values.text("acks").parse().unwrap_or(-1), values.number("retries"), values.number(in_flight));
+        let acks = values.text("acks").parse().unwrap_or(-1);
+        let retries = values.number("retries");
+        let in_flight_max = values.number(in_flight);
         let transactional_id = values.optional("transactional.id").map(text);
         let obstacles = [
             ("enable.idempotence", !values.flag("enable.idempotence"), "true"),
@@ -46,14 +47,15 @@ impl Settings {
             ("retries", retries == 0, "1 or more"),
         ];
         let obstacle = obstacles.into_iter().find(|obstacle| obstacle.1);
-        // As in Java: where idempotence is only the default, it gives way to acks and retries.
+        // As in Java, conflicting `acks` or `retries` turn idempotence off, unless it was requested
+        // explicitly or transactions need it.
         let is_demanded = transactional_id.is_some()
             || values.is_given("enable.idempotence") && values.flag("enable.idempotence");
         let refuse = |key, allowed| {
             values.error(
                 key,
                 format!(
-                    "{} does not go with idempotence or transactions; allowed: {allowed}",
+                    "{} cannot be used with idempotence or transactions; allowed: {allowed}",
                     values.text(key)
                 ),
             )
@@ -63,17 +65,21 @@ impl Settings {
             None if in_flight_max > IDEMPOTENT_IN_FLIGHT_MAX => return Err(refuse(in_flight, "1 to 5")),
             _ => {}
         }
-        let (linger_ms, delivery_ms) =
-            (values.number::<u64>("linger.ms"), values.number::<u64>("delivery.timeout.ms"));
+        let linger_ms = values.number::<u64>("linger.ms");
+        let delivery_ms = values.number::<u64>("delivery.timeout.ms");
         let least_ms = linger_ms + values.number::<u64>("request.timeout.ms");
-        // librdkafka's users set this one alone, and it bounds a request too.
+        // Users of librdkafka often set only the delivery timeout, which then also bounds each request. So
+        // compare it with `request.timeout.ms` only if both are set.
         let is_given = values.is_given("delivery.timeout.ms");
         if is_given
             && (delivery_ms <= linger_ms || delivery_ms < least_ms && values.is_given("request.timeout.ms"))
         {
             return Err(values.error(
                 "delivery.timeout.ms",
-                format!("{delivery_ms} is less than linger.ms and request.timeout.ms together, {least_ms}"),
+                format!(
+                    "{delivery_ms} must be at least the sum of linger.ms and request.timeout.ms, which is \
+                     {least_ms}"
+                ),
             ));
         }
         let codec = Codec::ALL
@@ -82,7 +88,7 @@ impl Settings {
             .unwrap_or_default();
         if !codec.is_available() {
             let problem = format!(
-                "{0} needs the `{0}` feature of klamm-client, and this build leaves it out",
+                "{0} requires the `{0}` feature of klamm-client, which is not enabled in this build",
                 codec.name()
             );
             return Err(values.error("compression.type", problem));

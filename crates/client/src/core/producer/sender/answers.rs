@@ -1,4 +1,4 @@
-//! What an answer, or the lack of one, means for each batch.
+//! Applies a produce response, or the failure of a request, to each of its batches.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +26,12 @@ impl Sender {
             }
         }
         let broker = self.brokers.entry(node).or_default();
-        (broker.is_dialed, broker.failure) = (false, failure);
+        broker.is_dialed = false;
+        broker.failure = failure;
     }
 
-    /// With `acks=0` the answer is an empty one, once the request is written.
+    /// Handles the result of a produce request. With `acks=0`, the result is an empty response once the
+    /// request has been written.
     pub(crate) fn handle_answer(
         &mut self,
         now: MonoMs,
@@ -50,7 +52,8 @@ impl Sender {
         }
         let unasked = PartitionProduceResponse { base_offset: -1, ..Default::default() };
         for (place, id, receipt) in &ticket.batches {
-            let (queue, at) = (self.queue(*place), &receipt.partition);
+            let queue = self.queue(*place);
+            let at = &receipt.partition;
             queue.in_flight -= 1;
             let Some(index) = queue.index_of(receipt) else { continue };
             queue.batches[index].is_in_flight = false;
@@ -80,7 +83,8 @@ impl Sender {
         index: usize,
         answer: &PartitionProduceResponse,
     ) {
-        let (queue, code) = (&mut self.topics[place.0].queues[place.1], Code::of(answer.error_code));
+        let queue = &mut self.topics[place.0].queues[place.1];
+        let code = Code::of(answer.error_code);
         if let Code::None | Code::DuplicateSequenceNumber = code {
             queue.handle_acknowledged(now);
             let offset = if code == Code::None { answer.base_offset } else { -1 };
@@ -92,8 +96,10 @@ impl Sender {
             );
         }
         let refused = |words: Option<&str>| Error::refused(answer.error_code, &queue.partition, words);
-        let (error, batch) = (refused(answer.error_message.as_deref()), &mut queue.batches[index]);
-        // A leader that is deposed while it waits for its followers says NOT_LEADER too.
+        let error = refused(answer.error_message.as_deref());
+        let batch = &mut queue.batches[index];
+        // These errors can occur after the append. That includes `NOT_LEADER_OR_FOLLOWER`, which a leader
+        // also returns if it loses leadership while it waits for its followers.
         batch.may_be_written |= matches!(
             code,
             Code::RequestTimedOut
@@ -109,13 +115,14 @@ impl Sender {
             }
             Code::MessageTooLarge => {
                 let error = refused(Some(&format!(
-                    "{} bytes are more than the topic's max.message.bytes",
+                    "the batch of {} bytes exceeds the topic's max.message.bytes",
                     batch.size_bytes()
                 )));
                 self.fail(place, index, error, BTreeMap::new());
             }
             Code::OutOfOrderSequenceNumber | Code::UnknownProducerId if batch.sequence.is_some() => {
-                // Behind another it only lacks that one. A transaction cannot change its epoch.
+                // A batch that is not the first only has to wait for its predecessor. The first batch needs a
+                // new epoch, which is not possible within a transaction.
                 let can_go_on = index > 0 || self.settings.transactional_id.is_none();
                 queue.numbering =
                     queue.numbering.max(if index == 0 { Numbering::Void } else { Numbering::Whole });
@@ -127,11 +134,10 @@ impl Sender {
                     .iter()
                     .map(|it| (it.batch_index, refused(it.batch_index_error_message.as_deref())));
                 let words = answer.record_errors[0].batch_index_error_message.as_deref().unwrap_or_default();
-                let (own, others) = (
-                    own.collect_ordered(),
-                    refused(Some(&format!("a record of its batch was refused: {words}"))),
-                );
-                self.fail(place, index, others, own);
+                let by_record = own.collect_ordered();
+                let others =
+                    refused(Some(&format!("another record in the same batch was rejected: {words}")));
+                self.fail(place, index, others, by_record);
             }
             Code::ConcurrentTransactions => {
                 self.retry(now, place, index, true, error);
@@ -155,10 +161,12 @@ impl Sender {
         if !has_hope || batch.failures >= self.settings.retries {
             return self.fail(place, index, error, BTreeMap::new());
         }
-        (batch.failures, batch.is_retried) = (batch.failures + 1, true);
+        batch.failures += 1;
+        batch.is_retried = true;
         tracing::debug!(partition = %queue.partition, retry = batch.failures, %error, "retrying a batch");
         self.counts.retries += batch.record_count() as u64;
-        // Those behind the first fail because of it.
+        // Later batches fail as a consequence of the first, so they do not extend the backoff or replace its
+        // error.
         if queue.backoff.until <= now || queue.last_error.is_none() {
             if queue.last_error.is_none() {
                 tracing::info!(partition = %queue.partition, %error, "a produce request failed and will be retried");
@@ -168,7 +176,7 @@ impl Sender {
         }
     }
 
-    /// Fails all that is not in flight; whether there was any.
+    /// Fails every batch of a queue that is not in flight, and returns whether there were any.
     pub(super) fn fail_waiting(&mut self, place: Place, error: &Error) -> bool {
         let before = self.queue(place).batches.len();
         while let Some(index) = self.queue(place).batches.iter().position(|batch| !batch.is_in_flight) {
@@ -177,7 +185,7 @@ impl Sender {
         self.queue(place).batches.len() < before
     }
 
-    /// The end of the producer.
+    /// Fails all remaining records because the producer is closing.
     pub(crate) fn give_up(&mut self) {
         while let Some(place) = self.active.first().copied() {
             self.fail(place, 0, Error::Closed, BTreeMap::new());
@@ -201,7 +209,8 @@ impl Sender {
     }
 
     fn settle(&mut self, place: Place, index: usize, outcome: Outcome) {
-        let batch = self.queue(place).batches.remove(index).expect("it is there");
+        let batch =
+            self.queue(place).batches.remove(index).expect("the index refers to a batch in the queue");
         if self.queue(place).batches.is_empty() {
             self.active.remove(&place);
         }

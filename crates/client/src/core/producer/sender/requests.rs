@@ -1,4 +1,4 @@
-//! Which batches make a request to which broker, and when.
+//! Decides when to send a produce request to each broker, and which batches it carries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,15 @@ use crate::partition::text;
 
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Answered by `handle_dialed`.
+    /// Connects to this broker. The result is reported to `handle_connected`.
     Dial(i32),
-    /// To be sent in this order, in a version up to the given one.
+    /// Sends a produce request in at most the given version. Requests must be sent in the order of their
+    /// actions.
     Produce(Ticket, ProduceRequest, i16),
     Transaction(transaction::Request),
 }
 
-/// What a request carried.
+/// The broker and the batches of a produce request that is in flight.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     pub(crate) node: i32,
@@ -32,7 +33,8 @@ pub(crate) struct Ticket {
 }
 
 impl Sender {
-    /// The shell polls again after it has compressed what is in `to_pack`.
+    /// Returns the actions that are due. The I/O layer must poll again after it has compressed the batches in
+    /// `to_compress`.
     pub(crate) fn poll(&mut self, timer: &mut Timer, is_connected: impl Fn(i32) -> bool) -> Vec<Action> {
         self.admit_waiting(timer);
         let mut by_broker = BTreeMap::<i32, Vec<Place>>::new();
@@ -52,11 +54,13 @@ impl Sender {
         }
         let is_drained = self.active.is_empty() && self.brokers.values().all(|broker| broker.in_flight == 0);
         actions.extend(self.transactions.poll(timer, is_drained).map(Action::Transaction));
-        (self.polls_at, self.needs_poll) = (timer.next, false);
+        self.polls_at = timer.next;
+        self.needs_poll = false;
         actions
     }
 
-    /// Gives up what has no hope; gives the leader if the rest may go there.
+    /// Fails the batches of a queue that have expired or can never be sent. Returns the leader if the
+    /// remaining batches may be sent to it.
     fn tend(&mut self, timer: &mut Timer, place: Place) -> Option<i32> {
         let timeout_ms = self.settings.delivery_timeout_ms;
         while self
@@ -67,7 +71,8 @@ impl Sender {
         {
             let error = Error::timed_out("delivery.timeout.ms", timeout_ms, Some(self.why_late(place)));
             self.fail(place, 0, error, BTreeMap::new());
-            // In a transaction that is the end of batches which were looked at already.
+            // In a transaction, this failure also fails the batches of queues that were already visited, so
+            // poll again.
             timer.wake_at(timer.now);
         }
         let queue = &mut self.topics[place.0].queues[place.1];
@@ -90,7 +95,7 @@ impl Sender {
         Some(queue.leader?.node)
     }
 
-    /// What holds a transaction up.
+    /// Returns the error that is delaying a transaction.
     pub(crate) fn last_error(&self) -> Option<Error> {
         self.active
             .first()
@@ -106,21 +111,23 @@ impl Sender {
             of_broker.or(queue.last_error.as_ref()).or(self.transactions.last_error.as_ref()).cloned();
         known.unwrap_or_else(|| Error::Network {
             address: self.view.brokers[&leader.node].to_string(),
-            reason: "has not answered yet".to_owned(),
+            reason: "the broker has not responded yet".to_owned(),
         })
     }
 
-    /// At most one batch a partition.
+    /// Builds the next request for a broker, if one is due. It carries at most one batch for each partition.
     fn request(&mut self, timer: &mut Timer, node: i32, places: &[Place]) -> Option<Action> {
-        let (in_flight, resume_at) = (self.brokers[&node].in_flight, self.brokers[&node].resume_at);
+        let in_flight = self.brokers[&node].in_flight;
+        let resume_at = self.brokers[&node].resume_at;
         if in_flight >= self.settings.in_flight_max {
             return None;
         }
         let mut turns: Vec<_> =
             places.iter().filter_map(|place| Some((*place, self.queue(*place).next(timer)?))).collect();
         let batch = |(place, index): &(Place, usize)| &self.topics[place.0].queues[place.1].batches[*index];
-        let (can_hurry, linger_ms) = (self.settings.can_hurry && in_flight == 0, self.settings.linger_ms);
-        // When one linger ends, the others of that broker end with it: one request in place of many.
+        let can_hurry = self.settings.can_hurry && in_flight == 0;
+        let linger_ms = self.settings.linger_ms;
+        // When one batch's linger ends, close the broker's other batches too, so that they share one request.
         let mut open = turns.iter().map(batch).filter(|batch| batch.is_open());
         if open.any(|batch| {
             can_hurry && batch.receipt.is_hurried.load(Relaxed)
@@ -136,7 +143,8 @@ impl Sender {
         turns.first()?;
         let first = turns.partition_point(|(place, _)| *place < resume_at);
         turns.rotate_left(first);
-        let (mut size_bytes, most_bytes) = (0, self.settings.request_bytes_max);
+        let mut size_bytes = 0;
+        let most_bytes = self.settings.request_bytes_max;
         let count = turns
             .iter()
             .take_while(|(place, index)| {
@@ -146,21 +154,24 @@ impl Sender {
             .count()
             .max(1);
         let broker = self.brokers.entry(node).or_default();
-        (broker.in_flight, broker.resume_at) = (in_flight + 1, turns[count % turns.len()].0);
+        broker.in_flight = in_flight + 1;
+        broker.resume_at = turns[count % turns.len()].0;
         turns.truncate(count);
         turns.sort_unstable();
         Some(self.send(node, &turns))
     }
 
     fn send(&mut self, node: i32, turns: &[(Place, usize)]) -> Action {
-        let (mut batches, mut topic_data) = (Vec::with_capacity(turns.len()), Vec::new());
+        let mut batches = Vec::with_capacity(turns.len());
+        let mut topic_data = Vec::new();
         let transactional_id = self.settings.transactional_id.clone();
         for of_topic in turns.chunk_by(|(one, _), (other, _)| one.0 == other.0) {
             let topic = &mut self.topics[of_topic[0].0.0];
             let topic_id = self.view.id_of(&topic.name);
             let partitions = of_topic.iter().map(|(place, index)| {
                 let queue = &mut topic.queues[place.1];
-                let (bytes, batch) = (queue.send(*index, transactional_id.is_some()), &queue.batches[*index]);
+                let bytes = queue.send(*index, transactional_id.is_some());
+                let batch = &queue.batches[*index];
                 batches.push((*place, topic_id, batch.receipt.clone()));
                 self.counts.records += batch.record_count() as u64;
                 self.counts.bytes += bytes.len() as u64;
@@ -176,7 +187,8 @@ impl Sender {
             });
         }
         self.counts.requests += 1;
-        // From 12 on a request adds its partitions to the transaction by itself.
+        // From version 12 on, a request implicitly adds its partitions to the transaction, which requires
+        // transaction protocol v2.
         let version_max = if transactional_id.is_some() && !self.transactions.is_v2 { 11 } else { i16::MAX };
         let request = ProduceRequest {
             transactional_id,

@@ -1,11 +1,12 @@
-//! Records that wait for a topic's metadata or for room in `buffer.memory`.
+//! Records that are waiting for a topic's metadata or for space in `buffer.memory`.
 //!
-//! A record that cannot go into a batch is copied into its topic's queue, and the producer's task appends it later. Its
-//! caller only awaits the result, so a future that is not being polled never holds up the records behind it.
+//! A record that cannot go into a batch is copied into its topic's queue, and the producer's task appends it
+//! later. The caller only awaits the result, so a future that is not being polled never blocks later records.
 //!
-//! A record for a partition that its topic does not have yet waits in a queue for that partition, where it holds up no other.
+//! A record for a partition that does not exist yet waits in a separate queue for that partition, where it
+//! does not block the topic's other records.
 //!
-//! **Invariant:** while a topic or a partition has waiting records, no later record for it is appended.
+//! **Invariant:** While a topic or a partition has waiting records, no later record for it is appended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +23,7 @@ use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::record::{EncodedRecord, Header};
 
-/// The result of a waiting record: its place in a batch, or why it got none.
+/// The result of a waiting record: its delivery once it is in a batch, or the error that kept it out.
 pub(crate) type Admission = Arc<Promise<Result<Delivery, Error>>>;
 
 /// Identifies a waiting record, so that its caller can withdraw it.
@@ -32,13 +33,13 @@ pub(crate) struct WaitId {
     number: u64,
 }
 
-/// The index of a topic, and the partition if the queue is for one alone.
+/// The index of a topic, and the partition if the queue is for a single partition.
 type QueueKey = (usize, Option<i32>);
 
 /// The waiting records of all topics.
 #[derive(Default)]
 pub(super) struct WaitQueues {
-    /// No queue is empty.
+    /// The queues, none of which is empty.
     queues: BTreeMap<QueueKey, WaitQueue>,
     next_number: u64,
     /// How many metadata updates the sender has seen.
@@ -46,11 +47,12 @@ pub(super) struct WaitQueues {
 }
 
 struct WaitQueue {
-    /// By number, which is the order of arrival.
+    /// The records by sequence of arrival.
     records: BTreeMap<u64, Waiting>,
     /// Why the last attempt failed.
     refusal: Refusal,
-    /// The counts of views and of freed buffers before that attempt. The next attempt is made when one has changed.
+    /// The view count and the freed-buffer count before that attempt. The next attempt is made when the
+    /// relevant count has changed.
     tried_at: Option<(u64, u64)>,
 }
 
@@ -63,12 +65,13 @@ struct Waiting {
     deadline: MonoMs,
     first_view_count: u64,
     admission: Admission,
-    /// The caller need not await the result. Such a record is never withdrawn, and a flush reports its failure.
+    /// Whether the caller does not have to await the result. Such a record is never withdrawn, and a flush
+    /// reports its failure.
     is_detached: bool,
 }
 
 impl WaitQueues {
-    /// What holds up the records of a queue, if any are waiting.
+    /// Returns the reason why a queue is blocked, if it has waiting records.
     #[inline]
     pub(super) fn refusal(&self, key: QueueKey) -> Option<&Refusal> {
         self.queues.get(&key).map(|queue| &queue.refusal)
@@ -89,7 +92,7 @@ impl WaitQueues {
 }
 
 impl Sender {
-    /// Queues a record that `append` has just refused for lack of metadata or memory.
+    /// Queues a record that `append` has just rejected for lack of metadata or memory.
     pub(crate) fn wait(
         &mut self,
         record: &EncodedRecord<'_>,
@@ -120,7 +123,7 @@ impl Sender {
         (id, admission)
     }
 
-    /// The partition that a refusal is about, if the topic itself is known.
+    /// Returns the partition whose metadata is missing, if the topic itself is known.
     fn missing_partition(&self, topic_index: usize, refusal: &Refusal) -> Option<i32> {
         match refusal {
             Refusal::NoMetadata(at) if self.topics[topic_index].count > 0 => Some(at.partition),
@@ -136,7 +139,7 @@ impl Sender {
         }
     }
 
-    /// How many records are waiting.
+    /// Returns the number of waiting records.
     pub(crate) fn waiting_count(&self) -> usize {
         self.waiting.queues.values().map(|queue| queue.records.len()).sum()
     }
@@ -161,21 +164,27 @@ impl Sender {
             queue.tried_at = None;
             self.needs_poll = true;
         }
-        // A flush may be waiting for it.
-        queue.records.remove(&id.number).expect("it was just found").admission.keep(Err(Error::Closed));
+        // Complete the admission, because a flush may be waiting for it.
+        queue
+            .records
+            .remove(&id.number)
+            .expect("the record was just found in this queue")
+            .admission
+            .keep(Err(Error::Closed));
         if queue.records.is_empty() {
             let key = *key;
             self.waiting.queues.remove(&key);
         }
     }
 
-    /// The results of all waiting records.
+    /// Returns the admissions of all waiting records.
     pub(crate) fn admissions(&self) -> Vec<Admission> {
         let records = self.waiting.queues.values().flat_map(|queue| queue.records.values());
         records.map(|record| record.admission.clone()).collect()
     }
 
-    /// Appends waiting records, the oldest first, and fails those that cannot be sent or have waited for `max.block.ms`.
+    /// Appends waiting records, oldest first, and fails those that cannot be sent or have waited for
+    /// `max.block.ms`.
     pub(super) fn admit_waiting(&mut self, timer: &mut Timer) {
         let first_numbers =
             self.waiting.queues.iter().filter_map(|(key, queue)| {
@@ -185,12 +194,12 @@ impl Sender {
         // Memory goes to the oldest record that waits for it, so small records cannot starve a large one.
         let mut is_memory_full = false;
         while let Some((number, key @ (topic_index, own_partition))) = heads.pop_first() {
-            let mut queue = self.waiting.queues.remove(&key).expect("it has a first record");
+            let mut queue = self.waiting.queues.remove(&key).expect("every head belongs to a queue");
             let result = self.admit_first(timer, topic_index, &mut queue, is_memory_full);
             let missing =
                 self.missing_partition(topic_index, &queue.refusal).filter(|_| own_partition.is_none());
             if result.is_some() || missing.is_some() {
-                let record = queue.records.remove(&number).expect("it is the first");
+                let record = queue.records.remove(&number).expect("the head is the queue's first record");
                 match result {
                     Some(result) => self.settle_waiting(topic_index, record, result),
                     None => {
@@ -208,7 +217,7 @@ impl Sender {
         }
     }
 
-    /// The result of a queue's first record, or `None` if it has to wait longer.
+    /// Tries to append a queue's first record. Returns its result, or `None` if it has to wait longer.
     fn admit_first(
         &mut self,
         timer: &mut Timer,
