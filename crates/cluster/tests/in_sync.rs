@@ -1,4 +1,4 @@
-//! Leaders tell the controller who is in sync: what it grants, and what it refuses (C1).
+//! Tests of AlterPartition: which ISR changes the controller accepts and which it rejects.
 
 use klamm_cluster::controller::{
     AlterPartitions, BrokerIdentity, ControllerCommand, ControllerReply, CreateTopics, IsrRequest, IsrState,
@@ -13,7 +13,8 @@ const LEADER: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(2);
 const STRANGER: NodeId = NodeId(3);
 
-/// Three brokers, and a partition on two of them.
+/// Returns a cluster of three brokers with a partition on two of them, and an ISR request that matches the
+/// partition's state.
 fn cluster() -> (World, IsrRequest) {
     let mut world = World::running();
     world.start(FOLLOWER, None);
@@ -22,8 +23,8 @@ fn cluster() -> (World, IsrRequest) {
     topic.assignments = vec![(0, vec![LEADER, FOLLOWER])];
     topic.configs = vec![("min.insync.replicas".to_owned(), Some("2".to_owned()))];
     world.ask(ControllerCommand::CreateTopics(CreateTopics { topics: vec![topic], validate_only: false }));
-    let topic = world.image().topic_by_name("a").expect("created").id;
-    let partition = world.image().partition(topic, PartitionIndex(0)).expect("created");
+    let topic = world.image().topic_by_name("a").expect("the topic exists").id;
+    let partition = world.image().partition(topic, PartitionIndex(0)).expect("the partition exists");
     let request = IsrRequest {
         topic,
         partition: PartitionIndex(0),
@@ -44,7 +45,7 @@ fn alter(world: &mut World, broker: BrokerIdentity, request: &IsrRequest) -> Res
 }
 
 #[test]
-fn a_follower_leaves_and_comes_back() {
+fn a_follower_leaves_and_rejoins_the_isr() {
     let (mut world, mut request) = cluster();
     let leader = world.identity(LEADER);
     request.isr = vec![(LEADER, None)];
@@ -53,7 +54,7 @@ fn a_follower_leaves_and_comes_back() {
         let partition = world.image().partition(request.topic, PartitionIndex(0)).unwrap();
         (partition.isr.to_vec(), partition.leader_epoch, partition.partition_epoch)
     };
-    // The leader goes on in its epoch.
+    // The leader epoch does not change.
     assert_eq!(image_of(&world), (vec![LEADER], request.leader_epoch, request.partition_epoch + 1));
     assert_eq!((shrunk.isr, shrunk.leader_epoch, shrunk.partition_epoch), image_of(&world));
 
@@ -63,7 +64,7 @@ fn a_follower_leaves_and_comes_back() {
     let whole = alter(&mut world, leader, &request).unwrap();
     assert_eq!(image_of(&world), (vec![LEADER, FOLLOWER], request.leader_epoch, request.partition_epoch + 1));
 
-    // What is so already costs no record and no epoch.
+    // A request that changes nothing writes no record and bumps no epoch.
     request.partition_epoch += 1;
     let next_offset = world.image().next_offset();
     assert_eq!(alter(&mut world, leader, &request), Ok(whole));
@@ -71,13 +72,13 @@ fn a_follower_leaves_and_comes_back() {
 }
 
 #[test]
-fn c1_what_may_not_be_is_refused() {
+fn invalid_isr_changes_are_rejected() {
     let (mut world, good) = cluster();
     let leader = world.identity(LEADER);
     let mut refused = |broker: BrokerIdentity, change: &dyn Fn(&mut IsrRequest)| {
         let mut request = good.clone();
         change(&mut request);
-        alter(&mut world, broker, &request).expect_err("refused")
+        alter(&mut world, broker, &request).expect_err("the request is invalid")
     };
     let earlier = BrokerIdentity { epoch: BrokerEpoch(leader.epoch.0 - 1), ..leader };
     assert_eq!(refused(earlier, &|_| {}), ErrorCode::StaleBrokerEpoch);
@@ -103,7 +104,7 @@ fn c1_what_may_not_be_is_refused() {
 }
 
 #[test]
-fn c1_who_is_fenced_or_stopping_does_not_join() {
+fn a_fenced_or_stopping_broker_cannot_join_the_isr() {
     for stops in [ControllerCommand::FenceBroker, ControllerCommand::BeginControlledShutdown] {
         let (mut world, mut request) = cluster();
         let follower = world.identity(FOLLOWER);
@@ -116,11 +117,13 @@ fn c1_who_is_fenced_or_stopping_does_not_join() {
     }
 }
 
-/// Of two replicas the first led alone at last; the other one once led alone, too, before it lost its log.
+/// The first of two replicas was the last sole member of the ISR. The second was also once the sole member,
+/// but it has since lost its log, so it must not be elected.
 #[test]
-fn an_earlier_leader_does_not_lead_for_the_last_one_in_sync() {
+fn a_former_leader_is_not_elected_in_place_of_the_last_in_sync_replica() {
     let (mut world, request) = cluster();
-    let (first, second) = (world.identity(LEADER), world.identity(FOLLOWER));
+    let first = world.identity(LEADER);
+    let second = world.identity(FOLLOWER);
     let mut partition_after = |command: Option<ControllerCommand>| {
         match command {
             Some(command) => drop(world.ask(command)),

@@ -1,4 +1,5 @@
-//! Random commands: what holds of the image whatever is asked, and a naive model of topics.
+//! Property tests that run random commands, check the image's invariants, and compare its topics with a
+//! simple model.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +52,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Topic names and partition counts, by the rules alone.
+/// A model of topic names and partition counts that implements only the validation rules.
 #[derive(Default)]
 struct Model(BTreeMap<String, i32>);
 
@@ -105,7 +106,7 @@ fn check(image: &MetadataImage) {
             assert!(!partition.elr.iter().any(|node| partition.isr.contains(node)), "{of}");
             assert!(!partition.has_leader() || partition.isr.contains(&partition.leader), "{of}");
             assert!(!partition.has_leader() || image.is_active(partition.leader), "{of}");
-            // Somebody is remembered who may lead again.
+            // The partition always records a replica that can become leader again.
             let known = [&partition.isr, &partition.elr, &partition.last_known_elr];
             assert!(known.iter().any(|nodes| !nodes.is_empty()), "{of}");
             partition_count += 1;
@@ -115,7 +116,7 @@ fn check(image: &MetadataImage) {
     assert_eq!(image.topic_ids().len(), image.topics().len());
 }
 
-/// Epochs never fall; the leader's rises whenever the leader changes.
+/// Checks that epochs never decrease, and that the leader epoch increases whenever the leader changes.
 fn check_progress(old: &MetadataImage, new: &MetadataImage) {
     for (id, topic) in new.topics() {
         for (index, now) in &topic.partitions {
@@ -145,7 +146,7 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
             let command = CreateTopics { topics, validate_only: *validate_only };
             let ControllerReply::CreateTopics(results) = world.ask(ControllerCommand::CreateTopics(command))
             else {
-                panic!("another reply")
+                panic!("unexpected reply")
             };
             let results: Vec<_> = results.into_iter().map(|(name, result)| (name, result.is_ok())).collect();
             if any_active && fits {
@@ -156,7 +157,9 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
         }
         Step::Delete(name) => {
             let command = ControllerCommand::DeleteTopics(vec![TopicRef::Name(name.clone())]);
-            let ControllerReply::DeleteTopics(results) = world.ask(command) else { panic!("another reply") };
+            let ControllerReply::DeleteTopics(results) = world.ask(command) else {
+                panic!("unexpected reply")
+            };
             assert_eq!(results[0].result.is_ok(), model.0.remove(name).is_some());
         }
         Step::Grow(name, total_count) => {
@@ -165,7 +168,7 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
                 vec![MorePartitions { name: name.clone(), total_count: *total_count, assignments: None }];
             let command = CreatePartitions { topics, validate_only: false };
             let reply = world.ask(ControllerCommand::CreatePartitions(command));
-            let ControllerReply::CreatePartitions(results) = reply else { panic!("another reply") };
+            let ControllerReply::CreatePartitions(results) = reply else { panic!("unexpected reply") };
             assert_eq!(results[0].1.is_ok(), any_active && model.grow(name, *total_count));
         }
         Step::Stop(node) => {
@@ -186,7 +189,7 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
             world.start(*node, None);
         }
         Step::MinInsyncReplicas(count) => {
-            // Another minimum clears the ELR, also that of a partition which has nothing else.
+            // Changing the minimum clears the ELR, even for a partition that has no other candidate.
             let mut partitions = world.image().topics().values().flat_map(|topic| topic.partitions.values());
             if partitions.all(|partition| partition.has_leader()) {
                 let value = Some(count.to_string());
@@ -206,9 +209,9 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
     }
 }
 
-/// More partitions than one batch may change: the restart is a metadata transaction.
+/// A restart that changes more partitions than fit in one batch uses metadata transactions.
 #[test]
-fn a_long_change_is_a_transaction() {
+fn a_change_larger_than_one_batch_is_a_transaction() {
     let mut world = World::running();
     world.create_topic("a", 6_000);
     world.create_topic("b", 6_000);
@@ -226,9 +229,10 @@ fn a_long_change_is_a_transaction() {
     assert_eq!(&world.replayed(), world.image());
 }
 
-/// Killed between registering and being unfenced: the log says fenced, the partitions are led.
+/// If a broker is killed after it registers and before it is unfenced, the log shows it as fenced while it
+/// still leads its partitions.
 #[test]
-fn a_kill_between_two_decisions_of_a_start_is_survived() {
+fn a_broker_recovers_from_a_kill_between_two_lifecycle_steps() {
     for stop_first in [false, true] {
         let mut world = World::running();
         world.create_topic("a", 2);
@@ -249,7 +253,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
 
     #[test]
-    fn whatever_is_asked(steps in prop::collection::vec(step(), 1..40)) {
+    fn invariants_hold_for_any_command_sequence(steps in prop::collection::vec(step(), 1..40)) {
         let mut world = World::running();
         let mut model = Model::default();
         for step in &steps {
@@ -268,7 +272,7 @@ proptest! {
         prop_assert_eq!(&world.replayed(), world.image());
     }
 
-    /// One node, as many restarts as it takes: it leads everything afterwards, in a new epoch.
+    /// However often a single node restarts, it leads every partition afterwards, in a new leader epoch.
     #[test]
     fn a_lone_node_leads_after_every_start(stops in prop::collection::vec(0..3u8, 1..8)) {
         let mut world = World::running();

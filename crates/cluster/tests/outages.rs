@@ -1,4 +1,4 @@
-//! Who may lead after brokers have died together, lost a directory or run out of space.
+//! Tests of leader election after brokers crash together, lose a directory or run out of disk space.
 
 use klamm_cluster::controller::{ControllerCommand, FeatureUpdate, RegisterBroker, UpdateFeatures};
 use klamm_cluster::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, KLAMM_FLUSHED};
@@ -15,12 +15,12 @@ fn flushing(process: &mut RegisterBroker) {
     process.node.features.insert(KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
 }
 
-/// Three in-sync replicas whose brokers flush what they acknowledge.
+/// Returns a cluster with three in-sync replicas whose brokers flush records before acknowledging them.
 fn flushed_cluster() -> World {
     let mut world = cluster();
     for node in [3, 2, 1] {
         start(&mut world, node, flushing);
-        alter(&mut world, &[1, 2, 3]).expect("in sync");
+        alter(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
     }
     world
 }
@@ -30,7 +30,8 @@ fn fence_silent(world: &mut World, node: i32, silent: &[i32]) {
 }
 
 fn withdraw(world: &mut World, node: i32, silent: &[i32]) {
-    let partitions = vec![(world.image().topic_by_name("a").expect("created").id, PartitionIndex(0))];
+    let partitions =
+        vec![(world.image().topic_by_name("a").expect("the topic exists").id, PartitionIndex(0))];
     world.ask(ControllerCommand::WithdrawReplicas(world.identity(NodeId(node)), partitions, nodes(silent)));
 }
 
@@ -68,7 +69,7 @@ fn a_replica_whose_directory_was_replaced_or_removed_is_not_elected() {
         configure(&mut world, &[TWO]);
         start(&mut world, 3, |process| process.directories.push(SECOND_DIRECTORY));
         place(&mut world, 3, SECOND_DIRECTORY);
-        alter(&mut world, &[1, 2, 3]).expect("in sync");
+        alter(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
         fence(&mut world, &[1, 2, 3]);
         let previous_epoch = was_clean.then_some(world.identity(NodeId(3)).epoch);
         start(&mut world, 3, |process| process.previous_epoch = previous_epoch);
@@ -114,7 +115,7 @@ fn full_disks_do_not_shrink_the_isr_below_its_minimum() {
 fn a_broker_with_a_full_disk_withdraws_unless_no_other_replica_can_lead() {
     let mut world = cluster();
     withdraw(&mut world, 1, &[2, 3]);
-    assert_eq!(partition(&world).leader, NodeId(1), "the others may be dead");
+    assert_eq!(partition(&world).leader, NodeId(1), "the other brokers may be dead");
     for node in 1..=3 {
         withdraw(&mut world, node, &[]);
     }

@@ -1,4 +1,5 @@
-//! A malformed ACL or credential fails alone; tokens are counted.
+//! Tests that an invalid ACL or credential fails without affecting the others, and that the number of
+//! delegation tokens is limited.
 
 use klamm_cluster::controller::{ControllerCommand, ControllerReply, ScramChange, TokenChange};
 use klamm_cluster::image::{AclEntry, DelegationToken, ScramCredential, Secret};
@@ -8,7 +9,7 @@ use klamm_protocol::time::WallMs;
 use crate::reassignment::cluster;
 
 #[test]
-fn a7_only_sound_acls_are_stored_and_each_once() {
+fn only_valid_acls_are_stored_and_duplicates_are_stored_once() {
     let acl = |(resource_type, name, pattern_type, principal): (i8, &str, i8, &str)| AclEntry {
         resource_type,
         resource_name: name.into(),
@@ -30,7 +31,7 @@ fn a7_only_sound_acls_are_stored_and_each_once() {
 }
 
 #[test]
-fn s5_only_sound_credentials_are_stored() {
+fn only_valid_scram_credentials_are_stored() {
     let secret = || Secret(vec![1].into());
     let change = |(user, mechanism, iterations): (&str, i8, i32)| ScramChange {
         user: user.to_owned(),
@@ -57,7 +58,7 @@ fn s5_only_sound_credentials_are_stored() {
 }
 
 #[test]
-fn a_requester_has_ten_thousand_tokens_at_most() {
+fn a_requester_is_limited_to_ten_thousand_tokens() {
     let mut world = cluster();
     let mut create = |id: i32, requester: &str| {
         let token = DelegationToken {
@@ -68,7 +69,8 @@ fn a_requester_has_ten_thousand_tokens_at_most() {
             max_timestamp_ms: 9,
             expiration_timestamp_ms: 9,
         };
-        let (id, change) = (id.to_string(), TokenChange::Create(token));
+        let id = id.to_string();
+        let change = TokenChange::Create(token);
         let reply = world.ask(ControllerCommand::ChangeToken { id, change, now: WallMs(0) });
         matches!(reply, ControllerReply::ChangeToken(Ok(_)))
     };

@@ -1,4 +1,4 @@
-//! Replicas move, and leaders return to their preferred brokers (C6, C7).
+//! Tests of partition reassignment and preferred leader election.
 
 use klamm_cluster::controller::{
     AlterPartitions, ControllerCommand, ControllerReply, CreateTopics, ElectLeaders, IsrRequest, IsrState,
@@ -16,7 +16,7 @@ pub fn nodes(ids: &[i32]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// Five brokers, and a partition on the first three, which 1 leads.
+/// Returns a cluster of five brokers with a partition on the first three, led by broker 1.
 pub fn cluster() -> World {
     let mut world = World::running();
     for node in 2..=5 {
@@ -29,7 +29,7 @@ pub fn cluster() -> World {
 }
 
 pub fn partition(world: &World) -> PartitionImage {
-    let topic = world.image().topic_by_name("a").expect("created");
+    let topic = world.image().topic_by_name("a").expect("the topic exists");
     PartitionImage::clone(&topic.partitions[&PARTITION])
 }
 
@@ -44,11 +44,11 @@ fn reassign(world: &mut World, replicas: Option<&[i32]>) -> Result<(), ErrorCode
     of_reply(world.ask(ControllerCommand::ReassignPartitions(command)))
 }
 
-/// The leader says who is in sync.
+/// Sends an ISR change from the partition's leader.
 pub fn alter(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
     let known = partition(world);
     let request = IsrRequest {
-        topic: world.image().topic_by_name("a").expect("created").id,
+        topic: world.image().topic_by_name("a").expect("the topic exists").id,
         partition: PARTITION,
         leader_epoch: known.leader_epoch,
         partition_epoch: known.partition_epoch,
@@ -63,7 +63,7 @@ pub fn alter(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
 }
 
 #[test]
-fn c2_c7_replicas_are_added_first_and_go_once_the_new_ones_are_in_sync() {
+fn old_replicas_are_removed_once_the_new_ones_are_in_sync() {
     let mut world = cluster();
     assert_eq!(reassign(&mut world, Some(&[4, 5, 3])), Ok(()));
     let moving = partition(&world);
@@ -71,9 +71,9 @@ fn c2_c7_replicas_are_added_first_and_go_once_the_new_ones_are_in_sync() {
     assert_eq!((moving.adding_replicas, moving.removing_replicas), (nodes(&[4, 5]), nodes(&[1, 2])));
     assert_eq!((moving.leader, moving.isr), (NodeId(1), nodes(&[1, 2, 3])));
     assert!(alter(&mut world, &[1, 2, 3, 4]).is_ok());
-    assert!(!partition(&world).adding_replicas.is_empty(), "one is missing");
+    assert!(!partition(&world).adding_replicas.is_empty(), "replica 5 is not in sync yet");
 
-    // The leader is among those that go.
+    // The leader is one of the replicas being removed.
     let before = partition(&world).leader_epoch;
     assert_eq!(alter(&mut world, &[1, 2, 3, 4, 5]), Err(ErrorCode::NewLeaderElected));
     let moved = partition(&world);
@@ -84,7 +84,7 @@ fn c2_c7_replicas_are_added_first_and_go_once_the_new_ones_are_in_sync() {
 }
 
 #[test]
-fn c3_c7_a_reassignment_can_be_taken_back_and_fewer_replicas_are_there_at_once() {
+fn a_reassignment_can_be_cancelled_and_removing_replicas_completes_immediately() {
     let mut world = cluster();
     assert_eq!(reassign(&mut world, None), Err(ErrorCode::NoReassignmentInProgress));
     assert_eq!(reassign(&mut world, Some(&[1, 4])), Ok(()));
@@ -97,12 +97,16 @@ fn c3_c7_a_reassignment_can_be_taken_back_and_fewer_replicas_are_there_at_once()
     assert_eq!(reassign(&mut world, Some(&[1, 2])), Ok(()));
     let fewer = partition(&world);
     assert_eq!((fewer.replicas, fewer.isr, fewer.leader), (nodes(&[1, 2]), nodes(&[1, 2]), NodeId(1)));
-    assert_eq!(fewer.leader_epoch.0, before.0 + 1, "who has gone must not follow in this epoch");
+    assert_eq!(
+        fewer.leader_epoch.0,
+        before.0 + 1,
+        "a removed replica must not keep following in the same leader epoch"
+    );
     assert_eq!(reassign(&mut world, Some(&[1, 9])), Err(ErrorCode::InvalidReplicaAssignment));
 }
 
 #[test]
-fn c6_leaders_return_to_their_preferred_brokers() {
+fn leadership_returns_to_the_preferred_replica() {
     let mut world = cluster();
     let elect = |world: &mut World, is_unclean| {
         let partitions = Some(vec![("a".to_owned(), PARTITION)]);
@@ -116,7 +120,7 @@ fn c6_leaders_return_to_their_preferred_brokers() {
     assert_eq!(elect(&mut world, true), Err(ErrorCode::ElectionNotNeeded));
     world.ask(ControllerCommand::UnfenceBroker(first));
     world.ask(ControllerCommand::BalanceLeaders);
-    assert_eq!(partition(&world).leader, NodeId(2), "it is not in sync");
+    assert_eq!(partition(&world).leader, NodeId(2), "broker 1 is not in sync yet");
     assert!(alter(&mut world, &[2, 3, 1]).is_ok());
     world.ask(ControllerCommand::BalanceLeaders);
     assert_eq!(partition(&world).leader, NodeId(1));

@@ -1,5 +1,5 @@
-//! Whatever an image holds, its snapshot gives an equal image; whatever a record holds, its
-//! bytes give an equal record.
+//! Property tests that any image round-trips through a snapshot, and that any record round-trips through its
+//! encoding.
 
 use bytes::Bytes;
 use klamm_cluster::features::MetadataVersion;
@@ -15,13 +15,14 @@ use klamm_protocol::wire::arbitrary::arbitrary;
 use klamm_protocol::wire::{Message, WireStr};
 use proptest::prelude::*;
 
-/// Few ids and names, so that records meet.
+/// Returns an id, a UUID and a name from a small set, so that records refer to the same entities.
 fn few(seed: u64) -> (i32, Uuid, WireStr) {
     let small = seed % 4;
     (small as i32, Uuid(u128::from(small) + 1_000), WireStr::from(format!("name-{small}")))
 }
 
-/// A record of any kind. Values are invented; ids and names are few, versions the newest.
+/// Generates a record of any type in its newest version, with arbitrary values and with ids and names from a
+/// small set.
 pub fn any_record() -> impl Strategy<Value = MetadataRecord> {
     (0..27u8, any::<u64>(), any::<u64>()).prop_map(|(kind, seed, other)| {
         let (id, uuid, name) = few(seed);
@@ -74,7 +75,7 @@ pub fn applied(records: &[MetadataRecord]) -> MetadataImage {
 
 proptest! {
     #[test]
-    fn a_snapshot_gives_its_image(records in prop::collection::vec(any_record(), 0..80)) {
+    fn an_image_round_trips_through_a_snapshot(records in prop::collection::vec(any_record(), 0..80)) {
         let image = applied(&records);
         let of_image = records_of(&image);
         prop_assert_eq!(&image_of(image.next_offset(), &of_image), &image);
@@ -86,7 +87,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_gives_its_bytes_and_back(record in any_record()) {
+    fn a_record_round_trips_through_its_encoding(record in any_record()) {
         let bytes = record.encode(MetadataVersion::LATEST).unwrap();
         prop_assert_eq!(MetadataRecord::decode(Some(Bytes::from(bytes))).unwrap(), record);
     }
@@ -100,7 +101,8 @@ proptest! {
         let plain = |records: Vec<MetadataRecord>| -> Vec<MetadataRecord> {
             records.into_iter().filter(|record| !matches!(record.api_key(), 23..=25)).collect()
         };
-        let (before, within) = (plain(before), plain(within));
+        let before = plain(before);
+        let within = plain(within);
         let mut replay = Replay::default();
         let mut at = Offset(0);
         let mut apply = |replay: &mut Replay, record: &MetadataRecord| {
@@ -127,9 +129,9 @@ proptest! {
         prop_assert_eq!(replay.image().next_offset().0 as usize, before.len() + within.len() + 2);
     }
 
-    /// What the delta does not name did not change.
+    /// Anything that the delta does not list is unchanged.
     #[test]
-    fn a_delta_names_every_change(
+    fn a_delta_lists_every_change(
         before in prop::collection::vec(any_record(), 0..40),
         after in prop::collection::vec(any_record(), 0..10),
     ) {

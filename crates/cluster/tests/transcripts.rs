@@ -1,4 +1,4 @@
-//! Conversations with the controller: what is asked, which records follow, what is answered.
+//! Transcripts of the controller's commands, the records that they produce, and the replies.
 
 use crate::world::{NODE, World, new_topic, registration};
 use insta::assert_snapshot;
@@ -21,7 +21,7 @@ fn a_fresh_node_starts() {
 }
 
 #[test]
-fn a_topic_lives_through_a_clean_restart() {
+fn a_topic_survives_a_clean_restart() {
     let mut world = World::running();
     world.create_topic("a", 2);
     let previous_epoch = world.stop(world.identity(NODE));
@@ -32,7 +32,7 @@ fn a_topic_lives_through_a_clean_restart() {
 }
 
 #[test]
-fn a_topic_lives_through_a_kill() {
+fn a_topic_survives_a_kill() {
     let mut world = World::running();
     world.create_topic("a", 2);
     let killed = world.topic("a");
@@ -41,8 +41,8 @@ fn a_topic_lives_through_a_kill() {
     assert_snapshot!(format!("{killed}\n{}{}", world.take_transcript(), world.topic("a")));
 }
 
-/// The clean shutdown file is deleted before the first write, so a kill right after finds a
-/// log that was stopped cleanly and no file that says so.
+/// The clean shutdown file is deleted before the first write. If the process is killed right after that, the
+/// next start finds a cleanly closed log but no file to prove it.
 #[test]
 fn a_kill_while_starting_after_a_clean_stop_elects_the_last_known_leader() {
     let mut world = World::running();
@@ -54,7 +54,7 @@ fn a_kill_while_starting_after_a_clean_stop_elects_the_last_known_leader() {
 }
 
 #[test]
-fn topics_are_refused_one_by_one() {
+fn invalid_topics_are_rejected_individually() {
     let mut world = World::running();
     world.create_topic("taken", 1);
     world.create_topic("with.dot", 1);
@@ -105,7 +105,7 @@ fn topics_are_refused_one_by_one() {
 }
 
 #[test]
-fn topics_grow_and_go() {
+fn topics_are_expanded_and_deleted() {
     let mut world = World::running();
     world.create_topic("a", 1);
     world.take_transcript();
@@ -149,11 +149,11 @@ fn internal_topics_keep_their_partitions() {
             let ControllerReply::CreatePartitions(results) =
                 world.ask(ControllerCommand::CreatePartitions(command))
             else {
-                panic!("another reply")
+                panic!("unexpected reply")
             };
-            let error = results[0].1.as_ref().expect_err("refused");
+            let error = results[0].1.as_ref().expect_err("the request is invalid");
             assert_eq!(error.code, ErrorCode::InvalidPartitions);
-            assert!(error.message.as_ref().unwrap().contains("keeps its 2 partition(s)"), "{error:?}");
+            assert!(error.message.as_ref().unwrap().contains("must keep its 2 partition(s)"), "{error:?}");
         }
     }
 }
@@ -204,7 +204,7 @@ fn configuration_is_altered() {
 }
 
 #[test]
-fn producer_ids_come_in_blocks_and_only_to_the_living() {
+fn producer_ids_are_allocated_in_blocks_and_only_to_the_current_broker_epoch() {
     let mut world = World::running();
     let broker = world.identity(NODE);
     world.take_transcript();
@@ -218,7 +218,7 @@ fn producer_ids_come_in_blocks_and_only_to_the_living() {
 }
 
 #[test]
-fn a_list_does_not_grow_beyond_what_a_record_holds() {
+fn a_list_config_cannot_grow_beyond_the_record_string_limit() {
     let mut world = World::running();
     world.create_topic("t", 1);
     let resource = ConfigResource::topic("t");

@@ -1,6 +1,7 @@
-//! Rights as Kafka's StandardAuthorizer decides them.
+//! Authorization with the same semantics as Kafka's StandardAuthorizer.
 //!
-//! **Invariant:** an answer depends on the ACLs as they are, not on how the index got there (CVE-2024-27309).
+//! **Invariant:** a decision depends only on the current ACLs, not on the sequence of updates that built the
+//! index (CVE-2024-27309).
 
 use core::net::IpAddr;
 use std::collections::BTreeSet;
@@ -14,32 +15,34 @@ use klamm_cluster::image::AclEntry;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::ordered::CollectOrdered;
 
-/// ACLs by their id, as the metadata has them.
+/// ACLs by id, as stored in the metadata image.
 pub type Acls = OrdMap<Uuid, Arc<AclEntry>>;
 
-/// The ACLs of one name or prefix, by principal.
+/// The ACLs for one resource name or prefix, by principal.
 type Bucket = OrdMap<Arc<str>, Vec<Arc<AclEntry>>>;
 
-/// Who asks, and from where.
+/// The principal and address of the client that made a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asker {
-    /// `TYPE:NAME`.
+    /// The principal, in the form `TYPE:NAME`.
     pub principal: String,
-    /// It has logged in by a delegation token.
+    /// Whether the client authenticated with a delegation token.
     pub is_delegate: bool,
     ip: IpAddr,
     host: String,
 }
 
 impl Asker {
-    /// The principal of who has not said who they are.
+    /// The principal of an unauthenticated client.
     pub const ANONYMOUS: &str = "User:ANONYMOUS";
-    /// The lag monitor in the broker's process, which may look at everything and change nothing. No login gives its type.
+    /// The principal of the broker's in-process lag monitor, which may read and describe everything but
+    /// change nothing. No authentication mechanism produces this principal type.
     pub const MONITOR: &str = "Klamm:monitor";
-    /// The schema registry in the broker's process, which may also create a topic and write to it.
+    /// The principal of the broker's in-process schema registry, which may also create topics and write to
+    /// them.
     pub const REGISTRY: &str = "Klamm:registry";
 
-    /// `principal` at `ip`.
+    /// Creates the identity of `principal` connecting from `ip`.
     #[must_use]
     pub fn new(principal: String, ip: IpAddr) -> Self {
         let ip = ip.to_canonical();
@@ -50,19 +53,19 @@ impl Asker {
         Self { principal, is_delegate: false, ip, host }
     }
 
-    /// The principal without its type.
+    /// Returns the principal without its type.
     #[must_use]
     pub fn name(&self) -> &str {
         self.principal.split_once(':').map_or("", |(_, name)| name)
     }
 
-    /// The address.
+    /// Returns the client's IP address.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
         self.ip
     }
 
-    /// The address as Java writes it, which is what ACLs are written for (A3).
+    /// Returns the address as Java formats it, which is the form that ACL hosts are compared with.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -78,18 +81,18 @@ impl Asker {
     }
 }
 
-/// Decides by a set of ACLs. A clone is cheap.
+/// Authorizes operations against a set of ACLs. Cloning is cheap.
 #[derive(Clone)]
 pub struct Authorizer {
     super_users: Arc<BTreeSet<String>>,
     allows_without_acl: bool,
     acls: Acls,
-    /// By resource type and by the length of the prefix; a name that is literal has none.
+    /// The ACLs by resource type and prefix length. The length is `None` for literal names.
     index: OrdMap<(i8, Option<usize>), OrdMap<Arc<str>, Bucket>>,
 }
 
 impl Authorizer {
-    /// Without ACLs, by `super.users` and `allow.everyone.if.no.acl.found`.
+    /// Creates an authorizer without ACLs from `super.users` and `allow.everyone.if.no.acl.found`.
     #[must_use]
     pub fn new(super_users: &str, allows_without_acl: bool) -> Self {
         let super_users =
@@ -102,13 +105,15 @@ impl Authorizer {
         }
     }
 
-    /// Whether it decides by exactly these ACLs; a copy of them counts for others.
+    /// Returns whether the authorizer uses exactly this map of ACLs. The comparison is by identity, so an
+    /// equal but separately built map counts as different.
     #[must_use]
     pub fn follows(&self, acls: &Acls) -> bool {
         self.acls.ptr_eq(acls) || self.acls.is_empty() && acls.is_empty()
     }
 
-    /// The same for other ACLs, at the cost of what they differ in.
+    /// Returns an authorizer with the same settings for `acls`. The cost is proportional to the difference
+    /// between the old and new ACLs.
     #[must_use]
     pub fn following(&self, acls: &Acls) -> Self {
         let mut next = Self { acls: acls.clone(), ..self.clone() };
@@ -119,25 +124,31 @@ impl Authorizer {
                 DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
             };
             if let Some(old) = old {
-                next.change(old, |all| drop(all.iter().position(|acl| acl == old).map(|at| all.remove(at))));
+                next.update_index(old, |all| {
+                    drop(all.iter().position(|acl| acl == old).map(|at| all.remove(at)))
+                });
             }
             if let Some(new) = new {
-                next.change(new, |all| all.push(new.clone()));
+                next.update_index(new, |all| all.push(new.clone()));
             }
         }
         next
     }
 
-    /// Whether `super.users` names this principal.
+    /// Returns whether `super.users` lists this principal.
     #[must_use]
     pub fn is_super_user(&self, principal: &str) -> bool {
         self.super_users.contains(principal)
     }
 
-    /// Whether `asker` may do `operation` to a resource (A1 to A5).
+    /// Checks whether `client` may perform `operation` on a resource.
+    ///
+    /// Super users are always allowed. Otherwise any applicable DENY takes precedence over any ALLOW.
+    /// `allow.everyone.if.no.acl.found` applies only if no ACL, for any principal or operation, covers the
+    /// resource.
     ///
     /// # Errors
-    /// The ACL that denies it, or none if nothing allows it.
+    /// Returns the ACL that denies the operation, or `None` if no ACL allows it.
     pub fn check<'a>(
         &'a self,
         asker: &'a Asker,
@@ -160,7 +171,8 @@ impl Authorizer {
         if self.is_super_user(&asker.principal) {
             return Ok(());
         }
-        let (mut is_covered, mut is_allowed) = (false, false);
+        let mut is_covered = false;
+        let mut is_allowed = false;
         for bucket in self.covering(kind, name) {
             is_covered = true;
             for acl in asker.rules(bucket) {
@@ -174,10 +186,12 @@ impl Authorizer {
         if is_allowed || !is_covered && self.allows_without_acl { Ok(()) } else { Err(None) }
     }
 
-    /// Whether there may be any topic that `asker` can write to (A6).
+    /// Returns whether `client` may be able to write to at least one topic, which requires an ALLOW that no
+    /// DENY dominates.
     #[must_use]
     pub fn may_write_some_topic(&self, asker: &Asker) -> bool {
-        let (kind, write) = (ResourceType::Topic, Operation::Write);
+        let kind = ResourceType::Topic;
+        let write = Operation::Write;
         let is_dominated = |allow: &AclEntry| {
             let rules = self.covering(kind, &allow.resource_name).flat_map(|bucket| asker.rules(bucket));
             rules.filter(|acl| acl.permission_type != ALLOW && names(acl, write)).any(|deny| {
@@ -188,7 +202,7 @@ impl Authorizer {
             .of_kind(kind)
             .flat_map(|(_, buckets)| buckets.values())
             .flat_map(|bucket| asker.rules(bucket));
-        // The name that Kafka asks for, which settles super users and resources without an ACL.
+        // Kafka checks this topic name first. That handles super users and resources without an ACL.
         self.check(asker, write, kind, "hardcode").is_ok()
             || own.any(|acl| acl.permission_type == ALLOW && names(acl, write) && !is_dominated(acl))
     }
@@ -210,8 +224,9 @@ impl Authorizer {
         found.flatten()
     }
 
-    /// What is left empty goes: a bucket by itself closes a resource (A5).
-    fn change(&mut self, acl: &AclEntry, change: impl FnOnce(&mut Vec<Arc<AclEntry>>)) {
+    /// Updates the index entry for `acl` and removes any containers left empty. An empty bucket must not
+    /// remain, because its presence alone would disable `allow.everyone.if.no.acl.found` for the resource.
+    fn update_index(&mut self, acl: &AclEntry, change: impl FnOnce(&mut Vec<Arc<AclEntry>>)) {
         let key = (acl.resource_type, (acl.pattern_type == PREFIXED).then_some(acl.resource_name.len()));
         let buckets = self.index.entry(key).or_default();
         let bucket = buckets.entry(acl.resource_name.clone()).or_default();
@@ -251,26 +266,28 @@ mod tests {
     use super::*;
 
     fn acl() -> impl Strategy<Value = Arc<AclEntry>> {
-        let (who, from) = (
-            select(&["User:a", "User:b", "User:*"][..]),
-            select(&["*", "10.0.0.1", "10.0.0.9/24", "::/0"][..]),
-        );
-        (2..=3i8, "[aä*]{1,3}", LITERAL..=PREFIXED, who, from, 2..=11i8, DENY..=ALLOW).prop_map(|it| {
-            let (resource_type, name, pattern_type, principal, host, operation, permission_type) = it;
-            let (resource_name, principal, host) = (name.into(), principal.into(), host.into());
-            Arc::new(AclEntry {
-                resource_type,
-                resource_name,
-                pattern_type,
-                principal,
-                host,
-                operation,
-                permission_type,
-            })
-        })
+        let principals = select(&["User:a", "User:b", "User:*"][..]);
+        let hosts = select(&["*", "10.0.0.1", "10.0.0.9/24", "::/0"][..]);
+        (2..=3i8, "[aä*]{1,3}", LITERAL..=PREFIXED, principals, hosts, 2..=11i8, DENY..=ALLOW).prop_map(
+            |it| {
+                let (resource_type, name, pattern_type, principal, host, operation, permission_type) = it;
+                let resource_name = name.into();
+                let principal = principal.into();
+                let host = host.into();
+                Arc::new(AclEntry {
+                    resource_type,
+                    resource_name,
+                    pattern_type,
+                    principal,
+                    host,
+                    operation,
+                    permission_type,
+                })
+            },
+        )
     }
 
-    /// For `User:a` at 10.0.0.2.
+    /// The reference decision for `User:a` at 10.0.0.2, computed by a linear scan.
     fn by_a_plain_list(acls: &Acls, by_default: bool, operation: i8, name: &str) -> bool {
         let covering = || {
             acls.values().filter(|acl| acl.resource_type == 2).filter(|acl| match acl.pattern_type {
@@ -291,14 +308,15 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn a2_a4_a5_a9_cve_2024_27309_the_index_says_what_a_plain_list_says(
+        fn the_index_agrees_with_a_linear_scan_cve_2024_27309(
             changes in prop::collection::vec((0..12u128, prop::option::weighted(0.7, acl()), "[aä*]{0,4}"), 0..80),
             by_default: bool,
             other in acl(),
         ) {
             let asker = Asker::new("User:a".to_owned(), "::ffff:10.0.0.2".parse().unwrap());
-            let (mut acls, mut authorizer) = (Acls::new(), Authorizer::new("User:root", by_default));
-            // Others between them, so that the maps have several levels.
+            let mut acls = Acls::new();
+            let mut authorizer = Authorizer::new("User:root", by_default);
+            // Interleave unrelated ACLs so that the trees have several levels.
             for id in 0..600 {
                 acls.insert(Uuid(2 * id + 1), Arc::new(AclEntry { resource_type: 5, ..AclEntry::clone(&other) }));
             }
@@ -314,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a1_a3_super_users_are_text_and_hosts_are_javas() {
+    fn super_users_are_compared_as_text_and_hosts_use_java_formatting() {
         let authorizer = Authorizer::new(" User:CN=a,O=b ; User:c;", false);
         assert_eq!(
             ["User:CN=a,O=b", "User:c", "User:C", ""].map(|user| authorizer.is_super_user(user)),

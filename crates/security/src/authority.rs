@@ -1,4 +1,5 @@
-//! A certificate authority of a broker's own, for who has none. All keys are ECDSA P-256, all texts PEM.
+//! A built-in certificate authority for deployments that have none. All keys are ECDSA P-256, and all keys
+//! and certificates are PEM-encoded.
 
 use std::time::Duration;
 
@@ -8,27 +9,28 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, Error, IsCa, Issuer, Ke
 const AUTHORITY_DAYS: u64 = 3_650;
 const CERTIFICATE_DAYS: u64 = 365;
 
-/// A new authority: its key, and its certificate.
+/// Creates a certificate authority and returns its key and its certificate.
 ///
 /// # Errors
-/// No key can be made.
+/// Returns an error if the key cannot be generated.
 pub fn found(now: WallMs) -> Result<(String, String), Error> {
     let key = KeyPair::generate()?;
     Ok((key.serialize_pem(), of_authority(now)?.self_signed(&key)?.pem()))
 }
 
-/// A new key with a certificate for these host names and addresses, in one text.
+/// Generates a key and a certificate for the given host names and addresses, and returns both in one PEM
+/// string.
 ///
 /// # Errors
-/// The authority's key cannot be read, or a name is none.
+/// Returns an error if the authority's key cannot be parsed or a name is invalid.
 pub fn issue(
     authority_key: &str,
     common_name: &str,
     names: Vec<String>,
     now: WallMs,
 ) -> Result<String, Error> {
-    let (issuer, key) =
-        (Issuer::new(of_authority(now)?, KeyPair::from_pem(authority_key)?), KeyPair::generate()?);
+    let issuer = Issuer::new(of_authority(now)?, KeyPair::from_pem(authority_key)?);
+    let key = KeyPair::generate()?;
     let mut parameters = parameters(common_name, names, now, CERTIFICATE_DAYS)?;
     parameters.use_authority_key_identifier_extension = true;
     Ok(key.serialize_pem() + &parameters.signed_by(&key, &issuer)?.pem())
@@ -50,8 +52,8 @@ fn parameters(
     let mut parameters = CertificateParams::new(names)?;
     parameters.distinguished_name.push(DnType::CommonName, common_name);
     let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(now.0.unsigned_abs());
-    // From yesterday on: a client's clock may be behind.
-    (parameters.not_before, parameters.not_after) =
-        (now - Duration::from_hours(24), now + Duration::from_hours(24 * days));
+    // Start the validity period a day early, because a client's clock may be slow.
+    parameters.not_before = now - Duration::from_hours(24);
+    parameters.not_after = now + Duration::from_hours(24 * days);
     Ok(parameters)
 }

@@ -1,8 +1,10 @@
-//! Who is at the other end, and what they may do: key stores, TLS, SASL, ACLs, quotas.
+//! Authentication and authorization: key stores, TLS, SASL, ACLs and quotas.
 //!
-//! No I/O: files come as bytes, nonces and the time as arguments. Each exchange has both halves here, since nodes log in to
-//! each other. Nothing is ever loaded by a class name. Rules by number are those of the tests that name them.
-//! Only rustls and new keys take the system's randomness and clock themselves.
+//! This crate does no I/O. Files are passed in as bytes, and nonces and the time are arguments. Only rustls
+//! and key generation use the system's random source and clock directly.
+//!
+//! The crate implements both the client and the server side of each exchange, because nodes authenticate to
+//! each other. Nothing is ever loaded by class name.
 
 #[cfg(feature = "server")]
 pub mod acl;

@@ -1,4 +1,5 @@
-//! A controller with a log in memory: every decision is applied at once and kept as bytes.
+//! A test harness with a controller and an in-memory log. Every decision is applied immediately and also
+//! stored in encoded form.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use klamm_cluster::replay::Replay;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, Offset, Uuid};
 use klamm_protocol::time::WallMs;
 
-/// The node of a one-node cluster.
+/// The node of a single-node cluster.
 pub const NODE: NodeId = NodeId(1);
 
-/// A controller, its log, and what was said.
+/// A controller, its log, and a transcript of commands and replies.
 pub struct World {
     pub controller: Controller,
     pub log: Vec<(Offset, MetadataRecord)>,
@@ -41,7 +42,7 @@ impl World {
         }
     }
 
-    /// A bootstrapped cluster of one node that runs.
+    /// Returns a bootstrapped cluster with one running node.
     pub fn running() -> Self {
         let mut world = Self::empty();
         world.ask(ControllerCommand::Bootstrap(None));
@@ -53,7 +54,8 @@ impl World {
         self.controller.image()
     }
 
-    /// Asks, applies what is decided, and notes both.
+    /// Runs a command, applies the resulting records, and adds the command, records and reply to the
+    /// transcript.
     pub fn ask(&mut self, command: ControllerCommand) -> ControllerReply {
         writeln!(self.transcript, "> {command:?}").unwrap();
         let base = self.image().next_offset();
@@ -81,7 +83,7 @@ impl World {
         reply
     }
 
-    /// Registers and unfences a node, as its process does when it starts.
+    /// Registers and unfences a node, as its process does at startup.
     pub fn start(&mut self, node: NodeId, previous_epoch: Option<BrokerEpoch>) -> BrokerIdentity {
         let broker = self.register(node, previous_epoch);
         self.ask(ControllerCommand::UnfenceBroker(broker));
@@ -105,7 +107,7 @@ impl World {
         BrokerIdentity { node, epoch }
     }
 
-    /// Stops a node cleanly; gives what its clean shutdown file would say.
+    /// Stops a node cleanly and returns the epoch that its clean shutdown file would contain.
     pub fn stop(&mut self, broker: BrokerIdentity) -> Option<BrokerEpoch> {
         self.ask(ControllerCommand::BeginControlledShutdown(broker));
         self.ask(ControllerCommand::FenceBroker(broker));
@@ -113,23 +115,25 @@ impl World {
     }
 
     pub fn identity(&self, node: NodeId) -> BrokerIdentity {
-        BrokerIdentity { node, epoch: self.image().broker(node).expect("registered").epoch }
+        BrokerIdentity { node, epoch: self.image().broker(node).expect("the broker is registered").epoch }
     }
 
     pub fn create_topic(&mut self, name: &str, partition_count: i32) -> ControllerReply {
         self.ask(create_topic(name, partition_count))
     }
 
-    /// Everything since the last call.
+    /// Returns the transcript since the last call.
     pub fn take_transcript(&mut self) -> String {
         std::mem::take(&mut self.transcript)
     }
 
-    /// The image that the log's bytes give.
+    /// Returns the image that results from decoding and replaying the log.
     pub fn replayed(&self) -> MetadataImage {
         let mut replay = Replay::default();
         for batch in decode_batches(&Bytes::copy_from_slice(&self.bytes)) {
-            let BatchContent::Records(records) = batch.unwrap().content else { panic!("no control records") };
+            let BatchContent::Records(records) = batch.unwrap().content else {
+                panic!("the log must not contain control records")
+            };
             for (at, record) in &records {
                 replay.apply(*at, record);
             }
@@ -137,7 +141,7 @@ impl World {
         replay.image().clone()
     }
 
-    /// The partitions of a topic, one a line.
+    /// Describes the partitions of a topic, one per line.
     pub fn topic(&self, name: &str) -> String {
         let topic = self.image().topic_by_name(name).expect("the topic exists");
         let mut text = String::new();
@@ -197,7 +201,7 @@ pub fn directory(node: NodeId) -> DirectoryId {
     DirectoryId(Uuid(1_000 + node.0 as u128))
 }
 
-/// A record with only what differs from the defaults of its kind's lists.
+/// Formats a record, omitting the listed fields when they have their default values.
 fn shown(record: &MetadataRecord) -> String {
     let text = format!("{record:?}");
     let mut text = text.replace(", removing_replicas: [], adding_replicas: []", "");
