@@ -1,11 +1,12 @@
-//! Numbers and names as people read them.
+//! Formats numbers and names for display.
 
 use std::borrow::Cow;
 
-/// The longest label or client name in metrics and in Burrow's API. Every topic name fits.
+/// The maximum length of a label or client name in metrics and in Burrow's API. Every topic name fits.
 const LABEL_BYTES_MAX: usize = 256;
 
-/// A name that a client has chosen, short enough to repeat for every partition. A hash keeps long names apart.
+/// Truncates a client-chosen name so that it can be repeated for every partition. A hash suffix keeps long
+/// names distinct.
 pub(crate) fn label(name: &str) -> Cow<'_, str> {
     if name.len() <= LABEL_BYTES_MAX {
         return name.into();
@@ -42,13 +43,13 @@ pub(crate) fn size(bytes: i64) -> String {
     }
 }
 
-/// `1 record`, `1,200 records`.
+/// Formats a count with its noun, such as `1 record` or `1,200 records`.
 pub(crate) fn counted(count: impl TryInto<i64>, noun: &str) -> String {
     let count = count.try_into().unwrap_or(i64::MAX);
     format!("{} {noun}{}", grouped(count), if count == 1 { "" } else { "s" })
 }
 
-/// At most so many bytes of it, and a mark where there is more.
+/// Truncates `text` to at most `bytes_max` bytes, and appends an ellipsis if anything was removed.
 pub(crate) fn beginning(text: &str, bytes_max: usize) -> String {
     format!(
         "{}{}",

@@ -1,6 +1,7 @@
-//! The API's errors. Clients try a status of 5xx again, so none of those is for a mistake of the caller's.
+//! The errors of the REST API. Clients retry 5xx responses, so an error that the caller caused never has such
+//! a status.
 
-/// `error_code`; its first three digits are the HTTP status.
+/// The `error_code` of a response. Its first three digits are the HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     BadRequest = 400,
@@ -32,7 +33,7 @@ pub enum Code {
     TimedOut = 50002,
 }
 
-/// What a request is answered with instead.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
@@ -55,7 +56,7 @@ impl Code {
     }
 }
 
-/// Returns that error, with a message as `format!` makes it.
+/// Returns early with the given error code and a message in `format!` syntax.
 macro_rules! refuse {
     ($code:ident, $($message:tt)+) => {
         return Err($crate::error::Code::$code.because(format_args!($($message)+)))

@@ -1,8 +1,10 @@
-//! A schema registry with Confluent's REST API and its topic `_schemas`.
+//! A schema registry that is compatible with Confluent's REST API and its `_schemas` topic.
 //!
-//! A [`Registry`] is a client of its cluster, also within a broker. `state` decides and is pure, `store` keeps the topic,
-//! `http` has the routes. Any number of registries serve one topic: there is no election and no forwarding, as the
-//! partition takes one decision for each state (ADR 0023).
+//! A [`Registry`] is a client of its cluster, even when it runs inside a broker. `state` makes all decisions
+//! and does no I/O, `store` reads and writes the topic, and `http` serves the routes.
+//!
+//! Any number of registries can serve the same topic. There is no leader election and no forwarding, because
+//! the partition accepts only one decision for each state (ADR 0023).
 
 mod registry;
 mod remote;

@@ -1,6 +1,7 @@
-//! Cookies, form tokens, and the logins behind them.
+//! Login sessions, cookies and form tokens.
 //!
-//! Only a login takes memory. Before it a browser has a cookie of random bits, to which its tokens are bound by a keyed hash.
+//! Only a login uses memory on the server. Before logging in, a browser has a cookie with a random value, to
+//! which its form tokens are bound by an HMAC.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +18,7 @@ const SESSIONS_MAX: usize = 1_000;
 pub(crate) struct Sessions {
     seal: Seal,
     began: Instant,
-    /// By a hash of cluster and id.
+    /// The sessions, keyed by an HMAC of the cluster name and the session id.
     all: Mutex<BTreeMap<String, Session>>,
 }
 
@@ -35,15 +36,18 @@ impl Default for Sessions {
 
 impl Sessions {
     fn alive(&self) -> MutexGuard<'_, BTreeMap<String, Session>> {
-        let (mut all, now) = (self.all.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         all.retain(|_, it| now - it.used < IDLE_MAX && now - it.began < AGE_MAX);
         all
     }
 
-    /// Gives its id.
+    /// Creates a session and returns its id.
     pub(super) fn begin(&self, cluster: &str, credential: Credential) -> String {
-        let (mut all, id, now) = (self.alive(), Seal::random(), Instant::now());
-        // Who logs in again and again pushes their own out first.
+        let mut all = self.alive();
+        let id = Seal::random();
+        let now = Instant::now();
+        // A user who logs in repeatedly evicts their own sessions first.
         let oldest =
             all.iter().min_by_key(|(_, it)| (it.credential != credential, it.used)).map(|it| it.0.clone());
         if let Some(oldest) = oldest.filter(|_| all.len() == SESSIONS_MAX) {
@@ -57,7 +61,8 @@ impl Sessions {
         self.alive().remove(&self.seal.of(&["session", cluster, id]));
     }
 
-    /// A page that refreshes itself is no sign that anybody is there.
+    /// Returns the credential of a session and marks the session as used. An automatic page refresh does not
+    /// count as use.
     pub(super) fn credential(&self, cluster: &str, id: &str, headers: &HeaderMap) -> Option<Credential> {
         let mut all = self.alive();
         let session = all.get_mut(&self.seal.of(&["session", cluster, id]))?;
@@ -67,13 +72,14 @@ impl Sessions {
         Some(session.credential.clone())
     }
 
-    /// For the forms of the browser that has the cookie `id`.
+    /// Returns a form token for the browser whose cookie has the value `id`.
     pub(super) fn token(&self, id: &str) -> String {
         self.token_at(id, self.began.elapsed().as_secs() / 3_600)
     }
 
     pub(super) fn is_token(&self, id: &str, token: &str) -> bool {
-        let (hour, sealed) = (self.began.elapsed().as_secs() / 3_600, self.seal.of(&[token]));
+        let hour = self.began.elapsed().as_secs() / 3_600;
+        let sealed = self.seal.of(&[token]);
         (hour.saturating_sub(AGE_MAX.as_secs() / 3_600)..=hour)
             .any(|hour| self.seal.of(&[&self.token_at(id, hour)]) == sealed)
     }
@@ -83,7 +89,9 @@ impl Sessions {
     }
 }
 
-/// That of a cluster's session, or without one that of the forms. Browsers share cookies between ports.
+/// The session cookie of a cluster or, without a cluster, the cookie for form tokens.
+///
+/// The name includes the port, because browsers share cookies between the ports of a host.
 pub(super) struct Cookie {
     name: String,
     is_secure: bool,
@@ -121,10 +129,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_session_ends_unused_or_old_and_a_token_fits_one_browser_for_half_a_day() {
-        let (sessions, by_hand) = (Sessions::default(), HeaderMap::new());
+    async fn sessions_expire_when_idle_or_old_and_tokens_are_valid_for_one_browser_for_half_a_day() {
+        let sessions = Sessions::default();
+        let by_hand = HeaderMap::new();
         let by_script = HeaderMap::from_iter([("klamm-refresh".parse().unwrap(), 1.into())]);
-        let [used, left] = [(); 2].map(|()| sessions.begin("a", Credential::Token(String::new())));
+        let used = sessions.begin("a", Credential::Token(String::new()));
+        let left = sessions.begin("a", Credential::Token(String::new()));
         let token = sessions.token(&used);
         assert!(sessions.credential("b", &used, &by_hand).is_none() && !sessions.is_token(&left, &token));
         for minutes in (0..900).step_by(20) {

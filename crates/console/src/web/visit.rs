@@ -1,4 +1,4 @@
-//! One request of somebody who is let in, and the ways in which it can end.
+//! The context of one authenticated request, and the ways in which a page handler can end.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,35 +17,38 @@ use crate::survey::rows::Survey;
 use crate::survey::sight::is_denial;
 
 const ROWS_MAX: usize = 100;
-/// A broker hears of a change a moment after the controller has answered.
+/// How long to wait for a change to become visible. Brokers learn of a change shortly after the controller
+/// has responded.
 const SETTLING: Duration = Duration::from_secs(2);
 
 pub(super) struct Visit<'a> {
     pub(super) name: &'a str,
     pub(super) cluster: &'a Cluster,
-    /// Below the cluster.
+    /// The path segments after the cluster name.
     pub(super) path: &'a [&'a str],
     pub(super) input: &'a Input,
     pub(super) admin: &'a Admin,
     pub(super) registry: Option<Remote>,
     pub(super) user: &'a str,
-    /// The name under which slots are taken.
+    /// The key under which the user takes slots.
     pub(super) caller: &'a str,
     pub(super) ip: IpAddr,
-    /// Of what is kept for the visitor.
+    /// The key of the user's entries in the caches.
     pub(super) key: String,
     pub(super) may_change: bool,
-    /// A POST whose origin and token are checked. Nothing is changed without.
+    /// Whether this is a POST whose origin and form token have been verified. Nothing may be changed
+    /// otherwise.
     pub(super) is_sent: bool,
 }
 
-/// What is answered in place of a whole page. After a failure the page is shown as far as it has come.
+/// A response other than a complete page. After an error, the part of the page that was already built is
+/// still shown.
 pub(super) enum Stop {
     Mistake(Mistake),
     Failure(StatusCode, String),
-    /// Where to go on, and the change in words.
+    /// A change succeeded. Holds the page to redirect to and a description of the change.
     Done(Link, String),
-    /// With the name of the file.
+    /// A file name and the file's content.
     Download(String, Bytes),
 }
 
@@ -60,19 +63,19 @@ impl From<Mistake> for Stop {
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
         let (status, gist) = match error.code() {
-            _ if is_denial(&error) => (StatusCode::FORBIDDEN, "The cluster does not allow you this"),
+            _ if is_denial(&error) => (StatusCode::FORBIDDEN, "You are not authorized to do this"),
             Some(
                 ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
                 | ErrorCode::GROUP_ID_NOT_FOUND
                 | ErrorCode::OFFSET_OUT_OF_RANGE,
-            ) => (StatusCode::NOT_FOUND, "This is not there"),
+            ) => (StatusCode::NOT_FOUND, "Not found"),
             _ if matches!(error, Error::Unsupported { .. }) => {
-                (StatusCode::NOT_IMPLEMENTED, "This cluster is too old for it")
+                (StatusCode::NOT_IMPLEMENTED, "The cluster is too old to support this")
             }
             _ if error.class() == Class::Retriable => {
-                (StatusCode::SERVICE_UNAVAILABLE, "The cluster cannot answer")
+                (StatusCode::SERVICE_UNAVAILABLE, "The cluster is temporarily unavailable")
             }
-            _ => (StatusCode::BAD_REQUEST, "The cluster refuses this"),
+            _ => (StatusCode::BAD_REQUEST, "The cluster rejected the request"),
         };
         Self::Failure(status, format!("{gist}: {error}"))
     }
@@ -95,7 +98,7 @@ impl Stop {
         Self::Failure(StatusCode::NOT_FOUND, words.into())
     }
 
-    /// Puts a refusal of what was typed beside its field.
+    /// Turns a 400 error into a validation error, so that it is shown next to the field `parameter`.
     pub(super) fn blame(parameter: &'static str, error: impl Into<Self>) -> Self {
         match error.into() {
             Self::Failure(StatusCode::BAD_REQUEST, why) => Self::Mistake(Mistake(parameter, why)),
@@ -113,7 +116,7 @@ impl Visit<'_> {
         self.link(self.path)
     }
 
-    /// This page with its parameters, but for some.
+    /// Returns a link to this page with its current parameters, except those in `without`.
     pub(super) fn again(&self, without: &[&str]) -> Link {
         let kept = self.input.iter().filter(|(name, value)| {
             !value.is_empty()
@@ -127,25 +130,28 @@ impl Visit<'_> {
         survey(self.cluster, &self.key, self.admin).await
     }
 
-    /// Links to changes, where any can be made.
+    /// Adds links to pages that make changes, unless the console is read-only.
     pub(super) fn offer(&self, page: &mut Page, actions: Vec<(&'static str, Link)>) {
         if self.may_change {
             page.add(Block::Actions(actions));
         }
     }
 
-    /// Whether what a preview has shown, in its field `shown`, is confirmed and still so.
+    /// Returns whether the user has confirmed a preview. Fails if `state` differs from the state that the
+    /// preview recorded in its `shown` field.
     pub(super) fn confirms(&self, state: &str) -> Result<bool, Stop> {
         match self.input.given("shown").filter(|_| self.is_sent) {
             Some(shown) if shown != state => Err(Stop::Failure(
                 StatusCode::CONFLICT,
-                "Nothing was done: this has changed since you looked. Look again.".to_owned(),
+                "No change was made because the state has changed since the preview. Review it and \
+                 try again."
+                    .to_owned(),
             )),
             shown => Ok(shown.is_some()),
         }
     }
 
-    /// Whether a row is among those that the parameter `q` asks for.
+    /// Returns a predicate that matches text against the search parameter `q`.
     pub(super) fn finder(&self) -> impl Fn(&str) -> bool + use<> {
         let wanted = self.input.text("q").map(|it| {
             regex::RegexBuilder::new(&regex::escape(it)).case_insensitive(true).size_limit(1 << 20).build()
@@ -153,7 +159,8 @@ impl Visit<'_> {
         move |text| wanted.as_ref().is_none_or(|it| it.as_ref().is_ok_and(|it| it.is_match(text)))
     }
 
-    /// The hundred rows that the parameter with the table's name asks for.
+    /// Returns one page of a table, with up to `ROWS_MAX` rows. The page number comes from the parameter that
+    /// has the table's name.
     pub(super) fn paged<T>(
         &self,
         name: &'static str,
@@ -163,9 +170,8 @@ impl Visit<'_> {
     ) -> Result<Table, Stop> {
         let last = all.len().div_ceil(ROWS_MAX).max(1);
         let number = self.input.number(name, 1..=1_000_000)?.map_or(1, |it| last.min(it as usize));
-        let (before, way) = ((number - 1) * ROWS_MAX, |to| {
-            (1..=last).contains(&to).then(|| self.again(&[name]).with(name, to))
-        });
+        let before = (number - 1) * ROWS_MAX;
+        let way = |to| (1..=last).contains(&to).then(|| self.again(&[name]).with(name, to));
         Ok(Table {
             part: (last > 1).then(|| (before, all.len(), [number - 1, number + 1].map(way))),
             ..Table::new(name, columns, all[before..].iter().take(ROWS_MAX).map(row))
@@ -177,7 +183,7 @@ pub(super) async fn survey(cluster: &Cluster, key: &str, admin: &Admin) -> Resul
     cluster.surveys.get(key, Box::pin(Survey::of(admin.clone(), cluster.lag.get(), cluster.is_cut))).await
 }
 
-/// Waits a moment for a change to show, so that the next page has it.
+/// Waits briefly for a change to become visible, so that the next page shows it.
 pub(super) async fn settle<F: Future<Output = bool>>(shows: impl Fn() -> F) {
     let waiting = async {
         while !shows().await {
@@ -187,7 +193,7 @@ pub(super) async fn settle<F: Future<Output = bool>>(shows: impl Fn() -> F) {
     let _ = tokio::time::timeout(SETTLING, waiting).await;
 }
 
-/// Stands for a state in a form.
+/// Returns a hash of `state`, which a form uses to refer to that state.
 pub(super) fn digest(state: &impl std::fmt::Debug) -> String {
     format!("{:x}", xxhash_rust::xxh3::xxh3_128(format!("{state:?}").as_bytes()))
 }

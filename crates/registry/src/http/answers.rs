@@ -1,6 +1,8 @@
-//! What each route needs of its caller, and answers from one state. Nothing here waits.
+//! The route handlers: which permissions each route requires, and its response for a given state. Nothing
+//! here is async.
 //!
-//! Lists hold what the caller may see, and an id of which they may see no subject is not there.
+//! Lists contain only what the caller may see. A schema id is reported as unknown if the caller may see none
+//! of its subjects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +19,10 @@ use crate::names::{
 use crate::state::{Decision, Desk, Record, Shown, State, Submission, Version, rules, tags_to_json};
 
 const SCHEMAS_MAX: usize = 1000;
-/// Of a list of schemas. In a resolved format each may repeat all that it refers to.
+/// The size limit for a list of schemas. In the resolved format, each schema may repeat everything that it
+/// references.
 const SCHEMAS_BYTES_MAX: usize = 32 << 20;
-/// The format in which a schema shows what it refers to.
+/// The format in which a schema includes the schemas that it references.
 const RESOLVED: &str = "resolved";
 const ASSOCIATION: [&str; 9] = [
     "subject",
@@ -36,7 +39,7 @@ const ASSOCIATION: [&str; 9] = [
 /// The aliases of each subject that has any.
 type Aliases<'a> = BTreeMap<String, Vec<&'a str>>;
 
-/// One call at one state.
+/// Handles one request against one snapshot of the state.
 #[derive(Clone, Copy)]
 pub struct Asked<'a> {
     pub call: &'a Call,
@@ -45,7 +48,7 @@ pub struct Asked<'a> {
 }
 
 impl Call {
-    /// On the topic of its subject.
+    /// Returns the operation that the caller must be allowed on the subject's topic.
     pub fn operation(&self) -> Operation {
         match self.route {
             Route::Subject(_, Action::Register | Action::Tag(_)) => Operation::Write,
@@ -60,7 +63,7 @@ impl Call {
         }
     }
 
-    /// Those whose rights the answer may depend on.
+    /// Returns the topics whose ACLs can affect the response.
     pub fn topics(&self, state: &State) -> BTreeSet<String> {
         let mut subjects = Vec::new();
         let versions: Vec<_> = match &self.route {
@@ -99,7 +102,7 @@ impl Call {
         all.into_iter().map(str::to_owned).collect_ordered()
     }
 
-    /// The subject that this request makes `subject` an alias of.
+    /// If this request makes `subject` an alias, returns the alias's target.
     fn new_alias_target(&self, subject: &str, action: Action) -> Option<String> {
         let target = self.body["alias"]
             .as_str()
@@ -107,7 +110,10 @@ impl Call {
         Some(qualified(context_of(subject), target))
     }
 
-    /// Ids are everybody's: who picks them can use them up, or give that of a deleted schema to another.
+    /// Returns whether the request imports a schema with an id of its own choice.
+    ///
+    /// Ids are shared by all users. A caller that chooses them could exhaust them, or give the id of a
+    /// deleted schema to a different schema.
     fn imports(&self, state: &State) -> bool {
         matches!(&self.route, Route::Subject(subject, Action::Register) if state.is_importing(&state.resolve(subject)))
     }
@@ -116,7 +122,7 @@ impl Call {
         self.has_word("format", RESOLVED)
     }
 
-    /// The versions of the subjects with the prefix, and of the targets of `aliases`.
+    /// Returns the versions of the subjects that match the prefix, and of the targets of `aliases`.
     fn listed<'a>(&self, state: &'a State, aliases: &Aliases<'_>) -> impl Iterator<Item = &'a Version> {
         let prefix = self.subject_prefix();
         state.all().filter(move |it| {
@@ -125,7 +131,7 @@ impl Call {
         })
     }
 
-    /// The aliases with the prefix, if the request asks for them.
+    /// Returns the aliases that match the prefix, if the request has the `aliases` flag.
     fn listed_aliases<'a>(&self, state: &'a State) -> Aliases<'a> {
         let mut all = Aliases::new();
         if matches!(self.route, Route::Schemas) && self.flag("aliases") {
@@ -142,7 +148,9 @@ impl Call {
 
 impl<'a> Asked<'a> {
     pub fn decide(self) -> Result<Decision> {
-        let (call, state, shown) = (self.call, self.desk.state, self.call.shown());
+        let call = self.call;
+        let state = self.desk.state;
+        let shown = self.call.shown();
         let mut aliases = call.listed_aliases(state);
         aliases.retain(|_, names| {
             names.retain(|alias| self.rights.sees(alias));
@@ -152,7 +160,7 @@ impl<'a> Asked<'a> {
         Ok(Decision::from(match &call.route {
             Route::Subject(subject, action) => return self.of_subject(subject, *action),
             Route::Constant(answer) => answer.clone(),
-            Route::ClusterId => refuse!(NoRoute, "a state does not know its cluster"),
+            Route::ClusterId => refuse!(NoRoute, "the cluster id is not part of the registry's state"),
             Route::Contexts => {
                 let declared = state
                     .contexts()
@@ -199,14 +207,16 @@ impl<'a> Asked<'a> {
 
     fn of_subject(self, named: &str, action: Action) -> Result<Decision> {
         let Self { call, desk, rights } = self;
-        let (state, shown, normalizes) = (desk.state, call.shown(), call.flag("normalize"));
+        let state = desk.state;
+        let shown = call.shown();
+        let normalizes = call.flag("normalize");
         let subject = &action.target(state, named);
-        // What a context sets is in force for everybody's subjects, so everybody may read it.
+        // A context's config and mode apply to every user's subjects, so every user may read them.
         if !(is_context(subject) && matches!(action, Action::Config(Verb::Get) | Action::Mode(Verb::Get))) {
             rights.check(call.operation(), named)?;
             rights.check(call.operation(), subject)?;
         }
-        // An alias sends other users' requests to its target, such as an administrator's deletion.
+        // An alias redirects other users' requests to its target, for example an administrator's deletion.
         if let Some(target) = call.new_alias_target(subject, action) {
             rights.check(Operation::AlterConfigs, &target)?;
         }
@@ -220,7 +230,8 @@ impl<'a> Asked<'a> {
         let inherits = call.flag("defaultToGlobal");
         Ok(Decision::from(match action {
             Action::Register => {
-                // It sets the subject's compatibility aside, which a mere producer could not change.
+                // `force` bypasses the subject's compatibility level, which a caller with only Write may not
+                // change.
                 if call.flag("force") {
                     rights.check(Operation::AlterConfigs, subject)?;
                 }
@@ -293,7 +304,7 @@ impl<'a> Asked<'a> {
 
     fn with_metadata(self, subject: &str) -> Result<Value> {
         if self.call.values("key").count() != self.call.values("value").count() {
-            refuse!(BadRequest, "each parameter `key` needs a parameter `value`");
+            refuse!(BadRequest, "each `key` parameter needs a matching `value` parameter");
         }
         let wanted = || self.call.values("key").zip(self.call.values("value"));
         let all = self.desk.state.subject(subject, self.call.shown())?;
@@ -304,11 +315,14 @@ impl<'a> Asked<'a> {
     }
 
     fn of_id(self, id: i32, what: OfId) -> Result<Value> {
-        let (call, state) = (self.call, self.desk.state);
-        let (subject, mut all) = (call.subject_parameter(state), Vec::from_iter(state.with_id(id)));
+        let call = self.call;
+        let state = self.desk.state;
+        let subject = call.subject_parameter(state);
+        let mut all = Vec::from_iter(state.with_id(id));
         let (wanted, name) = split(subject.as_deref().unwrap_or_default());
         let has_name = |it: &Version| split(&it.subject).1 == name;
-        // The context is chosen whatever the rights are: another's schema of that id would read the record wrongly.
+        // Choose the context without regard to permissions. A schema with the same id from another context
+        // would decode the record incorrectly.
         let is_elsewhere_too = |it: &Version| subject.is_none() || wanted == DEFAULT_CONTEXT && has_name(it);
         let fitting = all.iter().filter(|it| it.context() == wanted || is_elsewhere_too(it));
         let context = fitting.min_by_key(|it| (!has_name(it), it.context() != wanted)).map(|it| it.context());
@@ -335,7 +349,8 @@ impl<'a> Asked<'a> {
         })
     }
 
-    /// At least one; those of the path's context first.
+    /// Returns the visible versions with this GUID, those in the path's context first. Fails if there are
+    /// none.
     fn with_guid(self, guid: [u8; 16]) -> Result<Vec<&'a Version>> {
         let mut all =
             Vec::from_iter(self.desk.state.with_guid(guid).filter(|it| self.rights.sees(&it.subject)));
@@ -348,7 +363,8 @@ impl<'a> Asked<'a> {
         Ok(all)
     }
 
-    /// Never refused: it is the first request of serializers, which stop at any error but 404.
+    /// Lists associations. This is never denied, because it is the first request that serializers send, and
+    /// they stop at any error except 404.
     fn associations(self, namespace: &str, name: &str) -> Result<Value> {
         let fits = |it: &Value, key| {
             self.call.text(key).is_none() || self.call.values(key).any(|value| it[key] == value)
@@ -389,7 +405,8 @@ impl<'a> Asked<'a> {
         }
         if self.call.takes_all {
             all["deleted"] = version.is_deleted.into();
-            (all["subject"], all["version"]) = ((*version.subject).into(), version.number.into());
+            all["subject"] = (*version.subject).into();
+            all["version"] = version.number.into();
             all["guid"] = guid_text(version.stored.guid).into();
             if version.time_ms >= 0 {
                 all["ts"] = version.time_ms.into();
@@ -398,7 +415,8 @@ impl<'a> Asked<'a> {
         Ok(all)
     }
 
-    /// The entities that have one of the tags in `findTags`. Java's client joins several tags with commas.
+    /// Returns the entities that have one of the tags in `findTags`. The Java client joins several tags with
+    /// commas.
     fn found_tags(self, version: &Version) -> Result<Vec<Value>> {
         if self.call.text("findTags").is_none() {
             return Ok(Vec::new());
@@ -424,7 +442,8 @@ impl<'a> Asked<'a> {
             if size_bytes > SCHEMAS_BYTES_MAX && !all.is_empty() {
                 refuse!(
                     TooLarge,
-                    "the response would have more than {SCHEMAS_BYTES_MAX} bytes; ask for limit={}, and go on with offset",
+                    "the response would exceed {SCHEMAS_BYTES_MAX} bytes; use limit={} and page \
+                     through the rest with offset",
                     all.len()
                 );
             }
@@ -435,13 +454,15 @@ impl<'a> Asked<'a> {
 
     fn version(self, version: &Version) -> Result<Value> {
         let mut all = self.schema(version)?;
-        (all["subject"], all["version"], all["id"]) =
-            ((*version.subject).into(), version.number.into(), version.id.into());
+        all["subject"] = (*version.subject).into();
+        all["version"] = version.number.into();
+        all["id"] = version.id.into();
         Ok(all)
     }
 }
 
-/// The subjects that a schema draws on: errors and formats would show their content.
+/// Returns the subjects that a schema references, directly or indirectly. The caller must be allowed to see
+/// them, because errors and formats can reveal their content.
 fn referred(state: &State, subject: &str, given: &Submission) -> Vec<String> {
     let direct = given.content.references.iter().map(|it| qualified(context_of(subject), &it.subject));
     let all = state.dependencies(context_of(subject), &given.content).unwrap_or_default();

@@ -1,6 +1,8 @@
-//! The registry's lines in the audit log: every change and every denial, with the user, the address and the subject.
+//! The registry's entries in the audit log. Every change and every denial is logged with the user, the
+//! address and the subject.
 //!
-//! Registering a schema that is already there is not a change; serializers do it at every start.
+//! Registering a schema that already exists is not a change, because serializers do that every time they
+//! start.
 
 use std::net::IpAddr;
 
@@ -10,17 +12,17 @@ use serde_json::Value;
 use super::call::{Call, Route};
 use crate::error::{Code, Result};
 
-/// Written when it is dropped, because a caller that hangs up does not take a change back.
+/// An audit log entry. It is written on drop, because a change still takes effect if the caller disconnects.
 pub struct AuditLine {
     principal: String,
     host: IpAddr,
     /// The method, the path and the query.
     request: String,
     subject: Option<String>,
-    /// The alias, compatibility level or mode that is set.
+    /// The alias, compatibility level or mode that the request sets.
     value: Option<String>,
     is_change: bool,
-    /// `None` while the request has no outcome.
+    /// `None` until the request has an outcome.
     outcome: Option<Result<(), Code>>,
 }
 
@@ -37,7 +39,7 @@ impl AuditLine {
         }
     }
 
-    /// The request goes on to write to the topic.
+    /// Records that the request is about to write to the topic.
     pub fn note_write(&mut self, body: &Value) {
         self.is_change = true;
         self.value = ["alias", "compatibility", "mode"]

@@ -1,4 +1,7 @@
-//! Confluent's REST API: a request becomes a `Call`, the cluster says what its caller may do, and a state answers it.
+//! Confluent's REST API.
+//!
+//! A request is parsed into an `ApiRequest`, the cluster is queried for the caller's permissions, and the
+//! response is computed from a snapshot of the state.
 
 mod answers;
 mod audit;

@@ -1,7 +1,8 @@
-//! The subjects of any registry with Confluent's API.
+//! The schema pages, which work with any registry that has Confluent's API.
 //!
-//! **Invariant:** a registry that is not asked as the visitor shows them the subjects of their topics alone, and is changed
-//! only where neither it nor the cluster knows of rights.
+//! **Invariant:** if a registry is not called with the user's credentials, the user sees only the subjects of
+//! topics that they may see. Such a registry can be changed only if neither it nor the cluster restricts
+//! access.
 
 use axum::http::StatusCode;
 use klamm_registry::{Remote, topic_of};
@@ -43,25 +44,26 @@ impl<'a> Subject<'a> {
         let registry =
             visit.registry.as_ref().ok_or_else(|| Stop::not_found("This cluster has no schema registry."))?;
         if is_to_change && !may_change(visit) {
-            let why = "This registry is not asked as you, so nothing in it is changed from here; see basic.auth.credentials.source=SASL_INHERIT.";
+            let why = "The console does not call this registry with your credentials, so it cannot make changes \
+                 to it. See basic.auth.credentials.source=SASL_INHERIT.";
             return Err(Stop::Failure(StatusCode::FORBIDDEN, why.to_owned()));
         }
         if is_cut(visit) {
             visit.topic(topic_of(name)).await?;
         }
-        // Another server may resolve these as parts of a path.
+        // Another server might resolve these names as path segments.
         let name = Some(name)
             .filter(|it| !["", ".", ".."].contains(it))
-            .ok_or_else(|| Mistake("subject", "this is no name".to_owned()))?;
+            .ok_or_else(|| Mistake("subject", "this is not a valid subject name".to_owned()))?;
         Ok(Self { registry, escaped: klamm_client::schema_registry::escape(name) })
     }
 
-    /// `*` in the path is the subject.
+    /// Sends a request to the registry. A `*` in `path` is replaced with the subject.
     async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Result<Value, Stop> {
         Ok(self.registry.call(method, &path.replace('*', &self.escaped), body).await?)
     }
 
-    /// Null where there is nothing.
+    /// Sends a GET request, and returns null if the resource does not exist.
     async fn look(&self, path: &str) -> Result<Value, Stop> {
         match self.call("GET", path, None).await {
             Err(Stop::Failure(StatusCode::NOT_FOUND, _)) => Ok(Value::Null),
@@ -98,9 +100,9 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
         page.note(
             Tone::Plain,
             cells![
-                "No schema registry is known for this cluster. Name one in",
+                "No schema registry is configured for this cluster. Set",
                 key,
-                "to see its schemas and have messages decoded."
+                "to see its schemas and to decode messages."
             ],
         );
         return Ok(());
@@ -109,8 +111,9 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
         visit.offer(page, vec![("Register a schema", visit.link(&["new-schema"]))]);
     }
     page.form(Form::ask(visit.here(), "Search").line("q", "Subject"));
-    let (subjects, survey, finds) =
-        (registry.call("GET", "/subjects", None).await?, visit.survey().await?, visit.finder());
+    let subjects = registry.call("GET", "/subjects", None).await?;
+    let survey = visit.survey().await?;
+    let finds = visit.finder();
     let all = items(&subjects)
         .filter_map(Value::as_str)
         .filter(|it| finds(it))
@@ -182,14 +185,15 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
 
 pub(super) async fn register(visit: &Visit<'_>, page: &mut Page) -> Shown {
     visit.head(page, "Schemas", None, "Register a schema");
-    let (input, mut latest) = (visit.input, Value::Null);
+    let input = visit.input;
+    let mut latest = Value::Null;
     if let Some(name) = input.text("subject") {
         latest = Subject::of(visit, name, true).await?.look("/subjects/*/versions/latest").await?;
     }
     let line =
         |it: &Value| Some(format!("{}={}:{}", it["name"].as_str()?, it["subject"].as_str()?, it["version"]));
     page.form(
-        Form::change(visit.here(), "Test it")
+        Form::change(visit.here(), "Test compatibility")
             .line("subject", "Subject")
             .hint("TOPIC-value or TOPIC-key")
             .choice("type", "Type", TYPES)
@@ -197,7 +201,7 @@ pub(super) async fn register(visit: &Visit<'_>, page: &mut Page) -> Shown {
             .lines("schema", "Schema")
             .value(text(&latest))
             .lines("references", "References")
-            .hint("One a line, as NAME=SUBJECT:VERSION")
+            .hint("One per line, as NAME=SUBJECT:VERSION")
             .value(joined(items(&latest["references"]).filter_map(line), "\n")),
     );
     if !visit.is_sent {
@@ -209,19 +213,23 @@ pub(super) async fn register(visit: &Visit<'_>, page: &mut Page) -> Shown {
         })
     };
     let references: Option<Vec<_>> = input.pairs("references")?.into_iter().map(reference).collect();
-    let references =
-        references.ok_or_else(|| Mistake("references", "write each as NAME=SUBJECT:VERSION".to_owned()))?;
-    let (name, schema, schema_type) =
-        (input.needed("subject")?, input.needed("schema")?, input.one_of("type", &TYPES)?);
-    let (subject, body) = (
-        Subject::of(visit, name, true).await?,
-        json!({"schema": schema, "schemaType": schema_type, "references": references}),
-    );
+    let references = references.ok_or_else(|| {
+        Mistake("references", "each line must have the form NAME=SUBJECT:VERSION".to_owned())
+    })?;
+    let name = input.needed("subject")?;
+    let schema = input.needed("schema")?;
+    let schema_type = input.one_of("type", &TYPES)?;
+    let subject = Subject::of(visit, name, true).await?;
+    let body = json!({"schema": schema, "schemaType": schema_type, "references": references});
     test(&subject, &body).await.map_err(|stop| Stop::blame("schema", stop))?;
     let state = digest(&latest["version"]);
-    page.heading(if latest.is_null() { "This would be the first version" } else { "It is compatible" });
+    page.heading(if latest.is_null() {
+        "This would be the first version"
+    } else {
+        "The schema is compatible"
+    });
     page.add(Block::Difference(text(&latest), text(&body)));
-    let form = Form::change(visit.here(), "Register it").hidden("shown", &state);
+    let form = Form::change(visit.here(), "Register the schema").hidden("shown", &state);
     page.form(
         ["subject", "type", "schema", "references"]
             .into_iter()
@@ -236,11 +244,12 @@ pub(super) async fn register(visit: &Visit<'_>, page: &mut Page) -> Shown {
         .map_err(|stop| Stop::blame("schema", stop))?;
     Err(Stop::Done(
         visit.link(&["schemas", name]),
-        format!("The schema is registered under {name}, with id {}.", answer["id"]),
+        format!("Registered the schema under {name} with id {}.", answer["id"]),
     ))
 }
 
-/// Older registries test against one version only, and some not at all in a new subject.
+/// Tests the schema's compatibility. Older registries can test against only one version, and some return 404
+/// for a new subject.
 async fn test(subject: &Subject<'_>, body: &Value) -> Shown {
     for against in ["", "/latest"] {
         return match subject
@@ -256,7 +265,7 @@ async fn test(subject: &Subject<'_>, body: &Value) -> Shown {
                 let why = joined(items(&answer["messages"]).filter_map(Value::as_str), "; ");
                 Err(Mistake(
                     "schema",
-                    format!("the registry would not take it: {}", beginning(&why, 4 << 10)),
+                    format!("the registry would reject this schema: {}", beginning(&why, 4 << 10)),
                 )
                 .into())
             }
@@ -270,14 +279,19 @@ pub(super) async fn set_level(visit: &Visit<'_>, page: &mut Page, name: &str) ->
     visit.head(page, "Schemas", Some(name), "Compatibility");
     let subject = Subject::of(visit, name, true).await?;
     let old = subject.level().await.unwrap_or_default();
-    page.form(Form::change(visit.here(), "Set the level").choice("level", "Level", LEVELS).value(old)
-        .hint("BACKWARD: new readers read old records. FORWARD: old readers read new ones. FULL: both. TRANSITIVE: of all versions"));
+    page.form(Form::change(visit.here(), "Set the level").choice("level", "Level", LEVELS).value(old).hint(
+        "BACKWARD: new readers can read old records. FORWARD: old readers can read new records. FULL: \
+             both. TRANSITIVE: checked against all earlier versions.",
+    ));
     if !visit.is_sent {
         return Ok(());
     }
     let level = visit.input.one_of("level", &LEVELS)?;
     subject.call("PUT", "/config/*", Some(json!({"compatibility": level}))).await?;
-    Err(Stop::Done(visit.link(&["schemas", name]), format!("The compatibility of {name} is {level}.")))
+    Err(Stop::Done(
+        visit.link(&["schemas", name]),
+        format!("Set the compatibility level of {name} to {level}."),
+    ))
 }
 
 pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
@@ -288,11 +302,15 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Sh
     visit.head(page, "Schemas", Some(name), format!("Delete {what}?"));
     let subject = Subject::of(visit, name, true).await?;
     let state = digest(&subject.versions().await?);
-    page.note(Tone::Warn, "Producers that do not register their schema will not find it, and new versions are not tested against it. Records that were written with it can still be decoded.");
+    page.note(
+        Tone::Warn,
+        "Producers that do not auto-register their schema will no longer find it, and new versions will \
+         not be checked against it. Records that were written with it can still be decoded.",
+    );
     page.form(Form::destroy(visit.again(&[]), "Delete").hidden("shown", &state));
     if !visit.confirms(&state)? {
         return Ok(());
     }
     subject.call("DELETE", &path, None).await?;
-    Err(Stop::Done(visit.link(&["schemas"]), format!("Deleted: {what}.")))
+    Err(Stop::Done(visit.link(&["schemas"]), format!("Deleted {what}.")))
 }

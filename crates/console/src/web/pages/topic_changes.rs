@@ -1,4 +1,4 @@
-//! Topics are made, grown, cut and deleted.
+//! The pages that create a topic, add partitions, delete records, and delete a topic.
 
 use klamm_client::admin::{NewPartitions, TopicDescription};
 use klamm_client::{NewTopic, Position};
@@ -22,16 +22,17 @@ pub(super) async fn create(visit: &Visit<'_>, page: &mut Page) -> Shown {
             .line("name", "Name")
             .hint("Letters, digits, dots, hyphens and underscores")
             .line("partitions", "Partitions")
-            .hint("Empty for the cluster's default")
-            .line("copies", "Copies")
-            .hint("The replication factor; empty for the cluster's default")
+            .hint("Leave empty for the cluster's default")
+            .line("copies", "Replication factor")
+            .hint("Leave empty for the cluster's default")
             .lines("settings", "Settings")
-            .hint("One a line, such as cleanup.policy=compact"),
+            .hint("One per line, such as cleanup.policy=compact"),
     );
     if !visit.is_sent {
         return Ok(());
     }
-    let (input, name) = (visit.input, visit.input.needed("name")?);
+    let input = visit.input;
+    let name = visit.input.needed("name")?;
     let topic = NewTopic::new(name)
         .partitions(input.number("partitions", 1..=PARTITIONS_MAX)?.map(|it| it as i32))
         .replication_factor(input.number("copies", 1..=i16::MAX.into())?.map(|it| it as i16));
@@ -47,7 +48,7 @@ pub(super) async fn create(visit: &Visit<'_>, page: &mut Page) -> Shown {
         Stop::blame(parameter, error)
     })?;
     settle(|| serves(visit, name, 1)).await;
-    Err(Stop::Done(visit.link(&["topics", name]), format!("The topic {name} is created.")))
+    Err(Stop::Done(visit.link(&["topics", name]), format!("Created topic {name}.")))
 }
 
 async fn serves(visit: &Visit<'_>, name: &str, partition_count: usize) -> bool {
@@ -60,17 +61,24 @@ async fn serves(visit: &Visit<'_>, name: &str, partition_count: usize) -> bool {
             .is_ok_and(|it| it.all().is_ok())
 }
 
-/// As Kafka's tool does, this leaves the brokers' own topics alone.
+/// Describes a topic and rejects it if it is internal, as Kafka's own tool does.
 async fn of_users(visit: &Visit<'_>, name: &str) -> Result<TopicDescription, Stop> {
     let topic = Some(visit.topic(name).await?).filter(|it| !it.is_internal);
-    Ok(topic.ok_or_else(|| Mistake("topic", "it is the brokers' own".to_owned()))?)
+    Ok(topic.ok_or_else(|| Mistake("topic", "internal topics cannot be changed here".to_owned()))?)
 }
 
 pub(super) async fn add_partitions(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
     visit.head(page, "Topics", Some(name), "Add partitions");
     let old = of_users(visit, name).await?.partitions.len();
-    page.note(Tone::Warn, format!("{name} has {}. With more, most keys go to another partition than their earlier records, and may be read before them. It cannot be undone.", counted(old, "partition")));
-    page.form(Form::change(visit.here(), "Add the partitions").line("count", "Partitions in all"));
+    page.note(
+        Tone::Warn,
+        format!(
+            "{name} has {}. After you add partitions, most keys map to a different partition, so new records \
+         may be consumed before older records with the same key. This cannot be undone.",
+            counted(old, "partition")
+        ),
+    );
+    page.form(Form::change(visit.here(), "Add the partitions").line("count", "Total number of partitions"));
     if !visit.is_sent {
         return Ok(());
     }
@@ -82,12 +90,16 @@ pub(super) async fn add_partitions(visit: &Visit<'_>, page: &mut Page, name: &st
         .one()
         .map_err(|error| Stop::blame("count", error))?;
     settle(|| serves(visit, name, count as usize)).await;
-    Err(Stop::Done(visit.link(&["topics", name]), format!("{name} has {}.", counted(count, "partition"))))
+    Err(Stop::Done(visit.link(&["topics", name]), format!("{name} now has {}.", counted(count, "partition"))))
 }
 
 async fn name_readers(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
     if name.starts_with('_') && name.contains("schemas") {
-        page.note(Tone::Bad, "A schema registry keeps its schemas here. Without them no record that names one can be decoded, and their ids are given out again.");
+        page.note(
+            Tone::Bad,
+            "A schema registry stores its schemas in this topic. Without them, records that refer to a \
+             schema cannot be decoded, and schema ids will be reused.",
+        );
     }
     if let Some(row) = visit.survey().await?.topic(name).filter(|it| !it.lags.is_empty()) {
         page.table(visit.paged(
@@ -108,7 +120,7 @@ pub(super) async fn delete_records(visit: &Visit<'_>, page: &mut Page, name: &st
             .line("p", "Partition")
             .value("all")
             .line("before", "Before offset")
-            .hint("A number, or end"),
+            .hint("An offset, or end"),
     );
     let before = match visit.input.given("before").map(str::trim) {
         None => return Ok(()),
@@ -118,9 +130,9 @@ pub(super) async fn delete_records(visit: &Visit<'_>, page: &mut Page, name: &st
     let bounds = visit.all_bounds(visit.chosen("p", &topic)?).await?;
     let plan: Vec<_> =
         bounds.iter().map(|(at, it)| (at, it.start, before.clamp(it.start, it.end), it.end)).collect();
-    let (count, state) =
-        (counted(plan.iter().map(|it| it.2 - it.1).sum::<i64>(), "record"), digest(&(&topic.id, plan.len())));
-    page.note(Tone::Bad, format!("Up to {count} of {name} will be lost for good."));
+    let count = counted(plan.iter().map(|it| it.2 - it.1).sum::<i64>(), "record");
+    let state = digest(&(&topic.id, plan.len()));
+    page.note(Tone::Bad, format!("Up to {count} of {name} will be permanently deleted."));
     page.table(visit.paged(
         "partitions",
         &["Partition", "First offset", "New first offset", "Left"],
@@ -138,17 +150,18 @@ pub(super) async fn delete_records(visit: &Visit<'_>, page: &mut Page, name: &st
     }
     let before: std::collections::BTreeMap<_, _> =
         bounds.keys().cloned().zip(pinned(visit, plan.len())?).collect_ordered();
-    let words = joined(before.iter().map(|(at, offset)| format!("{at} begins at {offset}")), ", ");
+    let words = joined(before.iter().map(|(at, offset)| format!("{at} now starts at offset {offset}")), ", ");
     all_done(visit.admin.delete_records(before).await?)?;
     Err(Stop::Done(
         visit.link(&["topics", name]),
-        format!("The records are deleted: {}.", beginning(&words, 8 << 10)),
+        format!("Deleted the records: {}.", beginning(&words, 8 << 10)),
     ))
 }
 
 pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
     visit.head(page, "Topics", Some(name), format!("Delete {name}?"));
-    let (topic, mut missing) = (of_users(visit, name).await?, Missing::default());
+    let topic = of_users(visit, name).await?;
+    let mut missing = Missing::default();
     let count: i64 = visit
         .bounds(topic.topic_partitions().collect(), &mut missing)
         .await
@@ -163,7 +176,8 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Sh
     page.note(
         Tone::Bad,
         format!(
-            "{records} in {}, the topic's settings and all groups' offsets in it will be lost for good.",
+            "{records} in {}, the topic's configuration, and all committed offsets for it will be \
+             permanently deleted.",
             counted(topic.partitions.len(), "partition")
         ),
     );
@@ -172,15 +186,15 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Sh
     page.form(
         Form::destroy(visit.here(), "Delete the topic")
             .hidden("shown", &topic.id)
-            .line("name", "Type its name"),
+            .line("name", "Type the topic name to confirm"),
     );
     if !visit.confirms(&topic.id)? {
         return Ok(());
     }
     if visit.input.text("name") != Some(name) {
-        return Err(Mistake("name", format!("this is not {name}")).into());
+        return Err(Mistake("name", format!("the name does not match {name}")).into());
     }
     visit.admin.delete_topics([name]).await?.one()?;
     settle(|| async { visit.topic(name).await.is_err() }).await;
-    Err(Stop::Done(visit.link(&["topics"]), format!("The topic {name} is deleted.")))
+    Err(Stop::Done(visit.link(&["topics"]), format!("Deleted topic {name}.")))
 }

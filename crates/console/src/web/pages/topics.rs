@@ -1,4 +1,4 @@
-//! Topics, to look at.
+//! The read-only topic pages: the list of topics and the details of one topic.
 
 use super::pieces::{Order, joined, say_missing};
 use crate::page::form::Form;
@@ -16,7 +16,7 @@ const ORDERS: [Order<TopicRow>; 4] = [
     ("Lag", lag),
 ];
 
-/// Of the group that is furthest behind.
+/// Returns the lag of the group that is furthest behind.
 fn lag(row: &TopicRow) -> Option<i64> {
     row.lags.values().map(|it| it.1).max()
 }
@@ -27,18 +27,21 @@ fn retention(it: Retention) -> String {
 }
 
 pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    (page.title, page.is_live) = ("Topics".to_owned(), true);
+    page.title = "Topics".to_owned();
+    page.is_live = true;
     visit.offer(page, vec![("Create a topic", visit.link(&["new-topic"]))]);
     page.form(Form::ask(visit.here(), "Search").line("q", "Name"));
-    let (survey, finds, wanted) = (visit.survey().await?, visit.finder(), visit.input.exact("q"));
+    let survey = visit.survey().await?;
+    let finds = visit.finder();
+    let wanted = visit.input.exact("q");
     say_missing(page, &survey.missing);
     let all: Vec<_> = survey
         .topics
         .iter()
         .filter(|it| finds(&it.name) || it.risks.keys().any(|risk| risk.name() == wanted))
         .collect();
-    let (count, columns) =
-        (all.len(), ["Topic", "Partitions", "Copies", "Size", "Written", "Lag", "Retention", "Risks"]);
+    let count = all.len();
+    let columns = ["Topic", "Partitions", "Copies", "Size", "Written", "Lag", "Retention", "Risks"];
     page.table(visit.sorted("topics", &columns, ("Topic", "ascending"), &ORDERS, all, |it| {
         cells![
             visit.item("topics", &it.name),
@@ -58,7 +61,9 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
 pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
     visit.topic_head(page, name);
     page.is_live = true;
-    let (topic, mut missing, unseen) = (visit.topic(name).await?, Missing::default(), TopicRow::default());
+    let topic = visit.topic(name).await?;
+    let mut missing = Missing::default();
+    let unseen = TopicRow::default();
     let (bounds, survey) =
         tokio::join!(visit.bounds(topic.topic_partitions().collect(), &mut missing), visit.survey());
     let survey = missing.note("sizes and groups", survey);

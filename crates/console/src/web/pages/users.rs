@@ -1,4 +1,4 @@
-//! The users of SCRAM.
+//! The pages that list and manage SCRAM users.
 
 use klamm_client::admin::{ScramChange, ScramMechanism};
 use klamm_protocol::ordered::singleton;
@@ -10,16 +10,17 @@ use crate::page::model::{Page, Tone, cells};
 use crate::web::visit::{Shown, Stop, Visit, settle};
 use crate::words::counted;
 
-/// Kafka's default.
+/// Kafka's default number of SCRAM iterations.
 const ITERATIONS: i32 = 4_096;
 
 pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
     "Users".clone_into(&mut page.title);
-    let (users, finds) = (visit.admin.list_users().await?, visit.finder());
+    let users = visit.admin.list_users().await?;
+    let finds = visit.finder();
     visit.offer(page, vec![("Add a user", visit.link(&["users", "set"]))]);
     page.form(Form::ask(visit.here(), "Search").line("q", "Name"));
-    let (all, columns) =
-        (Vec::from_iter(users.iter().filter(|it| finds(it.0))), ["User", "Mechanisms", "Rights", "Change"]);
+    let all = Vec::from_iter(users.iter().filter(|it| finds(it.0)));
+    let columns = ["User", "Mechanisms", "Rights", "Change"];
     page.table(visit.paged(
         "users",
         &columns[..3 + usize::from(visit.may_change)],
@@ -35,14 +36,14 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
         },
     )?);
     page.text(
-        counted(all.len(), "user")
-            + " of SCRAM. Those of PLAIN, OAuth and certificates are not kept in the cluster.",
+        counted(all.len(), "SCRAM user")
+            + ". PLAIN, OAuth and certificate users are not stored in the cluster.",
     );
     Ok(())
 }
 
 pub(super) async fn set(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    visit.head(page, "Users", None, "Add a user, or set a password");
+    visit.head(page, "Users", None, "Add a user or set a password");
     let usual = visit
         .cluster
         .door
@@ -54,23 +55,24 @@ pub(super) async fn set(visit: &Visit<'_>, page: &mut Page) -> Shown {
     page.form(
         Form::change(visit.here(), "Set the password")
             .line("name", "Name")
-            .hint("If the user is there already, the old password ends for all mechanisms")
+            .hint("If the user already exists, the password is replaced for all mechanisms")
             .password("password", "Password", "new-password")
-            .password("repeated", "The password again", "new-password")
+            .password("repeated", "Confirm the password", "new-password")
             .choice("mechanism", "Mechanism", ScramMechanism::ALL)
             .value(usual),
     );
     if !visit.is_sent {
         return Ok(());
     }
-    let (input, password) = (visit.input, visit.input.exact("password"));
+    let input = visit.input;
+    let password = visit.input.exact("password");
     let name = input.needed("name")?;
     if input.needed("password").map(|_| password)? != input.exact("repeated") {
-        return Err(Mistake("repeated", "it is not the same".to_owned()).into());
+        return Err(Mistake("repeated", "the passwords do not match".to_owned()).into());
     }
     let mut mechanisms = visit.admin.list_users().await?.remove(name).unwrap_or_default();
     mechanisms.entry(input.parsed("mechanism", str::parse)?.unwrap_or(usual)).or_insert(ITERATIONS);
-    // A request names a user once.
+    // A request can name each user only once, so send one request per mechanism.
     for (mechanism, iterations) in mechanisms {
         let change = ScramChange::Set(mechanism, password.to_owned(), iterations);
         visit
@@ -81,7 +83,7 @@ pub(super) async fn set(visit: &Visit<'_>, page: &mut Page) -> Shown {
             .map_err(|error| Stop::blame("name", error))?;
     }
     settle(|| async { visit.admin.list_users().await.is_ok_and(|all| all.contains_key(name)) }).await;
-    Err(Stop::Done(visit.link(&["users"]), format!("The password of {name} is set.")))
+    Err(Stop::Done(visit.link(&["users"]), format!("Set the password of {name}.")))
 }
 
 pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
@@ -94,7 +96,13 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
         .remove(name)
         .ok_or_else(|| Stop::not_found("There is no such user."))?;
     let who = if name == visit.user { "You" } else { name };
-    page.note(Tone::Bad, format!("{who} will not be able to log in any more. The ACLs stay, and count for whoever gets this name next."));
+    page.note(
+        Tone::Bad,
+        format!(
+            "{who} will no longer be able to authenticate. The user's ACLs remain, and will apply to any \
+         future user with this name."
+        ),
+    );
     page.form(Form::destroy(visit.again(&[]), "Delete the user"));
     if !visit.is_sent {
         return Ok(());
@@ -103,5 +111,5 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
         visit.admin.alter_users(singleton((name.to_owned(), ScramChange::Delete(mechanism)))).await?.one()?;
     }
     settle(|| async { !visit.admin.list_users().await.is_ok_and(|all| all.contains_key(name)) }).await;
-    Err(Stop::Done(visit.link(&["users"]), format!("The user {name} is deleted.")))
+    Err(Stop::Done(visit.link(&["users"]), format!("Deleted user {name}.")))
 }
