@@ -1,4 +1,4 @@
-//! Brokers that are old, that refuse, and that lie.
+//! Tests against brokers that are old, return errors, or send malformed responses.
 
 use klamm_protocol::api_key::ApiKey;
 
@@ -6,22 +6,21 @@ use crate::histories::draw;
 use crate::peer::set;
 use crate::stage::*;
 
-/// The highest version of each API in Kafka 2.1, by key.
+/// The highest version of each API in Kafka 2.1, indexed by API key.
 const KAFKA_2_1: [i16; 43] = [
     7, 10, 4, 7, 1, 0, 4, 1, 6, 5, 2, 3, 2, 2, 2, 2, 2, 1, 2, 3, 3, 1, 1, 2, 1, 1, 1, 0, 2, 1, 1, 1, 2, 1, 1,
     1, 0, 1, 1, 1, 1, 1, 1,
 ];
 
-/// Every request of producer and consumer, with names of its own; gives how many records were read.
+/// Exercises every producer and consumer request, with `name` as the group id and transactional id. Returns
+/// the number of records read.
 async fn day(peer: &Peer, name: &str, kind: &str) -> Result<usize, Error> {
     let to = with(
         peer,
         "enable.auto.commit=false request.timeout.ms=3000 max.poll.interval.ms=20000 fetch.max.wait.ms=5000",
     );
-    let (producer, mut consumer) = (
-        Producer::connect(&to).await?,
-        member(&to, kind).group(name).set("max.poll.records", 1).connect().await?,
-    );
+    let producer = Producer::connect(&to).await?;
+    let mut consumer = member(&to, kind).group(name).set("max.poll.records", 1).connect().await?;
     let mut copier = TransactionalProducer::connect(&to, name).await?;
     producer.send(Record::to("t")).await.map_err(|error| error.cause)?;
     let count = consumer.poll().await?.map_or(0, |records| records.len());
@@ -34,7 +33,7 @@ async fn day(peer: &Peer, name: &str, kind: &str) -> Result<usize, Error> {
 }
 
 #[test]
-fn kafka_2_1_is_served_and_what_it_lacks_is_named() {
+fn the_client_works_with_kafka_2_1_and_errors_name_missing_apis() {
     simulate(1, async |cluster| {
         let peer = Peer::of(&cluster);
         peer.on::<api_versions::ApiVersionsRequest>(usize::MAX, |answer| {
@@ -52,11 +51,11 @@ fn kafka_2_1_is_served_and_what_it_lacks_is_named() {
             }
             true
         });
-        // Without KIP-447 a transaction's offsets cannot be fenced by the group.
-        assert_says(&day(&peer, "g", "range").await.unwrap_err(), &["does not serve TxnOffsetCommit"]);
+        // Without KIP-447, the group cannot fence a transaction's offset commit.
+        assert_says(&day(&peer, "g", "range").await.unwrap_err(), &["does not support TxnOffsetCommit"]);
         assert_says(
             &day(&peer, "h", "consumer").await.unwrap_err(),
-            &["ConsumerGroupHeartbeat, which Kafka has since 4.0"],
+            &["ConsumerGroupHeartbeat, which requires Kafka 4.0 or later"],
         );
         let mut consumer = Consumer::builder(with(&peer, "group.id=i enable.auto.commit=false"))
             .from_beginning()
@@ -96,22 +95,22 @@ fn kafka_2_1_is_served_and_what_it_lacks_is_named() {
         );
         assert_says(
             &admin.list_transactions().await.unwrap_err(),
-            &["ListTransactions, which Kafka has since 3.0"],
+            &["ListTransactions, which requires Kafka 3.0 or later"],
         );
     });
 }
 
-macro_rules! refusals {
-    ($($request:ty => |$answer:ident| $field:expr,)*) => {
-        [$((stringify!($request), |peer: &Peer, code: i16| peer.on::<$request>(1, move |$answer| set(&mut $field, code)))),*]
+macro_rules! error_injectors {
+    ($($request:ty => |$response:ident| $field:expr,)*) => {
+        [$((stringify!($request), |peer: &Peer, code: i16| peer.on::<$request>(1, move |$response| set(&mut $field, code)))),*]
     };
 }
 
 type Refuse = fn(&Peer, i16);
 
 #[test]
-fn every_code_of_every_api_ends_in_time_and_what_can_pass_does() {
-    let apis: [(&str, Refuse); 18] = refusals! {
+fn no_error_code_of_any_api_causes_a_hang_and_transient_errors_are_retried() {
+    let apis: [(&str, Refuse); 18] = error_injectors! {
         metadata::MetadataRequest => |it| it.topics.first_mut()?.error_code,
         produce::ProduceRequest => |it| it.responses[0].partition_responses[0].error_code,
         fetch::FetchRequest => |it| it.error_code,
@@ -157,10 +156,13 @@ fn every_code_of_every_api_ends_in_time_and_what_can_pass_does() {
 }
 
 #[test]
-fn an_answer_that_is_cut_short_too_long_anothers_or_absurd_ends_its_connection() {
+fn a_truncated_overlong_miscorrelated_or_oversized_response_closes_the_connection() {
     let lies: [fn(&mut Vec<u8>); 5] = [
         |frame| frame[3] -= 9,
-        |frame| (frame[3], _) = (frame[3] + 1, frame.push(0)),
+        |frame| {
+            frame[3] += 1;
+            frame.push(0);
+        },
         |frame| frame[7] ^= 1,
         |frame| frame[0] = 0x7f,
         |frame| frame[13..18].copy_from_slice(&[0xff, 0xff, 0xff, 0xff, 7]),
@@ -175,11 +177,12 @@ fn an_answer_that_is_cut_short_too_long_anothers_or_absurd_ends_its_connection()
 }
 
 #[test]
-fn no_changed_byte_makes_a_client_panic() {
+fn corrupted_response_bytes_never_cause_a_panic() {
     for seed in seeds(6) {
         simulate_seed(seed, 1, 2, async |cluster| {
             for (number, kind) in KINDS_OF_GROUPS.into_iter().enumerate() {
-                let (peer, dice) = (Peer::of(&cluster), cluster.clone());
+                let peer = Peer::of(&cluster);
+                let dice = cluster.clone();
                 peer.on_frames(move |_, _, frame| {
                     let place = 8 + draw(&dice, 4 * frame.len() as u64) as usize;
                     frame
@@ -187,7 +190,7 @@ fn no_changed_byte_makes_a_client_panic() {
                         .and_then(|byte| set(byte, [0, 1, 0x7f, 0x80, 0xff][draw(&dice, 5) as usize]));
                     true
                 });
-                // A task that has panicked leaves its client closed.
+                // A panic in a background task would leave its client closed.
                 let ended = timeout(ms(60_000), day(&peer, &format!("n{number}"), kind)).await;
                 assert!(!matches!(ended, Ok(Err(error)) if *error.root() == Error::Closed));
             }

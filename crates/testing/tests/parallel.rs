@@ -1,14 +1,14 @@
-//! The parallel consumer.
+//! Tests of the parallel consumer.
 
 use crate::histories::{brokers_of, disturb, draw, patiently};
 use crate::stage::*;
 
-/// Each call of a handler: the record's number, and when.
+/// The calls of a handler: each record's number and the time of the call.
 #[derive(Clone, Default)]
 struct Calls(Arc<Mutex<Vec<(i64, Instant)>>>);
 
 impl Calls {
-    /// Takes 10 ms, and fails for the numbers that `fails`.
+    /// Returns a handler that takes 10 ms and fails for the numbers that `fails` selects.
     fn handler(
         &self,
         fails: fn(i64) -> bool,
@@ -48,7 +48,7 @@ async fn stopped_after(cluster: &Cluster, life_ms: u64) -> Parallel {
 }
 
 #[test]
-fn as_many_run_at_a_time_as_the_order_allows() {
+fn concurrency_is_as_high_as_the_order_allows() {
     for (order, at_a_time) in [(Order::None, 64), (Order::Key, 7), (Order::Partition, 1)] {
         simulate(1, async |cluster| {
             fill(&cluster, 0..448).await;
@@ -69,10 +69,12 @@ fn as_many_run_at_a_time_as_the_order_allows() {
 }
 
 #[test]
-fn a_record_that_fails_gets_its_attempts_its_retry_topics_and_its_dead_letter_and_its_neighbours_go_on() {
+fn a_failing_record_goes_through_retries_retry_topics_and_the_dead_letter_topic_without_blocking_other_keys()
+{
     simulate(1, async |cluster| {
         fill(&cluster, 0..14).await;
-        let (calls, producer) = (Calls::default(), Producer::connect(&cluster).await.unwrap());
+        let calls = Calls::default();
+        let producer = Producer::connect(&cluster).await.unwrap();
         let parallel =
             stopped_after(&cluster, 100_000).await.retry(Retry::exponential(3).pauses(ms(1_000), ms(9_000)));
         parallel
@@ -84,7 +86,9 @@ fn a_record_that_fails_gets_its_attempts_its_retry_topics_and_its_dead_letter_an
         let seconds =
             |of| Vec::from_iter(calls.times(|number| number == of).into_iter().map(|ms| ms / 1_000));
         assert_eq!([3, 10, 11].map(seconds), [vec![0, 1, 3, 23, 24, 26, 86, 87, 89], vec![3], vec![0]]);
-        let [letter] = &contents(&cluster, "out").await[..] else { panic!("not one") };
+        let [letter] = &contents(&cluster, "out").await[..] else {
+            panic!("expected exactly one dead-letter record")
+        };
         let told: Vec<_> = letter
             .get()
             .headers()
@@ -100,11 +104,12 @@ fn a_record_that_fails_gets_its_attempts_its_retry_topics_and_its_dead_letter_an
 }
 
 #[test]
-fn what_is_done_above_a_stuck_record_is_not_done_again_and_the_buffer_has_its_limit() {
+fn completed_records_after_a_stuck_record_are_not_reprocessed_and_the_buffer_is_bounded() {
     for (metadata_bytes, again) in [(4_096, 0..1), (40, 300..500)] {
         Cluster::builder().set("offset.metadata.max.bytes", metadata_bytes).simulate(1, async |cluster| {
             fill(&cluster, 0..2_000).await;
-            let (calls, retry) = (Calls::default(), Retry::exponential(2).pauses(ms(20_000), ms(20_000)));
+            let calls = Calls::default();
+            let retry = Retry::exponential(2).pauses(ms(20_000), ms(20_000));
             let stopped = stopped_after(&cluster, 90_000)
                 .await
                 .buffer_records(70)
@@ -131,7 +136,7 @@ fn what_is_done_above_a_stuck_record_is_not_done_again_and_the_buffer_has_its_li
 }
 
 #[test]
-fn a_batch_that_fails_in_the_middle_comes_again_from_there() {
+fn a_batch_that_fails_midway_is_retried_from_the_failed_record() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..6).await;
         let (tell, told) = std::sync::mpsc::channel();
@@ -164,13 +169,16 @@ fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kil
     for seed in seeds(6) {
         simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
             fill(&cluster, 0..600).await;
-            let (is_rough, handled) = (seed % 2 == 1, Arc::new(Mutex::new(Vec::<i64>::new())));
-            let (faults, mut members) =
-                (is_rough.then(|| tokio::spawn(disturb(cluster.clone(), brokers_of(seed)))), Vec::new());
+            let is_rough = seed % 2 == 1;
+            let handled = Arc::new(Mutex::new(Vec::<i64>::new()));
+            let faults = is_rough.then(|| tokio::spawn(disturb(cluster.clone(), brokers_of(seed))));
+            let mut members = Vec::new();
             for is_last in [false, false, false, false, false, true] {
-                let (own, dice) = (handled.clone(), cluster.clone());
+                let own = handled.clone();
+                let dice = cluster.clone();
                 let handler = move |record: OwnedRecord| {
-                    let (own, pause) = (own.clone(), draw(&dice, 1_000));
+                    let own = own.clone();
+                    let pause = draw(&dice, 1_000);
                     async move {
                         sleep(ms(pause)).await;
                         (pause > 100)
@@ -204,7 +212,7 @@ fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kil
 }
 
 #[test]
-fn a_panic_in_a_batch_costs_only_the_record_that_causes_it() {
+fn a_panic_in_a_batch_fails_only_the_record_that_caused_it() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..6).await;
         let parallel = stopped_after(&cluster, 9_000)
@@ -231,7 +239,9 @@ fn retries_and_dead_letters_carry_the_time_of_writing_and_keep_the_original_in_a
         parallel.dead_letter(&producer, "out").run(Calls::default().handler(|_| true)).await.unwrap();
         let original = (began_ms - 1_000_000).to_string();
         for topic in ["t-retry-0", "out"] {
-            let [letter] = &contents(&cluster, topic).await[..] else { panic!("not one in {topic}") };
+            let [letter] = &contents(&cluster, topic).await[..] else {
+                panic!("expected exactly one record in {topic}")
+            };
             assert!(letter.get().timestamp() >= began_ms);
             assert_eq!(letter.get().header("__klamm.original.timestamp"), Some(original.as_bytes()));
         }
@@ -239,7 +249,7 @@ fn retries_and_dead_letters_carry_the_time_of_writing_and_keep_the_original_in_a
 }
 
 #[test]
-fn cancelling_a_run_cancels_its_handlers_and_commits_what_is_done() {
+fn cancelling_a_run_cancels_its_handlers_and_commits_completed_records() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..9).await;
         let handled = Arc::new(Mutex::new(Vec::new()));

@@ -1,4 +1,4 @@
-//! A scripted peer: the real broker, with its answers changed on their way, and a note of all that it was asked.
+//! A scripted peer. It forwards requests to the real broker, records them, and can modify the responses.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,8 @@ use klamm_protocol::wire::{Decoder, Part, Request, RequestHeader, decode_respons
 use klamm_testing::Cluster;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-/// Gets a whole frame with its length; false when it is used up.
+/// Modifies a complete response frame, including its length prefix. Returns `false` when the rule should be
+/// removed.
 type Rule = Box<dyn FnMut(ApiKey, i16, &mut Vec<u8>) -> bool + Send>;
 
 #[derive(Clone)]
@@ -38,7 +39,7 @@ impl Peer {
         self.script.lock().unwrap().rules.push(Box::new(rule));
     }
 
-    /// Changes answers until `change` has given something so many times.
+    /// Applies `change` to the responses to `R` until it has returned `Some` the given number of `times`.
     pub fn on<R: Request>(
         &self,
         mut times: usize,
@@ -58,7 +59,7 @@ impl Peer {
         });
     }
 
-    /// As Kafka 3.9, in what matters to transactions.
+    /// If `is_enabled`, makes the broker look like Kafka 3.9 as far as transactions are concerned.
     pub fn with_transactions_v1(self, is_wanted: bool) -> Self {
         self.on::<ApiVersionsRequest>(usize::MAX, move |answer| {
             is_wanted.then(|| answer.finalized_features.clear())
@@ -66,7 +67,7 @@ impl Peer {
         self
     }
 
-    /// No request gets through, as from a machine that is gone.
+    /// Drops all requests, as if the client's machine were gone.
     pub fn set_mute(&self, is_mute: bool) {
         self.script.lock().unwrap().is_mute = is_mute;
     }
@@ -81,7 +82,8 @@ impl Peer {
             .collect()
     }
 
-    /// The requests with one of these words in their names, and their versions, since the last call; repeats once.
+    /// Lists the names and versions of the requests since the last call whose name contains one of `words`.
+    /// Consecutive duplicates are listed once.
     pub fn transcript(&self, words: &[&str]) -> String {
         let asked = std::mem::take(&mut self.script.lock().unwrap().asked);
         let mut all: Vec<_> = asked
@@ -94,8 +96,8 @@ impl Peer {
     }
 
     async fn serve(self, client: impl Stream, broker: impl Stream) -> io::Result<()> {
-        let ((mut from_client, mut to_client), (mut from_broker, mut to_broker)) =
-            (tokio::io::split(client), tokio::io::split(broker));
+        let (mut from_client, mut to_client) = tokio::io::split(client);
+        let (mut from_broker, mut to_broker) = tokio::io::split(broker);
         let open = Mutex::new(std::collections::BTreeMap::new());
         let up = async {
             loop {
@@ -129,7 +131,7 @@ async fn frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     from.read_exact(&mut frame[4..]).await.map(|_| frame)
 }
 
-/// For [`Peer::on`].
+/// Sets a field and returns `Some`, for use in [`Peer::on`].
 pub fn set<T>(field: &mut T, value: impl Into<T>) -> Option<()> {
     *field = value.into();
     Some(())
@@ -163,8 +165,8 @@ impl Runtime for Peer {
         buffers: SocketBuffers,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            let (broker, (near, far)) =
-                (self.cluster.runtime().connect(host, port, buffers).await?, tokio::io::duplex(1 << 16));
+            let broker = self.cluster.runtime().connect(host, port, buffers).await?;
+            let (near, far) = tokio::io::duplex(1 << 16);
             tokio::spawn(self.clone().serve(far, broker));
             Ok(Box::new(near) as Box<dyn Stream>)
         })

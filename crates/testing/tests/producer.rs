@@ -1,17 +1,18 @@
-//! The producer's rules that show from outside.
+//! Tests of the producer's externally visible behaviour.
 
 use crate::peer::set;
 use crate::stage::*;
 
 #[test]
-fn who_waits_ends_the_linger_unless_it_was_set() {
+fn awaiting_a_record_sends_its_batch_immediately_unless_linger_is_set() {
     simulate(1, async |cluster| {
         for (properties, is_awaited, waits) in
             [("", true, 0..1), ("", false, 5..7), ("linger.ms=50", true, 50..52)]
         {
             let producer = Producer::connect(with(&cluster, properties).set("acks", 0)).await.unwrap();
             assert_eq!(producer.send(Record::to("t")).await.unwrap().offset, -1);
-            let (began, mut delivery) = (Instant::now(), producer.enqueue(Record::to("t")).await.unwrap());
+            let began = Instant::now();
+            let mut delivery = producer.enqueue(Record::to("t")).await.unwrap();
             while !is_awaited && !delivery.is_settled() {
                 sleep(ms(1)).await;
             }
@@ -22,7 +23,7 @@ fn who_waits_ends_the_linger_unless_it_was_set() {
 }
 
 #[test]
-fn a_batch_that_is_too_large_is_split_and_only_a_record_that_is_fails() {
+fn an_oversized_batch_is_split_and_only_an_oversized_record_fails() {
     simulate(1, async |cluster| {
         for codec in ["none", "gzip"] {
             cluster
@@ -32,10 +33,9 @@ fn a_batch_that_is_too_large_is_split_and_only_a_record_that_is_fails() {
                 .unwrap()
                 .all()
                 .unwrap();
-            let (producer, mut deliveries) = (
-                Producer::connect(with(&cluster, "retries=3").set("compression.type", codec)).await.unwrap(),
-                Vec::new(),
-            );
+            let producer =
+                Producer::connect(with(&cluster, "retries=3").set("compression.type", codec)).await.unwrap();
+            let mut deliveries = Vec::new();
             let noise: Vec<_> = (0..400).map(|_| cluster.runtime().random() as u8).collect();
             for number in 0..200_i64 {
                 deliveries.push(
@@ -58,14 +58,14 @@ fn a_batch_that_is_too_large_is_split_and_only_a_record_that_is_fails() {
             assert_eq!(numbers_in(&cluster, codec).await, Vec::from_iter((0..77).chain(78..200)));
             assert_says(
                 &producer.send(Record::to(codec).value(vec![0; 1 << 20])).await.unwrap_err(),
-                &["1048673 bytes", "max.request.size allows 1048576"],
+                &["1048673 bytes", "max.request.size allows at most 1048576"],
             );
         }
     });
 }
 
 #[test]
-fn a_refused_record_hears_why_and_flush_tells_of_those_that_nobody_asked_about() {
+fn a_rejected_record_reports_the_reason_and_flush_reports_unawaited_failures() {
     simulate(1, async |cluster| {
         cluster
             .admin()
@@ -80,10 +80,13 @@ fn a_refused_record_hears_why_and_flush_tells_of_those_that_nobody_asked_about()
             &producer.send(Record::to("c")).await.unwrap_err(),
             &["c-0: INVALID_RECORD: a compacted"],
         );
-        assert!(producer.clone().flush().await.is_err(), "and it takes the failure from no other clone");
+        assert!(
+            producer.clone().flush().await.is_err(),
+            "a flush of one clone must not clear the failure for other clones"
+        );
         assert_says(
             &producer.flush().await.unwrap_err(),
-            &["1 of the records", "c-0", "a record of its batch"],
+            &["1 of the records", "c-0", "another record in the same batch"],
         );
         assert_eq!(
             (producer.send(Record::to("c").key("k")).await.unwrap().offset, producer.flush().await),
@@ -93,7 +96,7 @@ fn a_refused_record_hears_why_and_flush_tells_of_those_that_nobody_asked_about()
 }
 
 #[test]
-fn what_is_not_there_is_named() {
+fn errors_name_the_missing_topic_or_partition() {
     simulate(2, async |cluster| {
         let to = with(&cluster, "allow.auto.create.topics=false");
         let producer = Producer::connect(&to).await.unwrap();
@@ -113,7 +116,7 @@ fn what_is_not_there_is_named() {
             assert_eq!(
                 producer.send(Record::to("none").value(number)).await.unwrap().offset,
                 0,
-                "a topic made anew"
+                "a recreated topic starts at offset 0"
             );
             assert_eq!(numbers(&mut consumer).await, [number]);
             cluster.admin().delete_topics(["none"]).await.unwrap().all().unwrap();
@@ -122,7 +125,7 @@ fn what_is_not_there_is_named() {
 }
 
 #[test]
-fn a_broker_that_is_advertised_wrongly_is_named_with_who_named_it() {
+fn a_wrong_advertised_address_is_reported_with_the_broker_that_advertised_it() {
     simulate(1, async |cluster| {
         let peer = Peer::of(&cluster);
         peer.on::<metadata::MetadataRequest>(usize::MAX, |answer| set(&mut answer.brokers[0].port, 7));
@@ -140,7 +143,7 @@ fn a_broker_that_is_advertised_wrongly_is_named_with_who_named_it() {
 }
 
 #[test]
-fn a_full_buffer_makes_wait_or_says_so_and_close_fails_what_is_left() {
+fn a_full_buffer_blocks_enqueue_fails_try_enqueue_and_close_fails_the_remaining_records() {
     simulate(1, async |cluster| {
         let producer =
             Producer::connect(with(&cluster, "buffer.memory=4096 batch.size=1024 max.block.ms=700"))
@@ -186,7 +189,7 @@ fn hooks_see_each_record_and_each_batch_and_a_dropped_producer_still_sends() {
 }
 
 #[test]
-fn batch_size_comes_to_mean_compressed_bytes_and_a_throttle_is_kept() {
+fn batch_size_adapts_to_the_compressed_size_and_throttling_is_respected() {
     simulate(1, async |cluster| {
         let peer = Peer::of(&cluster);
         peer.on::<produce::ProduceRequest>(1, |answer| set(&mut answer.throttle_time_ms, 40_000));
@@ -217,7 +220,7 @@ fn concurrent_sends_keep_their_order_while_they_wait_for_metadata_or_memory() {
 }
 
 #[test]
-fn a_waiting_record_holds_up_only_its_own_topic_and_need_not_be_polled() {
+fn a_waiting_record_blocks_only_its_own_topic_and_need_not_be_polled() {
     use futures_util::FutureExt;
     simulate(1, async |cluster| {
         let producer = Producer::connect(with(&cluster, "allow.auto.create.topics=false")).await.unwrap();
@@ -226,7 +229,7 @@ fn a_waiting_record_holds_up_only_its_own_topic_and_need_not_be_polled() {
         assert!((&mut missing).now_or_never().is_none() && (&mut first).now_or_never().is_none());
         assert!(
             producer.send(Record::to("t").value(-1_i64)).now_or_never().is_none(),
-            "this one is withdrawn"
+            "this record is withdrawn when its future is dropped"
         );
         assert_eq!(producer.try_enqueue(Record::to("t")).unwrap_err().class(), Class::Retriable);
         timeout(ms(1_000), producer.send(Record::to("t").value(1_i64))).await.unwrap().unwrap();
@@ -254,7 +257,7 @@ fn a_sink_keeps_the_order_and_reports_a_failure_when_it_is_flushed() {
 }
 
 #[test]
-fn connecting_waits_for_a_starting_broker_only_if_asked_to() {
+fn connect_waits_for_a_starting_broker_only_if_configured() {
     simulate(1, async |cluster| {
         cluster.kill(1);
         assert_eq!(Producer::connect(&cluster).await.unwrap_err().class(), Class::Retriable);
@@ -283,7 +286,7 @@ fn an_error_has_its_cause_as_source_and_debug_output_has_no_password() {
 }
 
 #[test]
-fn a_refused_password_is_tried_again_after_a_pause() {
+fn a_rejected_password_is_retried_after_a_pause() {
     let builder = Cluster::builder()
         .set("listeners", "PLAINTEXT://:9092,SASL_PLAINTEXT://:9094")
         .set("advertised.listeners", "PLAINTEXT://n1:9092,SASL_PLAINTEXT://n1:9094")

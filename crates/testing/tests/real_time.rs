@@ -1,11 +1,11 @@
-//! The cluster on real sockets, blocking calls, and what a record allocates.
+//! Tests in real time: the cluster on real sockets, the blocking API, and allocations per record.
 
 use klamm_client::blocking::Wait;
 
 use crate::stage::*;
 
 #[test]
-fn what_was_acknowledged_is_there_after_each_fault() {
+fn acknowledged_records_survive_each_fault() {
     let cluster = Cluster::start().wait();
     let producer = Producer::connect(cluster.address()).wait().unwrap();
     for number in 0..3_i64 {
@@ -27,7 +27,7 @@ fn a_consumer_leaves_its_group_when_its_runtime_shuts_down() {
     let cluster = Cluster::start().wait();
     fill(&cluster, 0..1).wait();
     for kind in ["range", "consumer"] {
-        // Nothing runs on this runtime after `block_on` has returned, as after `main`.
+        // Nothing runs on this runtime after `block_on` has returned, just as after `main` returns.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let mut consumer = member(cluster.address(), kind).group(kind).connect().await.unwrap();
@@ -48,12 +48,12 @@ fn a_blocking_consumer_has_left_its_group_when_it_is_dropped() {
     consumer.poll().wait().unwrap();
     let handle = consumer.handle();
     drop(consumer);
-    assert_eq!(handle.commit().wait(), Err(Error::Closed), "its task has ended");
+    assert_eq!(handle.commit().wait(), Err(Error::Closed), "the consumer's background task must have ended");
     assert_eq!(cluster.admin().describe_groups(["g"]).wait().unwrap().one().unwrap().members.len(), 0);
 }
 
 #[test]
-fn a_record_costs_no_allocation_on_its_way_in_or_out() {
+fn producing_and_consuming_do_not_allocate_per_record() {
     let cluster = Cluster::start().wait();
     let producer = Producer::connect(with(&cluster, "batch.size=1000000 linger.ms=60000")).wait().unwrap();
     let enqueue = |count: i64| {
@@ -70,7 +70,8 @@ fn a_record_costs_no_allocation_on_its_way_in_or_out() {
     enqueue(2_000);
     producer.flush().wait().unwrap();
     enqueue(1);
-    // A runtime built for debugging boxes the future that it is to wait for.
+    // In a debug build, the runtime boxes the future that it blocks on, so compare with a run without
+    // records.
     let count = |records| allocation_counter::measure(|| enqueue(records)).count_total;
     assert_eq!(count(1_000), count(0));
     let records = member(&cluster, "range").connect().wait().unwrap().poll().wait().unwrap().unwrap();
@@ -85,7 +86,7 @@ fn a_record_costs_no_allocation_on_its_way_in_or_out() {
 }
 
 #[test]
-fn the_examples_of_the_first_page_run() {
+fn the_readme_examples_run() {
     let examples =
         include_str!("../../client/README.md").split("```").filter_map(|block| block.split_once("async fn"));
     assert_eq!(

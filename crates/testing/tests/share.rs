@@ -1,4 +1,4 @@
-//! The share consumer, alone and under the parallel consumer.
+//! Tests of the share consumer, both alone and with the parallel consumer.
 
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 
@@ -16,7 +16,7 @@ async fn set(cluster: &Cluster, key: &str, value: &str) {
     cluster.admin().alter_configs([change].into()).await.unwrap().all().unwrap();
 }
 
-/// So many records, and a group that begins before them.
+/// Produces `count` records and makes the group start at the beginning.
 async fn queue(cluster: &Cluster, count: i64) {
     set(cluster, "share.auto.offset.reset", "earliest").await;
     fill(cluster, 0..count).await;
@@ -27,12 +27,12 @@ async fn worker(to: impl Into<Bootstrap>, properties: &str) -> ShareConsumer {
     patiently(|| ShareConsumer::builder(&to).group("g").subscribe(["t"]).connect()).await
 }
 
-/// The next poll, or nothing within ten seconds.
+/// Returns the records of the next poll, or no records after ten seconds.
 async fn polled(consumer: &mut ShareConsumer) -> Records {
     timeout(ms(10_000), consumer.poll()).await.map_or(Records::default(), |polled| polled.unwrap().unwrap())
 }
 
-/// Numbers with their attempts.
+/// Polls, and returns each record's number with its delivery count.
 async fn taken(consumer: &mut ShareConsumer) -> Vec<(i64, u16)> {
     polled(consumer).await.iter().map(|it| (it.decode().unwrap(), it.delivery_count().unwrap())).collect()
 }
@@ -61,7 +61,7 @@ fn the_next_poll_accepts_and_closing_releases() {
 }
 
 #[test]
-fn a_commit_that_comes_too_late_for_its_records_says_so() {
+fn a_commit_fails_if_the_locks_of_its_records_have_expired() {
     simulate(1, async |cluster| {
         queue(&cluster, 1).await;
         let mut consumer = worker(&cluster, "").await;
@@ -73,7 +73,7 @@ fn a_commit_that_comes_too_late_for_its_records_says_so() {
 }
 
 #[test]
-fn each_record_goes_the_way_that_is_said_of_it() {
+fn each_acknowledgement_type_has_its_effect() {
     simulate(1, async |cluster| {
         queue(&cluster, 5).await;
         let mut consumer = worker(&cluster, EXPLICIT).await;
@@ -97,7 +97,7 @@ fn each_record_goes_the_way_that_is_said_of_it() {
         sleep(ms(20_000)).await;
         consumer.acknowledge(&renewed, Acknowledge::Renew).unwrap();
         sleep(ms(20_000)).await;
-        // Said together, the broker would refuse both.
+        // If both were acknowledged in one request, the broker would reject both.
         assert!(consumer.acknowledge(&forgotten, Acknowledge::Accept).is_err());
         consumer.acknowledge(&renewed, Acknowledge::Accept).unwrap();
         consumer.commit().await.unwrap();
@@ -109,7 +109,7 @@ fn each_record_goes_the_way_that_is_said_of_it() {
 }
 
 #[test]
-fn a_commit_tells_of_what_was_lost_since_the_last_and_a_refused_renewal_costs_nothing_else() {
+fn a_commit_reports_failures_since_the_previous_commit_and_a_rejected_renewal_affects_nothing_else() {
     simulate(1, async |cluster| {
         queue(&cluster, 2).await;
         set(&cluster, "share.renew.acknowledge.enable", "false").await;
@@ -131,7 +131,7 @@ fn a_commit_tells_of_what_was_lost_since_the_last_and_a_refused_renewal_costs_no
 }
 
 #[test]
-fn nothing_is_acquired_while_nobody_polls_and_who_never_polls_leaves() {
+fn records_are_acquired_only_during_a_poll_and_a_member_that_stops_polling_leaves() {
     simulate_seed(1, 3, 6, async |cluster| {
         queue(&cluster, 60).await;
         let mut idle =
@@ -148,7 +148,7 @@ fn nothing_is_acquired_while_nobody_polls_and_who_never_polls_leaves() {
 }
 
 #[test]
-fn what_makes_no_sense_is_told_with_its_mend() {
+fn invalid_configurations_are_reported_with_advice() {
     simulate(1, async |cluster| {
         let builder = |properties| ShareConsumer::builder(with(&cluster, properties));
         let refusal = async |properties| builder(properties).connect().await.err().unwrap();
@@ -173,7 +173,7 @@ fn what_makes_no_sense_is_told_with_its_mend() {
 }
 
 #[test]
-fn every_code_of_every_api_is_told_or_passes_and_no_record_is_lost_by_it() {
+fn every_error_code_is_reported_or_retried_and_loses_no_record() {
     let refusals: [fn(&Peer, i16); 4] = [
         |peer, code| {
             peer.on::<share_group_heartbeat::ShareGroupHeartbeatRequest>(1, move |it| {
@@ -210,12 +210,13 @@ fn every_code_of_every_api_is_told_or_passes_and_no_record_is_lost_by_it() {
 }
 
 #[test]
-fn what_a_commit_has_confirmed_never_comes_again_and_all_else_does() {
+fn committed_records_are_never_redelivered_and_all_others_are() {
     for seed in seeds(8) {
         simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
             queue(&cluster, 300).await;
             set(&cluster, "share.delivery.count.limit", "10").await;
-            let (said, confirmed) = (Mutex::new(BTreeSet::new()), Mutex::new(BTreeSet::new()));
+            let said = Mutex::new(BTreeSet::new());
+            let confirmed = Mutex::new(BTreeSet::new());
             let work = async |mode: &str| {
                 let properties =
                     format!("share.acquire.mode={mode} max.poll.records=7 request.timeout.ms=3000");
@@ -258,8 +259,10 @@ fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs
     simulate(1, async |cluster| {
         queue(&cluster, 200).await;
         let peer = Peer::of(&cluster);
-        let (consumer, calls) = (worker(&peer, "").await, Arc::new(Mutex::new(Vec::new())));
-        let (handle, own) = (consumer.handle(), calls.clone());
+        let consumer = worker(&peer, "").await;
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let handle = consumer.handle();
+        let own = calls.clone();
         let handler = move |record: OwnedRecord| {
             let number: i64 = record.decode().unwrap();
             own.lock().unwrap().push(number);

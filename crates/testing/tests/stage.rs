@@ -1,4 +1,4 @@
-//! What most tests begin and end with.
+//! Helpers shared by most tests.
 
 pub use std::collections::{BTreeMap, BTreeSet};
 pub use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ pub use tokio::time::{Instant, sleep, timeout};
 
 pub use crate::peer::Peer;
 
-/// `group.protocol`, or an assignor of the classic one.
+/// The group configurations to test: the `consumer` protocol, and each assignor of the classic protocol.
 pub const KINDS_OF_GROUPS: [&str; 5] = ["consumer", "range", "cooperative-sticky", "sticky", "roundrobin"];
 
 pub fn ms(count: u64) -> Duration {
@@ -23,7 +23,7 @@ pub fn at(partition: i32) -> TopicPartition {
     TopicPartition::new("t", partition)
 }
 
-/// One broker with the topics `t` and `out` of so many partitions.
+/// Simulates one broker with the topics `t` and `out`, each with `partitions` partitions.
 pub fn simulate(partitions: i32, test: impl AsyncFnOnce(Cluster)) {
     simulate_seed(1, 1, partitions, test);
 }
@@ -42,7 +42,9 @@ pub fn simulate_seed(
             .unwrap()
             .all()
             .unwrap();
-        timeout(ms(3_600_000), test(cluster)).await.expect("it ends within a virtual hour");
+        timeout(ms(3_600_000), test(cluster))
+            .await
+            .expect("the test must finish within one hour of virtual time");
     })
 }
 
@@ -51,12 +53,13 @@ pub fn long_run() -> Option<std::ops::Range<u64>> {
     seeds.split_once("..").map(|(from, to)| from.parse().unwrap()..to.parse().unwrap())
 }
 
-/// The last one printed is the one that failed.
+/// Returns the seeds to run and prints each one. If a test fails, the last seed printed is the one that
+/// failed.
 pub fn seeds(count: u64) -> impl Iterator<Item = u64> {
     long_run().unwrap_or(0..count).inspect(|seed| println!("KLAMM_CLIENT_SEEDS={seed}..{}", seed + 1))
 }
 
-/// With properties, separated by blanks.
+/// Adds `properties`, which are `key=value` pairs separated by spaces.
 pub fn with(to: impl Into<Bootstrap>, properties: &str) -> Bootstrap {
     properties
         .split(' ')
@@ -64,13 +67,13 @@ pub fn with(to: impl Into<Bootstrap>, properties: &str) -> Bootstrap {
         .fold(to.into(), |to, (key, value)| to.set(key, value))
 }
 
-/// Of group `g`, for `t`.
+/// Returns a builder for a member of group `g` that subscribes to `t`.
 pub fn member(to: impl Into<Bootstrap>, kind: &str) -> ConsumerBuilder {
     let key = if kind == "consumer" { "group.protocol" } else { "partition.assignment.strategy" };
     Consumer::builder(to).group("g").set(key, kind).from_beginning().subscribe(["t"])
 }
 
-/// Numbers as values, in turn to the partitions of `t`, with seven keys.
+/// Produces `numbers` as values to the partitions of `t` in rotation, with seven different keys.
 pub async fn fill(to: impl Into<Bootstrap>, numbers: std::ops::Range<i64>) {
     let producer = Producer::connect(to).await.unwrap();
     let count = producer.partition_count("t").await.unwrap();
@@ -83,7 +86,7 @@ pub async fn fill(to: impl Into<Bootstrap>, numbers: std::ops::Range<i64>) {
     producer.flush().await.unwrap();
 }
 
-/// All committed records of a topic.
+/// Reads all committed records of a topic.
 pub async fn contents(to: impl Into<Bootstrap>, topic: &str) -> Vec<OwnedRecord> {
     let mut consumer = Consumer::builder(to)
         .from_beginning()
@@ -118,7 +121,7 @@ pub async fn numbers_in(to: impl Into<Bootstrap>, topic: &str) -> Vec<i64> {
     contents(to, topic).await.iter().map(|record| record.decode().unwrap()).collect()
 }
 
-/// The numbers of the next poll, or none within ten seconds.
+/// Returns the numbers in the next poll, or none after ten seconds.
 pub async fn numbers(consumer: &mut Consumer) -> Vec<i64> {
     let records = timeout(ms(10_000), consumer.poll())
         .await
@@ -132,5 +135,8 @@ pub async fn committed(cluster: &Cluster) -> Vec<i64> {
 
 #[track_caller]
 pub fn assert_says(error: &impl std::fmt::Display, words: &[&str]) {
-    assert!(words.iter().all(|word| error.to_string().contains(word)), "{words:?} are not all in: {error}");
+    assert!(
+        words.iter().all(|word| error.to_string().contains(word)),
+        "expected the error to contain all of {words:?}: {error}"
+    );
 }

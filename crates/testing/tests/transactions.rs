@@ -1,4 +1,4 @@
-//! Transactions, in both versions.
+//! Tests of transactions, in both versions of the transaction protocol.
 
 use crate::stage::*;
 
@@ -17,7 +17,7 @@ async fn writing(producer: &mut TransactionalProducer, number: i64) -> Transacti
 }
 
 #[test]
-fn each_version_has_its_requests_and_an_abort_takes_the_consumer_back() {
+fn each_version_sends_its_own_requests_and_an_abort_rewinds_the_consumer() {
     in_both_versions(async |cluster, peer, is_v1| {
         let mut producer = TransactionalProducer::connect(&peer, "x").await.unwrap();
         let by_itself = member(&cluster, "range").connect().await.unwrap();
@@ -48,7 +48,7 @@ fn each_version_has_its_requests_and_an_abort_takes_the_consumer_back() {
 }
 
 #[test]
-fn a_failed_record_is_abortable_and_a_successor_or_a_timeout_is_fatal() {
+fn a_failed_record_is_abortable_and_fencing_or_a_transaction_timeout_is_fatal() {
     in_both_versions(async |cluster, peer, _| {
         let connect = async || {
             TransactionalProducer::connect(
@@ -65,11 +65,14 @@ fn a_failed_record_is_abortable_and_a_successor_or_a_timeout_is_fatal() {
             assert_eq!(Error::from(transaction.commit().await.unwrap_err()).class(), Class::Abortable);
         }
         writing(&mut first, 1).await.commit().await.unwrap();
-        let (fenced, mut second) = (writing(&mut first, 2).await, connect().await);
+        let fenced = writing(&mut first, 2).await;
+        let mut second = connect().await;
         let expired = writing(&mut second, 3).await;
         sleep(ms(20_000)).await;
         for transaction in [fenced, expired] {
-            let Err(CommitError::Fatal(error)) = transaction.commit().await else { panic!("not fatal") };
+            let Err(CommitError::Fatal(error)) = transaction.commit().await else {
+                panic!("expected a fatal error")
+            };
             assert_says(&error, &["another producer", "transaction.timeout.ms"]);
         }
         assert_eq!(
@@ -80,13 +83,15 @@ fn a_failed_record_is_abortable_and_a_successor_or_a_timeout_is_fatal() {
 }
 
 #[test]
-fn a_timeout_decides_nothing() {
+fn a_commit_that_times_out_is_undecided_and_can_be_retried() {
     in_both_versions(async |cluster, peer, _| {
         let mut producer =
             TransactionalProducer::connect(with(&peer, "max.block.ms=5000"), "x").await.unwrap();
         let transaction = writing(&mut producer, 1).await;
         cluster.kill(1);
-        let Err(CommitError::Undecided(undecided)) = transaction.commit().await else { panic!("decided") };
+        let Err(CommitError::Undecided(undecided)) = transaction.commit().await else {
+            panic!("expected an undecided commit")
+        };
         cluster.restart(1).await;
         undecided.retry().await.unwrap();
         assert_eq!(numbers_in(&cluster, "out").await, [1]);
@@ -112,14 +117,13 @@ fn records_of_a_partition_that_was_lost_are_not_committed() {
 }
 
 #[test]
-fn a_transaction_that_its_coordinator_does_not_know_hangs_and_can_be_aborted() {
+fn a_transaction_unknown_to_its_coordinator_is_reported_as_hanging_and_can_be_aborted() {
     simulate(1, async |cluster| {
-        let (mut producer, peer, out) = (
-            TransactionalProducer::connect(&cluster, "x").await.unwrap(),
-            Peer::of(&cluster),
-            TopicPartition::new("out", 0),
-        );
-        let (_open, admin) = (writing(&mut producer, 1).await, Admin::connect(&peer).await.unwrap());
+        let mut producer = TransactionalProducer::connect(&cluster, "x").await.unwrap();
+        let peer = Peer::of(&cluster);
+        let out = TopicPartition::new("out", 0);
+        let _open = writing(&mut producer, 1).await;
+        let admin = Admin::connect(&peer).await.unwrap();
         assert!(admin.hanging_transactions([out.clone()].into(), 0).await.unwrap().is_empty());
         peer.on::<describe_transactions::DescribeTransactionsRequest>(1, |answer| {
             answer.transaction_states[0].topics.pop().map(drop)
@@ -131,7 +135,7 @@ fn a_transaction_that_its_coordinator_does_not_know_hangs_and_can_be_aborted() {
 }
 
 #[test]
-fn records_come_again_after_a_seek_and_a_cancelled_begin_and_none_come_during_a_commit() {
+fn records_are_redelivered_after_a_seek_or_a_cancelled_begin_and_withheld_during_a_commit() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..9).await;
         cluster.admin().alter_group_offsets("g", [(at(0), 8.into())].into()).await.unwrap().all().unwrap();
@@ -158,7 +162,7 @@ fn records_come_again_after_a_seek_and_a_cancelled_begin_and_none_come_during_a_
 }
 
 #[test]
-fn a_transaction_for_each_record_commits_only_the_offsets_that_it_names() {
+fn send_offsets_commits_only_the_given_offsets() {
     in_both_versions(async |cluster, peer, _| {
         fill(&cluster, 0..4).await;
         let mut producer = TransactionalProducer::connect(&peer, "x").await.unwrap();
@@ -182,7 +186,7 @@ fn a_transaction_for_each_record_commits_only_the_offsets_that_it_names() {
         stale.send_offsets([(at(0), 3.into())].into()).unwrap();
         assert!(
             matches!(stale.commit().await, Err(CommitError::Aborted(_))),
-            "it would skip the aborted record"
+            "committing this offset would skip the aborted record"
         );
         assert_eq!(numbers(&mut consumer).await, [1, 2, 3]);
 
@@ -195,7 +199,7 @@ fn a_transaction_for_each_record_commits_only_the_offsets_that_it_names() {
 }
 
 #[test]
-fn named_offsets_before_a_marker_leave_nothing_for_a_rebalance_to_lose() {
+fn sent_offsets_before_a_marker_do_not_fail_a_transaction_after_a_rebalance() {
     simulate(2, async |cluster| {
         let mut upstream = TransactionalProducer::connect(&cluster, "upstream").await.unwrap();
         let input = upstream.begin().await.unwrap();
