@@ -1,11 +1,11 @@
-//! Records that wait for metadata or memory, and the sink.
+//! Tests of records that wait for metadata or memory, and of the sink.
 
 use futures_util::{SinkExt, StreamExt, stream};
 
 use crate::stage::*;
 
 #[test]
-fn a_record_for_a_missing_partition_holds_up_no_other() {
+fn a_record_for_a_missing_partition_does_not_block_other_records() {
     simulate(1, async |cluster| {
         let producer = Producer::connect(&cluster).await.unwrap();
         producer.send(Record::to("t")).await.unwrap();
@@ -99,7 +99,7 @@ fn a_sink_fails_for_its_own_records_only() {
 }
 
 #[test]
-fn forwarding_a_stream_that_awaits_costs_no_round_trip_for_each_record() {
+fn forwarding_a_slow_stream_does_not_take_a_round_trip_per_record() {
     simulate(1, async |cluster| {
         let producer = Producer::connect(&cluster).await.unwrap();
         producer.send(Record::to("t").value(0_i64)).await.unwrap();
