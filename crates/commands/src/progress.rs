@@ -1,6 +1,7 @@
-//! One line on stderr that shows how far a long command is. It appears only on a terminal, and only after a second.
+//! A progress line on stderr for long-running commands. It appears only on a terminal, and only after one
+//! second.
 //!
-//! **Invariant:** the line is erased before anything else is written to the terminal through [`suspended`].
+//! **Invariant:** The line is erased before anything else is written to the terminal through [`suspended`].
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,13 +10,13 @@ use std::time::{Duration, Instant};
 
 const DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Returns to the start of the line and erases it.
+/// The escape sequence that returns to the start of the line and erases it.
 const ERASE: &str = "\r\x1b[K";
 
-/// Whether the line is on the screen. Holding the lock keeps it from being drawn.
+/// Whether the line is currently on the screen. Holding the lock prevents it from being drawn.
 static IS_DRAWN: Mutex<bool> = Mutex::new(false);
 
-/// Counts work, and shows the count until it is dropped.
+/// A counter of completed work. It is displayed until it is dropped.
 pub(crate) struct Progress {
     counts: Arc<Counts>,
     drawing: Option<tokio::task::JoinHandle<()>>,
@@ -24,12 +25,12 @@ pub(crate) struct Progress {
 #[derive(Default)]
 struct Counts {
     done: AtomicU64,
-    /// Zero while it is unknown.
+    /// Zero while the total is unknown.
     total: AtomicU64,
 }
 
 impl Progress {
-    /// `label` follows the count, as in `120 records written`.
+    /// Starts a progress line. `label` follows the count, as in `120 records written`.
     pub(crate) fn start(label: &'static str, is_wanted: bool) -> Self {
         let counts = Arc::<Counts>::default();
         let is_shown = is_wanted
@@ -38,7 +39,7 @@ impl Progress {
         Self { drawing: is_shown.then(|| tokio::spawn(draw(label, counts.clone()))), counts }
     }
 
-    /// One that only counts.
+    /// Returns a counter that is never displayed.
     pub(crate) fn hidden() -> Self {
         Self { counts: Arc::default(), drawing: None }
     }
@@ -55,14 +56,14 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if let Some(drawing) = &self.drawing {
-            // The task may be about to draw once more, so it must see that this is gone.
+            // The task may be about to draw once more. The `u64::MAX` sentinel tells it to stop instead.
             suspended(|| self.counts.done.store(u64::MAX, Relaxed));
             drawing.abort();
         }
     }
 }
 
-/// Erases the line, and keeps it away while `write` runs.
+/// Erases the progress line and keeps it hidden while `write` runs.
 pub(crate) fn suspended<T>(write: impl FnOnce() -> T) -> T {
     let mut is_drawn = lock();
     if std::mem::take(&mut *is_drawn) {
@@ -71,7 +72,7 @@ pub(crate) fn suspended<T>(write: impl FnOnce() -> T) -> T {
     write()
 }
 
-/// Stderr for log lines.
+/// A stderr writer for log lines, which erases the progress line before each write.
 pub(crate) struct Stderr;
 
 impl Write for Stderr {
@@ -93,13 +94,14 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
     tokio::time::sleep(DELAY).await;
     let mut last_done = 0;
     loop {
-        // This task shares its thread with heartbeats, so it never waits for a write that is blocked.
+        // This task shares its thread with heartbeats, so it must never wait for a blocked write.
         if let Ok(mut is_drawn) = IS_DRAWN.try_lock() {
             let done = counts.done.load(Relaxed);
             if done == u64::MAX {
                 return;
             }
-            // While a command waits for input, the program that feeds it may be using the terminal, as for a password.
+            // The line is not redrawn while a command waits for input, because the program that feeds it may
+            // be using the terminal, for example to prompt for a password.
             let total = counts.total.load(Relaxed);
             if (done != last_done || total > 0) && is_in_foreground() {
                 let text = line(label, done, total, began.elapsed());
@@ -111,7 +113,8 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
     }
 }
 
-/// A background job must leave the terminal to the shell. Where that cannot be told, it is taken to be in the foreground.
+/// Returns whether this process is in the foreground, because a background job must not draw on the terminal.
+/// Returns `true` if that cannot be determined.
 fn is_in_foreground() -> bool {
     let status = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = status.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
@@ -139,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_the_share_when_the_total_is_known() {
+    fn line_shows_a_percentage_when_the_total_is_known() {
         let elapsed = Duration::from_millis(2_500);
         assert_eq!(line("records written", 7, 0, elapsed), "7 records written, 2 s");
         assert_eq!(line("partitions moved", 1, 3, elapsed), "1 of 3 partitions moved (33%), 2 s");

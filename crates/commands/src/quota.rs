@@ -11,26 +11,27 @@ use crate::session::{Session, key_value};
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// The quotas that are set.
+    /// List the configured quotas.
     List(Who),
-    /// Set quotas: klamm quota set --client importer producer_byte_rate=1048576
+    /// Set quotas, for example: klamm quota set --client importer producer_byte_rate=1048576
     Set {
         #[command(flatten)]
         who: Who,
-        /// producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate, connection_creation_rate.
+        /// The quotas to set: producer_byte_rate, consumer_byte_rate, request_percentage,
+        /// controller_mutation_rate or connection_creation_rate.
         #[arg(value_name = "KEY=NUMBER", value_parser = key_number, required = true)]
         values: Vec<(String, Option<f64>)>,
-        /// Only have the broker check it.
+        /// Have the broker validate the change without applying it.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take quotas away.
+    /// Remove quotas.
     Unset {
         #[command(flatten)]
         who: Who,
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
-        /// Only have the broker check it.
+        /// Have the broker validate the change without applying it.
         #[arg(long)]
         dry_run: bool,
     },
@@ -38,13 +39,13 @@ pub enum Verb {
 
 #[derive(Args)]
 pub struct Who {
-    /// A user, or `default`.
+    /// A user name, or `default`.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// A client.id, or `default`.
+    /// A client ID, or `default`.
     #[arg(long, value_name = "NAME")]
     client: Option<String>,
-    /// An address, or `default`.
+    /// An IP address, or `default`.
     #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["user", "client"])]
     ip: Option<String>,
 }
@@ -64,7 +65,7 @@ impl Who {
 
 fn key_number(text: &str) -> Result<(String, Option<f64>), &'static str> {
     let (key, value) = key_value(text)?;
-    Ok((key, Some(value.trim().parse().map_err(|_| "the value is a plain number")?)))
+    Ok((key, Some(value.trim().parse().map_err(|_| "the value must be a plain number")?)))
 }
 
 pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
@@ -87,7 +88,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         }
     };
     match is_dry {
-        _ if entity.0.is_empty() => return Err(wrong_use("say for whom: --user, --client or --ip")),
+        _ if entity.0.is_empty() => return Err(wrong_use("specify an entity with --user, --client or --ip")),
         true => session
             .report
             .done("would change", admin.dry_run().alter_quotas(singleton((entity, changes))).await?),

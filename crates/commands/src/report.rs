@@ -1,4 +1,5 @@
-//! What a command answers: tables for people, or one JSON object with a list for each table and one of what has failed.
+//! The output of a command: either tables for people, or one JSON object with an array for each table and an
+//! array of failures.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::exit::{FAILED, IN_PART, say};
 
-/// The cells of a row, each anything that JSON can hold.
+/// Builds a table row. Each cell can be any value that serializes to JSON.
 macro_rules! row {
     ($($cell:expr),* $(,)?) => { vec![$(serde_json::json!($cell)),*] };
 }
@@ -25,11 +26,11 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// `columns` are separated by blanks, as JSON names them.
+    /// Adds a table. `columns` is a space-separated list of the column names as they appear in JSON.
     pub(crate) fn table(&mut self, name: &str, columns: &str, rows: impl IntoIterator<Item = Vec<Value>>) {
         let rows: Vec<_> = rows.into_iter().collect();
         self.has_done_any |= !rows.is_empty();
-        // With JSON output the text is kept only for a person who may be asked to confirm a plan.
+        // With JSON output, the text form is kept only if a user may have to confirm a plan.
         if !rows.is_empty() && (!self.is_json || io::stdin().is_terminal()) {
             let is_bold =
                 io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
@@ -42,7 +43,7 @@ impl Report {
         }
     }
 
-    /// The values; what has failed is noted.
+    /// Reports each failed item and returns the successful ones.
     pub(crate) fn sift<K: Display + Ord, T>(&mut self, each: Each<K, T>) -> std::collections::BTreeMap<K, T> {
         each.iter()
             .filter_map(|(key, result)| Some((key, result.as_ref().err()?)))
@@ -51,7 +52,8 @@ impl Report {
     }
 
     pub(crate) fn fail(&mut self, name: impl Display, error: &klamm_client::Error) {
-        let (name, text) = (name.to_string(), error.to_string());
+        let name = name.to_string();
+        let text = error.to_string();
         say(format_args!(
             "klamm: {}",
             printable(&if text.contains(&name) { text.clone() } else { format!("{name}: {text}") })
@@ -60,13 +62,15 @@ impl Report {
             .push(json!({"name": name, "code": error.code().map(|code| code.to_string()), "error": text}));
     }
 
-    /// The same where failures may come without end: only the first is kept.
+    /// Like [`Report::fail`], for commands that can fail any number of times. Every failure is printed, but
+    /// only the first is kept.
     pub(crate) fn fail_in_stream(&mut self, name: impl Display, error: &klamm_client::Error) {
         self.fail(name, error);
         self.failed.truncate(1);
     }
 
-    /// A line for each item that was done, such as `created orders`; only these count as done, not the plan before them.
+    /// Adds a line for each successful item, such as `created orders`. Only these items count as successes
+    /// for the exit code, and not a plan that was shown earlier.
     pub(crate) fn done<K: Display + Ord, T>(&mut self, verb: &str, each: Each<K, T>) {
         let names: Vec<_> = self.sift(each).keys().map(ToString::to_string).collect();
         self.text.extend(names.iter().map(|name| format!("{verb} {}\n", printable(name))));
@@ -80,17 +84,17 @@ impl Report {
         self.done(verb, Each(singleton((name, Ok(())))));
     }
 
-    /// What there is so far, for a person who is about to be asked.
+    /// Prints the text collected so far, for example before a confirmation prompt.
     pub(crate) fn show(&mut self) -> io::Result<()> {
         if self.is_json { Ok(()) } else { io::stdout().write_all(self.take_unshown_text().as_bytes()) }
     }
 
-    /// The tables that [`Report::show`] has not printed, which with JSON output is all of them.
+    /// Takes the tables that [`Report::show`] has not printed. With JSON output, that is all of them.
     pub(crate) fn take_unshown_text(&mut self) -> String {
         std::mem::take(&mut self.text)
     }
 
-    /// Gives the exit code.
+    /// Prints the remaining output and returns the exit code.
     pub(crate) fn finish(mut self) -> io::Result<u8> {
         let code = if self.failed.is_empty() {
             0
@@ -141,7 +145,8 @@ fn cell(value: &Value) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
-/// Names of groups and clients are anybody's text, and must not steer a terminal.
+/// Escapes control characters. Group and client names are untrusted and must not be able to control the
+/// terminal.
 fn printable(text: &str) -> String {
     text.chars()
         .map(|it| if it.is_control() { it.escape_default().to_string() } else { it.to_string() })
@@ -157,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_aligned_and_names_do_not_steer_the_terminal() {
+    fn table_is_aligned_and_control_characters_are_escaped() {
         let rows = [row!["ä\n\x1b", [1, 2], None::<i32>], row!["", 7, true]];
         assert_eq!(
             render("a b_c d", &rows, false),

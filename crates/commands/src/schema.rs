@@ -1,4 +1,4 @@
-//! `klamm schema`: the subjects of any registry with Confluent's API.
+//! `klamm schema`, which manages the subjects of any registry that implements Confluent's API.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,11 @@ use crate::session::{Consent, Options, Session, read_text};
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   klamm schema register orders-value order.avsc
-  klamm schema check orders-value order-v2.avsc    exits with 1 if it is incompatible
-  klamm schema list orders-value                   the versions of one subject
+  klamm schema check orders-value order-v2.avsc    exit with 1 if the schema is incompatible
+  klamm schema list orders-value                   list the versions of one subject
   klamm schema get orders-value > order.avsc";
 
-/// Requests at a time, when a list needs one for each row.
+/// The number of concurrent requests when a listing needs one request per row.
 const CONCURRENCY: usize = 8;
 const SUBJECT_SOFT_DELETED: u32 = 40404;
 const VERSION_SOFT_DELETED: u32 = 40406;
@@ -31,7 +31,8 @@ const VERSION_SOFT_DELETED: u32 = 40406;
 pub struct SchemaCommand {
     #[command(subcommand)]
     verb: Verb,
-    /// The schema registry [default: the property schema.registry.url; for 127.0.0.1:9092 http://127.0.0.1:8081]
+    /// URL of the schema registry [default: the schema.registry.url property, or http://127.0.0.1:8081 if the
+    /// broker is 127.0.0.1:9092]
     #[arg(long, global = true, value_name = "URL")]
     registry: Option<String>,
     #[command(flatten)]
@@ -54,17 +55,17 @@ enum Verb {
         /// Print this version [default: latest]
         #[arg(long, value_name = "N", value_parser = version)]
         version: Option<String>,
-        /// Print the schema with this id. A subject then only chooses the context.
+        /// Print the schema with this ID. A subject then only selects the context.
         #[arg(long, conflicts_with = "version")]
         id: Option<u32>,
     },
-    /// Register a schema as the next version of a subject, unless the subject has it already.
+    /// Register a schema as the next version of a subject, unless the subject already has it.
     Register(Submission),
     /// Check whether a schema is compatible with a subject. The exit code is 1 if it is not.
     Check {
         #[command(flatten)]
         submission: Submission,
-        /// Check against this version [default: those that the subject's compatibility level names]
+        /// Check against this version [default: the versions that the subject's compatibility level requires]
         #[arg(long, value_name = "N", value_parser = version)]
         version: Option<String>,
     },
@@ -74,7 +75,7 @@ enum Verb {
         /// Delete only this version.
         #[arg(long, value_name = "N", value_parser = version)]
         version: Option<String>,
-        /// Delete permanently. Records that were written with these schemas can then not be read.
+        /// Delete permanently. Records that were written with these schemas can no longer be decoded.
         #[arg(long)]
         permanent: bool,
         #[command(flatten)]
@@ -85,27 +86,27 @@ enum Verb {
 #[derive(Args)]
 struct Submission {
     subject: String,
-    /// The file with the schema, or - for stdin.
+    /// The schema file, or - for stdin.
     file: PathBuf,
-    /// The schema's language [default: by the file's extension and content]
+    /// The schema type [default: detected from the file's extension and content]
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<Kind>,
-    /// A schema that this one refers to, by an Avro type, a $ref or an import [default version: latest]
+    /// A schema that this one refers to through an Avro type, a $ref or an import [default version: latest]
     #[arg(long = "reference", value_name = "NAME=SUBJECT[:VERSION]", value_parser = reference)]
     references: Vec<Value>,
-    /// Let the registry normalize the schema.
+    /// Have the registry normalize the schema.
     #[arg(long)]
     normalize: bool,
 }
 
 fn version(text: &str) -> Result<String, &'static str> {
     let is_valid = text == "latest" || text.parse::<i32>().is_ok_and(|number| number > 0);
-    is_valid.then(|| text.to_owned()).ok_or("a version is a number from 1, or latest")
+    is_valid.then(|| text.to_owned()).ok_or("the version must be a positive number or latest")
 }
 
 fn reference(text: &str) -> Result<Value, &'static str> {
-    let (name, target) = text.rsplit_once('=').ok_or("write it as NAME=SUBJECT or NAME=SUBJECT:VERSION")?;
-    // A subject in a context has colons of its own.
+    let (name, target) = text.rsplit_once('=').ok_or("expected NAME=SUBJECT or NAME=SUBJECT:VERSION")?;
+    // A subject that is in a context also contains colons.
     let versioned = target.rsplit_once(':').filter(|(_, text)| version(text).is_ok());
     let (subject, number) =
         versioned.map_or((target, -1), |(subject, text)| (subject, text.parse().unwrap_or(-1)));
@@ -157,7 +158,8 @@ async fn list(
     progress.set_total(wanted.len() as u64);
     let fetches = stream::iter(&wanted).map(async |(subject, version)| {
         let target = format!("/subjects/{}/versions/{version}?deleted={deleted}", escape(subject));
-        (subject, registry.call("GET", &target, None).await)
+        let response = registry.call("GET", &target, None).await;
+        (subject, response)
     });
     let mut fetches = fetches.buffered(CONCURRENCY);
     let mut rows = Vec::new();
@@ -201,7 +203,7 @@ async fn delete(
     let mut path = format!("/subjects/{}", escape(subject));
     let numbers = match &version {
         Some(version) => {
-            // `latest` is resolved once, because it means another version after the soft deletion.
+            // `latest` is resolved once, because it would refer to a different version after the soft delete.
             let target = format!("{path}/versions/{version}?deleted={}", is_permanent && version != "latest");
             let number = registry.call("GET", &target, None).await?["version"].as_i64();
             let number = number.context("the schema registry's response has no version")?;
@@ -217,7 +219,7 @@ async fn delete(
     )? {
         return Ok(());
     }
-    // A registry deletes permanently only what has been deleted softly.
+    // A registry allows a permanent delete only after a soft delete.
     match registry.call("DELETE", &path, None).await {
         Err(error)
             if is_permanent && matches!(error.code(), Some(SUBJECT_SOFT_DELETED | VERSION_SOFT_DELETED)) => {}
@@ -239,7 +241,7 @@ impl Submission {
         let target = format!("/subjects/{subject}/versions?normalize={}", self.normalize);
         let registered = registry.call("POST", &target, Some(body.clone())).await;
         let mut registered = registered.with_context(|| self.file.display().to_string())?;
-        // Older registries respond with the id alone.
+        // Older registries respond with only the ID.
         if registered["version"].is_null() {
             registered = registry
                 .call("POST", &format!("/subjects/{subject}?normalize={}", self.normalize), Some(body))
@@ -264,7 +266,7 @@ impl Submission {
         let target = format!("/compatibility{path}{against}?verbose=true&normalize={}", self.normalize);
         let verdict = registry.call("POST", &target, Some(self.body()?)).await?;
         let Some(is_compatible) = verdict["is_compatible"].as_bool() else {
-            bail!("the schema registry's response has no verdict");
+            bail!("the schema registry's response has no is_compatible field");
         };
         if is_compatible
             && registry.call("GET", &path, None).await.is_err_and(|it| it.code() == Some(UNKNOWN_SUBJECT))
@@ -278,8 +280,9 @@ impl Submission {
         if !is_compatible {
             let messages: Vec<String> =
                 serde_json::from_value(verdict["messages"].clone()).unwrap_or_default();
-            for message in
-                Some(messages).filter(|it| !it.is_empty()).unwrap_or(vec!["it is incompatible".to_owned()])
+            for message in Some(messages)
+                .filter(|it| !it.is_empty())
+                .unwrap_or(vec!["the schema is incompatible".to_owned()])
             {
                 session.report.fail(self.file.display(), &Error::Invalid(message));
             }
@@ -296,10 +299,8 @@ impl Submission {
         }
         let schema_type = schema_type.ok_or_else(|| {
             let problem = match serde_json::from_str::<Value>(&text) {
-                Err(error) => format!("it is neither Protobuf nor valid JSON: {error}"),
-                Ok(_) => {
-                    "cannot tell the schema's language; add --type avro, json-schema or protobuf".to_owned()
-                }
+                Err(error) => format!("the schema is neither Protobuf nor valid JSON: {error}"),
+                Ok(_) => "cannot detect the schema type; add --type avro, json-schema or protobuf".to_owned(),
             };
             wrong_use(format!("{}: {problem}", self.file.display()))
         })?;
@@ -307,7 +308,8 @@ impl Submission {
     }
 }
 
-/// `None` where the text could be in more than one language, such as `{"type": "string"}`.
+/// Detects the schema type. Returns `None` if the text is valid for more than one type, such as
+/// `{"type": "string"}`.
 fn guess_type(path: &Path, text: &str) -> Option<SchemaType> {
     match path.extension().and_then(|it| it.to_str()).map(str::to_lowercase).as_deref() {
         Some("avsc" | "avro") => return Some(SchemaType::Avro),
@@ -335,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_language_is_guessed_only_where_it_is_certain() {
+    fn schema_type_is_detected_only_when_unambiguous() {
         for (path, text, expected) in [
             ("a.AVSC", r#"{"type":"string"}"#, Some(SchemaType::Avro)),
             ("a.json", r#"{"type":"record"}"#, Some(SchemaType::Avro)),

@@ -1,5 +1,5 @@
-//! Keys and values by their schemas in a registry: JSON on our side of `klamm produce` and `klamm consume`, and in the
-//! topic what Confluent's serializers write.
+//! Encodes and decodes keys and values with schemas from a registry. `klamm produce` reads JSON and
+//! `klamm consume` prints JSON, while the topic holds the wire format of Confluent's serializers.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
@@ -23,16 +23,18 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Args)]
 #[command(next_help_heading = HEADING)]
 pub struct Formats {
-    /// Values are of this kind in the topic, and JSON here.
+    /// The format of values in the topic. They are converted from and to JSON.
     #[arg(long, value_name = "KIND")]
     value_format: Option<Kind>,
-    /// The same for keys.
+    /// The format of keys in the topic. They are converted from and to JSON.
     #[arg(long, value_name = "KIND")]
     key_format: Option<Kind>,
-    /// The schema registry [default: the property schema.registry.url; for 127.0.0.1:9092 http://127.0.0.1:8081]
+    /// URL of the schema registry [default: the schema.registry.url property, or http://127.0.0.1:8081 if the
+    /// broker is 127.0.0.1:9092]
     #[arg(long, value_name = "URL")]
     registry: Option<String>,
-    /// Decimals, dates, times and UUIDs are text, and optional Avro values have no wrapper. With --json, so is the record's time.
+    /// Represent decimals, dates, times and UUIDs as text, and optional Avro values without a wrapper. With
+    /// --json, the record's timestamp is text too.
     #[arg(long)]
     pub(crate) readable: bool,
 }
@@ -40,22 +42,23 @@ pub struct Formats {
 #[derive(Args)]
 #[command(next_help_heading = HEADING)]
 pub struct Sources {
-    /// Register this schema as TOPIC-value, and write by it [default: that subject's latest version]
+    /// Register this schema under TOPIC-value and encode values with it [default: that subject's latest
+    /// version]
     #[arg(long, value_name = "FILE", requires = "value_format")]
     value_schema: Option<PathBuf>,
-    /// Write by the schema with this id.
+    /// Encode values with the schema that has this ID.
     #[arg(long, value_name = "ID", requires = "value_format", conflicts_with = "value_schema")]
     value_schema_id: Option<i32>,
-    /// Which message of a Protobuf schema [default: the first]
+    /// The Protobuf message type for values [default: the first in the schema]
     #[arg(long, value_name = "NAME", requires = "value_format")]
     value_message: Option<String>,
-    /// As --value-schema, for keys and TOPIC-key.
+    /// Register this schema under TOPIC-key and encode keys with it [default: that subject's latest version]
     #[arg(long, value_name = "FILE", requires = "key_format")]
     key_schema: Option<PathBuf>,
-    /// As --value-schema-id.
+    /// Encode keys with the schema that has this ID.
     #[arg(long, value_name = "ID", requires = "key_format", conflicts_with = "key_schema")]
     key_schema_id: Option<i32>,
-    /// As --value-message.
+    /// The Protobuf message type for keys [default: the first in the schema]
     #[arg(long, value_name = "NAME", requires = "key_format")]
     key_message: Option<String>,
 }
@@ -74,14 +77,14 @@ enum Part {
     Value,
 }
 
-/// The parts of records that have schemas, and their registry.
+/// The parts of a record (key, value or both) that have a schema, and the registry that holds the schemas.
 pub(crate) struct Schemas {
     registry: SchemaRegistry,
     form: JsonForm,
     parts: Vec<(Part, SchemaType)>,
 }
 
-/// Writes one part by one schema.
+/// Encodes the key or the value of records with one schema.
 pub(crate) struct Encoder {
     part: Part,
     form: JsonForm,
@@ -91,13 +94,13 @@ pub(crate) struct Encoder {
 }
 
 impl Formats {
-    /// `None` where all is plain bytes.
+    /// Connects to the registry. Returns `None` if both keys and values are plain bytes.
     pub(crate) async fn schemas(&self, properties: &Properties) -> Result<Option<Schemas>> {
         let given = [(Part::Key, self.key_format), (Part::Value, self.value_format)];
         let parts = Vec::from_iter(given.into_iter().filter_map(|(part, kind)| Some((part, kind?.into()))));
         match (parts.is_empty(), &self.registry) {
             (true, None) => return Ok(None),
-            (true, Some(_)) => return Err(wrong_use("--registry is for --value-format or --key-format")),
+            (true, Some(_)) => return Err(wrong_use("--registry requires --value-format or --key-format")),
             (false, _) => {}
         }
         let registry = connect_registry(self.registry.as_deref(), properties).await?;
@@ -106,15 +109,19 @@ impl Formats {
     }
 }
 
-/// The registry at `url`, or the one that the properties name. Waits for one that is starting, as long as for a broker.
+/// Connects to the registry at `url`, or else to the one that the properties name. Waits for a registry that
+/// is still starting, for as long as it would wait for a broker.
 pub(crate) async fn connect_registry(url: Option<&str>, properties: &Properties) -> Result<SchemaRegistry> {
-    // The ids of a registry on this machine mean nothing in another cluster.
+    // The local registry is the default only for the local broker, because its schema IDs are meaningless in
+    // another cluster.
     let addresses = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));
     let first = addresses.and_then(|all| all.split(',').next());
     let local = matches!(first, Some("127.0.0.1:9092" | "localhost:9092")).then_some("http://127.0.0.1:8081");
     let url = url.or(properties.get("schema.registry.url")).or(local);
     let url = url.ok_or_else(|| {
-        wrong_use("say where the schemas are: --registry URL, or the property schema.registry.url")
+        wrong_use(
+            "no schema registry is configured; pass --registry URL or set the schema.registry.url property",
+        )
     })?;
     let registry = SchemaRegistry::with_properties(url, properties)?;
     let wait_ms = properties.get("klamm.connect.wait.ms").and_then(|it| it.trim().parse().ok()).unwrap_or(0);
@@ -123,20 +130,24 @@ pub(crate) async fn connect_registry(url: Option<&str>, properties: &Properties)
             tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
         }
     };
-    // If it stays away, the first real request reports that.
+    // If the registry stays unreachable, the first real request reports the error.
     let _ = tokio::time::timeout(Duration::from_millis(wait_ms), waiting).await;
     Ok(registry)
 }
 
 impl Schemas {
-    /// Puts JSON in the place of each part; a null stays one. An outer error is the registry's and may pass, an inner
-    /// one is the record's.
+    /// Replaces each part that has a schema with its JSON form. A null stays null.
+    ///
+    /// The outer error is a registry failure, which may be temporary. The inner error means that this record
+    /// cannot be decoded.
     pub(crate) async fn decode(&self, record: &mut Fields<'_>) -> Result<Result<()>> {
         for (part, wanted) in &self.parts {
-            let (name, subject, header) = (part.name(), part.subject(record.topic), part.take_header(record));
+            let name = part.name();
+            let subject = part.subject(record.topic);
+            let header = part.take_header(record);
             let Some(data) = part.of(record) else { continue };
             let Some((id, payload)) = klamm_schema::split_record(header.as_deref(), data) else {
-                return Ok(Err(anyhow!("the {name} names no schema")));
+                return Ok(Err(anyhow!("the {name} has no schema ID")));
             };
             let schema = match self.registry.schema(&subject, id).await {
                 Ok(schema) => schema,
@@ -145,7 +156,7 @@ impl Schemas {
             };
             match check_type(&schema, *wanted).and_then(|()| Ok(schema.decode_as(&payload, self.form)?)) {
                 Ok(json) => *data = json.into_bytes().into(),
-                Err(error) => return Ok(Err(error.context(format!("the {name}")))),
+                Err(error) => return Ok(Err(error.context(format!("cannot decode the {name}")))),
             }
         }
         Ok(Ok(()))
@@ -154,7 +165,8 @@ impl Schemas {
     pub(crate) async fn encoders(&self, topic: &str, sources: &Sources) -> Result<Vec<Encoder>> {
         let mut all = Vec::new();
         for (part, wanted) in self.parts.iter().copied() {
-            let (name, subject) = (part.name(), part.subject(topic));
+            let name = part.name();
+            let subject = part.subject(topic);
             let (file, mut id, message) = match part {
                 Part::Key => (&sources.key_schema, sources.key_schema_id, sources.key_message.clone()),
                 Part::Value => {
@@ -162,7 +174,7 @@ impl Schemas {
                 }
             };
             if message.is_some() && wanted != SchemaType::Protobuf {
-                return Err(wrong_use(format!("--{name}-message is for --{name}-format protobuf")));
+                return Err(wrong_use(format!("--{name}-message requires --{name}-format protobuf")));
             }
             if let Some(file) = file {
                 let body = json!({ "schemaType": wanted.name(), "schema": read_text(file)? });
@@ -170,7 +182,7 @@ impl Schemas {
             }
             let (id, schema) = match self.registry.schema_for_writing(&subject, id).await {
                 Err(error) if error.code() == Some(UNKNOWN_SUBJECT) => {
-                    bail!("{error}; --{name}-schema FILE registers a schema")
+                    bail!("{error}; use --{name}-schema FILE to register a schema")
                 }
                 found => found?,
             };
@@ -186,7 +198,7 @@ impl Schemas {
         answer["id"]
             .as_i64()
             .and_then(|id| id.try_into().ok())
-            .context("the schema registry's answer has no id")
+            .context("the schema registry's response has no ID")
     }
 }
 
@@ -195,14 +207,15 @@ impl Encoder {
         self.part == Part::Value
     }
 
-    /// A null stays one.
+    /// Encodes this encoder's part of `record` in place. A null stays null.
     pub(crate) fn encode(&self, record: &mut Fields<'_>) -> Result<()> {
-        // Readers would believe it before the prefix.
+        // A schema ID header from the input is removed, because readers would prefer it to the ID in the
+        // prefix.
         self.part.take_header(record);
         let Some(data) = self.part.of(record) else { return Ok(()) };
-        let payload = || self.payload(std::str::from_utf8(data).context("it is not UTF-8")?);
+        let payload = || self.payload(std::str::from_utf8(data).context("the input is not UTF-8")?);
         let payload =
-            payload().with_context(|| format!("the {} does not fit its schema", self.part.name()))?;
+            payload().with_context(|| format!("the {} does not match its schema", self.part.name()))?;
         *data = [self.id.prefix(), payload].concat().into();
         Ok(())
     }
@@ -220,7 +233,10 @@ impl Encoder {
             self.form == JsonForm::Standard && !WARNING.is_completed() && self.schema.has_ambiguous_input();
         if may_be_misread && encode(JsonForm::Readable).is_ok_and(|other| other != payload) {
             WARNING.call_once(|| {
-                tracing::warn!("a decimal in quotes was read as bytes, as Avro's JSON has it; if it is a number, add --readable");
+                tracing::warn!(
+                    "a quoted decimal was read as bytes, as Avro's JSON encoding specifies; if it is a \
+                     number, add --readable"
+                );
             });
         }
         Ok(payload)
@@ -259,7 +275,7 @@ impl From<Kind> for SchemaType {
 fn check_type(schema: &Schema, wanted: SchemaType) -> Result<()> {
     anyhow::ensure!(
         schema.schema_type() == wanted,
-        "its schema is {}, not {}",
+        "the schema type is {}, not {}",
         schema.schema_type().name(),
         wanted.name()
     );

@@ -1,4 +1,5 @@
-//! What every command takes, and one run of a command: where the cluster is, the question before harm, the answer.
+//! The options that all client commands share, and the state of one command run: the connection settings, the
+//! confirmation of destructive actions, and the output.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -17,31 +18,33 @@ use crate::progress::{self, Progress};
 use crate::report::Report;
 use crate::spec;
 
-/// How long a command waits for a broker that may just be starting, as after `klamm serve &`.
+/// How long a command waits for a broker that may still be starting, for example after `klamm serve &`.
 const STARTUP_WAIT_MS: u64 = 3_000;
 
 #[derive(Args, Clone)]
 #[command(next_help_heading = "Cluster and output")]
 pub struct Options {
-    /// Brokers to begin with [default: KLAMM_BOOTSTRAP_SERVER, --command-config, the context, 127.0.0.1:9092]
+    /// The brokers to connect to [default: KLAMM_BOOTSTRAP_SERVER, --command-config, the context,
+    /// 127.0.0.1:9092]
     #[arg(short, long, global = true, value_name = "HOST:PORT")]
     bootstrap_server: Option<String>,
-    /// One of `klamm context list` [default: KLAMM_CONTEXT, the one in use]
+    /// Use a saved context from `klamm context list` [default: KLAMM_CONTEXT, the current context]
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// A client.properties, as Kafka's tools take it.
+    /// A client.properties file, as used by Kafka's tools.
     #[arg(long, global = true, value_name = "FILE")]
     command_config: Option<PathBuf>,
-    /// A client property, under Kafka's name.
+    /// Set a client property, using Kafka's name for it.
     #[arg(short = 'X', long = "set", global = true, value_name = "KEY=VALUE", value_parser = setting)]
     client_properties: Vec<(String, String)>,
-    /// The form of the answer.
+    /// The output format.
     #[arg(long, global = true, default_value = "table")]
     output: Output,
-    /// How long to try, such as 5s [default: 3s to reach a broker, 15s for a request, 2m for a record that is sent]
+    /// How long to keep retrying, such as 5s [default: 3s to reach a broker, 15s for a request, 2m to deliver
+    /// a record]
     #[arg(long, global = true, value_name = "DURATION", value_parser = spec::duration)]
     timeout: Option<Duration>,
-    /// No hints, no progress and no warnings.
+    /// Do not print hints, progress or warnings.
     #[arg(short, long, global = true)]
     quiet: bool,
     /// Log connections, rebalances and retries on stderr; -vv also logs each request.
@@ -55,19 +58,21 @@ pub enum Output {
     Json,
 }
 
-// For what destroys. (A doc comment would become the command's own.)
+// The options of destructive commands. This is not a doc comment, because clap would use it as the command's
+// help text.
 #[derive(Args, Clone, Copy)]
 pub struct Consent {
-    /// Do not ask; needed without a terminal.
+    /// Skip the confirmation prompt. Required when stdin is not a terminal.
     #[arg(short, long, conflicts_with = "dry_run")]
     pub(crate) yes: bool,
-    /// Only show what would be done.
+    /// Show what would be done without doing it.
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
 pub(crate) struct Session {
-    /// What the user gave; a command puts its own defaults below and its flags on top.
+    /// The client properties that the user configured. They override a command's defaults, and the command's
+    /// flags override them.
     pub(crate) properties: Properties,
     pub(crate) report: Report,
     is_quiet: bool,
@@ -82,7 +87,8 @@ impl Options {
             .set("topic.metadata.propagation.max.ms", 3_000);
         let file = self.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
         let of_variable = variable("KLAMM_BOOTSTRAP_SERVER").filter(|_| self.context.is_none());
-        // An application's file must not make a look at a topic move its offsets, or fence its producer.
+        // These keys are cleared so that using an application's properties file cannot move that
+        // application's offsets or fence its producer.
         let mut given = of_variable
             .into_iter()
             .fold(file.set("group.id", "").set("transactional.id", ""), |all, address| {
@@ -91,7 +97,8 @@ impl Options {
         given = self.client_properties.iter().fold(given, |all, (key, value)| all.set(key, value));
         given =
             self.bootstrap_server.iter().fold(given, |all, address| all.set("bootstrap.servers", address));
-        // The password of the context in use must not go to another cluster that was named by its address.
+        // The current context is ignored if a cluster was given by address, so that its password is not sent
+        // to a different cluster.
         let named = self
             .context
             .clone()
@@ -143,38 +150,40 @@ impl Session {
         Ok(Admin::connect(&self.properties).await?)
     }
 
-    /// For a person; a script does not get it.
+    /// Prints a hint for an interactive user. Nothing is printed if stderr is not a terminal.
     pub(crate) fn hint(&self, text: impl std::fmt::Display) {
         if !self.is_quiet && std::io::stderr().is_terminal() {
             say(text);
         }
     }
 
-    /// `label` follows the count, as in `120 records written`.
+    /// Starts a progress line. `label` follows the count, as in `120 records written`.
     pub(crate) fn progress(&self, label: &'static str) -> Progress {
         Progress::start(label, !self.is_quiet)
     }
 
-    /// Whether to go on with what `question` says. The plan is in the report by now.
+    /// Returns whether to go ahead with `action`, prompting the user if necessary. The plan must already be
+    /// in the report.
     pub(crate) fn may(&mut self, consent: Consent, question: &str) -> Result<bool> {
-        // Whoever has stopped reading has not said no.
+        // A closed stdout does not mean that the user declined, so write errors are ignored.
         let _ = self.report.show();
         if consent.yes || consent.dry_run {
             return Ok(consent.yes);
         }
         if !std::io::stdin().is_terminal() {
-            return Err(wrong_use(format!("nothing was done: to {question}, add --yes")));
+            return Err(wrong_use(format!("nothing was changed; to {question}, add --yes")));
         }
         write!(std::io::stderr(), "{}{question}? [y/N] ", self.report.take_unshown_text())?;
         let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
         if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
-            bail!("nothing was done");
+            bail!("nothing was changed");
         }
         Ok(true)
     }
 }
 
-/// Prints warnings, and with each step of `verbosity` a further level. Times are shown only above warnings.
+/// Logs warnings to stderr. Each step of `verbosity` adds one more level. Timestamps are shown only if
+/// `verbosity` is above 0.
 pub(crate) fn log_to_stderr(verbosity: u8) {
     let builder =
         tracing_subscriber::fmt().with_writer(|| progress::Stderr).with_ansi(false).with_target(false);
@@ -185,7 +194,7 @@ pub(crate) fn log_to_stderr(verbosity: u8) {
     }
 }
 
-/// With the properties of those flags that were given.
+/// Sets a property for each flag that was given.
 pub(crate) fn with_flags<'a>(
     all: Properties,
     flags: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
@@ -199,10 +208,11 @@ pub(crate) fn with_flags<'a>(
 pub(crate) fn key_value(text: &str) -> Result<(String, String), &'static str> {
     text.split_once('=')
         .map(|(key, value)| (key.trim().to_owned(), value.to_owned()))
-        .ok_or("write it as KEY=VALUE")
+        .ok_or("expected KEY=VALUE")
 }
 
-/// A `KEY=VALUE` whose value may be a duration such as `7d`, if the key's unit is milliseconds.
+/// Parses `KEY=VALUE`. If the key ends in `.ms`, the value may be a duration such as `7d`, which is converted
+/// to milliseconds.
 pub(crate) fn setting(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = key_value(text)?;
     let has_unit = value.trim().starts_with(|it: char| it.is_ascii_digit() || it == 'P')
@@ -210,23 +220,23 @@ pub(crate) fn setting(text: &str) -> Result<(String, String), &'static str> {
     if key.ends_with(".ms") && has_unit {
         let duration = spec::duration(value.trim())?;
         if !duration.subsec_nanos().is_multiple_of(1_000_000) {
-            return Err("this setting takes whole milliseconds");
+            return Err("this setting must be a whole number of milliseconds");
         }
         return Ok((key, duration.as_millis().to_string()));
     }
     Ok((key, value))
 }
 
-/// For a whole name.
+/// Compiles a pattern that must match the whole name.
 pub(crate) fn anchored(pattern: &str) -> Result<Regex, regex::Error> {
     Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$")))
 }
 
-/// `orders`, or `orders:0,2`.
+/// A topic and optionally some of its partitions, written as `orders` or `orders:0,2`.
 #[derive(Clone)]
 pub struct Selection {
     pub(crate) topic: String,
-    /// Empty for all.
+    /// Empty means all partitions.
     pub(crate) partitions: Vec<i32>,
 }
 
@@ -240,12 +250,13 @@ impl std::str::FromStr for Selection {
             numbers.iter().flat_map(|all| all.split(',')).map(|number| number.trim().parse()).collect();
         Ok(Self {
             topic: topic.to_owned(),
-            partitions: partitions.map_err(|_| "write it as TOPIC or TOPIC:0,1")?,
+            partitions: partitions.map_err(|_| "expected TOPIC or TOPIC:0,1")?,
         })
     }
 }
 
-/// The partitions that are selected, each of which exists; without a selection those of all topics.
+/// Returns the selected partitions, or those of all topics if there is no selection. Fails if a selected
+/// partition does not exist.
 pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Result<Partitions> {
     if selections.is_empty() {
         return Ok(admin
@@ -255,8 +266,8 @@ pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Re
             .flat_map(|topic| topic.topic_partitions())
             .collect_ordered());
     }
-    let (topics, mut all) =
-        (admin.describe_topics(selections.iter().map(|it| &it.topic)).await?.all()?, Partitions::new());
+    let topics = admin.describe_topics(selections.iter().map(|it| &it.topic)).await?.all()?;
+    let mut all = Partitions::new();
     for Selection { topic, partitions } in selections {
         let count = topics[topic].partitions.len() as i32;
         if let Some(wrong) = partitions.iter().find(|it| !(0..count).contains(it)) {
@@ -275,7 +286,7 @@ pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Re
     Ok(all)
 }
 
-/// A file as editors save it.
+/// Reads a text file, whichever encoding an editor saved it in.
 pub(crate) fn read_text(path: &std::path::Path) -> Result<String> {
     let bytes =
         std::fs::read(path).map_err(|error| wrong_use(format!("cannot read {}: {error}", path.display())))?;
@@ -287,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_becomes_milliseconds_only_where_the_key_asks_for_them() {
+    fn durations_are_converted_only_for_keys_in_milliseconds() {
         let value = |text| setting(text).map(|(_, value)| value).ok();
         assert_eq!(value("retention.ms=7d").unwrap(), "604800000");
         assert_eq!(value("linger.ms=1m30s").unwrap(), "90000");

@@ -1,4 +1,4 @@
-//! Places in partitions, times and durations, as they are written on a command line.
+//! Parses the offsets, times and durations that are given on the command line.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use klamm_client::{Admin, Error, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
-/// `beginning`, `end`, `N`, `-N`, `@TIME`.
+/// A position in a partition: `beginning`, `end`, `N`, `-N` or `@TIME`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spec {
-    /// One that a broker can look up.
+    /// A position that a broker can look up.
     At(Position),
-    /// So many offsets before the end.
+    /// This many offsets before the end.
     BeforeEnd(i64),
 }
 
@@ -25,7 +25,7 @@ impl FromStr for Spec {
                 .parse()
                 .ok()
                 .filter(|number| *number >= 0)
-                .ok_or("allowed: beginning, end, an offset, -N before the end, @TIME")
+                .ok_or("expected beginning, end, an offset, -N (before the end) or @TIME")
         };
         Ok(match (text, text.split_at_checked(1)) {
             ("beginning" | "earliest", _) => Self::At(Position::Beginning),
@@ -38,7 +38,7 @@ impl FromStr for Spec {
 }
 
 impl Spec {
-    /// Its offset in each partition, brought within what the partition has.
+    /// Resolves this position to an offset in each partition, clamped to the offsets that the partition has.
     pub(crate) async fn resolve(
         self,
         admin: &Admin,
@@ -52,7 +52,8 @@ impl Spec {
     }
 }
 
-/// What `wanted` makes of each partition and its end, but not outside of the partition.
+/// Calls `target` with each partition and its end offset, and clamps the result between the partition's start
+/// and end offsets.
 pub(crate) async fn within(
     admin: &Admin,
     partitions: &Partitions,
@@ -70,12 +71,12 @@ pub(crate) async fn within(
         .collect_ordered())
 }
 
-/// `FROM`, `FROM..TO`, `..TO`.
+/// A range of positions: `FROM`, `FROM..TO` or `..TO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// The first record.
+    /// The position of the first record.
     pub from: Spec,
-    /// The first that is left out.
+    /// The exclusive end.
     pub to: Option<Spec>,
 }
 
@@ -94,7 +95,8 @@ pub(crate) fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
-/// Milliseconds since 1970, RFC 3339, a date or time of this machine's zone, or an age.
+/// Parses a time into milliseconds since the Unix epoch. Accepts epoch milliseconds, RFC 3339, a date or
+/// date-time in the local time zone, or an age.
 pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
     let local = || {
         text.parse::<jiff::civil::DateTime>()
@@ -109,7 +111,8 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
             .err()
             .and(Some(now_ms().saturating_sub(duration(text).ok()?.as_millis().try_into().ok()?).max(0)))
     };
-    // A year, or seconds, would mean the first days of 1970, and so the beginning.
+    // Small numbers are rejected. A year or a time in seconds would be read as a time near 1970, and so as
+    // the beginning of the partition.
     let found = text
         .parse()
         .ok()
@@ -118,15 +121,16 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
         .or_else(age)
         .filter(|ms| *ms >= 0);
     found.ok_or_else(|| {
-        "a time is 2026-01-31T12:00:00Z, milliseconds since 1970, or an age such as 2h".to_owned()
+        "expected a time such as 2026-01-31T12:00:00Z, milliseconds since 1970, or an age such as 2h"
+            .to_owned()
     })
 }
 
-/// `500ms`, `1h30m`, `2d`, `PT5S`; a bare number is seconds.
+/// Parses a duration such as `500ms`, `1h30m`, `2d` or `PT5S`. A bare number means seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
     let span = text.parse::<jiff::Span>().or_else(|_| format!("{text}s").parse());
     let signed = span.ok().and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
-    signed.and_then(|it| it.try_into().ok()).ok_or("a duration is 500ms, 10s, 1h30m or 2d")
+    signed.and_then(|it| it.try_into().ok()).ok_or("expected a duration such as 500ms, 10s, 1h30m or 2d")
 }
 
 #[cfg(test)]
@@ -134,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_times_and_durations() {
+    fn parses_positions_times_and_durations() {
         let range = |text: &str| text.parse::<Range>().map(|it| format!("{:?} {:?}", it.from, it.to)).ok();
         assert_eq!(range("-5").unwrap(), "BeforeEnd(5) None");
         assert_eq!(range("..7").unwrap(), "At(Beginning) Some(At(Offset(7)))");

@@ -17,9 +17,9 @@ use crate::spec::Spec;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// A line for each topic.
+    /// List topics, one per line.
     List(Look),
-    /// Topics with their settings and partitions.
+    /// Show topics with their configuration and partitions.
     Describe(Look),
     /// Create topics.
     Create {
@@ -27,50 +27,50 @@ pub enum Verb {
         topics: Vec<String>,
         #[command(flatten)]
         shape: Shape,
-        /// Copies of each partition [default: the broker's]
+        /// The number of replicas of each partition [default: the broker's default]
         #[arg(short, long, value_name = "N", conflicts_with = "replica_assignment")]
         replication_factor: Option<i16>,
-        /// One that is there already is no error.
+        /// Succeed even if a topic already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Add partitions, or change settings.
+    /// Add partitions or change the configuration.
     Alter {
         topic: String,
         #[command(flatten)]
         shape: Shape,
-        /// One that is not there is no error.
+        /// Succeed even if the topic does not exist.
         #[arg(long)]
         if_exists: bool,
     },
-    /// Delete topics with all their records.
+    /// Delete topics and all their records.
     Delete {
         #[arg(value_name = "TOPIC", required_unless_present = "matching")]
         topics: Vec<String>,
-        /// All whose whole name matches, but no internal ones.
+        /// Delete all topics whose whole name matches REGEX, except internal topics.
         #[arg(long = "match", value_name = "REGEX", value_parser = anchored, conflicts_with = "topics")]
         matching: Option<Regex>,
-        /// One that is not there is no error.
+        /// Succeed even if a topic does not exist.
         #[arg(long)]
         if_exists: bool,
         #[command(flatten)]
         consent: Consent,
     },
-    /// Where partitions begin and end.
+    /// Show the start and end offsets of partitions.
     Offsets {
         #[arg(value_name = "TOPIC[:0,1]", required = true)]
         topics: Vec<Selection>,
-        /// One place instead: beginning, end, -N, @TIME.
+        /// Show the offset at one position instead: beginning, end, -N or @TIME.
         #[arg(long, value_name = "SPEC", allow_hyphen_values = true)]
         at: Option<Spec>,
     },
-    /// Delete the records before a place.
+    /// Delete the records before a position.
     Trim {
         topic: String,
-        /// The first record to keep: an offset, end, -N, @TIME.
+        /// The first record to keep: an offset, end, -N or @TIME.
         #[arg(long, value_name = "SPEC", allow_hyphen_values = true)]
         before: Spec,
-        /// Only these partitions.
+        /// Trim only these partitions.
         #[arg(short, long = "partition", value_name = "N", value_delimiter = ',')]
         partitions: Vec<i32>,
         #[command(flatten)]
@@ -80,47 +80,47 @@ pub enum Verb {
 
 #[derive(Args, Default)]
 pub struct Look {
-    /// [default: all]
+    /// The topics to show [default: all]
     #[arg(value_name = "TOPIC")]
     topics: Vec<String>,
-    /// The brokers' own topics too.
+    /// Include internal topics.
     #[arg(long)]
     internal: bool,
-    /// Only those whose whole name matches.
+    /// Show only topics whose whole name matches REGEX.
     #[arg(long = "match", value_name = "REGEX", value_parser = anchored)]
     matching: Option<Regex>,
-    /// Only partitions with a replica that is not in sync.
+    /// Show only partitions with an out-of-sync replica.
     #[arg(long)]
     under_replicated: bool,
-    /// Only partitions without a leader.
+    /// Show only partitions without a leader.
     #[arg(long)]
     unavailable: bool,
-    /// Only partitions with fewer in sync than min.insync.replicas.
+    /// Show only partitions whose ISR is smaller than min.insync.replicas.
     #[arg(long)]
     under_min_isr: bool,
-    /// Only partitions with just as many.
+    /// Show only partitions whose ISR size equals min.insync.replicas.
     #[arg(long)]
     at_min_isr: bool,
-    /// With first and last offsets.
+    /// Include the start and end offsets.
     #[arg(long)]
     offsets: bool,
-    /// With the bytes on the leaders' disks.
+    /// Include the size in bytes on the leaders' disks.
     #[arg(long)]
     sizes: bool,
 }
 
 #[derive(Args)]
 pub struct Shape {
-    /// How many partitions in all.
+    /// The total number of partitions.
     #[arg(short, long, value_name = "N")]
     partitions: Option<i32>,
-    /// The brokers of each partition, its leader first: 1:2,2:3.
+    /// The brokers of each partition, with the preferred leader first, for example: 1:2,2:3.
     #[arg(long, value_name = "BROKERS", value_delimiter = ',', value_parser = brokers)]
     replica_assignment: Vec<Brokers>,
-    /// A setting, such as retention.ms=7d.
+    /// A configuration value, such as retention.ms=7d.
     #[arg(short, long = "config", value_name = "KEY=VALUE", value_parser = setting)]
     configs: Vec<(String, String)>,
-    /// Only have the broker check it.
+    /// Have the broker validate the change without applying it.
     #[arg(long)]
     dry_run: bool,
 }
@@ -144,10 +144,11 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                     .replicas(shape.replica_assignment.clone());
                 shape.configs.iter().fold(topic, |topic, (key, value)| topic.config(key, value))
             });
-            let (verb, each) = if shape.dry_run {
-                ("would create", admin.dry_run().create_topics(topics).await?)
+            let verb = if shape.dry_run { "would create" } else { "created" };
+            let each = if shape.dry_run {
+                admin.dry_run().create_topics(topics).await?
             } else {
-                ("created", admin.create_topics(topics).await?)
+                admin.create_topics(topics).await?
             };
             session.report.done(verb, without(each, if_not_exists, ErrorCode::TOPIC_ALREADY_EXISTS));
         }
@@ -171,7 +172,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 "topic partitions",
                 found.values().filter(|_| !consent.yes).map(|it| row![it.name, it.partitions.len()]),
             );
-            if !found.is_empty() && session.may(consent, "delete these topics with all their records")? {
+            if !found.is_empty() && session.may(consent, "delete these topics and all their records")? {
                 session.report.done("deleted", admin.delete_topics(found.keys()).await?);
             }
         }
@@ -193,7 +194,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         }
         Verb::Trim { topic, before, partitions, consent } => {
             let partitions = partitions_of(&admin, &[Selection { topic, partitions }]).await?;
-            // An offset beyond the end is a slip, and must not be read as "all".
+            // An offset beyond the end is probably a mistake, and must not be taken to mean all records.
             let before = match before {
                 Spec::At(place) => admin.offsets(partitions.clone(), place).await?.all()?,
                 Spec::BeforeEnd(_) => before.resolve(&admin, &partitions).await?,
@@ -203,7 +204,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 before.iter().find(|(at, offset)| spans.get(at).is_none_or(|span| span.1 < **offset))
             {
                 anyhow::bail!(
-                    "nothing was done: {at} does not reach offset {offset}; -p names partitions, --before end takes all"
+                    "nothing was changed: {at} ends before offset {offset}; use -p to select \
+                     partitions, or --before end to delete all records"
                 );
             }
             session.report.table(
@@ -211,7 +213,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 "topic partition start new_start end",
                 spans.iter().map(|(at, (start, end))| row![*at.topic, at.partition, start, before[at], end]),
             );
-            if session.may(consent, "delete the records before the new starts")? {
+            if session.may(consent, "delete the records before the new start offsets")? {
                 session.report.done("trimmed", admin.delete_records(before).await?);
             }
         }
@@ -246,7 +248,7 @@ async fn spans(
 impl Shape {
     async fn alter(&self, topic: &TopicDescription, admin: &Admin, session: &mut Session) -> Result<()> {
         let count = self.partitions.or(Some(self.replica_assignment.len() as i32).filter(|count| *count > 0));
-        // Partitions cannot be taken back, so a wrong key is found first.
+        // Adding partitions cannot be undone, so the configuration is validated first.
         if count.is_some() && !self.configs.is_empty() {
             admin
                 .dry_run()
@@ -274,7 +276,7 @@ impl Shape {
             }
         }
         match (count, &self.configs[..]) {
-            (None, []) => Err(crate::exit::wrong_use("say what to alter: --partitions or --config")),
+            (None, []) => Err(crate::exit::wrong_use("specify what to alter with --partitions or --config")),
             (_, []) => Ok(()),
             (_, configs) => {
                 crate::config::set(
@@ -294,7 +296,7 @@ impl Look {
     async fn topics(&self, admin: &Admin) -> Result<Each<String, TopicDescription>> {
         let mut found = admin.describe_topics(&self.topics).await?;
         if self.topics.is_empty() {
-            // Trouble in an internal topic is trouble too.
+            // Health filters include internal topics, because problems there matter just as much.
             let all = admin
                 .list_topics()
                 .await?
@@ -326,7 +328,7 @@ impl Look {
                 topics.keys().filter(|_| is_detailed || self.under_min_isr || self.at_min_isr).map(resource),
             )
             .await?;
-        // Who may see a topic and not its settings still sees the rest.
+        // A user who may describe a topic but not its configuration still gets the rest of the output.
         let configs = if self.under_min_isr || self.at_min_isr {
             session.report.sift(configs)
         } else {
@@ -343,19 +345,23 @@ impl Look {
         let size = |at: &TopicPartition, leader: Option<i32>| {
             dirs.get(&leader?)?.iter().filter_map(|dir| dir.replicas.get(at)).map(|it| it.size_bytes).max()
         };
-        let (mut topic_rows, mut partition_rows) = (Vec::new(), Vec::new());
+        let mut topic_rows = Vec::new();
+        let mut partition_rows = Vec::new();
         for (name, topic) in &topics {
             let config = configs.get(&resource(name));
             let isr_min = config
                 .and_then(|it| it.get("min.insync.replicas")?.value.as_ref()?.parse().ok())
                 .unwrap_or(1);
-            let (before, mut records, mut size_bytes) = (partition_rows.len(), 0, 0);
+            let before = partition_rows.len();
+            let mut records = 0_i64;
+            let mut size_bytes = 0_i64;
             for (at, it) in
                 topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| self.shows(it, isr_min))
             {
-                let (span, size) = (spans.get(&at), size(&at, it.leader));
-                (records, size_bytes) =
-                    (records + span.map_or(0, |span| span.1 - span.0), size_bytes + size.unwrap_or(0));
+                let span = spans.get(&at);
+                let size = size(&at, it.leader);
+                records += span.map_or(0, |span| span.1 - span.0);
+                size_bytes += size.unwrap_or(0);
                 partition_rows.push(self.chosen(
                     row![name, it.partition, it.leader, it.replicas, it.isr],
                     row![span.map(|it| it.0), span.map(|it| it.1)],
