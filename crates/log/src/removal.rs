@@ -1,14 +1,18 @@
-//! The files of segments that left the head of a log: first renamed, removed later.
+//! Deletes the files of segments that were removed from the head of a log. They are renamed first and deleted
+//! later.
 //!
-//! Segments leave the view in their turn, which takes no disk. Their files follow here, by whoever may block:
-//! [`Removal::mark`] gives them names that no start takes for a segment's, [`Removal::unlink`] removes them once
-//! nobody is expected to read them any more. Who holds a file open reads on; who comes later gets OFFSET_OUT_OF_RANGE
-//! (`broker/src/simulation/retention.rs`: `who_is_being_sent_a_segment_gets_it_whole_although_it_is_deleted`).
+//! Segments are removed from the view with exclusive access to the log, which needs no I/O. Their files are
+//! handled here, on a thread that may block. [`Removal::mark_deleted`] gives them names that recovery does
+//! not treat as segments, and [`Removal::unlink`] deletes them once no more reads are expected.
 //!
-//! **Invariants:** once the log is closed, or its names are used again, nothing is renamed any more, since the path
-//! may be another log's; the oldest goes first, so that no power cut leaves a hole (`log/tests/retention.rs`:
-//! `a_closed_logs_removal_leaves_its_successors_files_alone`,
-//! `without_a_durable_start_a_power_cut_takes_no_offset_back`).
+//! A reader that has a file open can continue, and later readers get `OFFSET_OUT_OF_RANGE` (see
+//! `broker/src/simulation/retention.rs`).
+//!
+//! **Invariants** (see `log/tests/retention.rs`):
+//!
+//! - Nothing is renamed after the log is closed or its file names are reused, because the path may then
+//!   belong to another log.
+//! - The oldest segment is renamed first, so that a power failure cannot leave a gap.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,24 +25,25 @@ use crate::disk::{Disk, DiskMutex, with_suffix};
 use crate::error::LogError;
 use crate::files::{self, DELETED, INDEX, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_there};
 
-/// Batches first: what is left of an index alone is removed at the next start.
+/// The log file comes first, because an index without a log file is deleted at the next startup.
 const SUFFIXES: [&str; 5] = [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT];
 
-/// Segments that left the view and whose files are still there.
-#[must_use = "the files stay until they are marked and unlinked"]
+/// Segments that have been removed from the view but whose files still exist.
+#[must_use = "the files remain until they are marked as deleted and unlinked"]
 pub struct Removal {
     outgoing: Arc<Outgoing>,
     bases: Vec<Offset>,
     size_bytes: u64,
 }
 
-/// The segments of one log that left the view under names that are still theirs.
+/// The segments of one log that have been removed from the view but whose files have not been renamed yet.
 pub(crate) struct Outgoing {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Held while files are renamed; taken before `waiting`.
+    /// Held while files are renamed. It is locked before `waiting`.
     renaming: DiskMutex<()>,
-    /// Never held while the disk is used: the appender adds to it.
+    /// The base offsets of the segments. This lock is never held during I/O, because the appender adds to the
+    /// set.
     waiting: Mutex<BTreeSet<Offset>>,
 }
 
@@ -48,39 +53,40 @@ impl Removal {
         Self { outgoing, bases, size_bytes }
     }
 
-    /// True if nothing goes.
+    /// Returns whether no segment is removed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bases.is_empty()
     }
 
-    /// How many segments go.
+    /// Returns the number of removed segments.
     #[must_use]
     pub fn segment_count(&self) -> usize {
         self.bases.len()
     }
 
-    /// Bytes of batches that go.
+    /// Returns the total size of the batches in the removed segments.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// Renames the files to `.deleted`. If the new log start is not durable, each rename is made
-    /// so before the next. What an earlier removal has not come to goes first.
+    /// Renames the files to `.deleted`, starting with any that an earlier removal has not renamed yet. If the
+    /// new log start offset is not durable, each segment's rename is made durable before the next one.
     ///
     /// # Errors
-    /// What is left keeps its name; the next start finds it below the log start.
+    /// On failure, the remaining files keep their names, and the next startup finds them below the log start
+    /// offset.
     pub fn mark(&self, is_start_durable: bool) -> Result<(), LogError> {
         let Some(last) = self.bases.last() else { return Ok(()) };
         let bases: Vec<Offset> = self.outgoing.waiting().range(..=*last).copied().collect();
         self.outgoing.rename(bases, is_start_durable)
     }
 
-    /// Removes the renamed files.
+    /// Deletes the renamed files.
     ///
     /// # Errors
-    /// What is left goes at the next start.
+    /// On failure, the remaining files are deleted at the next startup.
     pub fn unlink(self) -> Result<(), LogError> {
         let Outgoing { disk, dir, .. } = &*self.outgoing;
         for base in &self.bases {
@@ -97,13 +103,13 @@ impl Outgoing {
         Arc::new(Self { disk, dir, renaming: DiskMutex::default(), waiting: Mutex::default() })
     }
 
-    /// Renames what still waits: before names of the log are used again.
+    /// Renames all pending segments. Call this before the log reuses their file names.
     pub(crate) fn finish(&self) -> Result<(), LogError> {
         let all = self.waiting().clone();
         self.rename(all, false)
     }
 
-    /// The log ends here: its path may soon be another's.
+    /// Drops all pending renames when the log is closed, because its path may soon belong to another log.
     pub(crate) fn close(&self) {
         let _turn = self.turn();
         self.waiting().clear();
@@ -135,10 +141,10 @@ impl Outgoing {
     }
 
     fn turn(&self) -> MutexGuard<'_, ()> {
-        self.renaming.lock().expect("renaming does not panic")
+        self.renaming.lock().expect("mutex poisoned")
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeSet<Offset>> {
-        self.waiting.lock().expect("no holder panics")
+        self.waiting.lock().expect("mutex poisoned")
     }
 }

@@ -1,14 +1,17 @@
-//! Room that a log directory keeps for itself, so that a full disk can be emptied (docs/adr/0010-full-disk.md).
+//! Disk space that a log directory reserves so that a full disk can still be cleared (see
+//! `docs/adr/0010-full-disk.md`).
 //!
-//! Giving room back takes some first: the record that a topic is deleted, a new segment before the old one
-//! may go, all that a start writes. The reserve is a file of real blocks beside the partitions. Who is refused for want
-//! of room, and would give some back, gets it piece by piece; appends do not, or it would be gone by then.
+//! Freeing disk space takes some space first, for example for the record that deletes a topic, for a new
+//! segment before the old one can be deleted, and for everything that startup writes. The reserve file
+//! consists of allocated blocks and sits next to the partition directories. When an operation that would free
+//! space fails because the disk is full, the reserve is released to it in chunks. Appends never get it, or it
+//! would be used up by the time that it is needed.
 //!
-//! Deliberately absent: who may have it and when it is filled again (its callers know).
+//! The callers, not this module, decide which operations may use the reserve and when it is refilled.
 //!
-//! **Invariants:** what the file holds means nothing, so it is never flushed; it is filled again behind each use,
-//! since the room that is left over would be the next append's. A disk without one free byte can be emptied, at once
-//! and after a kill (`broker/src/simulation/emptying.rs`).
+//! **Invariants:** the content of the file is meaningless, so it is never flushed. It is refilled after each
+//! use, because the next append would otherwise take the space that is left. A disk with no free bytes can be
+//! cleared, both immediately and after the process is killed (see `broker/src/simulation/emptying.rs`).
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -17,35 +20,36 @@ use std::sync::{Arc, MutexGuard};
 use crate::disk::{Disk, DiskMutex, OpenMode, write_all_at};
 use crate::error::LogError;
 
-/// Beside the partitions' directories; Kafka looks at directories alone.
+/// The name of the reserve file. It sits next to the partition directories, where Kafka ignores everything
+/// but directories.
 const RESERVE: &str = "klamm-reserve";
 
-/// Written and removed again to find out whether the disk has space.
+/// The name of a file that is written and deleted again to test whether the disk has space.
 const PROBE: &str = "klamm-probe";
 
-/// A start and a stop each write 50 bytes of metadata for every partition, and a few blocks for each that was written:
-/// enough for seven restarts with 10,000 partitions.
+/// The size of the reserve, which is enough for seven restarts with 10,000 partitions. Startup and shutdown
+/// each write 50 bytes of metadata per partition, and a few blocks for each partition that was written to.
 const RESERVE_BYTES: u64 = 8 << 20;
 
-/// Elastic file systems tell of so much, and are never full.
+/// Elastic file systems report at least this capacity, and they are never full.
 const ENDLESS_BYTES: u64 = 1 << 60;
 
-/// Given up at once: a new segment with its indexes and snapshot takes four blocks. What is not used may go to an append
-/// that comes in between.
+/// The amount that is released at a time. A new segment with its indexes and snapshot takes four blocks. A
+/// concurrent append may take any space that is not used.
 const PIECE_BYTES: u64 = 64 << 10;
 
-/// The reserve of one log directory.
+/// The reserve file of one log directory.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// How much the file should have.
+    /// The target size of the file.
     wanted_bytes: u64,
-    /// What it has, as far as is known; held while it changes.
+    /// The last known size of the file. The lock is held while the size changes.
     held_bytes: DiskMutex<u64>,
 }
 
 impl Reserve {
-    /// The reserve of the log directory `dir`, as it lies there.
+    /// Returns the reserve of the log directory `dir` in its current state on disk.
     #[must_use]
     pub fn find(disk: Arc<dyn Disk>, dir: &Path) -> Self {
         let held_bytes = disk.metadata(&dir.join(RESERVE)).map_or(0, |found| found.len_bytes);
@@ -54,7 +58,8 @@ impl Reserve {
         Self { disk, dir: dir.to_owned(), wanted_bytes, held_bytes: DiskMutex::new(held_bytes) }
     }
 
-    /// Runs `job`, and again with a piece more room for as long as its error `is_full` and there is a piece.
+    /// Runs `job`. As long as it fails with an error for which `is_full` is true and the reserve is not
+    /// empty, this releases one chunk and retries. The reserve is refilled afterwards.
     pub fn with_room<T, E>(
         &self,
         is_full: impl Fn(&E) -> bool,
@@ -73,10 +78,10 @@ impl Reserve {
         result
     }
 
-    /// Gives up all of it unless as much is free anyway: for a start or a stop, which write in many places while nobody
-    /// appends. [`Reserve::fill`] ends it.
+    /// Releases the whole reserve, unless at least as much space is free anyway. This is for startup and
+    /// shutdown, which write many files while there are no appends. Call [`Reserve::fill`] afterwards.
     pub fn open(&self) {
-        // A kill may have left it behind.
+        // A killed process may have left the probe file behind.
         let probe = self.dir.join(PROBE);
         if self.disk.exists(&probe).unwrap_or(false) {
             let _ = self.disk.remove_file(&probe);
@@ -86,23 +91,23 @@ impl Reserve {
         }
     }
 
-    /// Takes what is missing, or what there is of it.
+    /// Grows the reserve to its target size, or as far as the free space allows.
     pub fn fill(&self) {
         let mut held_bytes = self.locked();
         if *held_bytes < self.wanted_bytes {
-            // Whatever refuses: it stays smaller, and the next time is soon.
+            // Ignore errors. The reserve stays smaller, and the next attempt comes soon.
             let _ = self.grow(&mut held_bytes);
         }
     }
 
-    /// True if nothing is missing.
+    /// Returns whether the reserve has its target size.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         *self.locked() >= self.wanted_bytes
     }
 
-    /// True if the disk has space for the reserve and for as much again. It is checked by writing a file, because free bytes
-    /// say nothing about quotas and inodes.
+    /// Returns whether the disk has space for the reserve and for the same amount again. This is tested by
+    /// writing a file, because the number of free bytes says nothing about quotas and inodes.
     #[must_use]
     pub fn has_spare_space(&self) -> bool {
         self.fill();
@@ -128,7 +133,8 @@ impl Reserve {
             let piece = noise(*held_bytes, (self.wanted_bytes - *held_bytes).min(piece_bytes));
             match file.write_vectored_at(&[IoSlice::new(&piece)], *held_bytes) {
                 Ok(count) if count > 0 => *held_bytes += count as u64,
-                // Some file systems take all of a write or nothing, and there may be room for less.
+                // Some file systems reject a write that does not fit completely, and a smaller one may still
+                // fit.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull && piece_bytes > 1 => {
                     piece_bytes /= 2
                 }
@@ -138,7 +144,7 @@ impl Reserve {
         Ok(())
     }
 
-    /// False if there is nothing to give.
+    /// Shrinks the reserve by `bytes`. Returns `false` if nothing could be released.
     fn give(&self, bytes: u64) -> bool {
         let mut held_bytes = self.locked();
         let left = held_bytes.saturating_sub(bytes);
@@ -151,16 +157,16 @@ impl Reserve {
     }
 
     fn locked(&self) -> MutexGuard<'_, u64> {
-        self.held_bytes.lock().expect("nothing panics in here")
+        self.held_bytes.lock().expect("mutex poisoned")
     }
 }
 
-/// Bytes that no file system compresses: zeros would take no room.
+/// Returns incompressible bytes. Zeros would take no space on a file system that compresses data.
 fn noise(seed: u64, len_bytes: u64) -> Vec<u8> {
     let mut state = seed ^ 0x9E37_79B9_7F4A_7C15;
     let mut bytes = Vec::with_capacity(len_bytes as usize + 8);
     while (bytes.len() as u64) < len_bytes {
-        // Xorshift: Marsaglia's triple for 64 bits.
+        // This is xorshift with Marsaglia's shift triple for 64 bits.
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
@@ -181,7 +187,7 @@ mod tests {
         kind.kind() == io::ErrorKind::StorageFull
     }
 
-    /// A disk with a reserve, and full but for `free_bytes`.
+    /// Returns a disk that has a reserve and only `free_bytes` of free space.
     fn full_disk(free_bytes: u64) -> (MemoryDisk, Reserve) {
         let disk = MemoryDisk::new();
         disk.set_capacity_bytes(Some(1 << 30));
@@ -199,20 +205,24 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_room_back_gets_some_first_and_what_is_left_is_kept() {
+    fn job_that_needs_space_borrows_from_the_reserve_which_takes_back_the_rest() {
         let (disk, reserve) = full_disk(0);
         let file = disk.open(Path::new("/d/f"), OpenMode::Create).unwrap();
         let written = vec![1; 3 * PIECE_BYTES as usize];
         assert!(full(&write_all_at(&*file, &written, 0).unwrap_err()));
         reserve.with_room(full, || write_all_at(&*file, &written, 0)).unwrap();
-        assert_eq!((file.len().unwrap(), free(&disk)), (written.len() as u64, 0), "the rest is no append's");
+        assert_eq!(
+            (file.len().unwrap(), free(&disk)),
+            (written.len() as u64, 0),
+            "no space is left for appends"
+        );
         file.set_len(0).unwrap();
         reserve.fill();
         assert!(reserve.is_whole());
     }
 
     #[test]
-    fn other_errors_cost_nothing_and_one_that_stays_ends_with_the_reserve() {
+    fn other_errors_are_not_retried_and_retries_stop_when_the_reserve_is_empty() {
         let (disk, reserve) = full_disk(10);
         let mut calls = 0;
         let mut fail = |kind: io::ErrorKind| {
@@ -226,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_space_is_what_can_be_written() {
+    fn spare_space_is_tested_by_writing() {
         assert!(!full_disk(RESERVE_BYTES - 1).1.has_spare_space());
         let (disk, reserve) = full_disk(RESERVE_BYTES);
         assert!(reserve.has_spare_space());
@@ -236,11 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn a_start_has_all_of_it_and_only_where_there_is_need() {
+    fn startup_releases_the_whole_reserve_only_when_space_is_low() {
         let (disk, reserve) = full_disk(RESERVE_BYTES);
         reserve.open();
-        assert!(reserve.is_whole(), "there is room enough");
-        let (disk_again, _) = (disk.clone(), disk.set_capacity_bytes(Some(disk.used_bytes() + 7)));
+        assert!(reserve.is_whole(), "there is enough free space");
+        let disk_again = disk.clone();
+        disk.set_capacity_bytes(Some(disk.used_bytes() + 7));
         let found = Reserve::find(Arc::new(disk_again), Path::new(DIR));
         found.open();
         assert_eq!(free(&disk), RESERVE_BYTES + 7);

@@ -1,18 +1,23 @@
-//! Checking batches that come from the disk, before anybody is served from them.
+//! Verifies batches that are read from disk before they are served.
 //!
-//! What this process wrote, or has checked since it last saw it cold, is not looked at again
-//! (`segment/checked.rs`). A look takes whole units of 64 KiB: every batch that touches one has
-//! its CRC checked, and what no CRC covers: offsets must rise (a base offset that changed
-//! meets a neighbour, unless compaction left a gap there), leader epochs must be those of the
-//! epoch cache. What fails is quarantined from where a batch should begin to the next one
-//! that is good, and reading goes on behind it.
+//! Data that this process wrote, or has verified since it last found the data cold, is not verified again
+//! (see `segment/checked.rs`). Verification works on whole units of 64 KiB. Every batch that touches a unit
+//! has its CRC checked, as well as the two fields that the CRC does not cover:
 //!
-//! Deliberately absent: repair, and knowing when to look; [`PartitionView::check`] is for
-//! bytes in memory and only says yes or no, [`PartitionView::read_checked`] may wait for the disk.
+//! - Offsets must increase. A corrupted base offset overlaps a neighbouring batch, unless compaction left a
+//!   gap there.
+//! - Leader epochs must match the leader epoch cache.
 //!
-//! **Invariant:** what came from the disk is checked before it is sent; what fails is neither served nor cut
-//! (`log/tests/verify.rs`, `log/tests/damaged_files.rs`). docs/adr/0012-cold-reads-past-the-page-cache.md names what
-//! is left to the clients' own check.
+//! A batch that fails is quarantined, from the position where it should start up to the next valid batch, and
+//! reading continues after that range.
+//!
+//! This module deliberately does not repair anything or decide when to verify.
+//! [`PartitionView::check_in_memory`] handles bytes that are in memory and only returns a boolean, while
+//! [`PartitionView::read_checked`] may block on the disk.
+//!
+//! **Invariant:** data from the disk is verified before it is sent, and data that fails is neither served nor
+//! truncated (see `log/tests/verify.rs` and `log/tests/damaged_files.rs`).
+//! `docs/adr/0012-cold-reads-past-the-page-cache.md` lists what is left to the clients' own checks.
 
 use std::io;
 use std::ops::Range;
@@ -33,46 +38,46 @@ use crate::segment::{
 };
 use crate::tail;
 
-/// Two units: a look at one unit usually needs one read.
+/// The buffer holds two units, so that verifying one unit usually takes one read.
 const BUFFER_BYTES: usize = 128 << 10;
-/// How often a read begins anew because something was quarantined in its way.
+/// The maximum number of attempts for a read that restarts because a range in its way was quarantined.
 const ROUNDS_MAX: usize = 16;
 
-/// A range that was just found corrupt; nobody was told yet.
+/// A corrupt range that has just been found and has not been reported yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
     /// The segment's file.
     pub path: PathBuf,
-    /// What of it, and why.
+    /// The corrupt range and its cause.
     pub range: Quarantined,
 }
 
-/// A region whose bytes were read and checked.
+/// A region whose bytes have been read and verified.
 #[derive(Debug)]
 pub struct CheckedRead {
-    /// Where it lies in its file.
+    /// The location of the region in its file.
     pub region: FileRegion,
-    /// Where in the reader's [`ReadBuffer`], if it was read past the page cache.
+    /// The location of the region in the reader's [`ReadBuffer`], if it was read with direct I/O.
     pub place: Option<Range<usize>>,
 }
 
-/// What a segment's batches are held against.
+/// The bounds that a segment's batches are checked against.
 struct Bounds<'a> {
-    /// Behind the last whole batch.
+    /// The position after the last complete batch.
     limit: u32,
-    /// The offset that follows there.
+    /// The offset that follows at `limit`.
     behind: Offset,
-    /// The segment that grows.
+    /// The base offset of the active segment.
     end_segment: Offset,
     epochs: &'a LeaderEpochs,
 }
 
-/// A batch that cannot be believed.
+/// A batch that failed verification.
 struct Fault {
     position: u32,
-    /// Where its header says it ends, if that can be read.
+    /// The end position according to the batch's header, if the header can be read.
     end: Option<u32>,
-    /// The offset that should be here.
+    /// The offset that was expected at this position.
     expected: Offset,
     cause: String,
 }
@@ -83,11 +88,11 @@ enum Failure {
 }
 
 impl PartitionView {
-    /// True if every batch that a reader of `region` depends on is intact. Never
-    /// waits for the disk: what lies cold around the region is a no.
+    /// Returns whether every batch that a reader of `region` depends on is intact. This never blocks on the
+    /// disk: it returns `false` if any data that it needs around the region is cold.
     pub fn check(&self, region: &FileRegion) -> bool {
         let (start, end) = region.looked_at();
-        // Who comes from before has checked the first ones.
+        // A sequential reader has already verified the first units.
         let mut units = units_of(start, end);
         units.start = units.clone().find(|unit| !region.file.checked.has(*unit)).unwrap_or(units.end);
         let is_good = self.with_segment(region.segment_base, |segment, bounds| {
@@ -100,12 +105,12 @@ impl PartitionView {
         is_good == Some(true)
     }
 
-    /// As [`PartitionView::read`], with every byte of the region read and checked, whether
-    /// that was done before or not. What is found corrupt is added to `found`; it ends the
-    /// region, or is the answer if `from` lies in it.
+    /// Like [`PartitionView::read`], but reads and verifies every byte of the region, even if it has been
+    /// verified before. Newly found corruption is added to `corruptions`. A corrupt range ends the region, or
+    /// causes an error if it contains `from`.
     ///
     /// # Errors
-    /// As [`PartitionView::read`]; [`ReadError::Quarantined`] where `from` cannot be served.
+    /// Fails like [`PartitionView::read`], and with [`ReadError::Quarantined`] if `from` cannot be served.
     pub fn read_checked(
         &self,
         from: Offset,
@@ -118,12 +123,12 @@ impl PartitionView {
         Ok(read.map(|read| read.region))
     }
 
-    /// As [`PartitionView::read_checked`], with the bytes of a cold region read into `buffer`, past the
-    /// page cache, where that can be. Then the region ends where the buffer does, and a batch that its end
-    /// cuts is not checked: no reader takes a part of one.
+    /// Like [`PartitionView::read_checked`], but reads a cold region into `buffer` with direct I/O if
+    /// possible. In that case the region is limited to the size of the buffer. A partial batch at the end of
+    /// the region is not verified, because readers discard partial batches.
     ///
     /// # Errors
-    /// As [`PartitionView::read_checked`].
+    /// See [`PartitionView::read_checked`].
     pub fn read_into(
         &self,
         from: Offset,
@@ -158,7 +163,7 @@ impl PartitionView {
                     let (start, end) = region.looked_at();
                     (Arc::clone(&region.file), region.segment_base, start..end)
                 }
-                // No batch begins where one should: somewhere before it something is wrong.
+                // No batch starts where one should, so there is corruption at or before this position.
                 Err(ReadError::Corrupt { path, position, .. }) => {
                     let at = u32::try_from(*position).unwrap_or(u32::MAX - 1);
                     let (_, segments) = self.consistent();
@@ -192,11 +197,11 @@ impl PartitionView {
         })?
     }
 
-    /// Checks a whole segment and tells what of it must not be copied: for compaction, moves
-    /// and whoever else reads what no client asked for. Reads all of it.
+    /// Reads and verifies a whole segment, and returns the ranges that must not be copied. This is for
+    /// compaction, log moves and other code that reads data without a client request.
     ///
     /// # Errors
-    /// [`ReadError::Io`] if it cannot be read.
+    /// Returns [`ReadError::Io`] if the segment cannot be read.
     pub fn check_segment(
         &self,
         segment: &Segment,
@@ -207,8 +212,8 @@ impl PartitionView {
         Ok(segment.file().quarantined())
     }
 
-    /// Checks a range and quarantines what is bad in it. False if the segment with this file went meanwhile, or if
-    /// what is `held` is not good.
+    /// Verifies a range and quarantines the corrupt batches in it. Returns `false` if the segment with this
+    /// file has been removed in the meantime, or if the `buffered` bytes fail verification.
     pub(crate) fn inspect(
         &self,
         file: &Arc<SegmentFile>,
@@ -231,7 +236,8 @@ impl PartitionView {
                 match verify(segment, &range, bounds, depth) {
                     Ok(()) => break,
                     Err(Failure::Io(source)) => return Err(failed(source)),
-                    // It may have been spoiled on the way: what the page cache gets decides.
+                    // The bytes may have been corrupted in transit, so a read through the page cache makes
+                    // the final decision.
                     Err(Failure::Fault(_)) if held.is_some() => return Ok(false),
                     Err(Failure::Fault(fault)) => {
                         let range = isolate(segment, fault, bounds).map_err(failed)?;
@@ -246,7 +252,7 @@ impl PartitionView {
                     }
                 }
             }
-            // What was held is not what the page cache will have.
+            // Verifying the buffered bytes says nothing about the bytes that the page cache will hold.
             if held.is_none() {
                 segment.file().checked.set(units.clone());
             }
@@ -264,19 +270,20 @@ impl PartitionView {
             _ => limits.end.offset,
         };
         let epochs = self.leader_epochs();
-        let (limit, end_segment) = (segment.limit_for(limits.end), limits.end.segment_base);
+        let limit = segment.limit_for(limits.end);
+        let end_segment = limits.end.segment_base;
         Some(look(segment, &Bounds { limit, behind, end_segment, epochs: &epochs }))
     }
 }
 
-/// How much is looked at.
+/// Which batches are verified and where their bytes come from.
 #[derive(Clone, Copy)]
 enum Depth<'a> {
-    /// Every batch, wherever it lies.
+    /// Verify every batch, reading from the disk if necessary.
     All,
-    /// The same; what does not lie in memory is a failure.
+    /// Verify every batch, but fail if its bytes are not in memory.
     InMemory,
-    /// Every batch that ends in the range, in bytes that were read already.
+    /// Verify every batch that ends within the range, using bytes that have already been read.
     Held(Held<'a>),
 }
 
@@ -296,19 +303,21 @@ impl<'a> Depth<'a> {
     }
 }
 
-/// The bytes of these units.
+/// Returns the byte range that `units` covers.
 fn bytes_of(units: &Range<u32>) -> Range<u32> {
     units.start.saturating_mul(UNIT_BYTES)..units.end.saturating_mul(UNIT_BYTES)
 }
 
-/// Checks the batches that touch `range`; in bytes that are held, those that end in it.
+/// Verifies the batches that touch `range`. For buffered bytes, only the batches that end within it are
+/// verified.
 fn verify(
     segment: &Segment,
     range: &Range<u32>,
     bounds: &Bounds<'_>,
     depth: Depth<'_>,
 ) -> Result<(), Failure> {
-    let (begin, end) = (range.start, range.end.min(bounds.limit));
+    let begin = range.start;
+    let end = range.end.min(bounds.limit);
     let ranges = segment.file().quarantine.ranges().unwrap_or_default();
     let before = ranges.iter().rev().find(|range| range.position <= begin);
     let (mut at, mut expected) = anchor(segment, begin, before, bounds, depth).map_err(Failure::Io)?;
@@ -325,12 +334,14 @@ fn verify(
             }
         })?;
         let Some(next) = next else { break };
-        (at, expected) = (next.end_position, next.end_offset);
+        at = next.end_position;
+        expected = next.end_offset;
     }
     Ok(())
 }
 
-/// Where a batch begins at or before `begin`, and which offset it must have at least.
+/// Returns the position of a batch that starts at or before `begin`, and the lowest base offset that this
+/// batch may have.
 fn anchor(
     segment: &Segment,
     begin: u32,
@@ -350,21 +361,22 @@ fn anchor(
     let mut walk = Walk::new(&file, u64::from(proposed.position), u64::from(bounds.limit), &mut buffer);
     let last_offset = segment.base_offset().0 + i64::from(proposed.relative_offset);
     Ok(match walk.next() {
-        // Index and header agree, which two flipped bits do not do by chance.
+        // The index and the header agree, which two independent bit flips would not cause by chance.
         Ok(Some(entry)) if entry.last_offset.0 == last_offset => (entry.position, entry.base_offset),
         Err(WalkError::Io { source, .. }) => return Err(source),
         _ => sure,
     })
 }
 
-/// Batches without a quarantined range between them.
+/// A run of batches with no quarantined range between them.
 struct Span {
     at: u32,
     expected: Offset,
     limit: u32,
-    /// The offset that follows at the limit.
+    /// The offset that follows at `limit`.
     behind: Offset,
-    /// Batches that begin here or later are not looked at, but for the first one's offset.
+    /// Batches that start at or after this position are not verified. Only the offset of the first one is
+    /// used.
     end: u32,
 }
 
@@ -382,10 +394,14 @@ fn verify_span(
     let mut buffer = vec![0; if is_held { LOOKUP_BUFFER_BYTES } else { len.clamp(64, BUFFER_BYTES) }];
     let mut walk = Walk::new(&file, u64::from(span.at), u64::from(span.limit), &mut buffer);
     let mut expected = span.expected;
-    // The last batch, if a gap lies before it, and the offset that was expected in its place.
+    // The previous batch if there was an offset gap before it, and the offset that was expected instead.
     let mut behind_gap: Option<(Entry, Offset)> = None;
     let out_of_order = |entry: &Entry, expected: Offset| {
-        fault(entry, expected, format!("offset {} where {expected} must follow", entry.base_offset))
+        fault(
+            entry,
+            expected,
+            format!("the batch has base offset {}, but offset {expected} was expected", entry.base_offset),
+        )
     };
     while behind_gap.is_some() || walk.position() < u64::from(span.end) {
         let entry = match walk.next() {
@@ -406,7 +422,8 @@ fn verify_span(
             }
             Err(error) => return Err(unreadable(error, expected)),
         };
-        // Its own offset is too high if the next batch, a good one, has one of its offsets.
+        // The previous batch's base offset is too high if the next batch is intact and does not start after
+        // it.
         if let Some((held, before)) = behind_gap.take()
             && (before..held.next_offset()).contains(&entry.base_offset)
             && walk.is_intact(&entry).map_err(Failure::Io)?
@@ -423,7 +440,8 @@ fn verify_span(
             if !walk.is_intact(&entry).map_err(Failure::Io)? {
                 return Err(fault(&entry, expected, "a wrong CRC".to_owned()));
             }
-            // Of a batch that holds the log start the epochs know the end only.
+            // For a batch that contains the log start offset, the epoch cache only covers the end of the
+            // batch.
             let known = epochs
                 .epoch_for_offset(entry.base_offset)
                 .or_else(|| epochs.epoch_for_offset(entry.last_offset));
@@ -431,7 +449,10 @@ fn verify_span(
                 && header.leader_epoch.0 != -1
                 && header.leader_epoch != known
             {
-                let cause = format!("leader epoch {} where {known} wrote", header.leader_epoch);
+                let cause = format!(
+                    "the batch has leader epoch {}, but its offset belongs to epoch {known}",
+                    header.leader_epoch
+                );
                 return Err(fault(&entry, expected, cause));
             }
         }
@@ -450,19 +471,19 @@ fn fault(entry: &Entry, expected: Offset, cause: String) -> Failure {
 fn unreadable(error: WalkError, expected: Offset) -> Failure {
     let (position, cause) = match error {
         WalkError::Io { source, .. } => return Failure::Io(source),
-        WalkError::Torn { position } => (position, "a batch that does not end".to_owned()),
+        WalkError::Torn { position } => (position, "an incomplete batch".to_owned()),
         WalkError::Invalid { position, reason } => (position, reason),
     };
-    // A walk stays below its limit, which is a position.
+    // A walk stays below its limit, which fits in a `u32`.
     let position = u32::try_from(position).unwrap_or(u32::MAX);
     Failure::Fault(Fault { position, end: None, expected, cause })
 }
 
-/// How far a fault goes: to the next batch that is good.
+/// Returns the range to quarantine for a corrupt batch, which extends to the next valid batch.
 fn isolate(segment: &Segment, fault: Fault, bounds: &Bounds<'_>) -> io::Result<Quarantined> {
     let Fault { position, end, expected, cause } = fault;
     let file = segment.reader(Patience::Waits)?;
-    // Nothing that is known to be bad is good again.
+    // Stop at the next quarantined range, so that known corrupt bytes are never treated as valid.
     let ranges = segment.file().quarantine.ranges().unwrap_or_default();
     let (limit, behind) = ranges
         .iter()

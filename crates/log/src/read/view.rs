@@ -1,10 +1,16 @@
-//! What everyone but the appender sees of a log: limits, segments, epochs.
+//! The published state of a log, which all code except the appender uses: its limits, segments and leader
+//! epochs.
 //!
-//! Reading takes no lock that the appender holds. **Invariants:** new segments are published
-//! before limits that lie in them, lower limits before segments go; a reader therefore
-//! loads limits before segments, and looks again when the two do not fit. `last_stable` is
-//! never set from outside: [`PartitionView::advance`] derives it from the watermark and the
-//! open transactions. A truncation raises the generation.
+//! Reading takes no lock that the appender holds.
+//!
+//! **Invariants:**
+//!
+//! - New segments are published before any limit that points into them, and limits are lowered before
+//!   segments are removed. A reader therefore loads the limits before the segments, and retries if the two
+//!   are inconsistent.
+//! - Callers never set `last_stable`. [`PartitionView::advance`] derives it from the high watermark and the
+//!   open transactions.
+//! - Every truncation increments the generation.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -23,11 +29,11 @@ use crate::quarantine::Quarantined;
 use crate::retention::{Bounds, HeadCut, RetentionLimits, SegmentFacts, decide};
 use crate::segment::{Entry, FileRegion, Segment, WalkError};
 
-/// How often a reader looks again when limits and segments do not fit; each time
-/// something was published in between.
+/// The maximum number of attempts to load consistent limits and segments. Each retry means that something was
+/// published in between.
 const LOOKS_MAX: usize = 16;
 
-/// A log's segments, oldest first; never empty, the last one is active.
+/// A log's segments, oldest first. The list is never empty, and its last segment is the active one.
 pub struct Segments(Vec<Arc<Segment>>);
 
 /// The published state of one partition's log.
@@ -46,13 +52,13 @@ impl Segments {
         Self(segments)
     }
 
-    /// Where the segment with `offset` stands; the first one for offsets below all.
+    /// Returns the index of the segment that contains `offset`, or 0 if `offset` is below all segments.
     #[must_use]
     pub fn floor(&self, offset: Offset) -> usize {
         self.0.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// The segment that grows.
+    /// Returns the active segment.
     #[must_use]
     pub fn active(&self) -> &Arc<Segment> {
         self.0.last().expect("a log has an active segment")
@@ -78,22 +84,24 @@ impl PartitionView {
         }
     }
 
-    /// The limits now.
+    /// Returns the current limits.
     #[must_use]
     pub fn limits(&self) -> Limits {
         self.limits.load()
     }
 
-    /// Limits and segments that fit each other.
+    /// Returns limits and segments that are consistent with each other.
     #[must_use]
     pub fn load(&self) -> (Limits, Arc<Segments>) {
         let (limits, segments) = self.consistent();
         (limits, Guard::into_inner(segments))
     }
 
-    /// The only way to move a limit. `by` sees the limits and gives new ones, or `None` to
-    /// leave them; what it says of `last_stable` is replaced, and what is flushed is durable. Returns what was
-    /// published.
+    /// Updates the limits, which is the only way to move one. `compute` receives the current limits and
+    /// returns the new ones, or `None` to leave them unchanged.
+    ///
+    /// The `last_stable` that it returns is recomputed, and `durable` is raised to at least `flushed`.
+    /// Returns the published limits, or `None` if nothing changed.
     pub fn advance(&self, by: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
         self.limits.update(|current| {
             let mut next = by(current)?;
@@ -108,7 +116,7 @@ impl PartitionView {
         })
     }
 
-    /// Raises the watermark to `to`, at most to the end. Never lowers it.
+    /// Raises the high watermark to `to`, but not past the log end offset. This never lowers it.
     pub fn raise_high_watermark(&self, to: LogPosition) -> Option<Limits> {
         self.advance(|now| {
             let to = if to.offset > now.end.offset { now.end } else { to };
@@ -116,12 +124,14 @@ impl PartitionView {
         })
     }
 
-    /// The watermark of a single replica that counts what is in the page cache: the end.
+    /// Raises the high watermark to the log end offset. This is for a single replica that treats data in the
+    /// page cache as committed.
     pub fn raise_high_watermark_to_end(&self) -> Option<Limits> {
         self.advance(|now| Some(Limits { high_watermark: now.end, ..*now }))
     }
 
-    /// The watermark of a single replica that counts what is durable.
+    /// Raises the high watermark to the durable position. This is for a single replica that only treats
+    /// durable data as committed.
     pub fn raise_high_watermark_to_durable(&self) -> Option<Limits> {
         self.advance(|now| {
             (now.durable.offset > now.high_watermark.offset)
@@ -129,16 +139,19 @@ impl PartitionView {
         })
     }
 
-    /// Rises with every truncation: a deferred job that carries an older one is void.
+    /// Returns the generation, which every truncation increments. A deferred job with an older generation is
+    /// invalid.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.limits.load().generation
     }
 
-    /// The bytes from the batch that contains `from` on, within one segment and below
-    /// `up_to`: at most `max_bytes`, but the first batch whole if `at_least_one`.
-    /// `None` if there is nothing between `from` and `up_to`. A region of 0 bytes says that
-    /// the first batch exceeds `max_bytes`. The last batch of a region may be cut.
+    /// Returns a region that starts at the batch containing `from`, lies within one segment and ends below
+    /// `up_to`.
+    ///
+    /// The region has at most `max_bytes`, except that it includes the whole first batch if `at_least_one` is
+    /// set. Its last batch may be partial. An empty region means that the first batch is larger than
+    /// `max_bytes`. Returns `None` if there are no records between `from` and `up_to`.
     pub fn read(
         &self,
         from: Offset,
@@ -149,11 +162,11 @@ impl PartitionView {
         self.read_as(Patience::Waits, from, up_to, max_bytes, at_least_one)
     }
 
-    /// The same for a reader of any patience.
+    /// Like [`PartitionView::read`], but with an explicit blocking mode.
     ///
     /// # Errors
-    /// As [`PartitionView::read`]; for who may not wait also [`ReadError::Io`] with `WouldBlock`
-    /// ([`ReadError::is_wait`]), where the index or the batch does not lie in memory.
+    /// Fails like [`PartitionView::read`]. A non-blocking read also fails with [`ReadError::Io`] of kind
+    /// `WouldBlock` (see [`ReadError::would_block`]) if the index or the batch is not in memory.
     pub fn read_as(
         &self,
         patience: Patience,
@@ -187,7 +200,8 @@ impl PartitionView {
         }))
     }
 
-    /// Where the batch that contains `offset` begins; the end for the end offset.
+    /// Returns the start of the batch that contains `offset`. For the log end offset, this is the end of the
+    /// log.
     pub fn position_of(&self, offset: Offset) -> Result<LogPosition, ReadError> {
         let end = self.limits().end;
         Ok(match self.find(offset, end, Patience::Waits)? {
@@ -200,42 +214,43 @@ impl PartitionView {
         })
     }
 
-    /// The epochs of this log.
+    /// Returns the leader epochs of this log.
     #[must_use]
     pub fn leader_epochs(&self) -> Arc<LeaderEpochs> {
         self.leader_epochs.load_full()
     }
 
-    /// The epoch in which `offset` was written.
+    /// Returns the leader epoch in which `offset` was written.
     #[must_use]
     pub fn epoch_for_offset(&self, offset: Offset) -> Option<LeaderEpoch> {
         self.leader_epochs.load().epoch_for_offset(offset)
     }
 
-    /// The newest epoch that wrote to this log.
+    /// Returns the latest leader epoch of this log.
     #[must_use]
     pub fn latest_epoch(&self) -> Option<LeaderEpoch> {
         self.leader_epochs.load().latest().map(|entry| entry.leader_epoch)
     }
 
-    /// Where the largest epoch not above `requested` ends (KIP-320).
+    /// Returns the largest epoch that is not greater than `requested`, and its end offset (KIP-320).
     #[must_use]
     pub fn end_offset_for_epoch(&self, requested: LeaderEpoch) -> EpochEnd {
         let end = self.limits().end.offset;
         self.leader_epochs.load().end_offset_for(requested, end)
     }
 
-    /// Bytes of all segments.
+    /// Returns the total size of all segments.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.segments.load().iter().map(|segment| u64::from(segment.size_bytes())).sum()
     }
 
-    /// What retention takes away now; [`crate::Log::cut_head`] does it. Reads the disk for the age
-    /// of segments that nobody asked about before: where it may block.
+    /// Decides which segments retention deletes now. [`crate::Log::truncate_head`] applies the decision.
+    ///
+    /// This may block, because it reads the age of a segment from the disk the first time that it is needed.
     ///
     /// # Errors
-    /// Some segment's age cannot be read; nothing is decided then.
+    /// Fails without a decision if the age of a segment cannot be read.
     pub fn decide_retention(&self, limits: &RetentionLimits, now: WallMs) -> Result<HeadCut, ReadError> {
         let (current, segments) = self.load();
         let bounds = Bounds {
@@ -258,8 +273,8 @@ impl PartitionView {
         Ok(HeadCut { generation: current.generation, ..cut })
     }
 
-    /// Runs `look` over limits and segments that fit each other; again if it fails and the
-    /// segments have changed meanwhile, since their files may have other names then.
+    /// Runs `action` on consistent limits and segments. If it fails and the segments have changed in the
+    /// meantime, it is retried, because their files may have been renamed.
     pub(crate) fn look_at<T>(
         &self,
         mut look: impl FnMut(&Limits, &Segments) -> Result<T, ReadError>,
@@ -275,7 +290,7 @@ impl PartitionView {
         }
     }
 
-    /// Whether a transaction of this producer and epoch was open a moment ago.
+    /// Returns whether this producer had an open transaction in this epoch when the state was last published.
     #[must_use]
     pub fn has_open_transaction(&self, id: ProducerId, epoch: ProducerEpoch) -> bool {
         self.unstable.load().iter().any(|transaction| {
@@ -285,7 +300,7 @@ impl PartitionView {
         })
     }
 
-    /// Transactions without a marker below the watermark, by their first offset.
+    /// Returns the transactions that have no marker below the high watermark, ordered by first offset.
     #[must_use]
     pub fn unstable_transactions(&self) -> Arc<Vec<UnstableTransaction>> {
         self.unstable.load_full()
@@ -299,7 +314,8 @@ impl PartitionView {
         self.leader_epochs.store(Arc::new(epochs));
     }
 
-    /// Takes effect with the next [`PartitionView::advance`].
+    /// Publishes the unstable transactions. They affect the last stable offset at the next
+    /// [`PartitionView::advance`].
     pub(crate) fn publish_unstable(&self, transactions: Vec<UnstableTransaction>) {
         self.unstable.store(Arc::new(transactions));
     }
@@ -323,15 +339,15 @@ impl PartitionView {
 
     fn last_stable(&self, limits: &Limits) -> LogPosition {
         let watermark = limits.high_watermark;
-        // Ordered by first offset: the first one that is open or whose marker is not yet
-        // below the watermark holds the last stable offset back.
+        // The transactions are ordered by first offset. The first one that is open, or whose marker is not
+        // yet below the high watermark, holds back the last stable offset.
         let unstable = self.unstable.load();
         let holding = unstable
             .iter()
             .find(|transaction| transaction.last_offset.is_none_or(|marker| marker >= watermark.offset));
         match holding {
             Some(transaction) if transaction.first.offset < watermark.offset => {
-                // Deleted records hold nobody back.
+                // Deleted records do not hold back the last stable offset.
                 LogPosition { offset: transaction.first.offset.max(limits.log_start), ..transaction.first }
             }
             _ => watermark,
@@ -349,7 +365,7 @@ impl PartitionView {
                     end: limits.end.offset,
                 });
             }
-            // A limit from before a truncation may lie behind what is left.
+            // A limit from before a truncation may be past the current log end.
             let up_to = if up_to.offset > limits.end.offset { limits.end } else { up_to };
             if from >= up_to.offset {
                 return Ok(None);
@@ -374,8 +390,8 @@ impl PartitionView {
         }
     }
 
-    /// False once the segment's name may belong to another file: what was opened by that name
-    /// meanwhile is not to be believed.
+    /// Returns whether the segment is still in the view. Once it is not, its file name may refer to a
+    /// different file, so a file that was opened by that name in the meantime cannot be trusted.
     pub(crate) fn is_current(&self, segment: &Segment) -> bool {
         let segments = self.segments.load();
         let now = segments.get(segments.floor(segment.base_offset()));
@@ -387,25 +403,29 @@ impl PartitionView {
 struct Found {
     segment: Arc<Segment>,
     entry: Entry,
-    /// How far the segment may be read.
+    /// The position up to which the segment may be read.
     limit: u32,
     searched_from: u32,
 }
 
-/// Why a batch was not found.
+/// The reason why a batch could not be located.
 enum Lost {
     Walk(WalkError),
     Quarantined(Quarantined),
 }
 
-/// No batch says offsets behind the log's end: nothing covers a base offset.
+/// Rejects a batch whose offsets are past the log end offset. This check is needed because the CRC does not
+/// cover the base offset.
 fn within(found: Option<Found>, end: Offset) -> Result<Option<Found>, (Arc<Segment>, Lost)> {
     let Some(found) = found else { return Ok(None) };
     if found.entry.next_offset() <= end {
         return Ok(Some(found));
     }
     let position = u64::from(found.entry.position);
-    let reason = format!("offsets up to {} in a log that ends at {end}", found.entry.next_offset());
+    let reason = format!(
+        "the batch ends at offset {}, which is past the log end offset {end}",
+        found.entry.next_offset()
+    );
     Err((found.segment, Lost::Walk(WalkError::Invalid { position, reason })))
 }
 
@@ -415,22 +435,22 @@ fn find_in(
     up_to: LogPosition,
     patience: Patience,
 ) -> Result<Option<Found>, (Arc<Segment>, Lost)> {
-    // Compaction may have emptied the end of a segment: then the next one has the answer.
+    // Compaction may have removed the end of a segment, in which case the batch is in a later one.
     for segment in &segments[segments.floor(from)..] {
         let limit = segment.limit_for(up_to);
         if limit == 0 && segment.base_offset() >= up_to.segment_base {
             break;
         }
-        let lost = |lost| (Arc::clone(segment), lost);
+        let with_segment = |error| (Arc::clone(segment), error);
         if let Some(range) = segment.file().quarantine.at_offset(from) {
-            return Err(lost(Lost::Quarantined(range)));
+            return Err(with_segment(Lost::Quarantined(range)));
         }
         match segment.search(from, limit, patience) {
             Ok(Some((entry, searched_from))) => {
                 return Ok(Some(Found { segment: Arc::clone(segment), entry, limit, searched_from }));
             }
             Ok(None) => {}
-            Err(error) => return Err(lost(Lost::Walk(error))),
+            Err(error) => return Err(with_segment(Lost::Walk(error))),
         }
     }
     Ok(None)
