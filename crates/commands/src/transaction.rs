@@ -13,43 +13,43 @@ use crate::spec::{self, now_ms};
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// A line for each transactional id.
+    /// List transactional IDs, one per line.
     List {
-        /// Only in these states.
+        /// Show only transactions in these states.
         #[arg(long = "state", value_name = "STATE", value_delimiter = ',', ignore_case = true, value_parser = STATES)]
         states: Vec<String>,
-        /// Only those that have been open for so long, such as 1m.
+        /// Show only transactions that have been open for at least this long, such as 1m.
         #[arg(long, value_name = "DURATION", value_parser = spec::duration)]
         older_than: Option<Duration>,
     },
-    /// The last transactions of these ids.
+    /// Show the latest transaction of each of these IDs.
     Describe {
         #[arg(value_name = "ID", required = true)]
         ids: Vec<String>,
     },
-    /// Transactions that hold readers up, and that no coordinator will end.
+    /// Find hanging transactions, which block consumers and which no coordinator will complete.
     Hanging {
-        /// [default: all]
+        /// The topic to search [default: all]
         #[arg(long)]
         topic: Option<String>,
-        /// Only these partitions of it.
+        /// Search only these partitions of the topic.
         #[arg(short, long = "partition", value_name = "N", value_delimiter = ',', requires = "topic")]
         partitions: Vec<i32>,
-        /// Only those that have been silent for so long.
+        /// Show only transactions that have been inactive for at least this long.
         #[arg(long, value_name = "DURATION", value_parser = spec::duration, default_value = "15m")]
         older_than: Duration,
     },
-    /// Abort the transaction of an id, which fences its producer; or one that hangs.
+    /// Abort the transaction of a transactional ID and fence its producer, or abort a hanging transaction.
     Abort {
         #[arg(required_unless_present = "topic", conflicts_with = "topic")]
         id: Option<String>,
-        /// Where it hangs.
+        /// The topic of the hanging transaction.
         #[arg(long, requires_all = ["partition", "start_offset"])]
         topic: Option<String>,
-        /// Where it hangs.
+        /// The partition of the hanging transaction.
         #[arg(short, long, value_name = "N", requires = "topic")]
         partition: Option<i32>,
-        /// As `hanging` shows it.
+        /// The start offset of the hanging transaction, as shown by `hanging`.
         #[arg(long, value_name = "OFFSET", requires = "topic")]
         start_offset: Option<i64>,
         #[command(flatten)]
@@ -84,7 +84,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             let rows =
                 admin.hanging_transactions(partitions, older_than.as_millis() as i64).await?.into_iter().map(
                     |it| {
-                        let (at, it) = (it.partition, it.producer);
+                        let at = it.partition;
+                        let it = it.producer;
                         row![
                             *at.topic,
                             at.partition,
@@ -103,7 +104,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         }
         Verb::Abort { id: Some(id), consent, .. } => {
             describe(vec![id.clone()], None, &admin, session).await?;
-            if session.report.has_done_any && session.may(consent, "abort it and fence its producer")? {
+            if session.report.has_done_any
+                && session.may(consent, "abort this transaction and fence its producer")?
+            {
                 admin.fence_producer(&id).await?;
                 session.report.done_one("fenced", id);
             }
@@ -117,7 +120,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 .into_iter()
                 .find(|it| it.transaction_start_offset == start_offset);
             let producer =
-                open.with_context(|| format!("no open transaction of {at} begins at that offset"))?;
+                open.with_context(|| format!("no open transaction in {at} starts at that offset"))?;
             let does_hang = admin
                 .hanging_transactions(singleton(at.clone()), i64::MIN)
                 .await?
@@ -125,14 +128,15 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 .any(|it| it.producer == producer);
             ensure!(
                 does_hang,
-                "its coordinator knows that transaction, and a marker in one partition would tear it: abort it by its id"
+                "this transaction is not hanging: its coordinator knows it, and aborting it in only \
+                 one partition would break its atomicity; abort it by its transactional ID instead"
             );
             session.report.table(
                 "plan",
                 "topic partition start_offset producer_id",
                 [row![*at.topic, at.partition, start_offset, producer.producer_id]],
             );
-            if session.may(consent, "abort it")? {
+            if session.may(consent, "abort this transaction")? {
                 admin.abort_transaction(&at, producer).await?;
                 session.report.done_one("aborted in", at);
             }

@@ -1,4 +1,4 @@
-//! `klamm user`. A password is never an argument: others see those.
+//! `klamm user`. Passwords are never taken as arguments, because other users can see a process's arguments.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -13,23 +13,25 @@ use crate::session::{Consent, Session};
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// The users, with their mechanisms.
+    /// List the users and their SCRAM mechanisms.
     List,
-    /// Create a user or change a password; open connections stay. Prompts for the password, or reads it from stdin.
+    /// Create a user or change a password. Existing connections stay open. Prompts for the password, or reads
+    /// it from stdin.
     Set {
         name: String,
-        /// SCRAM-SHA-256 or SCRAM-SHA-512 [default: both]
+        /// The mechanism: SCRAM-SHA-256 or SCRAM-SHA-512 [default: both]
         #[arg(long)]
         mechanism: Option<ScramMechanism>,
-        /// 4096 to 16384.
+        /// The SCRAM iteration count, from 4096 to 16384.
         #[arg(long, value_name = "N", default_value_t = 4096)]
         iterations: i32,
     },
-    /// Delete users. Their ACLs stay. Klamm closes their connections at the next request; Kafka keeps them open.
+    /// Delete users but keep their ACLs. Klamm closes their connections at the next request, whereas Kafka
+    /// keeps them open.
     Delete {
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
-        /// Only the credential of this one.
+        /// Delete only the credential for this mechanism.
         #[arg(long)]
         mechanism: Option<ScramMechanism>,
         #[command(flatten)]
@@ -83,7 +85,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             );
             let may = session.may(consent, "delete these users")?;
             for it in chosen(mechanism).filter(|_| may) {
-                // The broker says who is not there at all.
+                // An unknown user is included once, so that the broker reports that it does not exist.
                 let concerned = names.iter().filter(|name| {
                     mechanism.is_some()
                         || users.get(*name).map_or(it == ScramMechanism::Sha512, |own| own.contains_key(&it))
@@ -104,7 +106,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
 fn password(user: &str) -> Result<String> {
     let password = if std::io::stdin().is_terminal() {
         let first = rpassword::prompt_password(format!("password for {user}: "))?;
-        ensure!(first == rpassword::prompt_password("once more: ")?, "the two are not the same");
+        ensure!(first == rpassword::prompt_password("repeat the password: ")?, "the passwords do not match");
         first
     } else {
         std::io::stdin()
@@ -117,7 +119,7 @@ fn password(user: &str) -> Result<String> {
     };
     ensure!(
         !password.is_empty(),
-        crate::exit::WrongUse("the password is empty; type it, or give it on stdin".to_owned())
+        crate::exit::WrongUse("the password is empty; type it at the prompt or pass it on stdin".to_owned())
     );
     Ok(password)
 }
