@@ -1,24 +1,26 @@
-//! Regular expressions as Kafka's brokers read them: in the syntax of RE2/J, for whole names.
+//! Regular expressions as Kafka brokers interpret them: in RE2/J syntax, matched against the entire name.
 //!
-//! Rust's `regex` has its theory in common with RE2 and differs in what it takes for syntax: a quoted `\Q…\E`, a hyphen
-//! behind a class, a brace that repeats nothing. Here an expression is rewritten so that nothing in it can be read in
-//! two ways, and what RE2/J refuses is refused.
+//! Rust's `regex` crate is based on the same theory as RE2, but its syntax differs in details such as `\Q…\E`
+//! quoting, a hyphen after a class, and a brace that is not a repetition. This module rewrites a pattern into
+//! an unambiguous form and rejects the patterns that RE2/J rejects.
 //!
-//! Clients choose the expressions, so one that would take more than some milliseconds to compile is refused as well.
+//! Patterns come from clients, so one that would take more than a few milliseconds to compile is also
+//! rejected.
 
 use regex::{Regex, RegexBuilder};
 
-/// RE2/J repeats nothing more often.
+/// RE2/J's maximum repetition count.
 const REPEAT_MAX: u32 = 1_000;
-/// Of a compiled program; a list of a thousand topic names fits.
+/// The size limit for a compiled program. A list of a thousand topic names fits.
 const PROGRAM_BYTES_MAX: usize = 4 << 20;
-/// Each `\p` takes kilobytes before the program's size is checked.
+/// The maximum number of `\p` classes. Each one allocates kilobytes before the program size is checked.
 const PROPERTIES_MAX: usize = 32;
-/// Ignoring case visits every character of a class, which takes ten milliseconds for all of Unicode.
+/// The number of Unicode code points. Case folding visits every character of a class, which takes ten
+/// milliseconds for all of Unicode.
 const ALL_CHARS: usize = char::MAX as usize + 1;
 const FOLDED_CHARS_MAX: usize = 4 * ALL_CHARS;
 const TOO_LARGE: &str = "expression too large";
-/// How RE2/J names what is wrong where it is found while rewriting.
+/// RE2/J's messages for the errors that are detected during rewriting.
 const PERL_SYNTAX: &str = "invalid or unsupported Perl syntax";
 const NAMED_GROUP: &str = "invalid named capture";
 const ESCAPE: &str = "invalid escape sequence";
@@ -27,10 +29,10 @@ const REPEAT_SIZE: &str = "invalid repeat count";
 const OPEN_CLASS: &str = "missing closing ]";
 const CLASS_RANGE: &str = "invalid character class range";
 
-/// The expression that matches a name where `pattern` matches all of it.
+/// Compiles `pattern` into a regex that only matches an entire name.
 ///
 /// # Errors
-/// What is wrong with `pattern`, in RE2/J's words.
+/// Returns RE2/J's description of what is wrong with `pattern`.
 pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
     let whole = format!("\\A(?:{})\\z", rewrite(pattern).map_err(str::to_owned)?);
     RegexBuilder::new(&whole).size_limit(PROGRAM_BYTES_MAX).build().map_err(|error| {
@@ -41,7 +43,7 @@ pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
     })
 }
 
-/// What is wrong, as it is called by `regex` and by RE2/J.
+/// Pairs of a `regex` error message and the equivalent RE2/J message.
 const REASONS: [(&str, &str); 11] = [
     ("Compiled regex exceeds", TOO_LARGE),
     ("unclosed character class", "missing closing ]"),
@@ -56,7 +58,7 @@ const REASONS: [(&str, &str); 11] = [
     ("look-around", "invalid or unsupported Perl syntax"),
 ];
 
-/// Of POSIX, as in `[[:alpha:]]`.
+/// The names of the POSIX classes, as in `[[:alpha:]]`.
 const CLASS_NAMES: [&str; 14] = [
     "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct", "space",
     "upper", "word", "xdigit",
@@ -65,7 +67,7 @@ const CLASS_NAMES: [&str; 14] = [
 fn rewrite(pattern: &str) -> Result<String, &'static str> {
     let mut rest = Rest(pattern);
     let mut out = String::with_capacity(pattern.len() * 2);
-    // The last token repeats the one before it.
+    // Whether the last token was a repetition operator.
     let mut is_repeated = false;
     let mut open_group_count: usize = 0;
     let mut ignores_case = false;
@@ -97,7 +99,7 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
                 open_group_count += usize::from(!out.ends_with(')'));
             }
             ')' => {
-                // It must not close the group that is put around the whole.
+                // An unmatched parenthesis must not close the group that wraps the entire pattern.
                 open_group_count = open_group_count.checked_sub(1).ok_or("unexpected )")?;
                 out.push(c);
             }
@@ -127,7 +129,7 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
     Ok(out)
 }
 
-/// What is not read yet.
+/// The unread part of the pattern.
 struct Rest<'a>(&'a str);
 
 impl<'a> Rest<'a> {
@@ -144,7 +146,7 @@ impl<'a> Rest<'a> {
         behind.is_some()
     }
 
-    /// The rest of the repetition whose brace was read; `None` if the brace is one and no more.
+    /// Reads the rest of a repetition after its opening brace. Returns `None` if the brace is a literal.
     fn repeat(&mut self) -> Result<Option<&'a str>, &'static str> {
         let Some((inner, behind)) = self.0.split_once('}') else { return Ok(None) };
         let (least, most) = inner.split_once(',').map_or((inner, None), |(least, most)| (least, Some(most)));
@@ -165,21 +167,21 @@ impl<'a> Rest<'a> {
 }
 
 fn push_literal(out: &mut String, c: char) {
-    // Escaped, `<` and `>` would be ends of words.
+    // If they were escaped, `<` and `>` would be word boundaries.
     if c.is_ascii_punctuation() && !matches!(c, '<' | '>') {
         out.push('\\');
     }
     out.push(c);
 }
 
-/// What stands behind `(?`: a name, or flags that RE2/J knows.
+/// Rewrites what follows `(?`, which is either a group name or flags that RE2/J supports.
 fn flags(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
     if rest.take("P<") || rest.take("<") {
         let (name, behind) = rest.0.split_once('>').ok_or(NAMED_GROUP)?;
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return Err(NAMED_GROUP);
         }
-        // Nobody refers to it, and `regex` has other rules for names.
+        // Drop the name: nothing refers to it, and `regex` has different rules for names.
         out.pop();
         *rest = Rest(behind);
         return Ok(());
@@ -189,7 +191,7 @@ fn flags(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
         match rest.next() {
             Some(c @ ('i' | 'm' | 's' | 'U' | '-')) => given.push(c),
             Some(c @ (')' | ':')) => {
-                // Without one there is nothing to set, which `regex` does not take.
+                // `regex` rejects an empty flag list, so write an empty group instead.
                 out.push_str(if given.is_empty() && c == ')' { ":" } else { &given });
                 out.push(c);
                 return Ok(());
@@ -199,7 +201,7 @@ fn flags(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
     }
 }
 
-/// An escape whose backslash was read. RE2/J's classes are those of ASCII.
+/// Rewrites an escape sequence after its backslash. RE2/J's `\d`, `\w` and `\s` classes are ASCII-only.
 fn escape(rest: &mut Rest<'_>, out: &mut String, is_in_class: bool) -> Result<(), &'static str> {
     let c = rest.next().ok_or("trailing backslash at end of expression")?;
     let class = match c {
@@ -234,7 +236,7 @@ fn escape(rest: &mut Rest<'_>, out: &mut String, is_in_class: bool) -> Result<()
     Ok(())
 }
 
-/// The character that `\c…` stands for.
+/// Returns the character for the escape sequence that starts with `c`.
 fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
     let code =
         |digits: &str, radix| u32::from_str_radix(digits, radix).ok().and_then(char::from_u32).ok_or(ESCAPE);
@@ -253,7 +255,7 @@ fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
             rest.0 = behind;
             code(digits, 16)
         }
-        // One digit alone would refer to a group.
+        // A single non-zero digit would be a backreference.
         '0'..='7' => {
             let more = rest.0.bytes().take(2).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
             if c != '0' && more == 0 {
@@ -268,8 +270,8 @@ fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
     }
 }
 
-/// A class whose bracket was read. A hyphen that makes no range is one. Returns about how many characters its ranges and
-/// negated parts have.
+/// Rewrites a character class after its opening bracket. A hyphen that does not form a range is a literal.
+/// Returns the approximate number of characters in the class's ranges and negated parts.
 fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<usize, &'static str> {
     let mut char_count = 0;
     out.push('[');
@@ -333,12 +335,12 @@ mod tests {
 
     use super::*;
 
-    /// Expressions, and which of [`NAMES`] RE2/J 1.8 matched; `!` for an error.
+    /// Patterns, each with the [`NAMES`] that RE2/J 1.8 matched, or `!` if it rejected the pattern.
     const MATCHES: &str = include_str!("testdata/re2.tsv");
     const NAMES: &str = include_str!("testdata/re2_names.txt");
 
     #[test]
-    fn expressions_mean_what_they_mean_to_re2j() {
+    fn patterns_match_the_same_names_as_in_re2j() {
         for line in MATCHES.lines() {
             let (pattern, expected) = line.split_once('\t').expect("two columns");
             let found = match compile_whole(pattern) {
@@ -350,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_that_is_slow_to_compile_is_refused() {
+    fn patterns_that_are_slow_to_compile_are_rejected() {
         for pattern in [r"(?i)[ -\x{10ffff}]", r"(?i:[\W])", r"(?i)\p{Any}", r"(?i)[[:^alpha:]]"] {
             assert!(compile_whole(pattern).is_ok(), "{pattern}");
             assert_eq!(compile_whole(&pattern.repeat(5)).unwrap_err(), TOO_LARGE, "{pattern}");
@@ -366,7 +368,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_a_client_sends_is_an_expression_or_none(pattern in "[]\\[:^\\-\\\\{}()?*+|.,aQEpPdwx<>=!0129é&~ ]{0,12}") {
+        fn arbitrary_patterns_do_not_panic(pattern in "[]\\[:^\\-\\\\{}()?*+|.,aQEpPdwx<>=!0129é&~ ]{0,12}") {
             let _ = compile_whole(&pattern);
         }
     }

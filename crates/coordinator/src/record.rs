@@ -1,56 +1,56 @@
-//! The key and value of an internal topic's record, as bytes and back.
+//! Encoding and decoding of the records in internal topics.
 //!
-//! A key and a value each begin with a version of two bytes; the key's tells the kind of record. A
-//! value that is null is a tombstone.
+//! Keys and values both start with a two-byte version. The key's version identifies the record type. A null
+//! value is a tombstone.
 
 use std::fmt::Debug;
 
 use bytes::Bytes;
 use klamm_protocol::wire::{DecodeError, EncodeError};
 
-/// Why a record cannot be read.
+/// The reason why a record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// It has no key, or one of less than two bytes.
-    #[error("a record without a key")]
+    /// The key is missing or shorter than two bytes.
+    #[error("record has no key")]
     NoKey,
-    /// Its key is not what its kind has.
-    #[error("the key of a record of kind {kind}: {source}")]
+    /// The key does not match the schema of its record type.
+    #[error("cannot decode the key of a record of type {kind}: {source}")]
     Key {
         /// The key's version.
         kind: i16,
-        /// What is wrong.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// Its value is not what its kind has.
-    #[error("the value of a record of kind {kind}: {source}")]
+    /// The value does not match the schema of its record type.
+    #[error("cannot decode the value of a record of type {kind}: {source}")]
     Value {
         /// The key's version.
         kind: i16,
-        /// What is wrong.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// A transaction is in a state that there is not.
-    #[error("a transaction has the unknown status {0}")]
+    /// A transaction record has an unknown status.
+    #[error("unknown transaction status {0}")]
     TransactionStatus(i8),
 }
 
-/// A record as its topic stores it.
+/// A record that can be stored in an internal topic.
 pub trait Codec: Sized + Debug {
-    /// Reads a record. `None` for one of a kind that this version does not know: it stays in the log
-    /// and says nothing.
+    /// Decodes a record. Returns `None` for a record type that this version does not know. Such a record
+    /// stays in the log and is ignored.
     ///
     /// # Errors
-    /// The bytes are not what their kind has.
+    /// Fails if the bytes do not match the schema of the record type.
     fn decode(key: Option<Bytes>, value: Option<Bytes>) -> Result<Option<Self>, RecordError>;
 
-    /// The key's and the value's bytes; no value is a tombstone.
+    /// Encodes the key and the value. A missing value is a tombstone.
     ///
     /// # Errors
-    /// A field does not fit its version.
+    /// Fails if a field cannot be represented in the record's version.
     fn encode(&self) -> Result<(Bytes, Option<Bytes>), EncodeError>;
 
-    /// The keys whose earlier records say nothing any more behind a record with `key`.
+    /// Returns the keys whose earlier records are superseded by a record with `key`.
     #[must_use]
     fn replaced_keys(key: &[u8]) -> Vec<Vec<u8>> {
         vec![key.to_vec()]

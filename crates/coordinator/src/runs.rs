@@ -1,16 +1,16 @@
-//! A value for each offset of a stretch of a log, kept once for neighbours that have the same.
+//! A run-length encoded map from a range of log offsets to values.
 //!
-//! **Invariants:** the runs cover `start..end` without a hole; none is empty; neighbours differ. Time and memory go by
-//! the number of runs, never by that of offsets.
+//! **Invariants:** the runs cover `start..end` without gaps, no run is empty, and adjacent runs have
+//! different values. Time and memory depend on the number of runs, never on the number of offsets.
 
 use std::ops::Range;
 
 use klamm_protocol::ids::Offset;
 
-/// Room for so many runs is kept however few there are.
+/// The capacity, in runs, below which the vector is not shrunk.
 const KEPT_CAPACITY: usize = 16;
 
-/// How many offsets these are.
+/// Returns the number of offsets in the range.
 pub(crate) fn count_of(offsets: &Range<Offset>) -> i64 {
     offsets.end.0 - offsets.start.0
 }
@@ -18,7 +18,7 @@ pub(crate) fn count_of(offsets: &Range<Offset>) -> i64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runs<T> {
     start: Offset,
-    /// Where each ends, and its value.
+    /// The exclusive end offset and the value of each run.
     runs: Vec<(Offset, T)>,
 }
 
@@ -43,7 +43,7 @@ impl<T: Copy + PartialEq> Runs<T> {
         self.within(self.covered())
     }
 
-    /// The runs, cut to `offsets`.
+    /// Returns the runs, clipped to `offsets`.
     pub(crate) fn within(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Range<Offset>, T)> {
         (self.index_of(offsets.start)..self.runs.len()).map_while(move |index| {
             let (end, value) = self.runs[index];
@@ -52,24 +52,26 @@ impl<T: Copy + PartialEq> Runs<T> {
         })
     }
 
-    /// Covers the offsets below `end`, too; the new ones have `value`.
+    /// Extends the covered range to `end`, giving the new offsets `value`.
     pub(crate) fn extend_to(&mut self, end: Offset, value: T) {
         if end > self.end() {
             push_joined(&mut self.runs, end, value);
         }
     }
 
-    /// Gives each covered part of `offsets` the value that `change` makes of its own. The one place where runs are split.
+    /// Replaces the value of each covered part of `offsets` with the result of `change`. This is the only
+    /// method that splits runs.
     pub(crate) fn change(&mut self, offsets: Range<Offset>, mut change: impl FnMut(Range<Offset>, T) -> T) {
         if offsets.is_empty() {
             return;
         }
-        // With a neighbour on each side, which may have to be joined.
+        // Include one neighbour on each side, since it may have to be merged.
         let touched = self.index_of(offsets.start).saturating_sub(1)
             ..self.runs.len().min(self.index_of(offsets.end) + 1);
         let mut changed = Vec::with_capacity(touched.len() + 2);
         for index in touched.clone() {
-            let (start, (end, value)) = (self.start_of(index), self.runs[index]);
+            let start = self.start_of(index);
+            let (end, value) = self.runs[index];
             let part = offsets.start.clamp(start, end)..offsets.end.clamp(start, end);
             if start < part.start {
                 push_joined(&mut changed, part.start, value);
@@ -84,7 +86,7 @@ impl<T: Copy + PartialEq> Runs<T> {
         self.runs.splice(touched, changed);
     }
 
-    /// Forgets the offsets below `start`, which may lie behind the end.
+    /// Drops the offsets below `start`, which may be past the end.
     pub(crate) fn raise_start(&mut self, start: Offset) {
         if start <= self.start {
             return;
@@ -120,10 +122,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_say_what_a_value_for_each_offset_says(
+        fn runs_match_a_model_with_one_value_per_offset(
             steps in prop::collection::vec((0..8u8, 0..40i64, 0..40i64, 0..3u8), 0..40)
         ) {
-            let (mut runs, mut start, mut plain) = (Runs::new(Offset(0)), 0, Vec::new());
+            let mut runs = Runs::new(Offset(0));
+            let mut start = 0;
+            let mut plain = Vec::new();
             for (kind, from, to, value) in steps {
                 match kind {
                     0 => {

@@ -1,8 +1,11 @@
-//! A member's way to its target: it gives up what is not its any more, then takes what others have given up.
+//! Reconciles a member with its target assignment. The member first revokes the tasks that it is losing, and
+//! then receives the tasks that other members have released.
 //!
-//! A task that stays with a member in another role changes in one step, so that its state is not closed in between.
+//! A task that stays on the same member in a different role switches roles in one step, so that its state is
+//! not closed in between.
 //!
-//! Invariant: a member gets the target's epoch only when it has given up all that the target does not have.
+//! Invariant: a member reaches the target epoch only after it has revoked every task that is not in its
+//! target.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +13,23 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::tasks::{ROLES, Role, Task, Tasks};
 
-/// The epoch of a member that leaves.
+/// The member epoch that a member sends to leave the group.
 pub(super) const LEAVE_EPOCH: i32 = -1;
-/// Of a static member that will be back.
+/// The member epoch that a static member sends to leave temporarily.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
-/// With the numbers that records have.
+/// A member's reconciliation state. The discriminants are the values stored in records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum State {
     #[default]
     Stable = 1,
-    /// It has to give tasks up.
+    /// The member must revoke some of its tasks.
     UnrevokedTasks = 2,
-    /// It waits for others to.
+    /// The member is waiting for other members to release tasks.
     UnreleasedTasks = 3,
 }
 
-/// What a member has.
+/// A member's current assignment and epochs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     pub epoch: i32,
@@ -34,17 +37,17 @@ pub(super) struct Progress {
     pub state: State,
     pub assigned: Tasks,
     pub revoking: Tasks,
-    /// The epoch in which it got each active task of both.
+    /// The epoch in which the member received each active task in `assigned` and `revoking`.
     pub active_since: BTreeMap<Task, i32>,
 }
 
-/// What one step depends on.
+/// The inputs of one reconciliation step.
 pub(super) struct Step<'a> {
     pub target_epoch: i32,
     pub target: &'a Tasks,
-    /// What the member says it has, if it does.
+    /// The tasks that the member reports as owned, if its heartbeat includes them.
     pub owned: Option<&'a Tasks>,
-    /// Whether no other member stands in the way.
+    /// Returns whether the member can take the task in this role without conflicting with another member.
     pub is_free: &'a dyn Fn(&Task, Role) -> bool,
 }
 
@@ -57,7 +60,8 @@ impl Progress {
         self.assigned.iter().chain(&self.revoking)
     }
 
-    /// A static member keeps its tasks for whoever comes with its instance id.
+    /// Returns the state of a static member that has left temporarily. Its tasks are kept for the next member
+    /// that joins with its instance id.
     pub fn left_for_a_while(&self) -> Self {
         let mut left = Self { epoch: STATIC_LEAVE_EPOCH, assigned: self.assigned.clone(), ..Self::default() };
         left.date_active_tasks(|_| 0);
@@ -71,7 +75,7 @@ impl Progress {
 }
 
 impl Step<'_> {
-    /// `None` if the member stays as it is.
+    /// Returns the member's next state, or `None` if it does not change.
     pub fn take(&self, from: &Progress) -> Option<Progress> {
         if from.is_at(self.target_epoch) || self.may_have(&from.revoking, &from.assigned) {
             return None;
@@ -80,14 +84,15 @@ impl Step<'_> {
             from.assigned.iter().cloned().partition(|one| self.target.contains(one));
         let wanted = self.target.difference(&from.assigned).cloned();
         let (free, blocked): (Tasks, Tasks) = wanted.partition(|(task, role)| (self.is_free)(task, *role));
-        // A copy of the state is kept up until its task comes in the new role.
+        // A standby or warm-up task is retained until the member receives that task in its new role.
         let is_kept_up = |(task, role): &(Task, Role)| *role != Role::Active && has(self.target, task);
         let kept_up: Tasks = revoking.extract_if(.., is_kept_up).collect_ordered();
         let (state, epoch) = if self.may_have(&revoking, &free) {
             assigned.extend(
                 free.into_iter().filter(|(task, role)| *role != Role::Active && has(&from.assigned, task)),
             );
-            // A second revocation in a row has an epoch of its own, so that the member's reports can be told apart.
+            // A second consecutive revocation gets a new epoch, so that the member's reports for the two can
+            // be distinguished.
             (State::UnrevokedTasks, from.epoch + i32::from(from.state == State::UnrevokedTasks))
         } else {
             revoking.clear();
@@ -109,15 +114,15 @@ impl Step<'_> {
         (next != *from).then_some(next)
     }
 
-    /// Whether the member may still have one of `revoked`: as that, or in a role that it is not `left` with, because it
-    /// has missed an answer.
+    /// Returns whether the member may still own one of the `revoked` tasks. It may own the task in the
+    /// revoked role or, if it missed a response, in any other role that is not in `remaining`.
     fn may_have(&self, revoked: &Tasks, left: &Tasks) -> bool {
         let mut forms = revoked.iter().flat_map(|(task, _)| ROLES.map(|role| (task.clone(), role)));
         forms.any(|one| !left.contains(&one) && self.owned.is_none_or(|owned| owned.contains(&one)))
     }
 }
 
-/// In whichever role.
+/// Returns whether `tasks` contains `task` in any role.
 fn has(tasks: &Tasks, task: &Task) -> bool {
     ROLES.into_iter().any(|role| tasks.contains(&(task.clone(), role)))
 }

@@ -1,4 +1,4 @@
-//! The records of streams groups, kinds 17 and 19 to 23, as they are written. `None` gives a tombstone.
+//! Builds the records of streams groups (record types 17 and 19 to 23). Passing `None` produces a tombstone.
 
 use klamm_protocol::messages::streams_group_records::{
     LastAssignmentConfig, StreamsGroupCurrentMemberAssignmentKey, StreamsGroupCurrentMemberAssignmentValue,
@@ -68,12 +68,12 @@ pub(super) fn progress(group: &str, id: &str, progress: Option<&Progress>) -> Gr
     (StreamsGroupCurrentMemberAssignmentKey { group_id: wire(group), member_id: wire(id) }, value).into()
 }
 
-/// In the order in which Kafka can load them.
+/// Returns a member's tombstones, in an order that Kafka can replay.
 pub(super) fn member_tombstones(group: &str, id: &str) -> [GroupRecord; 3] {
     [progress(group, id, None), target(group, id, None), profile(group, id, None)]
 }
 
-/// Of a group without members.
+/// Returns the tombstones for a group that has no members.
 pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
     [
         (StreamsGroupTargetAssignmentMetadataKey { group_id: wire(group) }, None).into(),
@@ -82,7 +82,7 @@ pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
     ]
 }
 
-/// The active ones with the epochs in which the member got them.
+/// Converts `tasks` to one list per role. Active tasks carry the epochs in which the member received them.
 fn dated(tasks: &Tasks, progress: &Progress) -> [Vec<HeldIds>; 3] {
     let [mut active, standby, warmup] = listed(tasks, |subtopology_id, partitions| HeldIds {
         subtopology_id,

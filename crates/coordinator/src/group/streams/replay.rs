@@ -1,4 +1,5 @@
-//! Records of streams groups become state: live, and from the log, in any order that compaction leaves.
+//! Applies streams group records to the state, both on a live partition and during replay. The records may
+//! arrive in any order that compaction can produce.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +18,11 @@ use super::tasks::{gathered, of_subtopology};
 use super::topology::Topology;
 
 impl GroupCoordinator {
-    /// Takes in a record of the streams group `id`. Without one a tombstone means nothing, and a value makes it, in the
-    /// place of a group of another kind: after compaction old commits stand first, and have made one (KAFKA-20254).
+    /// Applies a record of the streams group `id`.
+    ///
+    /// If no such streams group exists, a tombstone is ignored and any other record creates the group. The
+    /// new group replaces a group of another type, because after compaction old offset commits can come first
+    /// and will have created one (KAFKA-20254).
     pub(in crate::group) fn apply_streams(&mut self, id: &str, record: &GroupRecord) {
         match self.groups.get_mut(id) {
             Some(Group::Streams(_)) if matches!(record, GroupRecord::StreamsGroupMetadata(_, None)) => {
@@ -38,7 +42,8 @@ impl GroupCoordinator {
             GroupRecord::StreamsGroupMemberMetadata(key, None) => {
                 soft.restored.remove(&*key.member_id);
             }
-            // It follows the going of the last member, and not a static member's change of its id.
+            // Drop the soft state on this record, which follows the removal of the last member. Doing it on
+            // the member's tombstone would also drop it when a static member only changes its id.
             GroupRecord::StreamsGroupMetadata(..)
                 if existing(&self.groups, id).ok().is_none_or(StreamsGroup::is_empty) =>
             {
@@ -105,11 +110,12 @@ fn read_progress(value: &StreamsGroupCurrentMemberAssignmentValue) -> Progress {
         &value.standby_tasks_pending_revocation,
         &value.warmup_tasks_pending_revocation,
     ];
-    // A member in a state of a later Kafka is looked at anew.
+    // A state that was written by a newer Kafka version is read as `UnreleasedTasks`, so that the member is
+    // reconciled again.
     let state = [State::Stable, State::UnrevokedTasks].into_iter().find(|state| *state as i8 == value.state);
     let mut active_since = BTreeMap::new();
     for ids in assigned[0].iter().chain(revoking[0]) {
-        // Kafka 4.1 wrote no epochs.
+        // Kafka 4.1 did not write assignment epochs.
         let epochs =
             ids.assignment_epochs.iter().flatten().copied().chain(std::iter::repeat(value.member_epoch));
         active_since.extend(of_subtopology(&ids.subtopology_id, ids.partitions.iter().copied()).zip(epochs));
@@ -124,7 +130,8 @@ fn read_progress(value: &StreamsGroupCurrentMemberAssignmentValue) -> Progress {
     }
 }
 
-/// With bytes of its own: its texts are slices of a request, or of all that a load has read at once.
+/// Returns a copy of `value` that owns its bytes. The strings in `value` are slices of a request, or of a
+/// large buffer that was read during replay.
 fn detached<M: Message + Clone>(value: &M) -> M {
     let version = *M::VERSIONS.end();
     let copy =

@@ -1,4 +1,5 @@
-//! What a StreamsGroupHeartbeat says: whether it makes sense, who sent it, and what the member becomes by it.
+//! Validates a StreamsGroupHeartbeat request, identifies its sender, and derives the member's new metadata
+//! from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use super::tasks::{Role, TASKS_MAX, Task, Tasks, gathered};
 use super::topology::Topology;
 
 const NO_TIMEOUT: i32 = -1;
-/// Clients number them. Each comparison of two tasks reads theirs.
+/// Clients use numbers as subtopology ids. The length is limited because every comparison of two tasks reads
+/// their ids.
 const SUBTOPOLOGY_ID_BYTES_MAX: usize = 255;
 
-/// Every topic of a topology, some more than once.
+/// Returns the names of all topics in a topology, possibly with duplicates.
 pub fn topics_named(topology: &sent::Topology) -> impl Iterator<Item = &str> {
     topology.subtopologies.iter().flat_map(|part| {
         let internal = part.repartition_source_topics.iter().chain(&part.state_changelog_topics);
@@ -33,7 +35,7 @@ pub fn topics_named(topology: &sent::Topology) -> impl Iterator<Item = &str> {
     })
 }
 
-/// What can be said without looking at the group.
+/// Runs the checks that do not depend on the group's state.
 pub(super) fn validate(request: &Request) -> Result<(), Refusal> {
     let refuse = |message: &str| Err(Refusal::new(ErrorCode::InvalidRequest, message));
     request.topology.iter().try_for_each(validate_topology)?;
@@ -56,7 +58,8 @@ pub(super) fn validate(request: &Request) -> Result<(), Refusal> {
     if of_owned.chain(of_topology).any(|id| id.len() > SUBTOPOLOGY_ID_BYTES_MAX) {
         return refuse(&format!("A SubtopologyId has more than {SUBTOPOLOGY_ID_BYTES_MAX} bytes."));
     }
-    // It would pass for an older one than any, whose topics are not the group's: nobody would ask for a right to those.
+    // A negative epoch would count as older than any topology, so the request's topics could differ from the
+    // group's. The member would then never be authorized for the group's topics.
     if request.topology.as_ref().is_some_and(|topology| topology.epoch < 0) {
         return refuse("The topology's epoch is negative.");
     }
@@ -77,7 +80,7 @@ pub(super) fn validate(request: &Request) -> Result<(), Refusal> {
             refuse("If one task-type is non-null, all must be non-null.")
         }
         _ if request.topology.is_some() => refuse("Topology can only be provided when (re-)joining."),
-        _ if owned_count > TASKS_MAX => refuse("The member names more tasks than a group can have."),
+        _ if owned_count > TASKS_MAX => refuse("The member reports more tasks than a group can have."),
         _ => Ok(()),
     }
 }
@@ -98,13 +101,13 @@ fn validate_topology(topology: &sent::Topology) -> Result<(), Refusal> {
         return Err(invalid(format!("Topic names {names} are not valid topic names.")));
     }
     for part in &topology.subtopologies {
-        // Each task is looked at with each source.
+        // Reject duplicate sources, because every task is processed once for each source.
         let mut seen = BTreeSet::new();
         let mut sources =
             part.source_topics.iter().chain(part.repartition_source_topics.iter().map(|it| &it.name));
         if let Some(name) = sources.find(|name| !seen.insert(*name)) {
             return Err(invalid(format!(
-                "Subtopology {} names its source {name} twice.",
+                "Subtopology {} lists source topic {name} more than once.",
                 part.subtopology_id
             )));
         }
@@ -122,12 +125,12 @@ fn validate_topology(topology: &sent::Topology) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Who sent a heartbeat.
+/// The member that sent a heartbeat.
 pub(super) struct Sender<'a> {
     pub id: Arc<str>,
-    /// What the group has of it: under another id, if a static member comes back.
+    /// The existing member, if any. Its id differs from `id` when a static member rejoins.
     pub known: Option<(&'a Arc<str>, &'a Member)>,
-    /// The tasks that it says it has.
+    /// The tasks that the sender reports as owned.
     pub owned: Option<Tasks>,
 }
 
@@ -139,14 +142,17 @@ impl<'a> Sender<'a> {
             }
             _ => None,
         };
-        let (id, received) = (Arc::from(&*request.member_id), request.member_epoch);
+        let id = Arc::from(&*request.member_id);
+        let received = request.member_epoch;
         if received == 0 {
             return Ok(Self { id, known: joiner(group, request, max_size)?, owned });
         }
         let known = identify(group, request)?;
         let progress = &known.1.progress;
-        // The answer with its new epoch may have been lost; by that one a copy may have changed its role. An active
-        // task that is not its any more may run elsewhere, and with the new epoch it could commit for it.
+        // Accept the previous epoch, because the response with the new epoch may have been lost. That
+        // response may have changed the role of a standby or warm-up task. Active tasks must match, though:
+        // one that the member has lost may be running elsewhere, and the new epoch would let the member
+        // commit offsets for it.
         let is_held = |owned: &Tasks| {
             let held: BTreeSet<&Task> = progress.held().map(|(task, _)| task).collect_ordered();
             owned.iter().all(|(task, role)| match role {
@@ -162,12 +168,13 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Whether the group has, or will have, the sender under this id.
+    /// Returns whether `id` is the sender's current or new member id.
     pub fn is(&self, id: &Arc<str>) -> bool {
         *id == self.id || self.known.is_some_and(|(known, _)| known == id)
     }
 
-    /// It may own tasks that there are, and those that it was given before a topic became narrower.
+    /// Checks that every owned task either exists or was assigned to the member before a topic's partition
+    /// count decreased.
     pub fn check_owned(&self, layout: &Layout) -> Result<(), Refusal> {
         let Some(owned) = self.owned.as_ref().filter(|_| layout.is_ready()) else { return Ok(()) };
         let given: BTreeSet<&Task> = self
@@ -191,7 +198,7 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// The member of a request that does not join.
+/// Returns the member that sent a request other than a join.
 pub(super) fn identify<'a>(
     group: &'a StreamsGroup,
     request: &Request,
@@ -216,7 +223,7 @@ fn joiner<'a>(
     if let Some(instance_id) = request.instance_id.as_deref()
         && let Some((owner_id, owner)) = group.static_member(instance_id)
     {
-        // The owner itself joins again after it was fenced, or has lost its first answer.
+        // The instance id's current owner may rejoin after it was fenced or lost its first response.
         let may_take = known.map_or(owner.progress.epoch == STATIC_LEAVE_EPOCH, |(id, _)| id == owner_id);
         if !may_take {
             return Err(Refusal::unreleased_instance(&request.member_id, instance_id, owner_id));
@@ -229,7 +236,7 @@ fn joiner<'a>(
     Ok(known)
 }
 
-/// The group's topology, which is the request's if it has none.
+/// Returns the group's topology, or the request's if the group has none yet.
 pub(super) fn topology(group: &StreamsGroup, request: &Request) -> Result<Arc<Topology>, Refusal> {
     match (&group.topology, request.topology.as_ref().map(Topology::of_request)) {
         (Some(known), Some(sent)) if sent.epoch() >= known.epoch() && sent != **known => {
@@ -237,12 +244,12 @@ pub(super) fn topology(group: &StreamsGroup, request: &Request) -> Result<Arc<To
         }
         (Some(known), _) => Ok(known.clone()),
         (None, Some(sent)) => Ok(Arc::new(sent)),
-        // Its record was damaged: who joins again brings it.
+        // The topology record was corrupt. Fencing makes the member rejoin and send the topology again.
         (None, None) => Err(Refusal::new(ErrorCode::FencedMemberEpoch, "The group has no topology.")),
     }
 }
 
-/// The member as the request makes it; holds on to the request's bytes.
+/// Returns the member's metadata as updated by the request. The result references the request's buffer.
 pub(super) fn profile(old: Profile, request: &Request, client: &Client) -> Profile {
     let endpoint =
         request.user_endpoint.as_ref().map(|sent| Endpoint { host: sent.host.clone(), port: sent.port });
@@ -264,14 +271,15 @@ pub(super) fn profile(old: Profile, request: &Request, client: &Client) -> Profi
     }
 }
 
-/// Tags as a [`Profile`] has them.
+/// Returns the tags sorted by key, as a [`Profile`] stores them.
 pub(super) fn in_order<'a>(tags: impl Iterator<Item = (&'a WireStr, &'a WireStr)>) -> Vec<KeyValue> {
     let by_key: BTreeMap<_, _> = tags.collect_ordered();
     by_key.into_iter().map(|(key, value)| KeyValue { key: key.clone(), value: value.clone() }).collect()
 }
 
 impl Restored {
-    /// Takes what the request reports of tasks that there are: nothing else bounds what a member leaves here.
+    /// Stores the offsets that the request reports. Offsets of unknown tasks are dropped, because nothing
+    /// else limits how much a member can store here.
     pub fn update(&mut self, request: &Request, layout: &Layout) {
         let read = |one: &TaskOffset| {
             let count = *layout.task_counts.get(&*one.subtopology_id)?;

@@ -1,4 +1,4 @@
-//! What the answer to a heartbeat tells a member beside its tasks. Every answer has all that holds.
+//! The statuses in a heartbeat response. Every response includes all statuses that currently apply.
 
 use std::sync::Arc;
 
@@ -9,9 +9,10 @@ use super::group::{Profile, Soft};
 use super::target::Plan;
 use super::{StreamsHeartbeat, configs};
 
-/// Of a reason that is added to a status: it may quote what a member sent, and a status has to fit a string.
+/// The size limit for a reason that is appended to a status. The reason may quote a member's input, and the
+/// status must fit in a protocol string.
 const REASON_BYTES_MAX: usize = 4_096;
-/// Older members fail on a status that they do not know.
+/// The first version that supports `MissingClientTags`. Older members fail on an unknown status.
 const CLIENT_TAGS_VERSION_MIN: i16 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub(super) enum StatusCode {
 }
 
 impl StreamsHeartbeat {
-    /// Tells the member why internal topics stay missing.
+    /// Appends the reason why internal topics are still missing to the corresponding status.
     pub fn explain_missing_topics(&mut self, reason: &str) {
         let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
         for status in self.response.status.iter_mut().flatten() {
@@ -45,7 +46,8 @@ impl StreamsHeartbeat {
 }
 
 impl Plan<'_, '_> {
-    /// An answer with nothing but its statuses. `delay` names the setting for which the target waits.
+    /// Returns a response that contains only the statuses. `delay` names the setting that is delaying the
+    /// target assignment.
     pub fn statuses(
         &self,
         soft: &Soft,
@@ -55,7 +57,8 @@ impl Plan<'_, '_> {
     ) -> StreamsHeartbeat {
         let mut answer = StreamsHeartbeat::default();
         answer.response.status = Some(Vec::new());
-        let (has, current) = (member.topology_epoch, self.topology.epoch());
+        let has = member.topology_epoch;
+        let current = self.topology.epoch();
         if has < current {
             let detail =
                 format!("The member's topology epoch {has} is behind the group's topology epoch {current}.");
@@ -97,7 +100,8 @@ impl Plan<'_, '_> {
 }
 
 impl GroupCoordinator {
-    /// For two heartbeat intervals, so that every member hears of it.
+    /// Records why internal topics could not be created. The reason is kept for two heartbeat intervals, so
+    /// that every member receives it.
     pub(in crate::group) fn note_creation_failure(&mut self, cx: &GroupCtx<'_>, id: &str, reason: String) {
         let interval_ms =
             u64::try_from(configs::of(cx, &Arc::from(id)).timing.heartbeat_interval_ms).unwrap_or(0);

@@ -1,6 +1,7 @@
-//! What the members of a streams group shall have: asks the assignor, and writes what has changed.
+//! Computes the target assignment of a streams group by running the assignor, and writes the changes.
 //!
-//! A member that never had a task has no record of its target, so that a crowd of them does not outgrow a batch.
+//! A member that never had a task has no target record, so that a large number of idle members cannot
+//! overflow a batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::tasks::{Task, Tasks, of_subtopology};
 use super::topology::Topology;
 use super::{configs, existing, records};
 
-/// A group with all that its tasks follow from.
+/// A group together with all the inputs that determine its tasks.
 pub(super) struct Plan<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub id: &'a Arc<str>,
@@ -24,7 +25,7 @@ pub(super) struct Plan<'a, 'c> {
     pub layout: &'a Layout,
 }
 
-/// A member with its target until now.
+/// A member's id, metadata and previous target assignment.
 pub(super) type Entrant<'a> = (&'a Arc<str>, &'a Profile, Option<&'a Tasks>);
 
 impl<'a> Plan<'a, '_> {
@@ -33,7 +34,7 @@ impl<'a> Plan<'a, '_> {
         group.members().iter().map(|(id, member)| (id, &member.profile, group.targets.get(id)))
     }
 
-    /// Computes and writes the target of `epoch`, and gives it in the order of `entrants`.
+    /// Computes and writes the target assignment for `epoch`, and returns it in the order of `members`.
     pub fn assign(
         &self,
         epoch: i32,
@@ -59,7 +60,7 @@ impl<'a> Plan<'a, '_> {
         targets
     }
 
-    /// Each with the number of its standbys.
+    /// Returns every task with its number of standby replicas.
     fn tasks(&self) -> BTreeMap<Task, usize> {
         let mut tasks = BTreeMap::new();
         for (id, count) in &self.layout.task_counts {
@@ -73,7 +74,8 @@ impl<'a> Plan<'a, '_> {
 }
 
 impl GroupCoordinator {
-    /// Assigns to those who have come. Where topics have changed since the last heartbeat that is left to the next one.
+    /// Computes the first assignment for the members that have joined so far. If topics have changed since
+    /// the last heartbeat, this is left to the next heartbeat.
     pub(super) fn end_initial_delay(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(soft) = self.streams_soft.get_mut(id) else { return };
         soft.is_gathering = false;

@@ -1,4 +1,4 @@
-//! Tasks, the roles in which a member has them, and their form in records and messages.
+//! Tasks, the roles in which a member can own them, and their representation in records and messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,10 +7,11 @@ use klamm_protocol::wire::WireStr;
 
 use super::super::record::wire;
 
-/// The tasks of one group. More would not fit the batch that holds a target, and a small topology may ask for billions.
+/// The maximum number of tasks in a group. More would not fit in the batch that holds a target assignment,
+/// and even a small topology can require billions of tasks.
 pub(super) const TASKS_MAX: usize = 100_000;
 
-/// The partitions of one number in all sources of a subtopology.
+/// A task, which processes the partition with the same index in every source topic of a subtopology.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Task {
     pub subtopology: Arc<str>,
@@ -23,16 +24,16 @@ pub(super) enum Role {
     Active,
     /// Keeps a copy of the state.
     Standby,
-    /// Restores the state in order to take over. Never in a target of ours.
+    /// Restores the state in order to take over the task. Klamm's assignor never assigns this role.
     Warmup,
 }
 
-/// In the order in which records and messages list them.
+/// All roles, in the order in which records and messages list them.
 pub(super) const ROLES: [Role; 3] = [Role::Active, Role::Standby, Role::Warmup];
 
 pub(super) type Tasks = BTreeSet<(Task, Role)>;
 
-/// One list for each of [`ROLES`], with an entry for each subtopology.
+/// Converts `tasks` to one list for each of [`ROLES`], with one entry per subtopology.
 pub(super) fn listed<T>(tasks: &Tasks, entry: impl Fn(WireStr, Vec<i32>) -> T) -> [Vec<T>; 3] {
     ROLES.map(|role| {
         let tasks: Vec<&Task> = tasks.iter().filter(|(_, has)| *has == role).map(|(task, _)| task).collect();
@@ -42,7 +43,7 @@ pub(super) fn listed<T>(tasks: &Tasks, entry: impl Fn(WireStr, Vec<i32>) -> T) -
     })
 }
 
-/// The reverse of [`listed`].
+/// The inverse of [`to_task_lists`].
 pub(super) fn gathered<T>(lists: [&Vec<T>; 3], entry: impl Fn(&T) -> (&str, &[i32])) -> Tasks {
     let mut tasks = Tasks::new();
     for (role, list) in ROLES.into_iter().zip(lists) {

@@ -1,4 +1,4 @@
-//! An application's topology: its subtopologies, and the topics that each reads, writes and keeps state in.
+//! An application's topology: its subtopologies and their source, sink and changelog topics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,17 +11,19 @@ use klamm_protocol::messages::streams_group_records::{
 #[derive(Debug)]
 pub(super) struct Topology {
     record: StreamsGroupTopologyValue,
-    /// Places in the record by id.
+    /// The index of each subtopology in `record`, by subtopology id.
     places: BTreeMap<Arc<str>, usize>,
-    /// Ids by the topics that they read.
+    /// The id of the subtopology that reads each topic.
     readers: BTreeMap<Arc<str>, Arc<str>>,
-    /// The topics that must be there.
+    /// The topics that must exist.
     required: BTreeSet<Arc<str>>,
 }
 
 impl Topology {
     pub fn new(record: StreamsGroupTopologyValue) -> Self {
-        let (mut places, mut readers, mut required) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let mut places = BTreeMap::new();
+        let mut readers = BTreeMap::new();
+        let mut required = BTreeSet::new();
         for (place, part) in record.subtopologies.iter().enumerate() {
             let id = Arc::<str>::from(&*part.subtopology_id);
             readers.extend(sources(part).map(|topic| (Arc::from(topic), id.clone())));
@@ -31,7 +33,7 @@ impl Topology {
         Self { record, places, readers, required }
     }
 
-    /// Holds on to the request's bytes.
+    /// Converts the topology in a request. The result references the request's buffer.
     pub fn of_request(topology: &sent::Topology) -> Self {
         let subtopologies = topology.subtopologies.iter().map(|part| Subtopology {
             subtopology_id: part.subtopology_id.clone(),
@@ -53,7 +55,7 @@ impl Topology {
         self.record.epoch
     }
 
-    /// By their ids.
+    /// Returns the subtopologies, sorted by id.
     pub fn subtopologies(&self) -> impl ExactSizeIterator<Item = &Subtopology> + Clone {
         self.places.values().map(|place| &self.record.subtopologies[*place])
     }
@@ -62,7 +64,7 @@ impl Topology {
         self.places.get(id).map(|place| &self.record.subtopologies[*place])
     }
 
-    /// The id of the subtopology that reads it.
+    /// Returns the id of the subtopology that reads `topic`.
     pub fn reader_of(&self, topic: &str) -> Option<&Arc<str>> {
         self.readers.get(topic)
     }
@@ -78,7 +80,7 @@ impl PartialEq for Topology {
     }
 }
 
-/// All topics that it reads.
+/// Returns all topics that the subtopology reads.
 pub(super) fn sources(part: &Subtopology) -> impl Iterator<Item = &str> {
     part.source_topics.iter().map(|name| &**name).chain(names(&part.repartition_source_topics))
 }
