@@ -1,31 +1,33 @@
-//! Subjects within contexts, and GUIDs as text.
+//! Subject names within contexts, and the text form of GUIDs.
 //!
-//! `:.sales:orders-value` is `orders-value` in the context `.sales`; without such a prefix the context is `.`.
+//! `:.sales:orders-value` is the subject `orders-value` in the context `.sales`. Without such a prefix, the
+//! context is `.`.
 
 pub use klamm_schema::subject::{DEFAULT_CONTEXT, context_of, qualified, split};
 
-/// A topic's name and a record's full name fit many times.
+/// The maximum length of a subject name. It is many times the length of a topic name plus a record's full
+/// name.
 pub const SUBJECT_BYTES_MAX: usize = 4096;
-/// Its config and mode lie over all contexts.
+/// The context whose config and mode apply to all contexts.
 pub const GLOBAL: &str = ":.__GLOBAL:";
 
-/// As a UUID is written.
+/// Formats a GUID as a UUID.
 pub fn guid_text(guid: [u8; 16]) -> String {
     klamm_schema::SchemaId::Guid(guid).to_string()
 }
 
-/// The reverse.
+/// Parses a GUID. This is the inverse of [`format_guid`].
 pub fn guid_of(text: &str) -> Option<[u8; 16]> {
     let guid = u128::from_str_radix(&text.replace('-', ""), 16).ok()?.to_be_bytes();
     guid_text(guid).eq_ignore_ascii_case(text).then_some(guid)
 }
 
-/// Whether it stands for a whole context, as the empty name does for the default one.
+/// Returns whether `subject` names a whole context. The empty name stands for the default context.
 pub fn is_context(subject: &str) -> bool {
     split(subject).1.is_empty()
 }
 
-/// The topic whose rights count for a subject.
+/// Returns the topic whose ACLs apply to a subject.
 pub fn topic_of(subject: &str) -> &str {
     let name = split(subject).1;
     name.strip_suffix("-key")
@@ -34,14 +36,15 @@ pub fn topic_of(subject: &str) -> &str {
         .unwrap_or(name)
 }
 
-/// By a `subjectPrefix`: it is of one context, or with `:*:` in front of all.
+/// Returns whether `subject` matches a `subjectPrefix`. The prefix applies to one context, or to all contexts
+/// if it starts with `:*:`.
 pub fn has_prefix(subject: &str, prefix: &str) -> bool {
     let (context, name) = split(subject);
     let (wanted, beginning) = prefix.strip_prefix(":*:").map_or(split(prefix), |rest| (context, rest));
     context == wanted && name.starts_with(beginning)
 }
 
-/// Whether `subject` is `scope`, or lies in that context.
+/// Returns whether `subject` is `scope` itself, or is in the context that `scope` names.
 pub fn is_within(subject: &str, scope: &str) -> bool {
     scope == GLOBAL || scope == subject || is_context(scope) && context_of(scope) == context_of(subject)
 }

@@ -1,4 +1,4 @@
-//! A registry as a whole: its settings, its start, and its routes.
+//! The registry's public API: its settings, startup and routers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,59 +12,62 @@ use klamm_gate::{Door, Port};
 use crate::http::Server;
 use crate::store::Topic;
 
-/// Kafka's.
+/// Kafka's limit on the length of a topic name.
 const TOPIC_BYTES_MAX: usize = 249;
 
-/// What can be set beside the address.
+/// The registry's settings, other than its listener address.
 #[derive(Clone, Debug)]
 pub struct Settings {
     topic: String,
     group: String,
-    /// Whether the cluster may have an authorizer: only then it is asked for each caller's rights.
+    /// Whether the cluster may have an authorizer. Only then does the registry query each caller's
+    /// permissions.
     pub has_authorizer: bool,
 }
 
-/// A registry. It ends with its last clone and the last of its routers.
+/// A schema registry. It shuts down when its last clone and its last router are dropped.
 #[derive(Clone)]
 pub struct Registry(Arc<Server>);
 
-/// Why a registry has not read its topic.
+/// The reason why a registry could not read its topic.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct NotReady {
     message: String,
-    /// It needs time, not a person.
+    /// Whether the problem can go away without an operator's intervention.
     pub can_pass: bool,
 }
 
 impl Settings {
-    /// All that it reads.
+    /// The configuration keys that these settings are read from.
     pub const KEYS: [&str; 2] = ["klamm.registry.topic", "klamm.registry.group"];
 
-    /// Reads its keys among `given`.
+    /// Reads the settings from `properties`.
     ///
     /// # Errors
-    /// The key, and what is wrong with it.
+    /// Returns a message that names the invalid key and says what is wrong with it.
     pub fn of(given: &BTreeMap<String, String>) -> Result<Self, String> {
         let [topic_key, group_key] = Self::KEYS;
         let get = |key, default| given.get(key).map_or(default, |value| value.trim()).to_owned();
-        let (topic, group) = (get(topic_key, "_schemas"), get(group_key, "schema-registry"));
+        let topic = get(topic_key, "_schemas");
+        let group = get(group_key, "schema-registry");
         let is_legal = topic.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
         if !is_legal || topic.len() > TOPIC_BYTES_MAX || matches!(&*topic, "" | "." | "..") {
-            return Err(format!("{topic_key}: {topic:?} is no name of a topic"));
+            return Err(format!("{topic_key}: {topic:?} is not a valid topic name"));
         }
         if group.is_empty() {
-            return Err(format!("{group_key}: it must not be empty"));
+            return Err(format!("{group_key}: the value must not be empty"));
         }
         Ok(Self { topic, group, has_authorizer: true })
     }
 }
 
 impl Registry {
-    /// Keeps its topic in `cluster`, with that login; callers log in by `door`. It connects at the first need.
+    /// Creates a registry that stores its topic in `cluster`, using the credentials given there. Callers are
+    /// authenticated by `authenticator`. The registry connects on first use.
     ///
     /// # Panics
-    /// Outside of a runtime of tokio's.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn new(settings: Settings, cluster: Bootstrap, door: Door) -> Self {
         let topic = Topic {
@@ -76,10 +79,12 @@ impl Registry {
         Self(Arc::new(Server::new(topic, door, settings.has_authorizer)))
     }
 
-    /// Reads the topic now rather than at the first request, and logs what it finds, another registry too.
+    /// Reads the topic immediately instead of at the first request. Logs what the topic contains, and warns
+    /// if another registry is active.
     ///
     /// # Errors
-    /// The cluster does not answer or refuses; the topic is not fit for schemas, and the text says how to mend it.
+    /// Fails if the cluster is unreachable or denies access, or if the topic is unsuitable for schemas. In
+    /// the last case the message says how to fix it.
     pub async fn load(&self) -> Result<(), NotReady> {
         self.load_boxed().await
     }
@@ -98,12 +103,14 @@ impl Registry {
         })
     }
 
-    /// Its routes, under the rules of a port. Each request has a [`klamm_gate::Peer`].
+    /// Returns the routes, with the access checks of `port`. Each request must carry a [`klamm_gate::Peer`]
+    /// extension.
     pub fn router_at(&self, port: Port) -> Router {
         self.0.clone().router(Some(port))
     }
 
-    /// For [`Remote::within`](crate::Remote::within): logins and rights count, but the rules of a port are the caller's.
+    /// Returns the routes for [`RegistryClient::in_process`](crate::RegistryClient::in_process).
+    /// Authentication and ACLs apply, but the caller is responsible for the port's checks.
     pub fn router(&self) -> Router {
         self.0.clone().router(None)
     }

@@ -1,4 +1,5 @@
-//! A client of a registry that is either on the network or in this process, and that can act for another caller.
+//! A client for a registry that is either on the network or in this process. It can make requests on behalf
+//! of another caller.
 
 use std::sync::Arc;
 
@@ -10,11 +11,11 @@ use klamm_client::schema_registry::SchemaRegistry;
 use klamm_client::wire::{BoxFuture, RegistryRequest, RegistryResponse, RegistryTransport};
 use tower_service::Service as _;
 
-/// It dereferences to the client's [`SchemaRegistry`].
+/// A schema registry client. It dereferences to [`SchemaRegistry`].
 #[derive(Clone)]
 pub struct Remote {
     client: SchemaRegistry,
-    /// For a registry in this process.
+    /// Set if the registry is in this process.
     router: Option<Router>,
 }
 
@@ -24,23 +25,26 @@ struct InProcess {
 }
 
 impl Remote {
-    /// As [`SchemaRegistry::with_properties`].
+    /// Creates a client for the registry at `url`. See [`SchemaRegistry::with_properties`].
     ///
     /// # Errors
-    /// The URL is invalid, or a key store cannot be read.
+    /// Fails if the URL is invalid or a key store cannot be read.
     pub fn at(url: &str, properties: &Properties) -> Result<Self, String> {
         let client = SchemaRegistry::with_properties(url, properties).map_err(|why| why.to_string())?;
         Ok(Self { client, router: None })
     }
 
-    /// In this process.
+    /// Creates a client for a registry in this process.
     #[must_use]
     pub fn within(router: Router) -> Self {
         Self::over(router, Extensions::new())
     }
 
-    /// The same registry for somebody else, who learns nothing from this one's cache. Each call has that `Authorization`
-    /// or none, never the configured one, and within the process those extensions.
+    /// Returns a client for the same registry that acts as another caller, and that does not share this
+    /// client's cache.
+    ///
+    /// Its requests carry `authorization`, or no `Authorization` header at all, but never the configured one.
+    /// In-process requests also carry `extensions`.
     #[must_use]
     pub fn as_caller(&self, authorization: Option<String>, extensions: Extensions) -> Self {
         let base = self.router.clone().map_or_else(|| self.clone(), |router| Self::over(router, extensions));

@@ -1,4 +1,5 @@
-//! Method, path and query, as what they ask for. All subjects in a [`Call`] have their one spelling.
+//! Parses the method, path and query of an HTTP request into an [`ApiRequest`]. All subject names in the
+//! result are in their canonical form.
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -7,24 +8,24 @@ use crate::error::{Code, Result, refuse};
 use crate::names::{DEFAULT_CONTEXT, SUBJECT_BYTES_MAX, guid_of, qualified};
 use crate::state::{Shown, State, Wanted};
 
-/// Python's client spells two parameters in its own way.
+/// The Python client uses its own spelling for two parameters.
 const SYNONYMS: [(&str, &str); 2] =
     [("deleted_only", "deletedOnly"), ("reference_format", "referenceFormat")];
 const METHODS: [&str; 4] = ["GET", "POST", "PUT", "DELETE"];
 
 pub struct Call {
     pub route: Route,
-    /// Of `/contexts/{context}/…`.
+    /// The context from a path of the form `/contexts/{context}/…`.
     pub context: Option<String>,
     query: Vec<(String, String)>,
-    /// `Confluent-Accept-Unknown-Properties`.
+    /// Whether the request has the header `Confluent-Accept-Unknown-Properties: true`.
     pub takes_all: bool,
-    /// An object where the route has a body, else null.
+    /// A JSON object if the route takes a body, and null otherwise.
     pub body: Value,
 }
 
 pub enum Route {
-    /// The same for all, whatever the state.
+    /// A response that depends on neither the caller nor the state.
     Constant(Value),
     ClusterId,
     Contexts,
@@ -37,7 +38,7 @@ pub enum Route {
         namespace: String,
         name: String,
     },
-    /// For configs and modes it may be a context.
+    /// An action on a subject. For configs and modes, the subject may be a context.
     Subject(String, Action),
 }
 
@@ -52,7 +53,7 @@ pub enum OfId {
 #[derive(Clone, Copy)]
 pub enum Action {
     Register,
-    /// Registers a version again with other tags.
+    /// Registers a version again with different tags.
     Tag(Wanted),
     LookUp,
     Test(Option<Wanted>),
@@ -78,7 +79,7 @@ impl Call {
     pub fn of(method: &str, path: &str, query: &str, takes_all: bool) -> Result<Self> {
         let decoded = path.trim_matches('/').split('/').map(|it| percent_decode_str(it).decode_utf8());
         let Ok(decoded) = decoded.collect::<Result<Vec<_>, _>>() else {
-            refuse!(BadRequest, "the path is not UTF-8")
+            refuse!(BadRequest, "the path is not valid UTF-8")
         };
         let segments = Vec::from_iter(decoded.iter().map(|segment| &**segment));
         let (context, segments) = match &segments[..] {
@@ -89,7 +90,7 @@ impl Call {
         let Some(route) = routed(if method == "HEAD" { "GET" } else { method })? else {
             match Vec::from_iter(METHODS.into_iter().filter(|other| !matches!(routed(other), Ok(None)))) {
                 others if others.is_empty() => refuse!(NoRoute, "there is no such route"),
-                others => refuse!(WrongMethod, "this route takes {}", others.join(", ")),
+                others => refuse!(WrongMethod, "this route supports only {}", others.join(", ")),
             }
         };
         let text = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
@@ -103,7 +104,7 @@ impl Call {
         Ok(call)
     }
 
-    /// The parameters of Confluent's API that would otherwise have no effect.
+    /// Rejects the parameters of Confluent's API that this registry would otherwise silently ignore.
     fn refuse_unsupported(&self) -> Result<()> {
         if self.has_word("format", "logical") {
             refuse!(BadRequest, "format=logical is not supported by this registry");
@@ -116,28 +117,29 @@ impl Call {
         let of_associations = ["resourceType", "associationType", "lifecycle"];
         match of_associations.into_iter().find(|name| self.text(name).is_some()) {
             Some(name) if matches!(self.route, Route::Schemas) => {
-                refuse!(BadRequest, "{name} is not supported by this registry for a list of schemas")
+                refuse!(BadRequest, "this registry does not support {name} when listing schemas")
             }
             _ => Ok(()),
         }
     }
 
-    /// Whether a parameter has that value, in any case of letters.
+    /// Returns whether a parameter has the given value, ignoring case.
     pub fn has_word(&self, name: &'static str, word: &str) -> bool {
         self.text(name).is_some_and(|given| given.trim().eq_ignore_ascii_case(word))
     }
 
-    /// Whether the response needs a stored schema to be parsed.
+    /// Returns whether the response requires parsing a stored schema.
     pub fn parses_schemas(&self) -> bool {
         self.text("format").is_some() || self.text("findTags").is_some()
     }
 
-    /// The parameter `subject`, after following an alias.
+    /// Returns the `subject` parameter, with an alias resolved to its target.
     pub fn subject_parameter(&self, state: &State) -> Option<String> {
         self.subject_in("subject").map(|subject| state.resolve(&subject))
     }
 
-    /// The parameter `subjectPrefix`. If it is absent all contexts are listed, and if it is empty the default one.
+    /// Returns the `subjectPrefix` parameter. If it is absent, all contexts are listed. If it is empty, only
+    /// the default context is.
     pub fn subject_prefix(&self) -> Option<String> {
         self.subject_in("subjectPrefix")
             .or_else(|| self.values("subjectPrefix").next().map(|_| String::new()))
@@ -159,7 +161,8 @@ impl Call {
         self.values(name).find(|value| !value.is_empty())
     }
 
-    /// Anything else is false: clients write `None` and `undefined`.
+    /// Returns whether a parameter is `true`, `1` or present without a value. Anything else is false, because
+    /// clients send values such as `None` and `undefined`.
     pub fn flag(&self, name: &'static str) -> bool {
         self.values(name).next().is_some_and(|it| matches!(it, "" | "1") || it.eq_ignore_ascii_case("true"))
     }
@@ -172,7 +175,7 @@ impl Call {
         }
     }
 
-    /// A parameter that is a subject or its beginning, within the path's context.
+    /// Returns a parameter that holds a subject or a subject prefix, qualified with the path's context.
     fn subject_in(&self, name: &'static str) -> Option<String> {
         match (self.context.as_deref(), self.text(name)) {
             (Some(context), given) => {
@@ -182,7 +185,7 @@ impl Call {
         }
     }
 
-    /// By `offset` and `limit`.
+    /// Applies the `offset` and `limit` parameters.
     pub fn page<T>(&self, all: impl IntoIterator<Item = T>) -> Result<impl Iterator<Item = T>> {
         let number = |name| match self.text(name).map(str::parse::<i64>).transpose() {
             Ok(number) => Ok(number.and_then(|number| usize::try_from(number).ok())),
@@ -194,7 +197,8 @@ impl Call {
 }
 
 impl Action {
-    /// The subject that it acts on. The config and the mode of an alias are its own; all else is its target's.
+    /// Returns the subject that the action applies to. An alias has its own config and mode; every other
+    /// action applies to the alias's target.
     pub fn target(self, state: &State, subject: &str) -> String {
         match self {
             Self::Config(_) | Self::Mode(_) | Self::DeleteContext => subject.to_owned(),
@@ -204,9 +208,12 @@ impl Action {
 }
 
 fn route(method: &str, context: &str, segments: &[&str]) -> Result<Option<Route>> {
-    let id = |text: &str| text.parse().map_err(|_| Code::UnknownSchema.because(format!("'{text}' is no id")));
-    let guid =
-        |text: &str| guid_of(text).ok_or_else(|| Code::UnknownSchema.because(format!("'{text}' is no GUID")));
+    let id = |text: &str| {
+        text.parse().map_err(|_| Code::UnknownSchema.because(format!("'{text}' is not a valid schema id")))
+    };
+    let guid = |text: &str| {
+        guid_of(text).ok_or_else(|| Code::UnknownSchema.because(format!("'{text}' is not a valid GUID")))
+    };
     Ok(Some(match (method, segments) {
         ("GET" | "POST", [""]) => Route::Constant(serde_json::json!({})),
         ("GET", ["schemas", "types"]) => Route::Constant(["JSON", "PROTOBUF", "AVRO"].into()),
@@ -232,7 +239,7 @@ fn route(method: &str, context: &str, segments: &[&str]) -> Result<Option<Route>
         }
         _ => match action(method, segments)? {
             Some((subject, _)) if context.len() + subject.len() > SUBJECT_BYTES_MAX => {
-                refuse!(InvalidSubject, "a subject has at most {SUBJECT_BYTES_MAX} bytes")
+                refuse!(InvalidSubject, "a subject name can have at most {SUBJECT_BYTES_MAX} bytes")
             }
             Some((subject, action)) => Route::Subject(qualified(context, subject), action),
             None => return Ok(None),
@@ -278,14 +285,17 @@ fn wanted(text: &str) -> Result<Wanted> {
     match text.parse() {
         Ok(number @ 1..) => Ok(Wanted::Number(number)),
         _ if text == "-1" || text.eq_ignore_ascii_case("latest") => Ok(Wanted::Latest),
-        _ => refuse!(InvalidVersion, "'{text}' is no version: write 1 to 2147483647, or latest"),
+        _ => refuse!(
+            InvalidVersion,
+            "'{text}' is not a valid version; use a number from 1 to 2147483647, or latest"
+        ),
     }
 }
 
-/// Written as `sales`, `.sales` or `:.sales:`.
+/// Parses a context name in the form `sales`, `.sales` or `:.sales:`.
 fn context_named(text: &str) -> Result<String> {
     match text.trim_matches(':') {
-        name if name.contains(':') => refuse!(InvalidSubject, "the name of a context has no colon"),
+        name if name.contains(':') => refuse!(InvalidSubject, "a context name cannot contain a colon"),
         name => Ok(format!(".{}", name.strip_prefix('.').unwrap_or(name))),
     }
 }

@@ -1,4 +1,4 @@
-//! The routes over a topic in memory, for tests and fuzzing.
+//! The registry's routes on top of an in-memory topic, for tests and fuzzing.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::call::Call;
 use super::rights::Rights;
 use crate::state::{Desk, Parsed, Record, State};
 
-/// A registry without a cluster, whose callers may do everything.
+/// A registry without a cluster. Its callers have all permissions.
 #[derive(Default)]
 pub struct Rehearsal {
     records: Vec<Record>,
@@ -19,14 +19,14 @@ pub struct Rehearsal {
 }
 
 impl Rehearsal {
-    /// As another writer would.
+    /// Appends a record, as another writer to the topic would.
     pub fn append(&mut self, key: &[u8], value: Option<&[u8]>) {
         self.state.apply(self.records.len() as i64, -1, key, value);
         self.records
             .push(Record { key: Bytes::copy_from_slice(key), value: value.map(Bytes::copy_from_slice) });
     }
 
-    /// The body of the answer.
+    /// Handles a request and returns the body of the response.
     pub fn call(&mut self, method: &str, target: &str, body: Value, takes_all: bool) -> Value {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let decision = Call::of(method, path, query, takes_all).and_then(|mut call| {
@@ -43,10 +43,11 @@ impl Rehearsal {
         }
     }
 
-    /// One that reads what compaction leaves of the topic in the end.
+    /// Returns a registry that has read the fully compacted topic.
     #[must_use]
     pub fn compacted(&self) -> Self {
-        let (mut seen, mut new) = (BTreeSet::new(), Self::default());
+        let mut seen = BTreeSet::new();
+        let mut new = Self::default();
         let kept = Vec::from_iter(
             self.records.iter().rev().filter(|it| seen.insert(it.key.to_vec()) && it.value.is_some()),
         );

@@ -1,6 +1,9 @@
-//! What a caller may do with subjects: what the cluster, asked as that caller, says of their topics (KIP-430).
+//! A caller's permissions on subjects.
 //!
-//! **Invariant:** what the cluster was not asked about, or has not answered, is not allowed.
+//! They are the authorized operations (KIP-430) that the cluster reports for each subject's topic, when it is
+//! queried as that caller.
+//!
+//! **Invariant:** an operation is denied unless the cluster has reported that it is allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -14,11 +17,13 @@ use tokio::time::Instant;
 use crate::error::{Code, Result, refuse};
 use crate::names::{SUBJECT_BYTES_MAX, topic_of};
 
-/// For so long a right outlives its ACL. Refusals are not remembered.
+/// How long a granted permission is cached, and therefore how long it outlives its ACL. Denials are not
+/// cached.
 const REMEMBERED: Duration = Duration::from_secs(2);
 const REMEMBERED_BYTES_MAX: usize = 4 << 20;
 const ENTRY_BYTES: usize = 200;
-/// Stands for the cluster, as it is the "topic" of a context.
+/// The name that stands for the cluster resource. It is empty because that is what `topic_of` returns for a
+/// context.
 pub const CLUSTER: &str = "";
 
 pub enum Rights {
@@ -27,14 +32,14 @@ pub enum Rights {
     ByTopic(BTreeMap<String, Vec<Operation>>),
 }
 
-/// Answers of the cluster, by the visitor's address in memory and the topic.
+/// Caches the cluster's responses, keyed by the topic and by the memory address of the `AuthenticatedUser`.
 pub struct Grants(Recent<(usize, String), Grant>);
 
 #[derive(Clone)]
 struct Grant {
     operations: Vec<Operation>,
     since: Instant,
-    /// Keeps that address from becoming another visitor's.
+    /// Keeps the allocation alive, so that its address cannot be reused for another user.
     _visitor: Weak<Visitor>,
 }
 
@@ -47,8 +52,8 @@ impl Rights {
         let and = if operation == Operation::AlterConfigs { " and DESCRIBE" } else { "" };
         match topic_of(subject) {
             _ if self.allows(operation, subject) => Ok(()),
-            CLUSTER => refuse!(NotAllowed, "that needs {operation}{and} on the cluster"),
-            topic => refuse!(NotAllowed, "that needs {operation}{and} on the topic '{topic}'"),
+            CLUSTER => refuse!(NotAllowed, "this request requires {operation}{and} on the cluster"),
+            topic => refuse!(NotAllowed, "this request requires {operation}{and} on the topic '{topic}'"),
         }
     }
 
@@ -69,15 +74,18 @@ impl Default for Grants {
 }
 
 impl Grants {
-    /// For these topics; those where `needed` is not known to be granted are asked about.
+    /// Returns the user's permissions on `topics`. The cluster is queried for each topic on which `needed` is
+    /// not cached as granted.
     pub async fn rights(
         &self,
         visitor: &Arc<Visitor>,
         topics: BTreeSet<String>,
         needed: Operation,
     ) -> Result<Rights> {
-        let (who, since) = (Arc::as_ptr(visitor).addr(), Instant::now());
-        let (mut all, mut open) = (BTreeMap::new(), BTreeSet::new());
+        let who = Arc::as_ptr(visitor).addr();
+        let since = Instant::now();
+        let mut all = BTreeMap::new();
+        let mut open = BTreeSet::new();
         for key in
             topics.into_iter().filter(|topic| topic.len() <= SUBJECT_BYTES_MAX).map(|topic| (who, topic))
         {
@@ -93,7 +101,7 @@ impl Grants {
         if !open.is_empty() {
             let told = Box::pin(ask(visitor, open)).await;
             for (topic, operations) in told.map_err(|why| {
-                Code::StoreFailed.because(format!("the caller's rights are not known: {why}"))
+                Code::StoreFailed.because(format!("cannot determine the caller's permissions: {why}"))
             })? {
                 let grant =
                     Grant { operations: operations.clone(), since, _visitor: Arc::downgrade(visitor) };

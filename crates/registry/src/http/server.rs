@@ -1,7 +1,8 @@
-//! The way of one request: the port's rules, the login, the body, a view, rights, a decision, and perhaps a write.
+//! The path of one request: the port's checks, authentication, reading the body, taking a view of the topic,
+//! authorization, the decision, and possibly a write.
 //!
-//! **Invariant:** nothing is refused or called unknown by a view that may be behind. A consumer meets an id a moment
-//! after another registry has given it.
+//! **Invariant:** a request is never rejected, and nothing is reported as unknown, on the basis of a view
+//! that may be stale. A consumer can encounter a schema id moments after another registry has assigned it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -31,16 +32,18 @@ use crate::state::{Decision, Desk, Parsed};
 use crate::store::{Aside, Reader, Topic, View, Writer};
 
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// A larger body is read on up to here, so that its sender gets to hear the answer.
+/// An oversized body is still read up to this size, so that its sender receives the error response.
 const DRAINED_BYTES_MAX: usize = 16 << 20;
-/// Bodies above the first are in memory only so many at a time.
+/// Bodies above this size count as large, and only a limited number of them may be in memory at once.
 const SMALL_BODY_BYTES: usize = 16 << 10;
 const LARGE_BODIES_MAX: usize = 32;
 const LARGE_BODIES_PER_CALLER_MAX: usize = 16;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
-/// An id keeps its schema, so this is only how long it outlives a permanent deletion at another registry.
+/// How stale a view may be for a lookup by id. An id never changes its schema, so this only bounds how long
+/// the id is still served after a permanent deletion through another registry.
 const ID_AGE_MS_MAX: u64 = 1_000;
-/// For schemas that callers bring, and as many for all else: one kind never waits for the other.
+/// The size of each of the two thread pools. One handles the schemas that callers submit and the other
+/// handles everything else, so neither kind of work waits for the other.
 const THREADS_MAX: usize = 3;
 const THREADS_PER_CALLER_MAX: usize = 2;
 
@@ -54,17 +57,18 @@ pub struct Server {
     parsed: Arc<Parsed>,
     for_bodies: Aside,
     for_others: Aside,
-    /// In front of the threads for bodies and of the others, so that one caller's backlog does not queue before others.
+    /// Limit the use of `body_pool` and `read_pool`, in that order, so that one caller's backlog is not
+    /// queued ahead of other callers.
     turns: [Slots; 2],
     large_bodies: Slots,
     cluster_id: OnceCell<String>,
 }
 
-/// Who sent a request.
+/// The sender of a request.
 struct Caller {
-    /// The name under which slots are taken.
+    /// The key under which the caller takes slots.
     name: String,
-    /// Whom to ask for rights; `None` where all have all.
+    /// The user whose permissions must be checked, or `None` if the cluster has no authorizer.
     visitor: Option<Arc<Visitor>>,
 }
 
@@ -135,14 +139,15 @@ impl Server {
             _ => {}
         }
         if admission == Admission::ReadOnly && call.operation() != Operation::Describe {
-            refuse!(NotAllowed, "nothing can be changed here, by klamm.console.anonymous=read");
+            refuse!(NotAllowed, "the registry is read-only because of klamm.console.anonymous=read");
         }
         let call = Arc::new(call);
         let decide = |view| self.decide(&call, caller, view);
         let (mut view, mut is_fresh) =
             self.reader.recent(if is_by_id(&call) { ID_AGE_MS_MAX } else { 0 }).await?;
         if !is_fresh && !is_enough(&call, &view) {
-            // Where no context was ever used, that doubt is no reason to keep consumers waiting for the cluster.
+            // If no other context has ever been used, the id cannot be ambiguous, so consumers do not have to
+            // wait for a fresh view.
             (view, is_fresh) = match is_by_id(&call) && view.state.contexts().count() == 1 {
                 true => self.reader.recent(0).await?,
                 false => (self.reader.fresh().await?, true),
@@ -162,7 +167,8 @@ impl Server {
         }
     }
 
-    /// A page in a browser can post JSON as plain text to any port of its machine.
+    /// Applies the port's checks. They are needed because a web page can post JSON as plain text to any port
+    /// on the browser's machine.
     fn admit(&self, port: &Port, head: &Parts) -> Result<Admission> {
         match port.admission(&self.door) {
             Admission::Closed(why) => refuse!(NotAllowed, "the registry is {why}"),
@@ -170,13 +176,13 @@ impl Server {
                 refuse!(NotAllowed, "this host name is not in klamm.http.hosts")
             }
             _ if !port.is_own_origin(&head.headers) => {
-                refuse!(NotAllowed, "the request comes from another site's page")
+                refuse!(NotAllowed, "the request was sent by a page on another site")
             }
             admission => Ok(admission),
         }
     }
 
-    /// `None` where there are neither logins nor rights.
+    /// Authenticates the caller. Returns `None` if the cluster has neither authentication nor an authorizer.
     async fn enter(&self, head: &Parts, ip: IpAddr) -> Result<Option<Arc<Visitor>>> {
         if !self.has_authorizer && !self.door.needs_login() {
             return Ok(None);
@@ -188,7 +194,7 @@ impl Server {
         }
     }
 
-    /// A slot for a large body, which only a caller with the right to the subject gets.
+    /// Takes a slot for a large body. Only a caller that is authorized for the subject gets one.
     async fn admit_large_body(&self, call: &Call, caller: &Caller) -> Result<Slot> {
         if let (Some(visitor), Route::Subject(subject, _)) = (&caller.visitor, &call.route) {
             let topics = singleton(topic_of(subject).to_owned());
@@ -197,12 +203,12 @@ impl Server {
         Ok(self.large_bodies.take(&caller.name).await)
     }
 
-    async fn body(&self, mut body: Body, call: &Call, caller: &Caller) -> Result<(Value, Option<Slot>)> {
+    async fn body(&self, mut stream: Body, call: &Call, caller: &Caller) -> Result<(Value, Option<Slot>)> {
         let mut bytes = Vec::new();
         let mut size_bytes = 0;
         let mut place: Option<Result<Slot>> = None;
         while size_bytes < DRAINED_BYTES_MAX
-            && let Some(frame) = body.frame().await
+            && let Some(frame) = stream.frame().await
         {
             let data = frame.map_err(|why| Code::BadRequest.because(why))?.into_data().unwrap_or_default();
             size_bytes += data.len();
@@ -215,12 +221,12 @@ impl Server {
         }
         let place = place.transpose()?;
         if size_bytes > BODY_BYTES_MAX {
-            refuse!(TooLarge, "a request has at most {BODY_BYTES_MAX} bytes");
+            refuse!(TooLarge, "a request body can have at most {BODY_BYTES_MAX} bytes");
         }
         let _turn = self.turns[0].take(&caller.name).await;
         let parsing = self.for_bodies.run(move |_| match serde_json::from_slice(&bytes) {
             Ok(all) => Ok(Value::Object(all)),
-            Err(why) => refuse!(BadRequest, "the body is no JSON object: {why}"),
+            Err(why) => refuse!(BadRequest, "the request body is not a JSON object: {why}"),
         });
         Ok((parsing.await?, place))
     }
@@ -237,7 +243,7 @@ impl Server {
         let parsed = self.parsed.clone();
         let deciding = self.work(call, caller, move |call, is_abandoned| {
             let desk = Desk { state: &view.state, parsed: &parsed, is_abandoned };
-            // A long list is printed here too.
+            // Serialize the response here too, because a long list would block the runtime.
             Asked { call, desk, rights: &rights }
                 .decide()
                 .map(|it| Decision { answer: printed(it.answer).into(), ..it })
@@ -251,7 +257,7 @@ impl Server {
         caller: &Caller,
         work: impl FnOnce(&Call, &dyn Fn() -> bool) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        // The hop to another thread would cost more than the lookup.
+        // Switching to another thread would cost more than the lookup itself.
         if is_by_id(call) && !call.parses_schemas() {
             return work(call, &|| false);
         }
@@ -260,7 +266,8 @@ impl Server {
         let call = call.clone();
         aside
             .run(move |is_abandoned| {
-                // The work goes on for a while after its caller has hung up.
+                // Hold the slot on the worker, because the work continues for a while after the caller has
+                // disconnected.
                 let _turn = turn;
                 work(&call, is_abandoned)
             })
@@ -279,7 +286,7 @@ impl Server {
     fn timed_out(&self) -> Error {
         let cause = self.reader.fault().map(|fault| format!("; {fault}")).unwrap_or_default();
         Code::TimedOut.because(format!(
-            "no outcome within {} s; a change may still take effect{cause}",
+            "the request timed out after {} s; a requested change may still take effect{cause}",
             REQUEST_TIME_MAX.as_secs()
         ))
     }
@@ -293,7 +300,7 @@ impl Server {
             }
         };
         let mut response = Response::new(Body::from(printed(answer)));
-        *response.status_mut() = StatusCode::from_u16(status).expect("three digits");
+        *response.status_mut() = StatusCode::from_u16(status).expect("the status has three digits");
         let mut set = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));
         set(header::CONTENT_TYPE, "application/vnd.schemaregistry.v1+json");
         if status == 401 {
@@ -310,7 +317,7 @@ fn printed(answer: Value) -> String {
     match answer {
         Value::Null => String::new(),
         Value::String(text) => text,
-        other => serde_json::to_string(&other).expect("a value has text for keys"),
+        other => serde_json::to_string(&other).expect("a JSON value has only string keys"),
     }
 }
 
@@ -318,10 +325,11 @@ fn is_by_id(call: &Call) -> bool {
     matches!(call.route, Route::Id(_, OfId::Schema | OfId::Text) | Route::Guid(_)) && !call.flag("fetchMaxId")
 }
 
-/// Whether what a view that may be behind answers can be relied on.
+/// Returns whether a successful response from a possibly stale view is reliable.
 fn is_enough(call: &Call, view: &View) -> bool {
     match call.route {
-        // Each context counts from 1, so a second choice may be another schema than the one that was just registered.
+        // Each context numbers its ids from 1. A fallback to another context could return a different schema
+        // than the one that was just registered.
         Route::Id(id, _) => {
             let subject = call.subject_parameter(&view.state).unwrap_or_default();
             let (context, name) = split(&subject);

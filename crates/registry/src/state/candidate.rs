@@ -1,4 +1,5 @@
-//! A submitted schema in the form in which it would be stored, and the search for versions that equal it.
+//! A submitted schema in the form in which it would be stored, and the search for existing versions that
+//! equal it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use super::submission::Submission;
 use crate::error::{Code, Result, refuse};
 use crate::names::{context_of, qualified};
 
-/// How the canonical text of an Avro record begins.
+/// The start of the canonical text of an Avro record.
 const RECORD_PREFIX: &str = r#"{"type":"record","name":""#;
 
-/// How many field names are searched for in a text before it is parsed.
+/// The limit on field names to search for in a text before deciding to parse it.
 const FIELD_NAMES_MAX: usize = 64;
 
-/// With its canonical or normal text, and references by number.
+/// A schema with its canonical or normalized text, and with its references resolved to version numbers.
 #[derive(Clone)]
 pub struct Candidate {
     pub content: Content,
@@ -28,7 +29,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// A schema that was copied from another subject brings that subject's version number, which means nothing here.
+    /// Removes the version property. A schema that was copied from another subject carries that subject's
+    /// version number, which is meaningless here.
     pub(super) fn without_version(&self) -> Self {
         let metadata = contract::without_version(&self.content.metadata);
         Self { content: Content { metadata, ..self.content.clone() }, schema: self.schema.clone() }
@@ -36,7 +38,7 @@ impl Candidate {
 }
 
 impl<'a> Desk<'a> {
-    /// The submitted content, with its tags changed as the submission asks.
+    /// Returns the submitted content with the submission's tag changes applied.
     pub(super) fn tagged(
         self,
         subject: &str,
@@ -57,13 +59,18 @@ impl<'a> Desk<'a> {
         Ok(Content { text: schema.with_tags(&changes).map_err(invalid)?.into(), ..given.content.clone() })
     }
 
-    /// Whether schemas of this subject are normalized, by the request or by its config.
+    /// Returns whether this subject's schemas are normalized, either because the request says so or because
+    /// of the subject's config.
     pub(super) fn normalizes(self, subject: &str, is_requested: bool) -> bool {
         is_requested || self.state.setting(subject, "normalize") == true
     }
 
-    /// Fills in the metadata and the rules: its own or else the latest version's, over the config's defaults and under its
-    /// overrides. A producer that registers a new version knows nothing of the subject's rules, and must not end its encryption.
+    /// Fills in the candidate's metadata and rules.
+    ///
+    /// The candidate's own values are used, or else those of the latest version. They take precedence over
+    /// the config's defaults, and the config's overrides take precedence over them. A producer that registers
+    /// a new version does not know the subject's rules, and must not turn off its encryption by omitting
+    /// them.
     pub(super) fn completed(
         self,
         subject: &str,
@@ -79,7 +86,7 @@ impl<'a> Desk<'a> {
                 *rule_set = latest.rule_set.clone();
             }
         }
-        // Another registry may have written the config in another spelling.
+        // Another registry may have written the config in a non-canonical form.
         let metadata_of =
             |name| contract::metadata(self.state.contract_setting(subject, name)).unwrap_or_default();
         let rule_set_of =
@@ -95,7 +102,8 @@ impl<'a> Desk<'a> {
         if given.text.trim().is_empty() {
             refuse!(InvalidSchema, "\"schema\" is missing or empty");
         }
-        let (context, mut content) = (context_of(subject), given.clone());
+        let context = context_of(subject);
+        let mut content = given.clone();
         let mut schema = self.parse(context, given, Validation::Lenient)?;
         content.schema_type = schema.schema_type().name().to_owned();
         for reference in content.references.iter_mut().filter(|it| it.version == -1) {
@@ -117,7 +125,8 @@ impl<'a> Desk<'a> {
         Ok(Candidate { content, schema })
     }
 
-    /// By its text, else by its structure: other registries and other releases print differently.
+    /// Finds the newest version that equals the candidate. It compares texts first and then structures,
+    /// because other registries and other releases format schemas differently.
     pub(super) fn find(self, candidate: &Candidate, among: &[&'a Version]) -> Option<&'a Version> {
         let newest_first = || among.iter().rev().copied();
         newest_first()
@@ -134,7 +143,8 @@ impl<'a> Desk<'a> {
             })
     }
 
-    /// The newest version whose normal form equals a normalized candidate, although it was stored without normalizing.
+    /// Finds the newest version whose normal form equals a normalized candidate, even if the version was
+    /// stored without normalization.
     pub(super) fn find_by_normal_form(
         self,
         candidate: &Candidate,
@@ -146,13 +156,14 @@ impl<'a> Desk<'a> {
         })
     }
 
-    /// A version of any subject in `context` that has the same schema, and so has its id.
+    /// Finds a version of any subject in `context` that has the same schema, and therefore the id to reuse.
     pub(super) fn find_in_context(self, context: &str, candidate: &Candidate) -> Option<&'a Version> {
         let content = &candidate.content;
         let by_guid = [content.guid(), content.implied_guid()].map(|guid| self.state.with_guid(guid));
         let by_text = by_guid.into_iter().flatten().filter(|it| it.content() == content);
-        // Other registries print Avro differently, so equal texts are not enough.
-        // Connect and ksqlDB give all their records one name, so the names of the fields must rule out texts too.
+        // Other registries format Avro differently, so comparing texts is not enough. Connect and ksqlDB give
+        // all their records the same name, so the field names are also needed to rule out texts without
+        // parsing them.
         let field_names = candidate.schema.field_names();
         let quoted: Vec<String> =
             field_names.iter().rev().take(FIELD_NAMES_MAX).map(|name| format!("\"{name}\"")).collect();
@@ -168,7 +179,7 @@ impl<'a> Desk<'a> {
     }
 }
 
-/// Whether everything but the text is the same.
+/// Returns whether everything except the schema text is the same.
 fn has_same_envelope(given: &Content, version: &Version) -> bool {
     let stored = version.content();
     let places = |content: &Content| {
@@ -178,11 +189,12 @@ fn has_same_envelope(given: &Content, version: &Version) -> bool {
     given.schema_type == stored.schema_type
         && (given.rule_set == stored.rule_set || given.rule_set.is_null() && contract::is_empty(&stored.rule_set))
         && contract::is_same_metadata(&given.metadata, &stored.metadata, version.number)
-        // Java's generated classes have their references written out.
+        // Java's generated classes have their references inlined.
         && (given.references.is_empty() || places(given) == places(stored))
 }
 
-/// Rules out most Avro texts without parsing them, by the name of their outermost type. A wrong "no" only costs a new id.
+/// Rules out most Avro texts by the name of their outermost type, without parsing them. A false negative only
+/// costs a new id.
 fn may_have_root_of(text: &str, candidate: &Candidate) -> bool {
     let Some(full_name) = candidate.schema.record_name(None) else {
         return !text.starts_with(RECORD_PREFIX)

@@ -1,4 +1,5 @@
-//! Which versions a new schema must fit, and in which direction. The rules of each type are `klamm_schema`'s.
+//! Decides which versions a new schema must be compatible with, and in which direction. The rules for each
+//! schema type are in `klamm_schema`.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +12,13 @@ use super::settings::{LEVEL, LEVELS};
 use super::subjects::Version;
 use crate::error::{Code, Result, refuse};
 
-/// A property of the metadata: names, with commas, that no field may have where `validateFields` is set.
+/// A metadata property with a comma-separated list of names. If `validateFields` is set, no field may have
+/// one of these names.
 const RESERVED: &str = "confluent:reserved";
 const MESSAGES_MAX: usize = 100;
 
 impl Desk<'_> {
-    /// What speaks against the schema, from the newest of `earlier` that has anything.
+    /// Returns the incompatibilities of the schema with the newest version in `earlier` that has any.
     pub(super) fn objections(
         self,
         subject: &str,
@@ -28,7 +30,8 @@ impl Desk<'_> {
         let Some(level) = LEVELS.into_iter().find(|level| config[LEVEL] == *level) else {
             refuse!(
                 InvalidLevel,
-                "the topic has the unknown compatibility {} for '{subject}'; set another",
+                "the schemas topic has the unknown compatibility level {} for '{subject}'; set a \
+                 valid level",
                 config[LEVEL]
             );
         };
@@ -43,7 +46,8 @@ impl Desk<'_> {
         };
         let count = if level.ends_with("_TRANSITIVE") { earlier.len() } else { usize::from(level != "NONE") };
         for version in earlier.iter().rev().take(count) {
-            let (number, its_type) = (version.number, &version.content().schema_type);
+            let number = version.number;
+            let its_type = &version.content().schema_type;
             if *its_type != content.schema_type {
                 all.push(format!(
                     "{level}: version {number} is of the type {its_type}, not {}",
@@ -76,11 +80,12 @@ impl Desk<'_> {
 }
 
 fn against_reserved(content: &Content, schema: &Schema, latest: Option<&Version>) -> Vec<String> {
-    let (now, before) = (reserved(content), latest.map(|it| reserved(it.content())).unwrap_or_default());
+    let now = reserved(content);
+    let before = latest.map(|it| reserved(it.content())).unwrap_or_default();
     let used = schema.field_names().into_iter().filter(|name| now.contains(&name[..]));
     let dropped = before.difference(&now).map(|name| format!("'{name}' must stay in {RESERVED}"));
     dropped
-        .chain(used.map(|name| format!("the field '{name}' is in {RESERVED}")))
+        .chain(used.map(|name| format!("the field '{name}' is reserved by {RESERVED}")))
         .take(MESSAGES_MAX)
         .collect()
 }

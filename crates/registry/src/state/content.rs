@@ -1,4 +1,4 @@
-//! What makes one schema: type, text, references, metadata and rules; and its GUID.
+//! The content that identifies a schema (its type, text, references, metadata and rules), and its GUID.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,11 +13,12 @@ pub const AVRO: &str = "AVRO";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Content {
-    /// A topic that was taken over may hold the types of plug-ins: they are served, never parsed.
+    /// A topic that was taken over from another registry may contain plug-in types. They are served but never
+    /// parsed.
     pub schema_type: String,
     pub text: Arc<str>,
     pub references: Vec<Reference>,
-    /// Null where there are none.
+    /// Null if there is no metadata.
     pub metadata: Value,
     pub rule_set: Value,
 }
@@ -25,22 +26,23 @@ pub struct Content {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
     pub name: String,
-    /// As it was given: without a prefix it is in the context of who refers to it.
+    /// The subject as it was submitted. Without a context prefix, it is in the context of the referencing
+    /// schema.
     pub subject: String,
     pub version: i32,
 }
 
-/// A content that has an id; its versions share it.
+/// Content that has been assigned an id. All versions with that id share it.
 #[derive(Debug)]
 pub struct Stored {
     pub content: Content,
     pub guid: [u8; 16],
-    /// Once somebody has needed it.
+    /// Computed on first use.
     pub structure_hash: OnceLock<u64>,
 }
 
 impl Content {
-    /// Metadata and rules of a shape that is not known here stay as they are.
+    /// Parses content from JSON. Metadata and rules in an unknown shape are kept unchanged.
     pub fn of(value: &Value) -> Result<Self> {
         let text = |name| match &value[name] {
             Value::Null => Ok(""),
@@ -48,12 +50,13 @@ impl Content {
             _ => refuse!(InvalidSchema, "\"{name}\" must be a string"),
         };
         let reference = |it: &Value| {
-            let (name, subject) = (it["name"].as_str()?.to_owned(), it["subject"].as_str()?.to_owned());
+            let name = it["name"].as_str()?.to_owned();
+            let subject = it["subject"].as_str()?.to_owned();
             Some(Reference { name, subject, version: number(&it["version"])? })
         };
         let Some(references) = list(&value["references"]).and_then(|all| all.iter().map(reference).collect())
         else {
-            refuse!(InvalidSchema, "\"references\" must be a list, each with name, subject and version");
+            refuse!(InvalidSchema, "\"references\" must be a list of objects with name, subject and version");
         };
         Ok(Self {
             schema_type: Some(text("schemaType")?).filter(|name| !name.is_empty()).unwrap_or(AVRO).to_owned(),
@@ -64,7 +67,8 @@ impl Content {
         })
     }
 
-    /// Without what is empty or the default: older clients stop at a property that they do not know.
+    /// Converts the content to JSON. Empty and default values are omitted, because older clients fail on
+    /// properties that they do not know.
     pub fn to_json(&self) -> Value {
         let mut all = json!({ "schema": &*self.text });
         if self.schema_type != AVRO {
@@ -87,13 +91,18 @@ impl Content {
         self.metadata["properties"][name].as_str()
     }
 
-    /// Records carry it, so it is Confluent's to the bit. MD5 can be made to collide: it finds candidates, never decides.
+    /// Returns the GUID. Records carry it, so it must match Confluent's bit for bit.
+    ///
+    /// MD5 collisions can be constructed, so the GUID is used only to find candidates and never to decide
+    /// equality.
     pub fn guid(&self) -> [u8; 16] {
         self.digest().chain_update(self.rule_set["enableAt"].as_str().unwrap_or_default()).finalize().into()
     }
 
-    /// The GUID of a version whose record in the topic names none. It leaves out the rule set's `enableAt`, because
-    /// existing topics hold such records, and keys and values that were written with their GUIDs.
+    /// Returns the GUID of a version whose record in the topic has none.
+    ///
+    /// It omits the rule set's `enableAt`, because existing topics contain such records, and keys and values
+    /// have already been written with these GUIDs.
     pub fn implied_guid(&self) -> [u8; 16] {
         self.digest().finalize().into()
     }
@@ -107,7 +116,8 @@ impl Content {
         digest
     }
 
-    /// But for spaces and the order of properties, in which Karapace's releases have differed under one id.
+    /// Returns whether the texts are equal apart from whitespace and property order. Karapace's releases have
+    /// stored such variants under one id.
     pub fn has_text_of(&self, other: &Self) -> bool {
         let json = |text| serde_json::from_str::<Value>(text).ok();
         self.text.split_whitespace().eq(other.text.split_whitespace())

@@ -1,6 +1,7 @@
 //! A schema's metadata and rule set, which Confluent calls its data contract.
 //!
-//! Clients carry out the rules. The registry checks the shape of both, gives them one spelling, and merges them.
+//! Clients execute the rules. The registry validates the shape of the metadata and the rules, converts them
+//! to a canonical form, and merges them.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +11,11 @@ use serde_json::{Map, Value};
 
 use crate::error::{Code, Result, refuse};
 
-/// The property in which a version carries its own number, so that the same text can be registered again.
+/// The property in which a version stores its own number, so that the same text can be registered again.
 pub const VERSION_PROPERTY: &str = "confluent:version";
 const RULE_NAME_CHARS_MAX: usize = 256;
 const ENABLE_AT: [&str; 5] = ["ALL", "CLIENT", "GATEWAY", "SERVER", "NONE"];
-/// Each in the order in which it goes into the GUID.
+/// This list and the next two are in the order in which their entries are hashed into the GUID.
 const RULE_LISTS: [&str; 3] = ["migrationRules", "domainRules", "encodingRules"];
 const METADATA: [(&str, Shape); 3] =
     [("tags", Shape::Map(&Shape::Set)), ("properties", Shape::Map(&Shape::Text)), ("sensitive", Shape::Set)];
@@ -35,13 +36,13 @@ const RULE: [(&str, Shape); 11] = [
 enum Shape {
     Text,
     Flag,
-    /// The first is the default.
+    /// One of the listed strings. The first is the default.
     OneOf(&'static [&'static str]),
     Set,
     Map(&'static Shape),
 }
 
-/// Adds both to the GUID of a schema.
+/// Adds the metadata and the rule set to the digest for a schema's GUID.
 pub fn digest(digest: &mut Md5, metadata: &Value, rule_set: &Value) {
     if !metadata.is_null() {
         digest.update([1]);
@@ -55,12 +56,12 @@ pub fn digest(digest: &mut Md5, metadata: &Value, rule_set: &Value) {
     }
 }
 
-/// The rules of all three lists.
+/// Returns the rules of all three lists.
 pub fn rules(rule_set: &Value) -> impl Iterator<Item = &Value> {
     RULE_LISTS.iter().filter_map(|name| rule_set[name].as_array()).flatten()
 }
 
-/// The checks that a rule set must pass before it is stored.
+/// Validates a rule set before it is stored.
 pub fn check_rule_set(rule_set: &Value) -> Result<()> {
     let enable_at = &rule_set["enableAt"];
     if !enable_at.is_null() && !ENABLE_AT.iter().any(|it| enable_at == it) {
@@ -104,7 +105,8 @@ fn rule_problem(list_name: &str, name: &str, rule: &Value) -> Option<&'static st
     }
 }
 
-/// Properties and tags are merged by key, where `stronger` wins. The sensitive names are united.
+/// Merges metadata. Properties and tags are merged by key, and `overlay` wins. The result has the union of
+/// the sensitive names.
 pub fn merge_metadata(weaker: &Value, stronger: &Value) -> Value {
     let (Some(mut merged), Some(stronger)) = (weaker.as_object().cloned(), stronger.as_object()) else {
         return if stronger.is_null() { weaker } else { stronger }.clone();
@@ -123,7 +125,7 @@ pub fn merge_metadata(weaker: &Value, stronger: &Value) -> Value {
     merged.into()
 }
 
-/// In each list, the rules of `stronger` replace those of the same name and come last.
+/// Merges rule sets. In each list, the rules of `overlay` replace those with the same name, and come last.
 pub fn merge_rule_sets(weaker: &Value, stronger: &Value) -> Value {
     let (Some(mut merged), Some(stronger)) = (weaker.as_object().cloned(), stronger.as_object()) else {
         return if stronger.is_null() { weaker } else { stronger }.clone();
@@ -151,7 +153,7 @@ pub fn remove_rules(rule_set: &mut Value, names: &BTreeSet<&str>) {
     });
 }
 
-/// Null if nothing else is left.
+/// Removes the version property. Returns null if no other metadata remains.
 pub fn without_version(metadata: &Value) -> Value {
     let Some(mut all) = metadata.as_object().cloned() else { return metadata.clone() };
     if let Some(Value::Object(properties)) = all.get_mut("properties")
@@ -167,8 +169,9 @@ pub fn with_version(metadata: &Value, number: i32) -> Value {
     merge_metadata(metadata, &serde_json::json!({ "properties": { VERSION_PROPERTY: number.to_string() } }))
 }
 
-/// Whether `given` names the version `number`, which has the metadata `stored`. A producer does not send the version
-/// property, and a caller may add it to ask for one version.
+/// Returns whether `given` matches `stored`, the metadata of version `number`.
+///
+/// A producer does not send the version property, but a caller may add it to select one version.
 pub fn is_same_metadata(given: &Value, stored: &Value, number: i32) -> bool {
     let is_same_otherwise = || without_version(given) == without_version(stored);
     match [given, stored].map(|it| it["properties"][VERSION_PROPERTY].as_str()) {
@@ -191,7 +194,7 @@ fn feed(digest: &mut Md5, value: &Value) {
     }
 }
 
-/// Whether metadata or a rule set is null or `{}`, which is how Python sends one without content.
+/// Returns whether metadata or a rule set is null or `{}`. The Python client sends `{}` for an empty one.
 pub fn is_empty(value: &Value) -> bool {
     value.as_object().map_or(value.is_null(), Map::is_empty)
 }
@@ -206,17 +209,17 @@ pub fn rule_set_fields() -> Vec<&'static str> {
     [&RULE_LISTS[..], &["enableAt"]].concat()
 }
 
-/// Null counts as an empty list.
+/// Returns the items of a JSON array. Null counts as an empty array.
 pub fn list(value: &Value) -> Option<&[Value]> {
     value.as_array().map(Vec::as_slice).or(value.is_null().then_some(&[]))
 }
 
-/// In its canonical spelling.
+/// Validates metadata and returns its canonical form.
 pub fn metadata(given: &Value) -> Result<Value> {
     if given.is_null() { Ok(Value::Null) } else { shaped("metadata", given, &METADATA) }
 }
 
-/// In its canonical spelling.
+/// Validates the shape of a rule set and returns its canonical form.
 pub fn rule_set(given: &Value) -> Result<Value> {
     if given.is_null() {
         return Ok(Value::Null);
@@ -239,10 +242,11 @@ pub fn rule_set(given: &Value) -> Result<Value> {
     Ok(all)
 }
 
-/// Other properties stay, for clients that are newer than this; empty ones go.
+/// Converts the known properties of an object to their canonical form, and removes empty ones. Unknown
+/// properties are kept, for the sake of newer clients.
 fn shaped(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> {
     let Some(mut all) = given.as_object().cloned() else {
-        refuse!(InvalidSchema, "{what}: an object is expected")
+        refuse!(InvalidSchema, "{what} must be an object")
     };
     for (name, shape) in shapes {
         let Some(value) = shape.fit(&given[name]) else {
@@ -285,7 +289,7 @@ impl std::fmt::Display for Shape {
             Self::Flag => f.write_str("true or false"),
             Self::OneOf(all) => write!(f, "one of {}", all.join(", ")),
             Self::Set => f.write_str("a list of strings"),
-            Self::Map(inner) => write!(f, "an object, each of whose values is {inner}"),
+            Self::Map(inner) => write!(f, "an object in which each value is {inner}"),
         }
     }
 }

@@ -1,8 +1,11 @@
-//! What the registry knows and decides; pure.
+//! The registry's state and its decisions. This module does no I/O.
 //!
-//! **Invariants:** a [`State`] changes by `apply` alone, live and on replay. A decision is records and an answer, and
-//! holds for the state that it was made on: the store appends it to exactly that, or not at all. What is decided reads
-//! the same before and after the topic is compacted.
+//! # Invariants
+//!
+//! - A [`State`] changes only through `apply`, both for new records and during replay.
+//! - A decision consists of records and a response, and is valid only for the state that it was made on. The
+//!   store appends it to exactly that state, or not at all.
+//! - The records of a decision produce the same state before and after the topic is compacted.
 
 mod candidate;
 mod compatibility;
