@@ -1,4 +1,4 @@
-//! What a certificate says: whose it is, in Java's words, and for how long.
+//! Extracts the subject (in Java's format), the names and the validity period from an X.509 certificate.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use x509_parser::prelude::{
 };
 use x509_parser::time::ASN1Time;
 
-/// The facts of one certificate. Nothing here is verified.
+/// The parsed fields of one certificate. Nothing here is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// In the form of RFC 2253, as Java writes it (T7).
+    /// The subject in RFC 2253 form, exactly as Java formats it.
     pub subject: String,
     /// The subject's last common name.
     pub common_name: Option<String>,
-    /// Host names and addresses among its alternative names.
+    /// The host names and IP addresses among the subject alternative names.
     pub names: BTreeSet<String>,
     pub(crate) is_version_3: bool,
     pub(crate) issuer: String,
@@ -27,7 +27,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// `None` if `der` is no certificate.
+    /// Parses a DER-encoded certificate. Returns `None` if `der` is not a certificate.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Self> {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
@@ -53,23 +53,23 @@ impl Certificate {
         })
     }
 
-    /// Its last moment.
+    /// Returns the time at which the certificate expires.
     #[must_use]
     pub fn end(&self) -> WallMs {
         WallMs(self.not_after.timestamp().saturating_mul(1_000))
     }
 
-    /// Whether it counts at `now`.
+    /// Checks that the certificate is valid at `now`.
     ///
     /// # Errors
-    /// When it does.
+    /// Returns a message that says when the certificate expired or when it becomes valid.
     pub fn check_dates(&self, now: WallMs) -> Result<(), String> {
         match now.0 / 1_000 {
             now if now > self.not_after.timestamp() => {
                 Err(format!("the certificate of {} expired on {}; renew it", self.subject, self.not_after))
             }
             now if now < self.not_before.timestamp() => Err(format!(
-                "the certificate of {} counts from {} on; look at this machine's clock",
+                "the certificate of {} is not valid until {}; check this machine's clock",
                 self.subject, self.not_before
             )),
             _ => Ok(()),
@@ -79,12 +79,12 @@ impl Certificate {
 
 fn distinguished(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> =
-        name.iter().map(|part| part.iter().map(attribute).collect::<Vec<_>>().join("+")).collect();
+        name.iter().map(|part| part.iter().map(format_attribute).collect::<Vec<_>>().join("+")).collect();
     parts.reverse();
     parts.join(",")
 }
 
-fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let id = attribute.attr_type().to_id_string();
     let keyword = match id.as_str() {
         "2.5.4.3" => "CN",

@@ -1,4 +1,4 @@
-//! The secret behind delegation tokens (KIP-48, D2): a token's HMAC is computed from its id, and stored nowhere.
+//! The secret key for delegation tokens (KIP-48). A token's HMAC is computed from its id and is never stored.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,48 +9,50 @@ use klamm_cluster::image::ScramCredential;
 
 use crate::scram::{Hash, ITERATIONS};
 
-/// Of half a kilobyte each.
+/// The maximum number of cached credentials. Each takes about half a kilobyte.
 const CREDENTIALS_MAX: usize = 20_000;
 
-/// `delegation.token.secret.key`.
+/// The key from `delegation.token.secret.key`.
 pub struct TokenKey {
     key: hmac::Key,
-    /// Made at a token's first login, which takes milliseconds; the tasks of a job log in by the thousand.
+    /// A cache of the SCRAM credentials derived when a token first authenticates. The derivation takes
+    /// milliseconds, and a job may have thousands of tasks that use the same token.
     credentials: Mutex<BTreeMap<(Arc<str>, i8), ScramCredential>>,
 }
 
 impl TokenKey {
-    /// Of the key's text.
+    /// Creates the key from the configured secret.
     #[must_use]
     pub fn new(secret: &str) -> Self {
         Self { key: hmac::Key::new(hmac::HMAC_SHA512, secret.as_bytes()), credentials: Mutex::default() }
     }
 
-    /// That of the token `id`; in base64 it is the password.
+    /// Returns the HMAC of the token `id`. Its base64 encoding is the token's password.
     #[must_use]
     pub fn hmac(&self, id: &str) -> Vec<u8> {
         hmac::sign(&self.key, id.as_bytes()).as_ref().to_vec()
     }
 
-    /// Whether `given` is that, in constant time.
+    /// Returns whether `candidate` is the HMAC of the token `id`. The comparison takes constant time.
     #[must_use]
     pub fn is_hmac_of(&self, id: &str, given: &[u8]) -> bool {
         hmac::verify(&self.key, id.as_bytes(), given).is_ok()
     }
 
     pub(crate) fn credential(&self, hash: Hash, id: &Arc<str>, salt: &[u8]) -> ScramCredential {
-        let (key, kept) =
-            ((id.clone(), hash as i8), || self.credentials.lock().expect("nothing panics in here"));
-        if let Some(credential) = kept().get(&key) {
+        let key = (id.clone(), hash as i8);
+        let lock_cache = || self.credentials.lock().expect("no code panics while holding this lock");
+        if let Some(credential) = lock_cache().get(&key) {
             return credential.clone();
         }
-        let (password, iterations) = (BASE64_STANDARD.encode(self.hmac(id)), *ITERATIONS.start());
+        let password = BASE64_STANDARD.encode(self.hmac(id));
+        let iterations = *ITERATIONS.start();
         let credential = hash.credential(salt, &hash.salted(&password, salt, iterations), iterations);
-        let mut kept = kept();
-        if kept.len() == CREDENTIALS_MAX {
-            kept.clear();
+        let mut cache = lock_cache();
+        if cache.len() == CREDENTIALS_MAX {
+            cache.clear();
         }
-        kept.insert(key, credential.clone());
+        cache.insert(key, credential.clone());
         credential
     }
 }

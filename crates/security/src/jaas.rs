@@ -1,6 +1,7 @@
-//! JAAS texts: `sasl.jaas.config`, and the file that `java.security.auth.login.config` names (S11).
+//! A parser for JAAS configuration, as used in `sasl.jaas.config` and in the file named by
+//! `java.security.auth.login.config`.
 //!
-//! **Invariant:** an error holds nothing of the text, which has passwords.
+//! **Invariant:** errors never include any of the input, because it contains passwords.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -8,47 +9,49 @@ use std::sync::LazyLock;
 use klamm_protocol::ordered::TryCollectOrdered;
 use regex::Regex;
 
-/// The login modules that are known, which are never loaded.
+/// The class name of the PLAIN login module. Login modules are recognized by name and are never loaded.
 pub const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";
-/// See [`PLAIN_MODULE`].
+/// The class name of the SCRAM login module.
 pub const SCRAM_MODULE: &str = "org.apache.kafka.common.security.scram.ScramLoginModule";
-/// See [`PLAIN_MODULE`].
+/// The class name of the OAUTHBEARER login module.
 pub const OAUTHBEARER_MODULE: &str = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule";
 
-/// `MODULE required key="value" …;`
+/// A login module entry of the form `MODULE required key="value" …;`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Module {
-    /// Its class name.
+    /// The module's class name.
     pub class: String,
-    /// Its options.
+    /// The module's options.
     pub options: BTreeMap<String, String>,
 }
 
-/// A text that is no JAAS.
+/// The error for text that is not valid JAAS configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot be read; write MODULE required key=\"value\" …; with the semicolon")]
+#[error("cannot be parsed; the format is MODULE required key=\"value\" …; including the final semicolon")]
 pub struct Malformed;
 
-/// A placeholder without a value. It is not named, because it may be part of a password that only looks like one.
+/// The error for a placeholder that has no value. The error does not name the placeholder, because it may
+/// really be part of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("has a ${{NAME}} that is not set; add -DNAME=VALUE to KAFKA_OPTS")]
 pub struct UnsetProperty;
 
-/// The modules of a `sasl.jaas.config`.
+/// Parses the login modules of a `sasl.jaas.config` value.
 ///
 /// # Errors
-/// [`Malformed`].
+/// Returns [`MalformedJaas`] if the syntax is invalid.
 pub fn parse(text: &str) -> Result<Vec<Module>, Malformed> {
     modules(&tokens(text))
 }
 
-/// The modules of a file, by the name of their section.
+/// Parses a JAAS file and returns its login modules by section name.
 ///
 /// # Errors
-/// [`Malformed`].
+/// Returns [`MalformedJaas`] if the syntax is invalid.
 pub fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<Module>>, Malformed> {
     let tokens = tokens(text);
-    let (mut rest, mut sections) = (&tokens[..], BTreeMap::new());
+    let mut rest = &tokens[..];
+    let mut sections = BTreeMap::new();
     while let [name, "{", inner @ ..] = rest {
         let end = inner.iter().position(|token| *token == "}").ok_or(Malformed)?;
         sections.insert(value(name)?, modules(&inner[..end])?);
@@ -60,12 +63,12 @@ pub fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<Module>>, Malformed
 /// Replaces each `${name}` in an option of a JAAS file with that system property, as Java does.
 ///
 /// # Errors
-/// A property is not set.
+/// Returns [`UnsetProperty`] if a property is not set.
 pub fn expand(value: &str, properties: &BTreeMap<String, String>) -> Result<String, UnsetProperty> {
     let mut expanded = String::new();
     let mut rest = value;
     while let Some((before, inner)) = rest.split_once("${") {
-        // Java leaves `${{…}}` and an unclosed `${` as they are.
+        // Java leaves `${{…}}` and an unclosed `${` unchanged.
         let end = if inner.starts_with('{') { "}}" } else { "}" };
         let Some((name, after)) = inner.split_once(end) else { break };
         expanded += before;
@@ -82,7 +85,7 @@ pub fn expand(value: &str, properties: &BTreeMap<String, String>) -> Result<Stri
 fn tokens(text: &str) -> Vec<&str> {
     static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
         Regex::new(r#"//.*|/\*(?s:.*?)\*/|("(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^\s=;{}"']+|\S)"#)
-            .expect("valid")
+            .expect("the pattern is valid")
     });
     TOKEN.captures_iter(text).filter_map(|found| Some(found.get(1)?.as_str())).collect()
 }
@@ -102,7 +105,7 @@ fn modules(tokens: &[&str]) -> Result<Vec<Module>, Malformed> {
     tokens.split_inclusive(|token| *token == ";").map(module).collect()
 }
 
-/// A word, or what stands between quotes.
+/// Returns the value of a token, which is either a bare word or a quoted string.
 fn value(token: &str) -> Result<String, Malformed> {
     let Some(quoted) = token.strip_prefix(['"', '\'']) else { return Ok(token.to_owned()) };
     let mut characters = quoted.strip_suffix(['"', '\'']).ok_or(Malformed)?.chars();
@@ -132,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn s11_texts_are_read_as_people_write_them() {
+    fn comments_quoting_and_line_endings_are_parsed() {
         let file = "/* two\r\nlines */ inside.KafkaServer {\r\n a.B Required // why\r\n user_a = \"p;\\\"//}\" user_b='x' c=d-1;\r\n};";
         let options = &parse_file(file).unwrap()["inside.KafkaServer"][0].options;
         assert_eq!(options.values().collect::<Vec<_>>(), ["d-1", "p;\"//}", "x"]);

@@ -1,45 +1,52 @@
-//! Signed tokens (RFC 7519) and their issuer's public keys (RFC 7517), for OAUTHBEARER (S7).
+//! Validates signed JWTs (RFC 7519) against their issuer's public keys (RFC 7517), for OAUTHBEARER.
 //!
-//! **Invariants:** an algorithm counts only with a key of its kind, so neither `none` nor an HMAC ever does; no claim is
-//! read before the signature holds; keys and addresses within a token are never looked at.
+//! **Invariants:**
+//! - An algorithm is accepted only with a key of the matching type, so `none` and HMAC algorithms are never
+//!   accepted.
+//! - No claim is read before the signature has been verified.
+//! - Keys and URLs embedded in a token are ignored.
 
 use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::WallMs;
 use serde_json::Value;
 
-/// A header is read before anything is proven; one with a chain of certificates has half of this.
+/// The limit on the size of a header, which is parsed before anything is verified. A header with a
+/// certificate chain takes about half of this.
 const HEADER_BYTES_MAX: usize = 16 << 10;
-/// Tried for a token that names no key.
+/// The maximum number of keys to try for a token without a key id.
 const CANDIDATES_MAX: usize = 8;
 
-/// Why a token does not count, for the operator; nothing of the token is in it.
+/// The reason that a token was rejected. The message is meant for the operator and includes nothing from the
+/// token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum Rejection {
-    #[error("the token is no signed JWT")]
+    #[error("the token is not a signed JWT")]
     Malformed,
-    #[error("the token's key is not at sasl.oauthbearer.jwks.endpoint.url")]
+    #[error("the token's key is not in the key set at sasl.oauthbearer.jwks.endpoint.url")]
     UnknownKey,
-    #[error("the token's signature does not hold")]
+    #[error("the token's signature is invalid")]
     Signature,
-    #[error("the token lacks exp or iat")]
+    #[error("the token has no exp or no iat claim")]
     Undated,
     #[error("the token has expired")]
     Expired,
-    #[error("the token does not count yet; see sasl.oauthbearer.clock.skew.seconds")]
+    #[error("the token is not valid yet; see sasl.oauthbearer.clock.skew.seconds")]
     Early,
-    #[error("the token's iss is not sasl.oauthbearer.expected.issuer")]
+    #[error("the token's iss does not match sasl.oauthbearer.expected.issuer")]
     Issuer,
-    #[error("the token's aud is not among sasl.oauthbearer.expected.audience")]
+    #[error("the token's aud is not listed in sasl.oauthbearer.expected.audience")]
     Audience,
-    #[error("the token names nobody under sasl.oauthbearer.sub.claim.name")]
+    #[error("the token has no subject in the claim named by sasl.oauthbearer.sub.claim.name")]
     Subject,
-    #[error("the token has neither text nor texts under sasl.oauthbearer.scope.claim.name")]
+    #[error(
+        "the token's claim named by sasl.oauthbearer.scope.claim.name is not a string or a list of strings"
+    )]
     Scope,
 }
 
-/// The keys that sign.
+/// The issuer's public keys for verifying signatures.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct KeySet(Vec<Key>);
 
@@ -57,18 +64,18 @@ enum Public {
 }
 
 impl KeySet {
-    /// Reads a JWKS. Keys of other kinds or for other uses are passed over.
+    /// Parses a JWKS. Keys of unsupported types or for other uses are skipped.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a message that says why the document is not a usable key set.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        let set: Value = serde_json::from_str(text).map_err(|_| "it is no JSON")?;
+        let set: Value = serde_json::from_str(text).map_err(|_| "it is not valid JSON")?;
         if set["jwks_uri"].is_string() {
-            return Err("it is a discovery document; name the jwks_uri in it");
+            return Err("it is a discovery document; use the jwks_uri that it contains");
         }
         let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(Key::of).collect();
         if keys.is_empty() {
-            Err("it has no RSA, EC or Ed25519 key for signatures under \"keys\"")
+            Err("it has no RSA, EC or Ed25519 signing key under \"keys\"")
         } else {
             Ok(Self(keys))
         }
@@ -80,7 +87,7 @@ impl KeySet {
             let (signed, signature) = token.rsplit_once('.')?;
             let (header, claims) =
                 signed.split_once('.').filter(|(header, _)| header.len() <= HEADER_BYTES_MAX)?;
-            // No extension is understood here.
+            // No critical extensions are supported.
             Some((
                 signed,
                 json(header).filter(|header| header["crit"].is_null())?,
@@ -103,7 +110,7 @@ impl KeySet {
 impl Key {
     fn of(key: &Value) -> Option<Self> {
         let part = |name: &str| decode(key[name].as_str()?);
-        // Java writes a sign byte in front.
+        // Java prepends a sign byte.
         let number = |name| Some(part(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
         let curve = key["crv"].as_str().unwrap_or_default().to_owned();
         let public = match key["kty"].as_str().filter(|_| key["use"] != "enc")? {
@@ -144,26 +151,26 @@ impl Key {
     }
 }
 
-/// What a token must say.
+/// The claims that a token must have.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
-    /// `None`: any.
+    /// The required issuer, or `None` to accept any.
     pub issuer: Option<String>,
-    /// One of these; if there are none, any.
+    /// The accepted audiences. If this is empty, any audience is accepted.
     pub audiences: Vec<String>,
-    /// The claim that names the user.
+    /// The name of the claim that identifies the user.
     pub subject_claim: String,
-    /// The one that has scopes, if any.
+    /// The name of the claim that holds the scopes, if the token has any.
     pub scope_claim: String,
-    /// By which the issuer's clock may differ.
+    /// The maximum allowed difference from the issuer's clock.
     pub skew_ms: u64,
 }
 
 impl Expected {
-    /// The user whom `token` names, and until when.
+    /// Validates `token` and returns its user and the time at which the session expires.
     ///
     /// # Errors
-    /// [`Rejection`].
+    /// Returns a [`Rejection`] if the signature or a claim is invalid.
     pub fn check(&self, keys: &KeySet, token: &str, now: WallMs) -> Result<(String, WallMs), Rejection> {
         let claims = keys.claims(token)?;
         let time = |name: &str| claims[name].as_f64().map(|seconds| WallMs((seconds * 1e3) as i64));
@@ -171,7 +178,8 @@ impl Expected {
             claims[name].as_array().map_or(std::slice::from_ref(&claims[name]), Vec::as_slice).iter()
         };
         let end = time("iat").and(time("exp")).ok_or(Rejection::Undated)?;
-        // A session that is over when it begins would be of no use.
+        // Add the skew to an expiry time in the past, because a session that is already over would be
+        // useless.
         let end = if end > now { end } else { end.plus_ms(self.skew_ms) };
         let is_meant =
             self.audiences.is_empty() || each("aud").any(|it| self.audiences.iter().any(|own| it == own));
@@ -188,7 +196,7 @@ impl Expected {
     }
 }
 
-/// Some issuers pad, or take the other alphabet.
+/// Decodes base64url leniently, because some issuers add padding or use the standard alphabet.
 fn decode(text: &str) -> Option<Vec<u8>> {
     BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }
@@ -209,7 +217,8 @@ mod tests {
         move |text| pair(seed).sign(text).as_ref().to_vec()
     }
 
-    /// Of a good token but for one claim, at second 100.
+    /// Validates, at second 100, a token that is valid apart from the given claim. Returns its expiry time in
+    /// seconds.
     fn verdict(
         header: Value,
         (name, value): (&str, Value),
@@ -233,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn s7_cve_2026_110985_cve_2026_110952_each_claim_counts() {
+    fn every_claim_is_validated_cve_2026_110985_cve_2026_110952() {
         for (name, value, expected) in [
             ("aud", json!(["other", "kafka"]), Ok(200)),
             ("aud", json!("kafka2"), Err(Rejection::Audience)),
@@ -253,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn s7_cve_2026_33557_only_the_issuers_private_key_signs() {
+    fn only_the_issuers_private_key_yields_a_valid_signature_cve_2026_33557() {
         let by = |header, sign: &dyn Fn(&[u8]) -> Vec<u8>| verdict(header, ("jti", json!(1)), sign);
         let public = hmac::Key::new(hmac::HMAC_SHA256, pair(1).public_key().as_ref());
         assert_eq!(

@@ -1,10 +1,12 @@
-//! `ssl.principal.mapping.rules`: from a certificate's subject to a user's name, as Java computes it (T7).
+//! Implements `ssl.principal.mapping.rules`, which maps a certificate's subject to a user name, with the same
+//! results as Java.
 //!
-//! Patterns take linear time, since strangers choose the names: look-around and back references are refused.
+//! Matching takes linear time, because untrusted clients choose the subjects. Look-around and backreferences
+//! are therefore rejected.
 
 use regex::{Captures, Regex};
 
-/// The rules, in their order; `None` is DEFAULT.
+/// The mapping rules in order. `None` represents the DEFAULT rule.
 #[derive(Clone, Debug)]
 pub struct MappingRules(Vec<Option<Rule>>);
 
@@ -17,17 +19,18 @@ struct Rule {
 }
 
 impl MappingRules {
-    /// Reads rules.
+    /// Parses a list of rules.
     ///
     /// # Errors
-    /// Which one is wrong, and why.
+    /// Returns a message that identifies the invalid rule and the problem with it.
     pub fn parse(text: &str) -> Result<Self, String> {
         let form = Regex::new(r"^(?:DEFAULT|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,\s*|$)")
-            .expect("valid");
-        let (mut rest, mut rules) = (text.trim(), Vec::new());
+            .expect("the pattern is valid");
+        let mut rest = text.trim();
+        let mut rules = Vec::new();
         while !rest.is_empty() {
             let found = form.captures(rest).ok_or_else(|| {
-                format!("cannot read {rest:?}; write RULE:pattern/replacement/[LU], or DEFAULT")
+                format!("cannot parse {rest:?}; expected RULE:pattern/replacement/[LU] or DEFAULT")
             })?;
             rules.push(
                 found.get(1).map(|pattern| Rule::new(pattern.as_str(), &found[2], &found[3])).transpose()?,
@@ -37,7 +40,7 @@ impl MappingRules {
         Ok(Self(rules))
     }
 
-    /// The name by the first rule that matches all of `subject`.
+    /// Returns the user name produced by the first rule that matches the whole of `subject`.
     #[must_use]
     pub fn name_of(&self, subject: &str) -> Option<String> {
         self.0.iter().find_map(|rule| match rule {
@@ -67,9 +70,12 @@ impl Rule {
         })
     }
 
-    /// Java also replaces an empty match right behind another one, and ACLs are written for what it gives.
+    /// Replaces matches like Java's `replaceAll`, which also replaces an empty match directly after another
+    /// match. Existing ACLs depend on that result.
     fn replace_all(&self, subject: &str) -> String {
-        let (mut name, mut copied, mut from) = (String::new(), 0, 0);
+        let mut name = String::new();
+        let mut copied = 0;
+        let mut from = 0;
         while from <= subject.len()
             && let Some(found) = self.part.captures_at(subject, from)
         {
@@ -114,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn t7_names_are_those_of_java() {
+    fn mapped_names_match_java() {
         for (rules, expected) in [
             ("DEFAULT", Some("CN=Anna,OU=a/b")),
             (r"RULE:^CN=x,.*$/x/, RULE:^CN=(.*?),OU=a\/b$/$1/L,DEFAULT", Some("anna")),

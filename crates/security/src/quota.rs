@@ -1,8 +1,9 @@
-//! Which quota counts for a client (L2), and how long it has to wait by that (ADR 0024).
+//! Finds the quota that applies to a client and computes its throttle time (ADR 0024).
 //!
-//! Deliberately absent: what is counted, and the waiting itself.
+//! Measuring usage and delaying the client are deliberately left to the caller.
 //!
-//! **Invariant:** who waits as told uses, in any span, no more than its rate, what it had saved, and one request.
+//! **Invariant:** in any interval, a client that observes its throttle times uses at most its rate over that
+//! interval, plus its saved burst, plus one request.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -14,27 +15,29 @@ use klamm_cluster::image::{MetadataImage, QuotaEntity};
 use klamm_cluster::quota::{CLIENT_ID, IP, Quota, USER};
 use klamm_protocol::time::MonoMs;
 
-/// Under a default each name has a bucket, and clients choose their ids. Beyond so many in use, newcomers share one.
+/// The maximum number of buckets. A default quota gives each name a separate bucket, and clients choose their
+/// own ids. Beyond this limit, new clients share one bucket.
 const BUCKETS_MAX: usize = 65_536;
 const SWEEP_INTERVAL_MS: u64 = 10_000;
-/// Names that agree in so many characters share a bucket.
+/// Names that are equal in this many leading characters share a bucket.
 const NAME_CHARS_MAX: usize = 256;
-/// Nobody waits longer: Kafka forgets a client after as long (L9).
+/// The maximum throttle time. Kafka forgets a client's usage after the same time.
 const DEBT_MS_MAX: f64 = 3_600_000.0;
 
 /// A token bucket that may be overdrawn.
 #[derive(Debug)]
 pub struct Bucket {
     rate_per_ms: f64,
-    /// For so long the rate may be saved up.
+    /// The time for which unused quota can accumulate.
     burst_ms: f64,
     debt_ms_max: f64,
-    /// When the bucket is full again; the bits of an `f64`.
+    /// The time at which the bucket is full again, stored as the bits of an `f64`.
     full_at_ms: AtomicU64,
 }
 
 impl Bucket {
-    /// Takes `amount` out, or puts it back if it is negative; gives the milliseconds until nothing is owed.
+    /// Takes `amount` from the bucket, or refunds it if it is negative. Returns the number of milliseconds
+    /// until the debt is repaid.
     pub fn spend(&self, amount: f64, now: MonoMs) -> u32 {
         let empty_at = now.0 as f64 + self.burst_ms;
         let next = |bits| {
@@ -46,14 +49,14 @@ impl Bucket {
         (next(before) - empty_at).min(DEBT_MS_MAX) as u32
     }
 
-    /// Whether `amount` can be spent now and put back later. Debts are capped, and what the cap has forgiven must not be
-    /// refunded on top, so this leaves half of the cap free.
+    /// Returns whether `amount` can be spent now and refunded later. Debt is capped, and an amount that the
+    /// cap has forgiven must not also be refunded, so this keeps half of the cap free.
     #[must_use]
     pub fn is_refundable(&self, amount: f64, now: MonoMs) -> bool {
         self.missing_ms(now) + amount / self.rate_per_ms - self.burst_ms <= self.debt_ms_max / 2.0
     }
 
-    /// What is in it at `at`; below 0 while something is owed.
+    /// Returns the bucket's balance at time `at`, which is negative while it is in debt.
     #[must_use]
     pub fn credit(&self, at: MonoMs) -> f64 {
         (self.burst_ms - self.missing_ms(at)) * self.rate_per_ms
@@ -64,21 +67,22 @@ impl Bucket {
     }
 }
 
-/// A quota, its rate, and the names of those who share it. A new rate begins without debts.
+/// The key of a bucket: the quota, its rate, and the names of the clients that share it. The rate is part of
+/// the key, so a new rate starts without debt.
 type Share = (Quota, u64, [Option<String>; 2]);
 
-/// The buckets of one node.
+/// The quota buckets of one node.
 pub struct Quotas {
     /// `quota.window.size.seconds`.
     pub window_ms: u32,
     burst_ms: f64,
     mutations_burst_ms: f64,
-    /// With when they were last swept.
+    /// The buckets, and the time at which they were last swept.
     buckets: Mutex<(BTreeMap<Share, Arc<Bucket>>, MonoMs)>,
 }
 
 impl Quotas {
-    /// With the windows that `layers` set.
+    /// Creates the quotas with the window settings from `layers`.
     #[must_use]
     pub fn new(layers: &ConfigLayers) -> Self {
         let number = |key| layers.integer(key).unwrap_or(1) as f64;
@@ -93,7 +97,8 @@ impl Quotas {
         }
     }
 
-    /// The bucket of the first entity that has this quota, in Kafka's order. That of requests counts microseconds.
+    /// Returns the bucket of the first entity, in Kafka's order of precedence, that has this quota. The
+    /// request quota's bucket counts microseconds.
     pub fn of_client(
         &self,
         image: &MetadataImage,
@@ -105,7 +110,7 @@ impl Quotas {
         if image.quotas().is_empty() {
             return None;
         }
-        // By name, by default, not at all.
+        // For each entity type, try the specific name, then the default, then omitting the type.
         let ways = |kind: &str, name: &str| {
             [Some((kind.into(), Some(name.into()))), Some((kind.into(), None)), None]
         };
@@ -125,10 +130,12 @@ impl Quotas {
         None
     }
 
-    /// The bucket for new connections from `ip`.
+    /// Returns the bucket for new connections from `ip`.
     pub fn of_ip(&self, image: &MetadataImage, ip: IpAddr, now: MonoMs) -> Option<Arc<Bucket>> {
-        let (ip, default): (_, QuotaEntity) = (ip.to_canonical(), vec![(IP.into(), None)]);
-        // An address has many spellings. The default comes first.
+        let ip = ip.to_canonical();
+        let default: QuotaEntity = vec![(IP.into(), None)];
+        // An address can be written in many ways, so scan all IP entities. The default sorts first, so the
+        // last match is the most specific.
         let all = image.quotas().range(default..).take_while(|(entity, _)| &*entity[0].0 == IP);
         let is_it = |name: &str| name.parse().is_ok_and(|it: IpAddr| it.to_canonical() == ip);
         let (_, rates) = all.filter(|(entity, _)| entity[0].1.as_deref().is_none_or(is_it)).last()?;
@@ -141,9 +148,9 @@ impl Quotas {
     }
 
     fn bucket(&self, quota: Quota, rate: f64, names: [Option<&str>; 2], now: MonoMs) -> Arc<Bucket> {
-        let (buckets, swept) = &mut *self.buckets.lock().expect("nothing panics in here");
+        let (buckets, swept) = &mut *self.buckets.lock().expect("no code panics while holding this lock");
         if now.since_ms(*swept) >= SWEEP_INTERVAL_MS {
-            // A full one is as good as a new one.
+            // A full bucket is equivalent to a new one, so it can be dropped.
             buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || bucket.missing_ms(now) > 0.0);
             *swept = now;
         }
@@ -154,7 +161,7 @@ impl Quotas {
         }
         let (rate_per_ms, burst_ms, debt_ms_max) = match quota {
             Quota::Request => (rate * 10.0, self.burst_ms, self.burst_ms),
-            // What is put back must have been taken whole.
+            // Debt is not capped here, because an amount that is refunded must have been charged in full.
             Quota::Mutation => (rate / 1e3, self.mutations_burst_ms, f64::MAX),
             _ => (rate / 1e3, self.burst_ms, DEBT_MS_MAX),
         };
@@ -173,7 +180,8 @@ mod tests {
 
     const NOW: MonoMs = MonoMs(0);
 
-    /// Entities as `type=name`, a default without a name; the last has the rate 1,000, the one before it 2,000.
+    /// Builds an image with quotas for `entities`, which are written as `type=name`, or as `type` for a
+    /// default. The last entity has the rate 1,000, the one before it 2,000, and so on.
     fn image(quota: Quota, entities: &[&str]) -> MetadataImage {
         let part = |text: &str| {
             let mut words = text.split('=').map(|word| word.to_owned().into());
@@ -192,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn l2_the_first_match_counts_and_is_shared_by_whom_it_does_not_tell_apart() {
+    fn the_first_matching_entity_applies_and_its_clients_share_a_bucket() {
         let order = [
             "user=u client-id=c",
             "user=u client-id",
@@ -215,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn l8_an_address_counts_in_any_spelling_before_the_default() {
+    fn an_ip_quota_matches_any_spelling_and_overrides_the_default() {
         let image = image(Quota::Connection, &["ip=0:0::1", "ip=10.0.0.1", "ip"]);
         let rate = |ip: &str| {
             Quotas::new(&ConfigLayers::default()).of_ip(&image, ip.parse().unwrap(), NOW).unwrap().rate_per_ms
@@ -224,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn l9_a_debt_outlives_its_connection_and_buckets_are_bounded() {
+    fn debt_outlives_its_connection_and_the_bucket_count_is_bounded() {
         let quotas = Quotas::new(&ConfigLayers::default());
         let of = |name: usize, now| quotas.bucket(Quota::Produce, 1e3, [None, Some(&name.to_string())], now);
         assert_eq!(of(0, NOW).spend(30e3, NOW), 20_000);
@@ -236,11 +244,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn l3_a_bucket_is_a_balance_that_grows_by_its_rate(steps in prop::collection::vec((0..20_000_i64, 0..40_000_i64), 0..50)) {
+        fn a_bucket_behaves_like_a_balance_that_refills_at_its_rate(steps in prop::collection::vec((0..20_000_i64, 0..40_000_i64), 0..50)) {
             let bucket = Quotas::new(&ConfigLayers::default()).bucket(Quota::Produce, 2e3, [None; 2], NOW);
-            let (mut now, mut balance) = (NOW, 20_000);
+            let mut now = NOW;
+            let mut balance = 20_000;
             for (pause_ms, amount) in steps {
-                (now, balance) = (now.plus_ms(pause_ms as u64), (balance + 2 * pause_ms).min(20_000) - amount);
+                now = now.plus_ms(pause_ms as u64);
+                balance = (balance + 2 * pause_ms).min(20_000) - amount;
                 prop_assert_eq!(i64::from(bucket.spend(amount as f64, now)), (-balance / 2).max(0));
             }
         }

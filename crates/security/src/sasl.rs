@@ -1,6 +1,6 @@
-//! A login, token by token, for the server and for the client: PLAIN (RFC 4616), SCRAM and OAUTHBEARER (RFC 7628).
+//! The client and server sides of SASL authentication: PLAIN (RFC 4616), SCRAM and OAUTHBEARER (RFC 7628).
 //!
-//! Deliberately absent: how tokens travel, and how long anybody waits.
+//! Transporting the tokens and enforcing timeouts are deliberately left to the caller.
 
 #[cfg(feature = "server")]
 mod server;
@@ -9,19 +9,19 @@ mod server;
 pub use self::server::{Server, Step, Tokens, Users};
 use crate::scram::{self, Hash};
 
-/// A way to log in.
+/// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mechanism {
-    /// The password itself is sent.
+    /// The client sends its password.
     Plain,
-    /// A proof of it is.
+    /// The client sends a proof that it knows the password.
     Scram(Hash),
-    /// A token is sent that somebody else has signed.
+    /// The client sends a token signed by a third party.
     OAuthBearer,
 }
 
 impl Mechanism {
-    /// The one of this name, if it is served.
+    /// Returns the mechanism with this name, if it is supported.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Hash::ALL
@@ -31,7 +31,7 @@ impl Mechanism {
             .find(|mechanism| mechanism.name() == name)
     }
 
-    /// Its name.
+    /// Returns the mechanism's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -41,7 +41,7 @@ impl Mechanism {
         }
     }
 
-    /// What Kafka tells who fails, whatever the reason.
+    /// Returns the message that Kafka sends when authentication fails, whatever the reason.
     #[must_use]
     pub fn failure(self) -> String {
         match self {
@@ -55,19 +55,19 @@ impl Mechanism {
     }
 }
 
-/// As whom a client logs in.
+/// The credentials with which a client authenticates.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// How.
+    /// The mechanism to use.
     pub mechanism: Mechanism,
-    /// The name.
+    /// The user name.
     pub user: String,
-    /// The password, or the token.
+    /// The password, or the bearer token for OAUTHBEARER.
     pub password: String,
 }
 
 impl Login {
-    /// The client's first token. `random` must be unpredictable.
+    /// Returns the client's first token. `random` must be unpredictable.
     #[must_use]
     pub fn first(&self, random: u128) -> String {
         match self.mechanism {
@@ -77,8 +77,8 @@ impl Login {
         }
     }
 
-    /// SCRAM's second token, which takes milliseconds, and what the server must answer to it; `None` if `answer` is not one
-    /// to `first`.
+    /// Returns the client's second SCRAM token, which takes milliseconds to compute, and the response that
+    /// the server must send to it. Returns `None` if `server_first` is not a valid response to `first`.
     #[must_use]
     pub fn second(&self, first: &str, answer: &[u8]) -> Option<(String, String)> {
         let Mechanism::Scram(hash) = self.mechanism else { return None };

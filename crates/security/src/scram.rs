@@ -1,4 +1,4 @@
-//! SCRAM (RFC 5802, RFC 7677) as Kafka has it: no channel binding, no SASLprep.
+//! SCRAM (RFC 5802, RFC 7677) as implemented by Kafka, without channel binding or SASLprep.
 
 #[cfg(feature = "server")]
 pub(crate) mod server;
@@ -12,10 +12,11 @@ use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 #[cfg(feature = "server")]
 pub use self::server::parse_user;
 
-/// What a client agrees to: fewer make its password cheap to guess, more let a server keep it busy.
+/// The iteration counts that a client accepts. Fewer would make its password cheap to guess, and more would
+/// let a server waste its CPU time.
 pub const ITERATIONS: RangeInclusive<i32> = 4_096..=16_384;
 
-/// The hash of a mechanism, by Kafka's number for it.
+/// The hash function of a SCRAM mechanism. The discriminants are Kafka's mechanism ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hash {
     /// SCRAM-SHA-256.
@@ -25,10 +26,10 @@ pub enum Hash {
 }
 
 impl Hash {
-    /// Both.
+    /// All supported hash functions.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// The mechanism's name.
+    /// Returns the mechanism's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -44,7 +45,7 @@ impl Hash {
         }
     }
 
-    /// RFC 5802's SaltedPassword: what an administrator sends in place of the password.
+    /// Computes the SaltedPassword of RFC 5802, which an admin client sends instead of the password.
     #[must_use]
     pub fn salted(self, password: &str, salt: &[u8], iterations: i32) -> Vec<u8> {
         let (mac, derivation) = self.algorithms();
@@ -63,7 +64,7 @@ impl Hash {
     }
 }
 
-/// A number of 130 bits as Kafka's tools write salts and nonces.
+/// Formats a 130-bit number in base 36, as Kafka's tools do for salts and nonces.
 fn base_36(high: u8, low: u128) -> String {
     let mut number = [&[high][..], &low.to_be_bytes()].concat();
     let mut digits = Vec::new();
@@ -78,7 +79,8 @@ fn base_36(high: u8, low: u128) -> String {
     digits.into_iter().rev().collect()
 }
 
-/// A new salt, in the form that Kafka's tools give it, so that it does not stand out from an unknown user's.
+/// Returns a new salt in the format that Kafka's tools use, so that it is indistinguishable from the decoy
+/// salt of an unknown user.
 #[must_use]
 pub fn salt(random: u128) -> String {
     base_36(0, random)
@@ -88,12 +90,13 @@ fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
     one.iter().zip(other).map(|(one, other)| one ^ other).collect()
 }
 
-/// A client's first message.
+/// Returns the client-first message.
 pub(crate) fn first_message(user: &str, random: u128) -> String {
     format!("n,,n={},r={}", user.replace('=', "=3D").replace(',', "=2C"), base_36(0, random))
 }
 
-/// A client's final message to `answer`, and what a server must say to it that knows the password.
+/// Returns the client-final message for `server_first`, and the server-final message that a server that knows
+/// the password must send.
 pub(crate) fn final_message(
     hash: Hash,
     password: &str,
@@ -103,8 +106,9 @@ pub(crate) fn final_message(
     let answer = std::str::from_utf8(answer).ok()?;
     let mut fields = answer.split(',');
     let mut next = |name| fields.next()?.strip_prefix(name);
-    let (nonce, salt, iterations) =
-        (next("r=")?, BASE64.decode(next("s=")?).ok()?, next("i=")?.parse().ok()?);
+    let nonce = next("r=")?;
+    let salt = BASE64.decode(next("s=")?).ok()?;
+    let iterations = next("i=")?.parse().ok()?;
     if !nonce.starts_with(first.rsplit_once(",r=")?.1.split(',').next()?) || !ITERATIONS.contains(&iterations)
     {
         return None;

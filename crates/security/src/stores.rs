@@ -1,4 +1,5 @@
-//! Key stores and trust stores: PEM, PKCS12 and JKS, told apart by their first bytes, whatever a setting says (T2).
+//! Reads key stores and trust stores in PEM, PKCS12 and JKS format. The format is detected from the first
+//! bytes, regardless of the configured store type.
 
 mod jks;
 
@@ -6,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use p12_keystore::Pkcs12Archive;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// What a store holds, in no particular order.
+/// The contents of a store, in no particular order.
 #[derive(Default)]
 pub struct Store {
     /// The private keys.
@@ -15,25 +16,26 @@ pub struct Store {
     pub certificates: Vec<CertificateDer<'static>>,
 }
 
-/// Why a store cannot be read.
+/// The reason that a store cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// Its own password.
+    /// The store's password is wrong or missing.
     #[error("the store's password is wrong or missing, or the store is damaged")]
     Password,
-    /// That of a key in it.
-    #[error("ssl.key.password does not open its key")]
+    /// The password of a key in the store is wrong.
+    #[error("ssl.key.password does not decrypt its key")]
     KeyPassword,
-    /// Its bytes.
-    #[error("it is no PEM, PKCS12 or JKS: {0}")]
+    /// The store's contents are malformed.
+    #[error("it is not a valid PEM, PKCS12 or JKS store: {0}")]
     Malformed(String),
 }
 
 impl Store {
-    /// Reads a store. Keys are left alone without a `key_password`, which may be empty.
+    /// Reads a store. Pass a `key_password`, which may be empty, to read the private keys of a PEM or JKS
+    /// store; otherwise they are skipped.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Returns a [`StoreError`] if a password is wrong or the store is malformed.
     pub fn read(
         bytes: &[u8],
         password: Option<&str>,
@@ -54,22 +56,25 @@ impl Store {
         }
     }
 
-    /// Lines may have become spaces or `\n`, as in properties files and the environment (T4).
+    /// Parses PEM text. Line breaks may have been replaced by spaces or by `\n`, as happens in properties
+    /// files and environment variables.
     fn of_pem(text: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
-        let (mut keys, mut certificates) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut certificates = Vec::new();
         for block in text.replace("\\n", " ").split("-----BEGIN ").skip(1) {
             let (label, body) = block
                 .split_once("-----END ")
                 .and_then(|(block, _)| block.split_once("-----"))
-                .ok_or_else(|| malformed("a block has no end"))?;
+                .ok_or_else(|| malformed("a PEM block has no END line"))?;
             if body.contains("Proc-Type:") {
                 return Err(malformed(
-                    "its key is encrypted as before PKCS#8; convert it by openssl pkcs8 -topk8",
+                    "its key uses the legacy encryption from before PKCS#8; convert it with openssl \
+                     pkcs8 -topk8",
                 ));
             }
             let der = BASE64
                 .decode(body.split_whitespace().collect::<String>())
-                .map_err(|_| malformed("a block is not in base64"))?;
+                .map_err(|_| malformed("a PEM block is not valid base64"))?;
             match (label, key_password) {
                 ("CERTIFICATE", _) => certificates.push(der),
                 ("ENCRYPTED PRIVATE KEY", Some(password)) => {
@@ -84,7 +89,7 @@ impl Store {
 
     fn of(keys: Vec<Vec<u8>>, certificates: Vec<Vec<u8>>) -> Result<Self, StoreError> {
         if certificates.is_empty() {
-            return Err(malformed("there is no certificate in it"));
+            return Err(malformed("it contains no certificate"));
         }
         let keys =
             keys.into_iter().map(PrivateKeyDer::try_from).collect::<Result<_, _>>().map_err(malformed)?;
@@ -96,7 +101,8 @@ fn malformed(why: &str) -> StoreError {
     StoreError::Malformed(why.to_owned())
 }
 
-/// Java reads keys under the ciphers of PKCS12, which only the reader of such stores has: the key is put into one.
+/// Decrypts an encrypted PKCS#8 key. Java accepts keys encrypted with the PKCS12 ciphers, which only the
+/// PKCS12 reader implements, so this wraps the key in a PKCS12 store.
 fn decrypt(encrypted: &[u8], password: &str) -> Option<Vec<u8>> {
     const DATA: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x01";
     const SHROUDED_KEY: &[u8] = b"\x06\x0b\x2a\x86\x48\x86\xf7\x0d\x01\x0c\x0a\x01\x02";

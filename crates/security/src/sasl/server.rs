@@ -1,4 +1,4 @@
-//! The half of a login that knows the users.
+//! The server side of SASL authentication.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,55 +14,55 @@ use crate::jwt::{Expected, KeySet, Rejection};
 use crate::scram::Hash;
 use crate::scram::server::{Challenge, Decoys};
 
-/// Who may log in.
+/// The users that may authenticate.
 #[derive(Clone, Copy)]
 pub struct Users<'a> {
-    /// Passwords by name, for PLAIN.
+    /// The passwords by user name, for PLAIN.
     pub plain: &'a BTreeMap<String, String>,
-    /// Has the users of SCRAM.
+    /// The image that holds the SCRAM credentials.
     pub image: &'a MetadataImage,
-    /// One more of those, which counts before the image's.
+    /// An additional SCRAM user, which takes precedence over those in the image.
     pub extra: Option<(&'a str, &'a ScramCredential)>,
 }
 
-/// What a server makes of a token.
+/// The result of handling one token from the client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send this, and bring the next one.
+    /// Send this challenge and pass in the client's next token.
     More(String),
-    /// This user is logged in; send that.
+    /// Authentication succeeded. The fields are the user name and the final message to send.
     Done(String, String),
-    /// Nobody is.
+    /// Authentication failed.
     Failed,
 }
 
-/// Which tokens count beside the users; by default none.
+/// The settings for authenticating with tokens. By default, no tokens are accepted.
 #[derive(Clone, Default)]
 pub struct Tokens {
-    /// Of OAUTHBEARER.
+    /// The keys and expected claims for OAUTHBEARER tokens.
     pub signed: Option<(Arc<KeySet>, Arc<Expected>)>,
-    /// Of delegation tokens.
+    /// The key for delegation tokens.
     pub delegated: Option<Arc<TokenKey>>,
-    /// By which their ends are judged.
+    /// The current time, against which token expiry is checked.
     pub now: WallMs,
 }
 
-/// The server's half.
+/// The server's state in one SASL exchange.
 pub struct Server {
     mechanism: Mechanism,
     challenge: Option<Challenge>,
-    /// What the next step goes by.
+    /// The token settings for the next step.
     pub tokens: Tokens,
-    /// When the token ends by which somebody has logged in.
+    /// The expiry time of the token that the client authenticated with.
     pub end: Option<WallMs>,
-    /// Its id, if it is a delegation token.
+    /// The id of that token, if it is a delegation token.
     pub token_id: Option<Arc<str>>,
-    /// What was wrong with a signed one.
+    /// The reason that an OAUTHBEARER token was rejected.
     pub rejection: Option<Rejection>,
 }
 
 impl Server {
-    /// Waits for a first token.
+    /// Creates a server that waits for the client's first token.
     #[must_use]
     pub fn new(mechanism: Mechanism) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl Server {
         }
     }
 
-    /// Takes the client's next token. `random` must be unpredictable.
+    /// Handles the client's next token. `random` must be unpredictable.
     pub fn step(&mut self, token: &[u8], users: Users<'_>, random: u128) -> Step {
         let step = match (self.mechanism, self.challenge.take()) {
             (Mechanism::Plain, _) => {
@@ -108,12 +108,13 @@ impl Server {
             return Some(Step::Done(challenge.user, last));
         }
         let token = image.tokens().get(&*challenge.user).filter(|it| !it.has_expired(self.tokens.now))?;
-        (self.end, self.token_id) =
-            (Some(WallMs(token.expiration_timestamp_ms)), Some(challenge.user.into()));
+        self.end = Some(WallMs(token.expiration_timestamp_ms));
+        self.token_id = Some(challenge.user.into());
         Some(Step::Done(token.owner.strip_prefix("User:")?.to_owned(), last))
     }
 
-    /// A bad token is told without an error first, and fails in the next round: clients hang otherwise (S9).
+    /// Handles an OAUTHBEARER message. An invalid token is first reported in a challenge without an error
+    /// code, and authentication fails in the next round. Clients hang if it fails in the first round.
     fn bearer(&mut self, message: &[u8]) -> Option<Step> {
         let (keys, expected) = self.tokens.signed.as_ref().filter(|_| self.rejection.is_none())?;
         let (acting_as, pairs) =
@@ -138,10 +139,10 @@ impl Server {
 fn plain_user(token: &[u8], users: &BTreeMap<String, String>) -> Option<String> {
     let fields: Vec<&str> = std::str::from_utf8(token).ok()?.splitn(4, '\0').collect();
     let [acting_as, user, password] = fields[..] else { return None };
-    // As digests, so that not even the length shows in the time (CVE-2021-38153).
-    let [given, known] =
-        [password, users.get(user).map_or("", String::as_str)].map(|text| digest(&SHA256, text.as_bytes()));
-    verify_slices_are_equal(given.as_ref(), known.as_ref()).ok()?;
+    // Compare digests so that the timing does not even reveal the password's length (CVE-2021-38153).
+    let supplied = digest(&SHA256, password.as_bytes());
+    let expected = digest(&SHA256, users.get(user).map_or("", String::as_str).as_bytes());
+    verify_slices_are_equal(supplied.as_ref(), expected.as_ref()).ok()?;
     (!password.is_empty() && ["", user].contains(&acting_as)).then(|| user.to_owned())
 }
 
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s4_a_strangers_salt_outlives_a_restart_and_says_nothing_of_any_password() {
+    fn an_unknown_users_salt_survives_a_restart_and_is_independent_of_passwords() {
         let answer = |password, process, directory| {
             let mut records = with_first_users(None, &[Hash::Sha256.user("admin", password, 1)]);
             records.push(
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn s3_cve_2017_12610_cve_2021_38153_plain_takes_three_fields_of_one_user() {
+    fn plain_requires_three_fields_for_one_user_cve_2017_12610_cve_2021_38153() {
         let users = BTreeMap::from([("a".to_owned(), "secret".to_owned())]);
         for token in ["\0a\0secret", "a\0a\0secret"] {
             assert_eq!(plain_user(token.as_bytes(), &users).as_deref(), Some("a"));

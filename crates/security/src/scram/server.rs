@@ -1,7 +1,9 @@
-//! The half of SCRAM that knows the users.
+//! The server side of SCRAM.
 //!
-//! **Invariants:** secrets are compared in constant time; a user who does not exist gets a salt and fails where a wrong
-//! password does (S4).
+//! **Invariants:**
+//! - Secrets are compared in constant time.
+//! - An unknown user receives a salt and fails at the same step as a wrong password, so that clients cannot
+//!   discover which users exist.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
@@ -10,11 +12,12 @@ use klamm_cluster::image::{MetadataImage, ScramCredential, Secret};
 
 use super::{Hash, base_36, xor};
 
-/// A first message names a user and a nonce; nothing of a longer one is kept.
+/// The limit on the client-first message, which only holds a user name and a nonce. A longer message is
+/// rejected.
 const FIRST_BYTES_MAX: usize = 2_048;
 
 impl Hash {
-    /// What a server keeps of a salted password.
+    /// Derives the credential that a server stores from a salted password.
     #[must_use]
     pub fn credential(self, salt: &[u8], salted_password: &[u8], iterations: i32) -> ScramCredential {
         let secret = |bytes: Vec<u8>| Secret(bytes.into());
@@ -26,14 +29,16 @@ impl Hash {
         }
     }
 
-    /// The same of a password, with a salt made of `random` and the least iterations.
+    /// Derives a credential from a password, with a salt generated from `random` and the minimum iteration
+    /// count.
     #[must_use]
     pub fn credential_of(self, password: &str, random: u128) -> ScramCredential {
-        let (salt, iterations) = (base_36(0, random), *SCRAM_ITERATIONS.start());
+        let salt = base_36(0, random);
+        let iterations = *SCRAM_ITERATIONS.start();
         self.credential(salt.as_bytes(), &self.salted(password, salt.as_bytes(), iterations), iterations)
     }
 
-    /// What gives `name` such a credential.
+    /// Returns the change that gives the user `name` a credential derived from `password`.
     #[must_use]
     pub fn user(self, name: &str, password: &str, random: u128) -> ScramChange {
         ScramChange {
@@ -43,7 +48,7 @@ impl Hash {
         }
     }
 
-    /// What no password opens.
+    /// Returns a decoy credential for an unknown user. No password matches it.
     fn decoy(self, name: &str, Decoys { key, iterations }: Decoys) -> ScramCredential {
         let drawn = self.mac(&key.to_be_bytes(), name.as_bytes());
         let salt = base_36(drawn[16] & 3, drawn.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes)));
@@ -58,16 +63,18 @@ impl Hash {
     }
 }
 
-/// What the credentials of users who do not exist are made of.
+/// The inputs from which the decoy credentials of unknown users are derived.
 #[derive(Clone, Copy)]
 pub(crate) struct Decoys {
-    /// Nothing of a password may go into it: strangers see what comes out, and could try guesses against that at home.
+    /// The key for decoy salts. It must not be derived from any password, because unauthenticated clients see
+    /// the output and could test guesses against it offline.
     key: u128,
     iterations: i32,
 }
 
 impl Decoys {
-    /// The id of a log directory is random, the same on all nodes and after a restart, and told to nobody before a login.
+    /// Derives the key from a log directory id. That id is random, is the same on all nodes and across
+    /// restarts, and is not revealed to unauthenticated clients.
     pub(crate) fn of(hash: Hash, image: &MetadataImage) -> Self {
         let first = image.brokers().values().next();
         let id =
@@ -80,23 +87,24 @@ impl Decoys {
     }
 }
 
-/// A server that has answered a client's first message.
+/// The server's state after it has responded to the client-first message.
 pub(crate) struct Challenge {
     hash: Hash,
     pub(crate) user: String,
-    /// The user is the id of a delegation token.
+    /// Whether the user name is the id of a delegation token.
     pub(crate) is_token: bool,
     credential: ScramCredential,
-    /// How the final message must begin.
+    /// The required prefix of the client-final message.
     binding: String,
     client_nonce: String,
     nonce: String,
-    /// Both first messages.
+    /// The client-first and server-first messages, which form the start of the AuthMessage.
     said: String,
 }
 
 impl Challenge {
-    /// Takes the first message, and gives the answer. `find` is given the name, and for a token a salt to use.
+    /// Handles the client-first message and returns the server-first message. `find` receives the user name
+    /// and, for a delegation token, the salt to use.
     pub(crate) fn new(
         hash: Hash,
         first: &[u8],
@@ -107,29 +115,32 @@ impl Challenge {
         let first = std::str::from_utf8(first).ok().filter(|first| first.len() <= FIRST_BYTES_MAX)?;
         let (acting_as, bare) = first.strip_prefix("n,")?.split_once(',')?;
         let mut fields = bare.split(',');
-        let (name, client_nonce) = (fields.next()?.strip_prefix("n=")?, fields.next()?.strip_prefix("r=")?);
-        // Nobody acts as another (CVE-2017-12610).
+        let name = fields.next()?.strip_prefix("n=")?;
+        let client_nonce = fields.next()?.strip_prefix("r=")?;
+        // A user must not assume another identity (CVE-2017-12610).
         if !acting_as.is_empty() && acting_as.strip_prefix("a=") != Some(name) {
             return None;
         }
         let user = name.replace("=2C", ",").replace("=3D", "=");
-        // Made for everybody, so that the time says nothing either.
+        // Compute the decoy for every user, so that the timing does not reveal whether the user exists.
         let decoy = hash.decoy(&user, decoys);
         let is_token = fields.any(|field| field.eq_ignore_ascii_case("tokenauth=true"));
         let credential = find(&user, is_token.then_some(&decoy.salt.0)).unwrap_or(decoy);
         let nonce = format!("{client_nonce}{}", base_36(0, random));
         let answer = format!("r={nonce},s={},i={}", BASE64.encode(&credential.salt.0), credential.iterations);
         let binding = format!("c={},r=", BASE64.encode(format!("n,{acting_as},")));
-        let (client_nonce, said) = (client_nonce.to_owned(), format!("{bare},{answer}"));
+        let client_nonce = client_nonce.to_owned();
+        let said = format!("{bare},{answer}");
         Some((Self { hash, user, is_token, credential, binding, client_nonce, nonce, said }, answer))
     }
 
-    /// The server's last message, if the client's proves the password.
+    /// Verifies the proof in the client-final message and returns the server-final message if it is valid.
     pub(crate) fn verify(&self, last: &[u8]) -> Option<String> {
         let Self { hash, credential, .. } = self;
         let (unproven, proof) = std::str::from_utf8(last).ok()?.rsplit_once(",p=")?;
         let nonce = unproven.strip_prefix(&self.binding)?.split(',').next()?;
-        // The server's whole nonce (CVE-2024-56128); librdkafka before 2.6.1 puts its own in front once more.
+        // The client must return the server's entire nonce (CVE-2024-56128). librdkafka before 2.6.1 prepends
+        // its own nonce a second time.
         if nonce != self.nonce && nonce.strip_prefix(&self.client_nonce) != Some(&self.nonce) {
             return None;
         }
@@ -141,12 +152,13 @@ impl Challenge {
     }
 }
 
-/// A user as `kafka-storage.sh format --add-scram` takes one (S6); a missing salt is made of `random`.
+/// Parses a user in the syntax of `kafka-storage.sh format --add-scram`. If no salt is given, one is
+/// generated from `random`.
 ///
 /// # Errors
-/// What is wrong, without anything of the text, which holds a password.
+/// Returns a description of the problem. It never includes the input, which contains a password.
 pub fn parse_user(text: &str, random: u128) -> Result<ScramChange, &'static str> {
-    const FORM: &str = "write SCRAM-SHA-512=[name=NAME,password=PASSWORD], or SCRAM-SHA-256";
+    const FORM: &str = "expected SCRAM-SHA-512=[name=NAME,password=PASSWORD], or the same with SCRAM-SHA-256";
     let (mechanism, fields) =
         text.trim().strip_suffix(']').and_then(|text| text.split_once("=[")).ok_or(FORM)?;
     let hash = Hash::ALL.into_iter().find(|hash| hash.name() == mechanism).ok_or(FORM)?;
@@ -156,7 +168,7 @@ pub fn parse_user(text: &str, random: u128) -> Result<ScramChange, &'static str>
         .iter()
         .any(|(key, _)| !["name", "password", "salt", "saltedpassword", "iterations"].contains(&key.trim()))
     {
-        return Err("known are name, password, salt, saltedpassword and iterations");
+        return Err("the valid fields are name, password, salt, saltedpassword and iterations");
     }
     let field = |name| {
         let (_, value) = fields.iter().find(|(key, _)| key.trim() == name)?;
@@ -164,16 +176,19 @@ pub fn parse_user(text: &str, random: u128) -> Result<ScramChange, &'static str>
             .filter(|value| !value.is_empty())
     };
     let decoded = |name| {
-        field(name).map(|text| BASE64.decode(text).map_err(|_| "salts are written in base64")).transpose()
+        field(name)
+            .map(|text| BASE64.decode(text).map_err(|_| "salt and saltedpassword must be encoded in base64"))
+            .transpose()
     };
     let iterations = field("iterations").map_or(Some(*SCRAM_ITERATIONS.start()), |text| text.parse().ok());
-    let iterations =
-        iterations.filter(|count| SCRAM_ITERATIONS.contains(count)).ok_or("iterations are 4096 to 16384")?;
+    let iterations = iterations
+        .filter(|count| SCRAM_ITERATIONS.contains(count))
+        .ok_or("iterations must be between 4096 and 16384")?;
     let salt = decoded("salt")?.unwrap_or_else(|| base_36(0, random).into_bytes());
     let salted = match (field("password"), decoded("saltedpassword")?) {
         (Some(password), None) => hash.salted(password, &salt, iterations),
         (None, Some(salted)) if field("salt").is_some() => salted,
-        _ => return Err("give a password, or a saltedpassword with its salt"),
+        _ => return Err("specify either a password, or a saltedpassword together with its salt"),
     };
     let credential = Some(hash.credential(&salt, &salted, iterations));
     Ok(ScramChange { user: field("name").ok_or(FORM)?.to_owned(), mechanism: hash as i8, credential })
@@ -200,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exchange_of_rfc_7677() {
+    fn matches_the_example_exchange_in_rfc_7677() {
         let answer =
             b"r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
         let (last, expected) =
@@ -210,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn s4_s6_only_the_password_of_a_user_opens_and_a_stranger_is_asked_alike() {
+    fn only_the_correct_password_succeeds_and_unknown_users_get_a_similar_challenge() {
         for (user, password, opens) in
             [("a,=", "pencil", true), ("a,=", "pen", false), ("b", "pencil", false)]
         {
@@ -227,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn cve_2024_56128_a_proof_counts_for_its_own_nonce_alone() {
+    fn a_proof_is_valid_only_for_its_own_nonce_cve_2024_56128() {
         let first = first_message("a,=", 1);
         let (mut server, answer) = challenge(&first, 2).unwrap();
         let (last, _) = final_message(HASH, "pencil", &first, answer.as_bytes()).unwrap();
@@ -236,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn s2_cve_2017_12610_nobody_acts_as_another_or_binds_a_channel() {
+    fn impersonation_and_channel_binding_are_rejected_cve_2017_12610() {
         assert!(challenge("n,a=b,n=b,r=1", 1).is_some());
         for first in ["n,a=admin,n=b,r=1", "y,,n=b,r=1", "p=tls-unique,,n=b,r=1", ""] {
             assert!(challenge(first, 1).is_none(), "{first}");

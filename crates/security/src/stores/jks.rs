@@ -1,4 +1,5 @@
-//! Java's own store, version 2: entries of keys and certificates, and a SHA-1 over all that the password salts.
+//! A reader for Java's JKS format, version 2. A store consists of key and certificate entries, followed by a
+//! SHA-1 digest of the contents salted with the password.
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use x509_parser::asn1_rs::{Any, FromDer};
@@ -8,16 +9,16 @@ use super::{StoreError, malformed};
 const DIGEST_BYTES: usize = 20;
 const KEY_ENTRY: usize = 1;
 
-/// Keys, and certificates.
+/// The keys and the certificates of a store.
 type Entries<T> = (Vec<T>, Vec<T>);
 
-/// Without a password a store is not checked, as in Java.
+/// Reads a JKS store. As in Java, its integrity is not checked if there is no password.
 pub(super) fn read(
     bytes: &[u8],
     password: Option<&str>,
     key_password: Option<&str>,
 ) -> Result<Entries<Vec<u8>>, StoreError> {
-    let cut = || malformed("it ends within an entry");
+    let cut = || malformed("it ends in the middle of an entry");
     let (body, check) = bytes.split_last_chunk::<DIGEST_BYTES>().ok_or_else(cut)?;
     if password.is_some_and(|password| salted(password, &[b"Mighty Aphrodite", body].concat()) != check) {
         return Err(StoreError::Password);
@@ -32,10 +33,13 @@ struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     fn entries(&mut self) -> Option<Entries<&'a [u8]>> {
-        let (mut keys, mut certificates) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut certificates = Vec::new();
         let _magic_and_version = self.0.split_off(..8)?;
         for _ in 0..self.number(4)? {
-            let (tag, _alias, _date) = (self.number(4)?, self.counted(2)?, self.0.split_off(..8)?);
+            let tag = self.number(4)?;
+            let _alias = self.counted(2)?;
+            let _date = self.0.split_off(..8)?;
             let mut count = 1;
             if tag == KEY_ENTRY {
                 keys.push(self.counted(4)?);
@@ -59,7 +63,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A salt, the key under a stream of digests, and a digest of the key.
+/// Decrypts a private key. Its encoding is a salt, the key XORed with a stream of digests, and a digest of
+/// the key.
 fn open_key(der: &[u8], password: &str) -> Option<Vec<u8>> {
     let (behind_algorithm, _) = Any::from_der(Any::from_der(der).ok()?.1.data).ok()?;
     let (salt, rest) = Any::from_der(behind_algorithm).ok()?.1.data.split_first_chunk::<DIGEST_BYTES>()?;
