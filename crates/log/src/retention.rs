@@ -1,54 +1,55 @@
-//! Which segments a log lets go: those below its start, those beyond its size, those too old.
+//! Retention: decides which segments to delete because of the log start offset, size or age.
 //!
-//! Pure: what is known of the segments goes in, a [`HeadCut`] comes out. Doing it is
-//! [`crate::Log::cut_head`]. As in Kafka the oldest go first, and the first that stays keeps all
-//! behind it; size counts before age, and the active segment counts too: when every record is
-//! beyond a limit it is rolled and goes, so that an idle topic empties.
+//! The decision is a pure function from segment metadata to a [`HeadTruncation`], which
+//! [`crate::Log::truncate_head`] applies. As in Kafka, the oldest segments are deleted first, and the first
+//! segment that is retained protects all later ones. The size limit is applied before the age limit. The
+//! active segment is included: if every record exceeds a limit, it is rolled and deleted, so that an idle
+//! topic becomes empty.
 //!
-//! Deliberately absent: `cleanup.policy` (the caller sets no limits where it has no `delete`).
+//! This module ignores `cleanup.policy`. The caller passes no limits if the policy does not include `delete`.
 //!
-//! **Invariants:** only what lies wholly below the high watermark goes; an empty active segment
-//! stays; a segment whose age nobody knows, or that is of the future, is not too old.
+//! **Invariants:** only segments that are entirely below the high watermark are deleted. An empty active
+//! segment is retained. A segment never expires by age while its timestamp is unknown or in the future.
 
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
 
-/// How much a log may keep.
+/// Limits on how much data a log retains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetentionLimits {
-    /// `retention.bytes`; `None`: without end.
+    /// `retention.bytes`, or `None` for no size limit.
     pub bytes_max: Option<u64>,
-    /// `retention.ms`; `None`: for ever.
+    /// `retention.ms`, or `None` for no age limit.
     pub age_ms_max: Option<i64>,
 }
 
-/// What goes from the head of a log.
+/// The segments to delete from the head of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeadCut {
-    /// Where the log starts afterwards.
+    /// The log start offset after the deletion.
     pub log_start: Offset,
-    /// Segments that lie below where the log starts already.
+    /// The number of segments that are already below the log start offset.
     pub below_start: usize,
-    /// Segments beyond `retention.bytes`.
+    /// The number of segments deleted because of `retention.bytes`.
     pub by_size: usize,
-    /// Segments beyond `retention.ms`.
+    /// The number of segments deleted because of `retention.ms`.
     pub by_age: usize,
-    /// True if everything goes: the active segment must be rolled first.
+    /// Whether all segments are deleted, in which case the active segment must be rolled first.
     pub rolls_active: bool,
-    /// The timestamp of the first segment that stays, if that is in the future and age counts.
+    /// The timestamp of the first retained segment, if it is in the future and an age limit applies.
     pub future_timestamp: Option<i64>,
-    /// Of the view that this was decided for.
+    /// The generation of the view that this decision is based on.
     pub(crate) generation: u64,
 }
 
-/// A segment as retention sees it.
+/// The segment metadata that retention needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentFacts {
     pub base_offset: Offset,
     pub size_bytes: u32,
 }
 
-/// The offsets that bound what may go.
+/// The offsets that limit which segments can be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
     pub log_start: Offset,
@@ -57,15 +58,18 @@ pub(crate) struct Bounds {
 }
 
 impl HeadCut {
-    /// How many segments go.
+    /// Returns the total number of segments to delete.
     #[must_use]
     pub fn segment_count(&self) -> usize {
         self.below_start + self.by_size + self.by_age
     }
 }
 
-/// Decides for `segments`, oldest first and the last one active. `largest_timestamp` is asked,
-/// in order, only for segments whose age matters; `None` is "not known".
+/// Decides which of `segments` to delete. They are ordered oldest first, and the last one is the active
+/// segment.
+///
+/// `largest_timestamp` is called in segment order, and only for segments whose age affects the result. It
+/// returns `None` if the timestamp is unknown.
 pub(crate) fn decide<E>(
     limits: &RetentionLimits,
     bounds: &Bounds,
@@ -135,7 +139,8 @@ mod tests {
             .prop_map(|(offsets, size_bytes, timestamp)| Drawn { offsets, size_bytes, timestamp })
     }
 
-    /// Kafka's passes one after the other over a list that really shrinks.
+    /// A reference model that runs Kafka's retention passes in sequence and actually removes segments from a
+    /// list.
     struct Naive {
         segments: Vec<(i64, Drawn)>,
         log_start: i64,
@@ -171,22 +176,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_is_what_kafkas_passes_take(
-            drawn in proptest::collection::vec(drawn(), 1..8),
+        fn deletes_the_same_segments_as_kafkas_retention_passes(
+            generated in proptest::collection::vec(drawn(), 1..8),
             start in 0i64..20,
-            watermark_behind in 0i64..6,
+            watermark_lag in 0i64..6,
             bytes_max in proptest::option::of(0u64..200),
             age_ms_max in proptest::option::of(0i64..1000),
         ) {
             let now = 1000;
             let mut end = 10;
-            let segments: Vec<(i64, Drawn)> = drawn.iter().enumerate().map(|(index, segment)| {
+            let segments: Vec<(i64, Drawn)> = generated.iter().enumerate().map(|(index, segment)| {
                 let base = end;
-                let is_empty_active = index + 1 == drawn.len() && segment.size_bytes == 0;
+                let is_empty_active = index + 1 == generated.len() && segment.size_bytes == 0;
                 end += if is_empty_active { 0 } else { i64::from(segment.offsets) };
                 (base, *segment)
             }).collect();
-            let high_watermark = (end - watermark_behind).max(10);
+            let high_watermark = (end - watermark_lag).max(10);
             let log_start = (10 + start).min(high_watermark);
             let facts: Vec<SegmentFacts> = segments.iter()
                 .map(|(base, s)| SegmentFacts { base_offset: Offset(*base), size_bytes: s.size_bytes })
@@ -233,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_as_old_as_allowed_stays_and_the_future_is_told() {
+    fn segment_at_the_age_limit_is_retained_and_future_timestamps_are_reported() {
         assert_eq!(cut(by_age(100), &[(0, 9, 900), (5, 9, 1000)], 9).segment_count(), 0);
         let one = cut(by_age(99), &[(0, 9, 900), (5, 9, 1001)], 9);
         assert_eq!((one.by_age, one.log_start, one.future_timestamp), (1, Offset(5), Some(1001)));
@@ -242,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_goes_by_size_only_if_enough_is_left_without_it() {
+    fn size_retention_never_shrinks_the_log_below_the_limit() {
         let by_size = |max| RetentionLimits { bytes_max: Some(max), ..RetentionLimits::default() };
         let segments = [(0, 10, 0), (5, 10, 0), (9, 5, 0)];
         assert_eq!(cut(by_size(16), &segments, 12).by_size, 0);

@@ -1,13 +1,13 @@
-//! A list of numbers that one thread appends to while others read it, without a lock.
+//! A lock-free list of integers with a single writer and concurrent readers.
 //!
-//! **Invariant:** what lies below [`AppendOnly::len`] never changes; nothing is removed. An empty
-//! list has no memory of its own: 20,000 partitions have 60,000 of them.
+//! **Invariant:** elements below [`AppendOnly::len`] never change and are never removed. An empty list does
+//! not allocate, because 20,000 partitions need 60,000 lists.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Chunk `k` holds `FIRST_CHUNK << 2k` numbers, so 12 chunks hold one for every batch that
-/// fits the largest segment.
+/// Chunk `k` holds `FIRST_CHUNK << 2k` elements, so 12 chunks have an element for every batch that fits in
+/// the largest possible segment.
 const FIRST_CHUNK: usize = 16;
 const CHUNKS: usize = 12;
 
@@ -28,7 +28,7 @@ impl AppendOnly {
         self.len.load(Ordering::Acquire)
     }
 
-    /// Only ever called by one thread at a time: the log's owner.
+    /// Appends `value`. Only the thread that owns the log may call this.
     pub(crate) fn push(&self, value: u64) {
         let len = self.len.load(Ordering::Relaxed);
         let (chunk, index) = place(len);
@@ -38,17 +38,19 @@ impl AppendOnly {
         self.len.store(len + 1, Ordering::Release);
     }
 
-    /// The number at `index`, which the caller has seen to be below `len`.
+    /// Returns the element at `index`. The caller must have observed that `index` is below `len`.
     pub(crate) fn get(&self, index: usize) -> u64 {
         let (chunk, index) = place(index);
-        let chunks = self.chunks.get().expect("a list with a length has chunks");
-        let numbers = chunks[chunk].get().expect("an index below len has its chunk");
+        let chunks = self.chunks.get().expect("a non-empty list should have allocated chunks");
+        let numbers = chunks[chunk].get().expect("the chunk for an index below `len` should be allocated");
         numbers[index].load(Ordering::Relaxed)
     }
 
-    /// How many of the first `len` numbers, which are sorted by it, satisfy `is_before`.
+    /// Returns how many of the first `len` elements satisfy `is_before`. The elements must be partitioned by
+    /// that predicate.
     pub(crate) fn partition_point(&self, len: usize, mut is_before: impl FnMut(u64) -> bool) -> usize {
-        let (mut low, mut high) = (0, len);
+        let mut low = 0;
+        let mut high = len;
         while low < high {
             let middle = low + (high - low) / 2;
             if is_before(self.get(middle)) { low = middle + 1 } else { high = middle }
@@ -58,7 +60,7 @@ impl AppendOnly {
 }
 
 fn place(index: usize) -> (usize, usize) {
-    // The chunks before chunk k hold FIRST_CHUNK * (4^k - 1) / 3 numbers.
+    // The chunks before chunk `k` hold `FIRST_CHUNK * (4^k - 1) / 3` elements in total.
     let chunk = (3 * index / FIRST_CHUNK + 1).ilog2() as usize / 2;
     (chunk, index - FIRST_CHUNK * ((1 << (2 * chunk)) - 1) / 3)
 }
@@ -68,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back_and_are_found() {
+    fn pushed_values_can_be_read_and_searched() {
         let list = AppendOnly::new();
         for n in 0..6000u64 {
             list.push(n * 2);

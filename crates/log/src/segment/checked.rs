@@ -1,52 +1,56 @@
-//! Which parts of a segment's file were seen to be intact, in units of 64 KiB.
+//! Tracks which parts of a segment file are known to be intact, in units of 64 KiB.
 //!
-//! What this process wrote needs no look: units at or above `own_from` count as checked
-//! without a bit. Below it a unit is checked once its bit is set. Whoever finds a place cold takes
-//! all units from there on back: what comes from the disk again may have changed there, and the
-//! kernel reads ahead. Deliberately absent: what it reads ahead of a read that found all in memory,
-//! and file systems that refuse no read; of that clients check the CRC, as of everything.
+//! Data written by this process needs no verification, so units at or above `own_from` count as checked
+//! without a bit. A unit below `own_from` is checked once its bit is set. A reader that finds a position cold
+//! (not in the page cache) clears all units from that position onwards: data that is read from disk again may
+//! have been corrupted there, and the kernel reads ahead.
 //!
-//! **Invariants:** a segment that nobody read holds no bits; bits come in chunks of 512 bytes,
-//! one for 256 MiB of the file. Nothing here waits or locks; a unit that is taken back while
-//! somebody else sets it may count as checked, so who saw it cold checks it whatever its bit says.
+//! Two cases are deliberately not tracked: readahead triggered by a read that was served entirely from the
+//! page cache, and file systems that never fail a non-blocking read. Clients check the CRC of that data, as
+//! they do for all data.
+//!
+//! **Invariants:** a segment that has never been read allocates no bits. Bits are allocated in chunks of 512
+//! bytes, each of which covers 256 MiB of the file. Nothing here blocks or locks. A unit that one thread
+//! clears while another sets it may end up marked as checked, so a reader that saw it cold verifies it
+//! regardless of its bit.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// A unit's size: small enough that a look at a few batches checks it, large enough that a
-/// segment of 1 GiB needs 2 KiB of bits.
+/// The size of a unit. It is small enough that verifying a few batches covers a unit, and large enough that a
+/// 1 GiB segment needs only 2 KiB of bits.
 pub(crate) const UNIT_BYTES: u32 = 64 << 10;
 const CHUNK_WORDS: usize = 64;
-/// Units of a file of 4 GiB fit 16 chunks.
+/// 16 chunks cover a file of 4 GiB.
 const CHUNKS: usize = 16;
 const CHUNK_UNITS: u32 = (CHUNK_WORDS * 64) as u32;
 
 type Chunk = OnceLock<Box<[AtomicU64; CHUNK_WORDS]>>;
 
-/// The units of one file.
+/// The set of checked units in one file.
 pub(crate) struct CheckedUnits {
-    /// The first unit that holds nothing but this process's own appends.
+    /// The first unit that contains only data appended by this process.
     own_from: AtomicU32,
     chunks: OnceLock<Box<[Chunk; CHUNKS]>>,
 }
 
-/// The units that `start..end` touches.
+/// Returns the units that overlap the byte range `start..end`.
 pub(crate) fn units_of(start: u32, end: u32) -> std::ops::Range<u32> {
     start / UNIT_BYTES..end.div_ceil(UNIT_BYTES)
 }
 
 impl CheckedUnits {
-    /// Of a file whose first `size_bytes` were there before this process.
+    /// Creates the set for a file whose first `size_bytes` were written before this process started.
     pub(crate) fn of_file_with(size_bytes: u32) -> Self {
         Self { own_from: AtomicU32::new(size_bytes.div_ceil(UNIT_BYTES)), chunks: OnceLock::new() }
     }
 
-    /// Of a file that this process did not write.
+    /// Creates the set for a file that this process did not write.
     pub(crate) fn of_foreign() -> Self {
         Self { own_from: AtomicU32::new(u32::MAX), chunks: OnceLock::new() }
     }
 
-    /// True if everything between two positions may be served as it is.
+    /// Returns whether the bytes in `start..end` can be served without verification.
     pub(crate) fn covers(&self, start: u32, end: u32) -> bool {
         start >= end || units_of(start, end).all(|unit| self.has(unit))
     }
@@ -56,7 +60,7 @@ impl CheckedUnits {
             || self.word(unit).is_some_and(|word| word.load(Ordering::Acquire) & bit(unit) != 0)
     }
 
-    /// These units were looked at, every batch that touches them.
+    /// Marks `units` as checked. The caller must have verified every batch that overlaps them.
     pub(crate) fn set(&self, units: std::ops::Range<u32>) {
         let own_from = self.own_from.load(Ordering::Acquire);
         for unit in units.start..units.end.min(own_from) {
@@ -67,11 +71,12 @@ impl CheckedUnits {
         }
     }
 
-    /// These units lay cold: what they hold now comes from the disk.
+    /// Marks `units` as unchecked because they were found cold and will be read from disk again.
     pub(crate) fn clear(&self, units: std::ops::Range<u32>) {
         let own_from = self.own_from.load(Ordering::Acquire);
         if units.end > own_from {
-            // What was appended below stays checked, and from now on needs its bits.
+            // Appended data below the range stays checked, but needs explicit bits once `own_from` moves past
+            // it.
             self.set_below(own_from..units.start);
             self.own_from.fetch_max(units.end, Ordering::AcqRel);
         }
@@ -90,7 +95,7 @@ impl CheckedUnits {
         if units.is_empty() {
             return;
         }
-        // `set` leaves out what lies above `own_from`; these units are about to lie below.
+        // `set` ignores units at or above `own_from`, so raise it first.
         self.own_from.fetch_max(units.end, Ordering::AcqRel);
         self.set(units);
     }
@@ -113,11 +118,11 @@ mod tests {
     const U: u32 = UNIT_BYTES;
 
     #[test]
-    fn own_appends_count_and_what_was_there_before_does_not() {
+    fn appended_data_is_checked_and_existing_data_is_not() {
         let units = CheckedUnits::of_file_with(U + 1);
         assert!(!units.covers(0, 1) && !units.covers(U, U + 5) && !units.covers(U, 3 * U));
         assert!(units.covers(2 * U, u32::MAX) && units.covers(7, 7));
-        assert!(units.chunks.get().is_none(), "no bits before somebody reads");
+        assert!(units.chunks.get().is_none(), "no bits should be allocated before the first read");
         units.set(0..2);
         assert!(units.covers(0, u32::MAX));
         let foreign = CheckedUnits::of_foreign();
@@ -125,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cold_range_is_taken_back_and_nothing_else() {
+    fn clear_affects_only_the_cold_range() {
         let units = CheckedUnits::of_file_with(0);
         units.clear(units_of(3 * U + 1, 5 * U));
         assert!(units.covers(0, 3 * U) && units.covers(5 * U, u32::MAX));
@@ -138,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_plain_set(
+        fn behaves_like_a_simple_set(
             own_from in 0u32..5000,
             steps in proptest::collection::vec((any::<bool>(), 0u32..5000, 0u32..200), 0..40),
         ) {

@@ -1,9 +1,10 @@
-//! Walks the batches of a segment's file by their headers.
+//! Iterates over the batches in a segment file by parsing their headers.
 //!
-//! Sizes and offsets, and the CRC where somebody asks for it; no records. Entries of magic 0
-//! and 1 are sized and stepped over. **Invariants:** nothing beyond the given limit is looked at,
-//! nothing in a quarantined range is parsed, and a size on disk moves the walk but never
-//! allocates.
+//! The walk checks sizes and offsets, and verifies the CRC on request. It does not parse records. Entries
+//! with magic 0 or 1 are parsed only far enough to skip them.
+//!
+//! **Invariants:** the walk never reads past the given limit and never parses a quarantined range. A size
+//! read from disk advances the position but never determines an allocation.
 
 use std::io;
 use std::path::Path;
@@ -17,55 +18,56 @@ use crate::error::{LogError, ReadError};
 use crate::limits::OFFSET_MAX;
 use crate::quarantine::Ranges;
 
-/// Offset, size, CRC and magic: what every format begins with.
+/// The size of the offset, size, CRC and magic fields, with which every format starts.
 const PREFIX_BYTES: usize = 17;
-/// Prefix, attributes, key length, value length.
+/// The minimum size of a magic 0 entry: prefix, attributes, key length and value length.
 const LEGACY_V0_BYTES_MIN: u32 = 26;
-/// Where the bytes begin that the CRC of magic 2 covers, and of the older formats.
+/// The start of the bytes that the CRC covers, for magic 2 and for the older formats.
 const CRC_START: u64 = 21;
 const LEGACY_CRC_START: u64 = 16;
-/// What is read at once to check a batch that no buffer holds.
+/// The read size for verifying a batch that is not fully buffered.
 const CRC_BUFFER_BYTES: usize = 64 << 10;
 /// Magic 1 adds a timestamp.
 const LEGACY_V1_BYTES_MIN: u32 = 34;
-/// What a walk that looks for one place reads at once: the index interval's default and a header.
+/// The read size for a single lookup: the default index interval plus one header.
 pub(crate) const LOOKUP_BUFFER_BYTES: usize = 4096 + BATCH_HEADER_BYTES;
-/// What a walk over a whole segment reads at once.
+/// The read size for a scan of an entire segment.
 const SCAN_BUFFER_BYTES: usize = 256 << 10;
 
-/// The buffer for a walk over `len` bytes: a start walks over thousands of segments, and most are small.
+/// Allocates a buffer for scanning `len` bytes. It is sized to fit because startup scans thousands of
+/// segments, most of them small.
 pub(crate) fn scan_buffer(len: u64) -> Vec<u8> {
     let bytes = usize::try_from(len).unwrap_or(usize::MAX);
     vec![0; bytes.clamp(LOOKUP_BUFFER_BYTES, SCAN_BUFFER_BYTES)]
 }
 
-/// A batch (or an entry of an older format) in a segment's file.
+/// A batch, or an entry in an older message format, in a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub position: u32,
     pub size_bytes: u32,
-    /// For a compressed set of an older format this is the last offset too.
+    /// For a compressed message set in an older format, this equals the last offset.
     pub base_offset: Offset,
     pub last_offset: Offset,
     pub max_timestamp: i64,
-    /// As stored.
+    /// The CRC stored in the entry.
     pub crc: u32,
     /// `None` for magic 0 and 1.
     pub header: Option<BatchHeader>,
 }
 
-/// The walk cannot go on.
+/// The reason that a walk cannot continue.
 #[derive(Debug)]
 pub(crate) enum WalkError {
     Io {
         position: u64,
         source: io::Error,
     },
-    /// The limit lies within this entry.
+    /// The entry extends past the limit.
     Torn {
         position: u64,
     },
-    /// No entry begins here.
+    /// No valid entry starts at this position.
     Invalid {
         position: u64,
         reason: String,
@@ -81,14 +83,14 @@ impl Entry {
         Offset(self.last_offset.0.saturating_add(1))
     }
 
-    /// True if `bytes`, all of the entry, have its CRC.
+    /// Returns whether `bytes`, which must be the complete entry, match the stored CRC.
     pub(crate) fn is_intact(&self, bytes: &[u8]) -> bool {
         let mut crc = self.digest();
         crc.update(&bytes[self.crc_start() as usize..]);
         crc.finalize() as u32 == self.crc
     }
 
-    /// Where the bytes begin that the checksum covers, from the entry's position.
+    /// Returns the start of the checksummed bytes, relative to the entry's position.
     fn crc_start(&self) -> u64 {
         if self.header.is_some() { CRC_START } else { LEGACY_CRC_START }
     }
@@ -100,7 +102,8 @@ impl Entry {
         })
     }
 
-    /// The entry whose first bytes are `bytes`; `available` counts those that follow in all.
+    /// Parses the entry that starts with `bytes`. `available` is the total number of bytes from `position` to
+    /// the limit.
     pub(crate) fn parse(bytes: &[u8], position: u64, available: u64) -> Result<Self, WalkError> {
         let invalid = |reason: String| WalkError::Invalid { position, reason };
         if bytes.len() < PREFIX_BYTES {
@@ -169,9 +172,9 @@ impl Entry {
         if u64::from(entry.size_bytes) > available {
             return Err(WalkError::Torn { position });
         }
-        let position = u32::try_from(position).map_err(|_| invalid("a segment beyond 4 GiB".to_owned()))?;
+        let position = u32::try_from(position).map_err(|_| invalid("segment exceeds 4 GiB".to_owned()))?;
         if position.checked_add(entry.size_bytes).is_none() {
-            return Err(invalid("a segment beyond 4 GiB".to_owned()));
+            return Err(invalid("segment exceeds 4 GiB".to_owned()));
         }
         Ok(Self { position, ..entry })
     }
@@ -183,7 +186,7 @@ impl WalkError {
         match self {
             Self::Io { position, source } => ReadError::Io { path, position, source },
             Self::Torn { position } => {
-                ReadError::Corrupt { path, position, reason: "a batch that does not end".to_owned() }
+                ReadError::Corrupt { path, position, reason: "incomplete batch".to_owned() }
             }
             Self::Invalid { position, reason } => ReadError::Corrupt { path, position, reason },
         }
@@ -192,11 +195,9 @@ impl WalkError {
     pub(crate) fn into_log_error(self, path: &Path) -> LogError {
         match self {
             Self::Io { source, .. } => LogError::io("read", path)(source),
-            Self::Torn { position } => LogError::Corrupt {
-                path: path.to_owned(),
-                position,
-                reason: "a batch that does not end".to_owned(),
-            },
+            Self::Torn { position } => {
+                LogError::Corrupt { path: path.to_owned(), position, reason: "incomplete batch".to_owned() }
+            }
             Self::Invalid { position, reason } => {
                 LogError::Corrupt { path: path.to_owned(), position, reason }
             }
@@ -204,15 +205,15 @@ impl WalkError {
     }
 }
 
-/// Steps from entry to entry between a position and a limit.
+/// An iterator over the entries between a start position and a limit.
 pub(crate) struct Walk<'a> {
     file: &'a dyn ReadAt,
     buffer: &'a mut [u8],
-    /// The file's bytes from here are those of [`Walk::window`].
+    /// The file position at which [`Walk::window`] starts.
     window_position: u64,
-    /// In the buffer.
+    /// The number of valid bytes in `buffer`.
     buffered: usize,
-    /// Where the file lies in memory the window is that instead of the buffer.
+    /// File contents that are already in memory. If set, this is the window instead of `buffer`.
     held: Option<&'a [u8]>,
     position: u64,
     limit: u64,
@@ -234,29 +235,33 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Steps over what is quarantined.
+    /// Makes the walk skip the given quarantined ranges.
     pub(crate) fn skipping(mut self, ranges: Option<Ranges>) -> Self {
         self.skipped = ranges;
         self
     }
 
-    /// Goes on at a later position.
+    /// Continues the walk at a later position.
     pub(crate) fn jump_to(&mut self, position: u32) {
         self.position = u64::from(position);
     }
 
-    /// Goes on at `position`, where other bytes lie by now, in a file that ends at `limit`.
+    /// Discards the buffered bytes and restarts at `position`, after the file's contents have changed.
+    /// `limit` is the new end of the file.
     pub(crate) fn look_again(&mut self, position: u32, limit: u64) {
-        (self.position, self.limit) = (u64::from(position), limit);
-        (self.window_position, self.buffered, self.held) = (self.position, 0, None);
+        self.position = u64::from(position);
+        self.limit = limit;
+        self.window_position = self.position;
+        self.buffered = 0;
+        self.held = None;
     }
 
-    /// Where the next entry begins.
+    /// Returns the position of the next entry.
     pub(crate) fn position(&self) -> u64 {
         self.position
     }
 
-    /// The next entry; `None` at the limit.
+    /// Returns the next entry, or `None` at the limit.
     pub(crate) fn next(&mut self) -> Result<Option<Entry>, WalkError> {
         for range in self.skipped.iter().flat_map(|ranges| ranges.iter()) {
             if (u64::from(range.position)..u64::from(range.end_position)).contains(&self.position) {
@@ -286,7 +291,7 @@ impl<'a> Walk<'a> {
         Ok(Some(entry))
     }
 
-    /// The bytes of the entry that `next` gave last, if the buffer happens to hold them all.
+    /// Returns the bytes of the entry last returned by `next`, if they are all buffered.
     pub(crate) fn buffered_bytes(&self, entry: &Entry) -> Option<&[u8]> {
         let start = usize::try_from(u64::from(entry.position).checked_sub(self.window_position)?).ok()?;
         self.window().get(start..start + entry.size_bytes as usize)
@@ -296,7 +301,7 @@ impl<'a> Walk<'a> {
         self.held.unwrap_or(&self.buffer[..self.buffered])
     }
 
-    /// True if the checksum of the entry that `next` gave last is right.
+    /// Returns whether the entry last returned by `next` has a valid checksum.
     pub(crate) fn is_intact(&self, entry: &Entry) -> io::Result<bool> {
         match self.buffered_bytes(entry) {
             Some(bytes) => Ok(entry.is_intact(bytes)),
@@ -308,13 +313,13 @@ impl<'a> Walk<'a> {
         self.file
     }
 
-    /// Nothing at or behind it is looked at.
+    /// Returns the position at which the walk ends. Nothing at or after it is read.
     pub(crate) fn limit(&self) -> u64 {
         self.limit
     }
 }
 
-/// True if an entry's checksum is right; reads all of it, a piece at a time.
+/// Returns whether `entry` has a valid checksum. Reads the entire entry in chunks.
 pub(crate) fn is_intact(file: &dyn ReadAt, entry: &Entry) -> io::Result<bool> {
     let end = u64::from(entry.end());
     let mut position = u64::from(entry.position) + entry.crc_start();
@@ -333,9 +338,9 @@ pub(crate) fn is_intact(file: &dyn ReadAt, entry: &Entry) -> io::Result<bool> {
 }
 
 fn i64_at(bytes: &[u8], at: usize) -> i64 {
-    i64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+    i64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice should be eight bytes long"))
 }
 
 fn i32_at(bytes: &[u8], at: usize) -> i32 {
-    i32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+    i32::from_be_bytes(bytes[at..at + 4].try_into().expect("slice should be four bytes long"))
 }

@@ -1,4 +1,4 @@
-//! A segment's file of batches: what is known of its bytes, and the regions of it that readers get.
+//! A segment's log file, its verification state, and the regions of it that reads return.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -13,36 +13,38 @@ use super::lazy_file::LazyFile;
 use crate::disk::{Disk, DiskFile, OpenMode, Patience, ReadAt, Residency, read_full_at};
 use crate::quarantine::{Quarantine, Quarantined};
 
-/// A segment's file of batches, and what is known of its bytes.
+/// A segment's log file and the verification state of its contents.
 pub struct SegmentFile {
     pub(super) file: LazyFile,
     pub(crate) checked: CheckedUnits,
     pub(crate) quarantine: Quarantine,
-    /// What lies below was read past the page cache, or skipped by who read what is above.
+    /// Everything below this position has been read with direct I/O, or was skipped by a reader of later
+    /// data.
     past_cache_end: AtomicU32,
 }
 
-/// A range of one segment's file: whole batches from its start; the last may be cut.
+/// A byte range in a segment file. It starts at a batch boundary, but the last batch may be incomplete.
 #[derive(Clone)]
 pub struct FileRegion {
-    /// Whose bytes they are.
+    /// The segment file that contains the region.
     pub file: Arc<SegmentFile>,
-    /// The file, open for as long as the region lives.
+    /// Keeps the file open for the lifetime of the region.
     pub(crate) handle: Arc<dyn DiskFile>,
-    /// Where the search for the first batch began: from here on headers were believed.
+    /// The position at which the search for the first batch started. The search trusted the headers from here
+    /// on.
     pub(crate) searched_from: u32,
-    /// Where the first batch begins.
+    /// The position of the first batch.
     pub position: u64,
-    /// How many bytes; 0 if the first batch does not fit what the reader allowed.
+    /// The length of the region, or 0 if the first batch exceeds the reader's size limit.
     pub len_bytes: u32,
-    /// Base offset of the segment.
+    /// The base offset of the segment.
     pub segment_base: Offset,
-    /// Base offset of the first batch, at or below the offset asked for.
+    /// The base offset of the first batch, which is at or below the requested offset.
     pub base_offset: Offset,
 }
 
-/// A segment's file for who looks at its batches. From where it finds it cold, all of it counts as unchecked: the
-/// kernel reads ahead, and nobody looked at what comes with that.
+/// Reads batches from a segment file. When a read misses the page cache, the rest of the file from that
+/// position is marked as unchecked, because kernel readahead loads data that has not been verified.
 pub(crate) struct SegmentReader<'a> {
     pub(super) file: &'a SegmentFile,
     pub(super) handle: Arc<dyn DiskFile>,
@@ -67,12 +69,13 @@ impl ReadAt for SegmentReader<'_> {
 }
 
 impl SegmentFile {
-    /// A file whose bytes nobody has looked at.
+    /// Creates a `SegmentFile` whose contents are all unchecked.
     pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         Self::with(LazyFile::new(disk, path, OpenMode::Write), CheckedUnits::of_foreign())
     }
 
-    /// An open file that will grow, with `size_bytes` from an earlier process.
+    /// Wraps an open file that will be appended to. Its first `size_bytes` were written by an earlier
+    /// process.
     pub(crate) fn growing(
         disk: Arc<dyn Disk>,
         path: PathBuf,
@@ -87,24 +90,25 @@ impl SegmentFile {
         Self { file, checked, quarantine: Quarantine::default(), past_cache_end: AtomicU32::new(0) }
     }
 
-    /// Its name when it was published; it may have another since.
+    /// Returns the path that the file had when it was published. It may have been renamed since.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.file.path()
     }
 
-    /// The open file.
+    /// Returns a handle to the file, opening it if necessary.
     pub fn get(&self) -> io::Result<Arc<dyn DiskFile>> {
         self.file.get()
     }
 
-    /// What of it was found corrupt.
+    /// Returns the ranges of the file that were found to be corrupt.
     #[must_use]
     pub fn quarantined(&self) -> Vec<Quarantined> {
         self.quarantine.ranges().map_or_else(Vec::new, |ranges| ranges.to_vec())
     }
 
-    /// True if what ends here is read once more.
+    /// Returns whether direct reads have already reached `end`, which means that the data is being read
+    /// again.
     pub(crate) fn was_read_past_cache(&self, end: u32) -> bool {
         end <= self.past_cache_end.load(Ordering::Relaxed)
     }
@@ -113,12 +117,12 @@ impl SegmentFile {
         self.past_cache_end.fetch_max(end, Ordering::Relaxed);
     }
 
-    /// Closes the file until somebody needs it; only if it is not dirty.
+    /// Closes the file until its next use. The file must not be dirty.
     pub(crate) fn close(&self) {
         self.file.close();
     }
 
-    /// Closes the file if nobody asked for it since the last call; only if it is not dirty.
+    /// Closes the file if it has not been used since the last call. The file must not be dirty.
     pub(crate) fn close_if_idle(&self) {
         self.file.close_if_idle();
     }
@@ -131,49 +135,53 @@ impl std::fmt::Debug for FileRegion {
 }
 
 impl FileRegion {
-    /// Reads at most `buf.len()` bytes; 0 at the end of the file.
+    /// Reads at most `buf.len()` bytes. Returns 0 at the end of the file.
     pub fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         self.handle.read_at(buf, position)
     }
 
-    /// The descriptor for sendfile; `None` where there is no real file.
+    /// Returns the file descriptor for `sendfile`, or `None` if the file is not a real file.
     #[must_use]
     pub fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.handle.fd()
     }
 
-    /// Whether reading the region would go to the device.
+    /// Returns whether the region is in the page cache or must be read from the device.
     #[must_use]
     pub fn residency(&self) -> Residency {
         self.handle.residency(self.position, u64::from(self.len_bytes))
     }
 
-    /// True if this process wrote or checked all of it and nobody saw it cold since.
+    /// Returns whether this process wrote or verified the entire region, and no reader has found it cold
+    /// since.
     #[must_use]
     pub fn is_checked(&self) -> bool {
         let (start, end) = self.looked_at();
         self.file.checked.covers(start, end)
     }
 
-    /// The region lies cold: what it holds must be checked when it has been read.
+    /// Marks the region as unchecked because it is cold. Its contents must be verified after they are read.
     pub fn forget_checked(&self) {
         let (start, end) = self.looked_at();
         self.file.checked.clear(units_of(start, end));
     }
 
-    /// The bytes whose content decides what a reader of the region is told.
+    /// Returns the byte range that the read result depends on: the region and the headers scanned to find it.
     pub(crate) fn looked_at(&self) -> (u32, u32) {
         let end = u32::try_from(self.position + u64::from(self.len_bytes)).unwrap_or(u32::MAX);
         (self.searched_from, end)
     }
 
-    /// Reads the whole region: for readers that cannot send the file itself.
+    /// Reads the entire region into memory, for callers that cannot use `sendfile`.
     pub fn read(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.len_bytes as usize];
         let count = read_full_at(&*self.handle, &mut bytes, self.position)?;
-        // A file that somebody cut must not read as zeros.
+        // If the file was truncated, the missing bytes must not be returned as zeros.
         if count < bytes.len() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the segment ends before the region"));
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "segment file ends before the end of the region",
+            ));
         }
         Ok(bytes)
     }

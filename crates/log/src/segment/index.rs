@@ -1,14 +1,15 @@
-//! The offset index and the time index of one segment, in Kafka's file formats.
+//! The offset index and the time index of a segment, in Kafka's file formats.
 //!
-//! `.index`: 8-byte entries, offset relative to the segment's base and position of the
-//! batch whose *last* offset it is. `.timeindex`: 12-byte entries, largest timestamp so far
-//! and the relative last offset of the batch that has it. All big endian.
+//! An `.index` file has 8-byte entries: the *last* offset of a batch, relative to the segment's base offset,
+//! and the position of that batch. A `.timeindex` file has 12-byte entries: the largest timestamp so far, and
+//! the relative last offset of the batch that contains it. All fields are big-endian.
 //!
-//! The active segment's indexes live in memory; a closed segment's are searched in their files with a few small reads
-//! and cost nothing before. Nothing is memory-mapped.
+//! The active segment keeps its indexes in memory. A closed segment's indexes are searched in their files
+//! with a few small reads, and cost nothing until then. Nothing is memory-mapped.
 //!
-//! **Invariants:** an index only proposes a place, the walk over batches decides (`log/tests/damaged_files.rs`); both
-//! kinds only ever grow upwards, so whatever does not rise (the zero tail that a killed Kafka leaves) ends the index.
+//! **Invariants:** an index entry is only a hint, and the scan over the batches determines the result (see
+//! `log/tests/damaged_files.rs`). Entries in both indexes are strictly increasing, so the first entry that is
+//! not ends the index. An example is the zero-filled tail that Kafka leaves when it is killed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,39 +19,39 @@ use super::append_only::AppendOnly;
 use super::lazy_file::LazyFile;
 use crate::disk::{Disk, OpenMode, Patience, Patient, read_full_at};
 
-/// Bytes of one `.index` entry.
+/// The size of an `.index` entry.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
-/// Bytes of one `.timeindex` entry.
+/// The size of a `.timeindex` entry.
 pub const TIME_ENTRY_BYTES: usize = 12;
-/// A search in a file ends by reading a window of at most so many entries.
+/// The binary search in a file ends with a single read of at most this many entries.
 const WINDOW_ENTRIES: u64 = 256;
 
-/// One line of an offset index.
+/// An entry in an offset index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OffsetEntry {
-    /// Last offset of a batch, counted from the segment's base.
+    /// The last offset of a batch, relative to the segment's base offset.
     pub relative_offset: u32,
-    /// Where that batch begins.
+    /// The position of that batch in the segment file.
     pub position: u32,
 }
 
-/// One line of a time index.
+/// An entry in a time index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeEntry {
-    /// The largest timestamp up to that batch.
+    /// The largest timestamp in the segment up to and including the batch.
     pub timestamp: i64,
-    /// Last offset of the batch that has it, counted from the segment's base.
+    /// The last offset of the batch that contains the timestamp, relative to the segment's base offset.
     pub relative_offset: u32,
 }
 
-/// An entry of either index: what one list or file of them needs to know.
+/// The operations that both kinds of index entry support.
 pub(crate) trait IndexEntry: Copy {
     const BYTES: usize;
     fn decode(bytes: &[u8]) -> Self;
     fn encode(&self, out: &mut Vec<u8>);
-    /// True if `next` may follow `self`.
+    /// Returns whether `next` is a valid successor of `self`.
     fn rises_to(&self, next: &Self) -> bool;
-    /// True for what no index begins with: the first entry of a file of zeros.
+    /// Returns whether all fields are zero, as in a zero-filled file.
     fn is_zero(&self) -> bool;
 }
 
@@ -79,7 +80,7 @@ impl IndexEntry for TimeEntry {
     const BYTES: usize = TIME_ENTRY_BYTES;
 
     fn decode(bytes: &[u8]) -> Self {
-        let timestamp = i64::from_be_bytes(bytes[..8].try_into().expect("eight bytes"));
+        let timestamp = i64::from_be_bytes(bytes[..8].try_into().expect("slice should be eight bytes long"));
         Self { timestamp, relative_offset: u32_at(bytes, 8) }
     }
 
@@ -97,7 +98,7 @@ impl IndexEntry for TimeEntry {
     }
 }
 
-/// The entries of an index file as far as they rise; the rest of the file is not an index.
+/// Decodes entries from an index file for as long as they increase. The rest of the file is ignored.
 pub(crate) fn decode_rising<E: IndexEntry>(bytes: &[u8]) -> Vec<E> {
     let mut entries: Vec<E> = Vec::new();
     let mut chunks = bytes.chunks_exact(E::BYTES).map(E::decode).peekable();
@@ -114,13 +115,13 @@ pub(crate) fn decode_rising<E: IndexEntry>(bytes: &[u8]) -> Vec<E> {
     entries
 }
 
-/// The offset index of a segment, wherever it lives.
+/// The offset index of a segment, in memory or in a file.
 pub(crate) enum OffsetIndex {
     Memory(Box<AppendOnly>),
     File(IndexFile),
 }
 
-/// The time index of a segment, wherever it lives.
+/// The time index of a segment, in memory or in a file.
 pub(crate) enum TimeIndex {
     Memory { timestamps: Box<AppendOnly>, offsets: Box<AppendOnly> },
     File(IndexFile),
@@ -133,7 +134,7 @@ impl OffsetIndex {
         Self::Memory(Box::new(list))
     }
 
-    /// The last entry at or below `relative_offset`.
+    /// Returns the last entry at or below `relative_offset`.
     pub(crate) fn floor(&self, relative_offset: u32, patience: Patience) -> io::Result<Option<OffsetEntry>> {
         match self {
             Self::Memory(list) => {
@@ -147,7 +148,7 @@ impl OffsetIndex {
         }
     }
 
-    /// The last entry whose batch begins at or below `position`.
+    /// Returns the last entry whose batch starts at or below `position`.
     pub(crate) fn floor_by_position(
         &self,
         position: u32,
@@ -169,14 +170,14 @@ impl OffsetIndex {
         }
     }
 
-    /// Closes its file if nobody searched it since the last call.
+    /// Closes the index file if it has not been searched since the last call.
     pub(crate) fn close_if_idle(&self) {
         if let Self::File(file) = self {
             file.0.close_if_idle();
         }
     }
 
-    /// The entries from `first` on; of an index in memory.
+    /// Returns the entries from index `first` onwards. Returns nothing unless the index is in memory.
     pub(crate) fn entries_from(&self, first: usize) -> Vec<OffsetEntry> {
         match self {
             Self::Memory(list) => (first..list.len()).map(|index| unpack(list.get(index))).collect(),
@@ -192,7 +193,7 @@ impl TimeIndex {
         index
     }
 
-    /// The last entry whose timestamp is at or below `timestamp`.
+    /// Returns the last entry whose timestamp is at or below `timestamp`.
     pub(crate) fn floor(&self, timestamp: i64) -> io::Result<Option<TimeEntry>> {
         match self {
             Self::Memory { timestamps, offsets } => {
@@ -205,7 +206,7 @@ impl TimeIndex {
         }
     }
 
-    /// Closes its file if nobody searched it since the last call.
+    /// Closes the index file if it has not been searched since the last call.
     pub(crate) fn close_if_idle(&self) {
         if let Self::File(file) = self {
             file.0.close_if_idle();
@@ -224,7 +225,7 @@ impl TimeIndex {
     pub(crate) fn push(&self, entry: TimeEntry) {
         match self {
             Self::Memory { timestamps, offsets } => {
-                // A reader counts the offsets, so the timestamp must be there before.
+                // Readers use the length of `offsets`, so the timestamp must be pushed first.
                 timestamps.push(entry.timestamp as u64);
                 offsets.push(u64::from(entry.relative_offset));
             }
@@ -247,12 +248,12 @@ impl TimeIndex {
                 timestamp: timestamps.get(index) as i64,
                 relative_offset: offsets.get(index) as u32,
             },
-            Self::File(_) => unreachable!("asked of an index in memory only"),
+            Self::File(_) => unreachable!("only called on an in-memory index"),
         }
     }
 }
 
-/// An index that lies in its file; opened when it is searched.
+/// An index stored in a file, which is opened on demand.
 pub(crate) struct IndexFile(LazyFile);
 
 impl IndexFile {
@@ -260,8 +261,8 @@ impl IndexFile {
         Self(LazyFile::new(disk, path, OpenMode::Read))
     }
 
-    /// The last entry for which `is_before` holds, which holds for a prefix of the entries.
-    /// A zero tail counts as behind everything.
+    /// Returns the last entry that satisfies `is_before`, which must hold for a prefix of the entries. A
+    /// zero-filled tail sorts after all entries.
     fn last_before<E: IndexEntry>(
         &self,
         is_before: impl Fn(&E) -> bool,
@@ -269,14 +270,15 @@ impl IndexFile {
     ) -> io::Result<Option<E>> {
         let file = match self.0.get_as(patience) {
             Ok(file) => file,
-            // Without an index the walk begins at the segment's start.
+            // Without an index, the scan starts at the beginning of the segment.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
         let len_bytes = file.len()?;
         let file = Patient(&*file, patience);
         let holds = |index: u64, entry: &E| (index == 0 || !entry.is_zero()) && is_before(entry);
-        let (mut low, mut high) = (0, len_bytes / E::BYTES as u64);
+        let mut low = 0;
+        let mut high = len_bytes / E::BYTES as u64;
         let mut one = [0; TIME_ENTRY_BYTES];
         let one = &mut one[..E::BYTES];
         while high - low > WINDOW_ENTRIES {
@@ -304,7 +306,7 @@ impl IndexFile {
     }
 }
 
-/// Writes entries behind those that the file already has.
+/// Writes `entries` after the `written` entries that the file already contains.
 pub(crate) fn write_entries<E: IndexEntry>(
     disk: &dyn Disk,
     path: &Path,
@@ -329,7 +331,7 @@ fn unpack(packed: u64) -> OffsetEntry {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+    u32::from_be_bytes(bytes[at..at + 4].try_into().expect("slice should be four bytes long"))
 }
 
 #[cfg(test)]
@@ -353,12 +355,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
         #[test]
-        fn memory_file_and_a_plain_search_agree(
+        fn memory_and_file_lookups_match_a_linear_search(
             entries in rising(),
             zeros in 0usize..3000,
-            asked in proptest::collection::vec(0u32..100_000, 1..20),
+            targets in proptest::collection::vec(0u32..100_000, 1..20),
         ) {
-            // Eight zeros alone are an entry.
+            // A file of exactly eight zero bytes is one valid entry.
             prop_assume!(!entries.is_empty() || zeros != 1);
             let disk = MemoryDisk::new();
             let path = Path::new("/x.index");
@@ -366,7 +368,7 @@ mod tests {
             disk.tamper(path, |bytes| bytes.extend(std::iter::repeat_n(0, zeros * 8))).unwrap();
             let memory = OffsetIndex::in_memory(&entries);
             let file = OffsetIndex::File(IndexFile::new(Arc::new(disk.clone()), path.to_owned()));
-            for offset in asked {
+            for offset in targets {
                 let naive = entries.iter().rev().find(|e| e.relative_offset <= offset).copied();
                 prop_assert_eq!(memory.floor(offset, Patience::Waits).unwrap(), naive);
                 prop_assert_eq!(file.floor(offset, Patience::Waits).unwrap().filter(|e| !e.is_zero()), naive);
@@ -379,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_kafkas() {
+    fn entry_encoding_matches_kafka() {
         let mut bytes = Vec::new();
         OffsetEntry { relative_offset: 5, position: 4100 }.encode(&mut bytes);
         assert_eq!(bytes, [0, 0, 0, 5, 0, 0, 0x10, 4]);
@@ -389,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_index_finds_its_floor_and_ends_at_zeros() {
+    fn time_index_finds_floor_entry_and_ignores_zero_tail() {
         let entries = [(0i64, 0u32), (5, 3), (9, 7)]
             .map(|(timestamp, relative_offset)| TimeEntry { timestamp, relative_offset });
         let index = TimeIndex::in_memory(&entries);

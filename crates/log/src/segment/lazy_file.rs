@@ -1,8 +1,8 @@
-//! A file that is opened when it is needed and closed when nobody needed it for a while.
+//! A file that is opened on demand and closed after it has been idle for a while.
 //!
-//! Who has the handle keeps the file open: closing only lets go of it here. What it
-//! deliberately does not know: whether the file is dirty. Its owner never lets go of a file
-//! before its bytes are durable, or a failed write-back might go unnoticed.
+//! Closing only drops the handle held here, so a caller that still has a handle keeps the file open.
+//! `LazyFile` deliberately does not track whether the file is dirty. Its owner must not close the file before
+//! the data is durable, or a failed write-back could go unnoticed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ pub(crate) struct LazyFile {
     path: PathBuf,
     mode: OpenMode,
     opened: ArcSwapOption<Opened>,
-    /// Somebody asked for it since the last [`LazyFile::close_if_idle`].
+    /// Whether the file has been used since the last [`LazyFile::close_if_idle`].
     is_used: AtomicBool,
 }
 
@@ -38,7 +38,7 @@ impl LazyFile {
         &self.path
     }
 
-    /// What the disk says of its name, without opening it.
+    /// Returns the metadata for the path without opening the file.
     pub(crate) fn metadata(&self) -> io::Result<Metadata> {
         self.disk.metadata(&self.path)
     }
@@ -52,13 +52,17 @@ impl LazyFile {
         }
         let file = self.disk.open(&self.path, self.mode)?;
         let opened = Some(Arc::new(Opened(file)));
-        // Who opened it first wins: what was written through one handle is flushed through it.
+        // The first thread to open the file wins, so that data is flushed through the handle that wrote it.
         let before = self.opened.compare_and_swap(&None::<Arc<Opened>>, opened.clone());
-        let winner = before.as_ref().or(opened.as_ref()).expect("one of the two is there");
+        let winner = before
+            .as_ref()
+            .or(opened.as_ref())
+            .expect("either the existing handle or the new one should be present");
         Ok(Arc::clone(&winner.0))
     }
 
-    /// The same for who may not wait for the disk: opening may.
+    /// Like `get`, but fails with `WouldBlock` in non-blocking mode if the file is closed, because opening it
+    /// may block.
     pub(crate) fn get_as(&self, patience: Patience) -> io::Result<Arc<dyn DiskFile>> {
         if patience == Patience::OnlyMemory && self.opened.load().is_none() {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -66,12 +70,13 @@ impl LazyFile {
         self.get()
     }
 
-    /// Lets go of the file.
+    /// Drops the cached handle.
     pub(crate) fn close(&self) {
         self.opened.store(None);
     }
 
-    /// Lets go of the file unless somebody asked for it since the last call. True if it did.
+    /// Drops the cached handle unless the file has been used since the last call. Returns whether a handle
+    /// was dropped.
     pub(crate) fn close_if_idle(&self) -> bool {
         !self.is_used.swap(false, Ordering::Relaxed) && self.opened.swap(None).is_some()
     }
@@ -83,18 +88,18 @@ mod tests {
     use crate::disk::{MemoryDisk, write_all_at};
 
     #[test]
-    fn an_idle_file_is_let_go_and_a_handle_outlives_that() {
+    fn idle_file_is_closed_but_existing_handles_stay_valid() {
         let disk = Arc::new(MemoryDisk::new());
         let path = PathBuf::from("/f");
         write_all_at(&*disk.open(&path, OpenMode::Create).unwrap(), b"abc", 0).unwrap();
         let file = LazyFile::new(disk.clone(), path.clone(), OpenMode::Read);
-        assert!(!file.close_if_idle(), "it was never open");
+        assert!(!file.close_if_idle(), "the file was never opened");
         let refused = file.get_as(Patience::OnlyMemory).err().unwrap();
         assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
         let handle = file.get_as(Patience::Waits).unwrap();
         assert!(file.get_as(Patience::OnlyMemory).is_ok());
         assert!(Arc::ptr_eq(&handle, &file.get().unwrap()));
-        assert!(!file.close_if_idle(), "it was just used");
+        assert!(!file.close_if_idle(), "the file was just used");
         assert!(file.close_if_idle());
         assert_eq!(handle.len().unwrap(), 3);
         assert!(!Arc::ptr_eq(&handle, &file.get().unwrap()));

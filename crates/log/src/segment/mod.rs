@@ -1,13 +1,13 @@
-//! One segment: a file of batches and its indexes, as readers see it.
+//! A reader's view of one segment: a file of batches and its indexes.
 //!
-//! Immutable but for growth: the active segment's size, indexes and largest timestamp rise
-//! while readers use them. Whatever takes something away (roll, truncation, swap) publishes
-//! another [`Segment`]; two of them are the same only by pointer.
+//! A segment is immutable except for appends: the size, indexes and largest timestamp of the active segment
+//! grow while readers use them. Any operation that removes something (a roll, a truncation or a cleaner swap)
+//! publishes a new [`Segment`], so segments are compared by pointer.
 //!
-//! Files are opened when they are needed and closed when nobody needed them for a while
-//! (`lazy_file`). **Invariant:** bytes below the size are whole batches and never change;
-//! where the disk changed them all the same, [`crate::read`] finds it and the range is
-//! quarantined.
+//! Files are opened on demand and closed after they have been idle for a while (see `lazy_file`).
+//!
+//! **Invariant:** the bytes below the segment's size are complete batches and never change. If the disk
+//! corrupts them anyway, [`crate::read`] detects it and the range is quarantined.
 
 mod append_only;
 mod checked;
@@ -41,10 +41,10 @@ pub(crate) use index::{
 pub use transaction_index::AbortedTransaction;
 pub(crate) use transaction_index::TransactionIndex;
 
-/// The largest timestamp of a closed segment that nobody has looked up yet.
+/// Sentinel for a closed segment whose largest timestamp has not been looked up yet.
 const TIMESTAMP_UNKNOWN: i64 = i64::MIN;
 
-/// A segment as readers see it.
+/// A reader's view of one log segment.
 pub struct Segment {
     base_offset: Offset,
     file: Arc<SegmentFile>,
@@ -53,13 +53,13 @@ pub struct Segment {
     pub(crate) offset_index: OffsetIndex,
     pub(crate) time_index: TimeIndex,
     pub(crate) transactions: Arc<TransactionIndex>,
-    /// True if the cleaner made it, below every limit of readers: a limit in it is from the
-    /// segments that it replaced and means all of it.
+    /// Whether the cleaner wrote this segment. A cleaned segment is below every read limit, so a limit that
+    /// points into it refers to the segments that it replaced and covers the entire segment.
     is_cleaned: bool,
 }
 
 impl Segment {
-    /// A segment that nothing is appended to: its indexes are searched in their files.
+    /// Creates a closed segment, which receives no appends. Index lookups read the index files.
     pub(crate) fn closed(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -80,7 +80,7 @@ impl Segment {
         }
     }
 
-    /// A segment that grows: its indexes are in memory.
+    /// Creates an active segment, which keeps its indexes in memory.
     pub(crate) fn active(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -102,7 +102,7 @@ impl Segment {
         }
     }
 
-    /// This segment once it has stopped growing; it keeps the open file.
+    /// Returns a closed version of this segment that shares its open file.
     pub(crate) fn to_closed(&self, disk: &Arc<dyn Disk>, dir: &Path) -> Self {
         let file = Arc::clone(&self.file);
         let closed = Self::closed(disk, dir, file, self.base_offset, self.size_bytes());
@@ -110,7 +110,8 @@ impl Segment {
         Self { transactions: Arc::clone(&self.transactions), is_cleaned: self.is_cleaned, ..closed }
     }
 
-    /// A segment that the cleaner writes: all in memory until its files have their names.
+    /// Creates an output segment for the cleaner. Its indexes stay in memory until its files have their final
+    /// names.
     pub(crate) fn cleaned(disk: &Arc<dyn Disk>, dir: &Path, file: Arc<SegmentFile>, base: Offset) -> Self {
         let indexes = (OffsetIndex::in_memory(&[]), TimeIndex::in_memory(&[]));
         Self { is_cleaned: true, ..Self::active(disk, dir, file, base, 0, indexes, -1) }
@@ -121,39 +122,39 @@ impl Segment {
         Arc::new(TransactionIndex::new(Arc::clone(disk), path))
     }
 
-    /// The offset its name gives, at or below its first record's.
+    /// Returns the offset in the segment's file name, which is at or below the offset of its first record.
     #[must_use]
     pub fn base_offset(&self) -> Offset {
         self.base_offset
     }
 
-    /// The file of batches.
+    /// Returns the file that holds the batches.
     #[must_use]
     pub fn file(&self) -> &Arc<SegmentFile> {
         &self.file
     }
 
-    /// Bytes of whole batches in the file.
+    /// Returns the total size of the complete batches in the file.
     #[must_use]
     pub fn size_bytes(&self) -> u32 {
         self.size_bytes.load(Ordering::Acquire)
     }
 
-    /// The largest timestamp in the segment; -1 if no record has one.
+    /// Returns the largest timestamp in the segment, or -1 if no record has a timestamp.
     pub fn max_timestamp(&self) -> io::Result<i64> {
         let known = self.max_timestamp.load(Ordering::Acquire);
         if known != TIMESTAMP_UNKNOWN {
             return Ok(known);
         }
         let last = self.confirmed(self.time_index.last()?)?;
-        // The last entry of a whole index is the largest of all, and usually the last batch's.
+        // In a complete index, the last entry has the largest timestamp and usually refers to the last batch.
         let found = self.walked_max_timestamp(last)?;
         self.max_timestamp.store(found, Ordering::Release);
         Ok(found)
     }
 
-    /// What retention goes by: the largest timestamp, or when the file was last written if no
-    /// record has one. `None` if nobody knows.
+    /// Returns the timestamp that retention uses: the largest record timestamp, or the file's modification
+    /// time if no record has one. Returns `None` if neither is known.
     pub(crate) fn timestamp_for_age(&self) -> io::Result<Option<i64>> {
         let timestamp = self.max_timestamp()?;
         if timestamp >= 0 {
@@ -163,19 +164,19 @@ impl Segment {
         Ok((modified_ms > 0).then_some(modified_ms))
     }
 
-    /// An entry of the time index, if the batch that it names has its timestamp: the file may
-    /// hold anything.
+    /// Returns the time index entry only if the batch that it refers to has the same timestamp. The check is
+    /// needed because the index file may be corrupt.
     pub(crate) fn confirmed(&self, entry: Option<TimeEntry>) -> io::Result<Option<TimeEntry>> {
         let Some(entry) = entry else { return Ok(None) };
         let offset = Offset(self.base_offset.0 + i64::from(entry.relative_offset));
         match self.locate(offset, self.size_bytes()) {
-            Ok(found) => Ok(found.filter(|found| found.max_timestamp == entry.timestamp).map(|_| entry)),
+            Ok(batch) => Ok(batch.filter(|batch| batch.max_timestamp == entry.timestamp).map(|_| entry)),
             Err(WalkError::Io { source, .. }) => Err(source),
             Err(_) => Ok(None),
         }
     }
 
-    /// How far a reader that goes up to `up_to` may read it.
+    /// Returns the position in this segment at which a read limited by `up_to` must stop.
     pub(crate) fn limit_for(&self, up_to: LogPosition) -> u32 {
         match self.base_offset.cmp(&up_to.segment_base) {
             std::cmp::Ordering::Less => self.size_bytes(),
@@ -185,7 +186,7 @@ impl Segment {
         }
     }
 
-    /// What a reader is told where the system refuses.
+    /// Wraps an I/O error on this segment in a `ReadError`.
     pub(crate) fn read_error(&self, source: io::Error) -> ReadError {
         ReadError::Io { path: self.file.path().to_owned(), position: 0, source }
     }
@@ -195,7 +196,8 @@ impl Segment {
         self.size_bytes.store(size, Ordering::Release);
     }
 
-    /// Closes the files that nobody used since the last call; the batches only if they are durable.
+    /// Closes the files that have not been used since the last call. The log file is closed only if it is
+    /// durable.
     pub(crate) fn close_idle_files(&self, is_durable: bool) {
         if is_durable {
             self.file.close_if_idle();
@@ -204,17 +206,17 @@ impl Segment {
         self.time_index.close_if_idle();
     }
 
-    /// Only a segment that grows has its indexes in memory.
+    /// Returns whether the segment can still grow. Only such segments keep their indexes in memory.
     fn is_growing(&self) -> bool {
         matches!(self.offset_index, OffsetIndex::Memory(_))
     }
 
-    /// The first entry below `limit` whose last offset is at or above `from`.
+    /// Returns the first entry below `limit` whose last offset is at or above `from`.
     pub(crate) fn locate(&self, from: Offset, limit: u32) -> Result<Option<Entry>, WalkError> {
         Ok(self.search(from, limit, Patience::Waits)?.map(|(entry, _)| entry))
     }
 
-    /// The same, and where the search for it began.
+    /// Like `locate`, but also returns the position at which the search started.
     pub(crate) fn search(
         &self,
         from: Offset,
@@ -227,7 +229,8 @@ impl Segment {
             self.offset_index.floor(relative, patience).map_err(io)?.map_or(0, |entry| entry.position);
         if proposed > 0 && proposed < limit {
             match self.first_reaching(from, proposed, limit, patience) {
-                // The index led past the place: it is wrong, and only a proposal.
+                // The index pointed past the target, so it is wrong. It is only a hint; search from the
+                // start.
                 Ok(Some(entry)) if entry.position == proposed && entry.base_offset > from => {}
                 Ok(found) => return Ok(found.map(|entry| (entry, proposed))),
                 Err(error @ WalkError::Io { .. }) => return Err(error),
@@ -237,7 +240,7 @@ impl Segment {
         Ok(self.first_reaching(from, 0, limit, patience)?.map(|entry| (entry, 0)))
     }
 
-    /// A walk that steps over what is quarantined.
+    /// Returns a `Walk` that skips the quarantined ranges.
     pub(crate) fn walk<'a>(
         &self,
         file: &'a dyn ReadAt,
@@ -249,7 +252,7 @@ impl Segment {
         Walk::new(file, u64::from(start), u64::from(limit), buffer).skipping(ranges)
     }
 
-    /// The entry that begins at `position` or is the first behind it, below `limit`.
+    /// Returns the first entry below `limit` that starts at or after `position`.
     pub(crate) fn first_at_or_behind(
         &self,
         position: u32,
@@ -292,17 +295,19 @@ impl Segment {
         Ok(None)
     }
 
-    /// Its batches, for a look at them; `WouldBlock` if the file must be opened and the reader may not wait.
+    /// Returns a reader for the segment's batches. In non-blocking mode, fails with `WouldBlock` if the file
+    /// is not open.
     pub(crate) fn reader(&self, patience: Patience) -> io::Result<SegmentReader<'_>> {
         let handle = self.file.file.get_as(patience)?;
         Ok(SegmentReader { file: &self.file, handle, size_bytes: self.size_bytes(), patience })
     }
 
-    /// The same for who begins at `start`.
+    /// Like `reader`, for a caller that starts reading at `start`.
     fn reader_at(&self, start: u32, limit: u32, patience: Patience) -> io::Result<SegmentReader<'_>> {
         let reader = self.reader(patience)?;
         if patience == Patience::OnlyMemory && !self.is_growing() {
-            // A read that is refused has the device begin all the same, and that costs this thread more than to ask.
+            // A non-blocking read that fails still starts device I/O, which costs this thread more than a
+            // page cache residency check.
             let looked_at = u64::from(limit.saturating_sub(start)).min(LOOKUP_BUFFER_BYTES as u64);
             if reader.handle.residency(u64::from(start), looked_at) == Residency::Cold {
                 return Err(io::ErrorKind::WouldBlock.into());
@@ -311,7 +316,8 @@ impl Segment {
         Ok(reader)
     }
 
-    /// The largest timestamp from the batch of an entry on, which has the largest one before it.
+    /// Scans for the largest timestamp, starting at the batch of the time index entry `from`. That entry
+    /// already holds the largest timestamp of all earlier batches.
     fn walked_max_timestamp(&self, from: Option<TimeEntry>) -> io::Result<i64> {
         let relative = from.map_or(0, |entry| entry.relative_offset);
         let start = self.offset_index.floor(relative, Patience::Waits)?.map_or(0, |entry| entry.position);
@@ -325,7 +331,7 @@ impl Segment {
                 Ok(Some(entry)) => found = entry.max_timestamp.max(found),
                 Ok(None) => return Ok(found),
                 Err(WalkError::Io { source, .. }) => return Err(source),
-                // A wrong offset index led between batches.
+                // The offset index is wrong and did not point to a batch boundary.
                 Err(_) if start > 0 => return self.walked_max_timestamp(None),
                 Err(_) => return Err(io::ErrorKind::InvalidData.into()),
             }
