@@ -1,6 +1,7 @@
-//! From stores and Kafka's settings to those of rustls, for both ends.
+//! Builds rustls client and server configurations from key stores, trust stores and Kafka's settings.
 //!
-//! Sessions are never resumed: connections live long, and a trust store that changes then counts at once (T8).
+//! Session resumption is disabled. Connections are long-lived, so it would save little, and without it a
+//! change to the trust store takes effect immediately.
 
 use std::sync::Arc;
 
@@ -22,29 +23,29 @@ use rustls::{
 use crate::certificate::Certificate;
 use crate::stores::Store;
 
-/// A private key with its chain.
+/// A private key and its certificate chain.
 #[derive(Clone)]
 pub struct Identity {
     key: Arc<CertifiedKey>,
-    /// The first of the chain.
+    /// The leaf certificate of the chain.
     pub certificate: Certificate,
 }
 
 impl Identity {
-    /// The first key of `store` that has a certificate which counts at `now`.
+    /// Selects the first key in `store` that has a certificate that is valid at `now`.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Returns a message that says why there is no such key.
     pub fn of(store: &Store, now: WallMs) -> Result<Self, String> {
         let all: Vec<_> =
             store.certificates.iter().filter_map(|der| Some((der, Certificate::parse(der)?))).collect();
-        let mut why = "there is no private key in it".to_owned();
+        let mut why = "it contains no private key".to_owned();
         for key in &store.keys {
             let Ok(key) = aws_lc_rs::sign::any_supported_type(key) else {
-                "its key is none of RSA from 2048 bits on, ECDSA and Ed25519".clone_into(&mut why);
+                "its key is not RSA with at least 2048 bits, ECDSA or Ed25519".clone_into(&mut why);
                 continue;
             };
-            "its key and its certificates do not belong together".clone_into(&mut why);
+            "its key does not match any of its certificates".clone_into(&mut why);
             for own in
                 all.iter().filter(|(_, it)| key.public_key().is_some_and(|public| *public == *it.public_key))
             {
@@ -67,68 +68,73 @@ impl Identity {
         Err(why)
     }
 
-    /// Whether a signature takes about a millisecond (T11).
+    /// Returns whether signing is slow, which is the case for RSA keys, at about a millisecond per signature.
     #[must_use]
     pub fn is_slow(&self) -> bool {
         self.key.key.algorithm() == SignatureAlgorithm::RSA
     }
 }
 
-/// How a node shows its certificate to other nodes.
+/// The roles in which a node presents its certificate to other nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Roles<'a> {
-    /// They connect to it.
+    /// Whether other nodes connect to this node.
     pub is_server: bool,
-    /// The name that they check then.
+    /// The name that they verify when they connect.
     pub server_name: Option<&'a str>,
-    /// They ask for its certificate when it connects to them.
+    /// Whether other nodes request a client certificate when this node connects to them.
     pub is_client: bool,
 }
 
-/// Why a node with the same trust store would reject a certificate.
+/// The reason that a node with the same trust store would reject a certificate.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OwnCertificateError {
-    /// Only the other nodes' trust stores can tell.
+    /// The certificate is self-signed, so its validity depends on the other nodes' trust stores.
     #[error(
-        "the certificate is self-signed and not in this node's trust store; those of the other nodes must have it"
+        "the certificate is self-signed and not in this node's trust store; the trust stores of the \
+         other nodes must contain it"
     )]
     SelfSigned,
-    /// OpenSSL makes version 1 when a certificate has no extensions.
+    /// The certificate is not version 3. OpenSSL creates version 1 certificates if there are no extensions.
     #[error("it is not X.509 version 3; issue it again with an extension such as subjectAltName")]
     Version,
     /// The chain does not lead to a trusted certificate.
     #[error(
-        "no authority in the trust store has signed it; add the authority there, or intermediates to the key store"
+        "no authority in the trust store has signed it; add the authority to the trust store, or add \
+         the intermediate certificates to the key store"
     )]
     Authority,
-    /// With the name that is missing.
-    #[error("it is not valid for {0}, by which they connect; add that name to its subjectAltName")]
+    /// The certificate is not valid for the given name.
+    #[error(
+        "it is not valid for {0}, the name that other nodes connect to; add that name to its subjectAltName"
+    )]
     Name(String),
-    /// With the usage that is missing.
+    /// The certificate lacks the given extended key usage.
     #[error("its extendedKeyUsage lacks {0}")]
     Usage(&'static str),
-    /// Any other reason, in the words of rustls.
+    /// Any other reason, with the message from rustls.
     #[error("{0}")]
     Other(String),
 }
 
-/// The versions and cipher suites that may be used.
+/// The enabled TLS versions and cipher suites.
 pub struct Ciphers {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
 }
 
 impl Ciphers {
-    /// By `ssl.enabled.protocols` and `ssl.cipher.suites`; an empty list is all that there is (T1).
+    /// Creates the settings from `ssl.enabled.protocols` and `ssl.cipher.suites`. An empty list enables
+    /// everything that is supported.
     ///
     /// # Errors
-    /// The key that is wrong, and why.
+    /// Returns the invalid config key and the reason.
     pub fn new(protocols: &[String], suites: &[String]) -> Result<Self, (&'static str, String)> {
         let versions = protocols.iter().map(|name| match name.as_str() {
             "TLSv1.2" => Ok(&version::TLS12),
             "TLSv1.3" => Ok(&version::TLS13),
             other => {
-                Err(("ssl.enabled.protocols", format!("{other} is not served; allowed: TLSv1.2, TLSv1.3")))
+                Err(("ssl.enabled.protocols", format!("{other} is not supported; allowed: TLSv1.2, TLSv1.3")))
             }
         });
         let mut versions = versions.collect::<Result<Vec<_>, _>>()?;
@@ -145,16 +151,17 @@ impl Ciphers {
         if versions.is_empty() {
             return Err((
                 "ssl.cipher.suites",
-                format!("names none that is served; allowed: {}", known.join(", ")),
+                format!("lists no supported cipher suite; allowed: {}", known.join(", ")),
             ));
         }
         Ok(Self { provider: Arc::new(provider), versions })
     }
 
-    /// For a listener, which asks clients for certificates if it has a `trust` for them; with whether it insists.
+    /// Builds the configuration for a listener. If `trust` is given, the listener requests client
+    /// certificates and verifies them against that store. The flag says whether a certificate is required.
     ///
     /// # Errors
-    /// The trust store has nothing that can be used.
+    /// Returns an error if the trust store has no usable certificate.
     pub fn server(
         &self,
         identity: &Identity,
@@ -167,14 +174,16 @@ impl Ciphers {
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key.clone())));
-        (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
 
-    /// For who connects (T12).
+    /// Builds the configuration for outgoing connections. If `checks_name` is true, the server's certificate
+    /// must match its host name.
     ///
     /// # Errors
-    /// The trust store has nothing that can be used.
+    /// Returns an error if the trust store has no usable certificate.
     pub fn client(
         &self,
         identity: Option<&Identity>,
@@ -197,7 +206,7 @@ impl Ciphers {
     /// Verifies a node's own certificate as a node with the same trust store would.
     ///
     /// # Errors
-    /// [`OwnCertificateError`].
+    /// Returns an [`OwnCertificateError`] if such a node would reject the certificate.
     pub fn verify_own(
         &self,
         own: &Identity,
@@ -256,15 +265,17 @@ impl Ciphers {
     }
 }
 
-/// The checks of the web's PKI, and what Java adds: a certificate that the store itself has needs no authority, and one
-/// without alternative names counts for its common name.
+/// A certificate verifier that applies the WebPKI checks with Java's two additions. A certificate that is
+/// itself in the trust store needs no authority, and a certificate without alternative names is valid for its
+/// common name.
 #[derive(Debug)]
 struct Trust {
     of_clients: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
     listed: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
-    /// A client must have a certificate; a server's must have its name.
+    /// When verifying clients, whether a certificate is required. When verifying servers, whether the host
+    /// name must match.
     is_strict: bool,
 }
 
@@ -276,25 +287,26 @@ impl Trust {
     }
 }
 
-/// That the other end has the certificate's key is checked alike for both.
+/// Implements the handshake signature checks, which prove that the peer holds the certificate's key. They are
+/// the same for clients and servers.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
-            of: &CertificateDer<'_>,
+            certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, of, signature, &self.algorithms)
+            verify_tls12_signature(message, certificate, signature, &self.algorithms)
         }
 
         fn verify_tls13_signature(
             &self,
             message: &[u8],
-            of: &CertificateDer<'_>,
+            certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, of, signature, &self.algorithms)
+            verify_tls13_signature(message, certificate, signature, &self.algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -359,10 +371,11 @@ mod tests {
     use crate::authority;
 
     #[test]
-    fn a_node_finds_out_that_others_will_reject_its_certificate() {
+    fn a_node_detects_that_other_nodes_would_reject_its_certificate() {
         let read = |pem: &str| Store::read(pem.as_bytes(), None, Some("")).unwrap();
         let now = WallMs(1_800_000_000_000);
-        let [(key, ours), (_, other)] = [(); 2].map(|()| authority::found(now).unwrap());
+        let (key, ours) = authority::found(now).unwrap();
+        let (_, other) = authority::found(now).unwrap();
         let issued = authority::issue(&key, "b", vec!["a".to_owned()], now).unwrap();
         let verified = |own: &str, trusted: &str, server_name| {
             let roles = Roles { is_server: true, server_name, is_client: false };
@@ -381,10 +394,11 @@ mod tests {
     }
 
     #[test]
-    fn t12_another_node_needs_the_authority_its_name_and_its_dates() {
+    fn a_server_certificate_needs_a_trusted_authority_a_matching_name_and_valid_dates() {
         let read = |pem: &str| Store::read(pem.as_bytes(), None, None).unwrap();
         let issued_at = WallMs(1_800_000_000_000);
-        let [(key, ours), (_, other)] = [(); 2].map(|()| authority::found(issued_at).unwrap());
+        let (key, ours) = authority::found(issued_at).unwrap();
+        let (_, other) = authority::found(issued_at).unwrap();
         let node = authority::issue(&key, "b", vec!["a".to_owned()], issued_at).unwrap();
         let passes = |trusted: &str, name: &str, checks_name, days: u64| {
             let trust = Ciphers::new(&[], &[]).unwrap().trust(&read(trusted), checks_name).unwrap();
