@@ -1,4 +1,6 @@
-//! Deleting: first softly, which leaves a schema to those who ask by its id; then for good.
+//! Deletion of subjects, versions and contexts.
+//!
+//! A schema is first soft-deleted, which keeps it readable by id. Only then can it be deleted permanently.
 
 use serde_json::{Value, json};
 
@@ -10,15 +12,20 @@ use crate::names::DEFAULT_CONTEXT;
 
 impl State {
     pub fn delete_subject(&self, subject: &str, is_permanent: bool) -> Result<Decision> {
-        let (all, live) =
-            (self.subject(subject, Shown::All)?, Vec::from_iter(self.versions(subject, Shown::Live)));
+        let all = self.subject(subject, Shown::All)?;
+        let live = Vec::from_iter(self.versions(subject, Shown::Live));
         let gone = match (is_permanent, live.is_empty()) {
             (true, false) => {
-                refuse!(SubjectNotSoftDeleted, "delete subject '{subject}' without permanent=true first")
+                refuse!(
+                    SubjectNotSoftDeleted,
+                    "subject '{subject}' must be soft-deleted first; repeat the request without \
+                     permanent=true"
+                )
             }
             (false, true) => refuse!(
                 SubjectSoftDeleted,
-                "subject '{subject}' is deleted already; permanent=true removes it"
+                "subject '{subject}' is already soft-deleted; use permanent=true to delete it \
+                 permanently"
             ),
             (true, true) => &all,
             (false, false) => &live,
@@ -29,7 +36,8 @@ impl State {
         if is_permanent {
             records.extend(self.removal(subject, gone));
         } else {
-            // Over those that are deleted already, too: it takes the place of the record that says so.
+            // Cover the versions that are already deleted too, because this record replaces the one that
+            // deleted them.
             let value = json!({ "subject": subject, "version": all.last().map(|it| it.number) });
             records.push(self.put(&Key::DeleteSubject(subject.to_owned()), &value));
         }
@@ -41,9 +49,15 @@ impl State {
         let version = self.version(subject, wanted, shown)?;
         let it = format!("version {} of '{subject}'", version.number);
         match (is_permanent, version.is_deleted) {
-            (true, false) => refuse!(VersionNotSoftDeleted, "delete {it} without permanent=true first"),
+            (true, false) => refuse!(
+                VersionNotSoftDeleted,
+                "{it} must be soft-deleted first; repeat the request without permanent=true"
+            ),
             (false, true) => {
-                refuse!(VersionSoftDeleted, "{it} is deleted already; permanent=true removes it")
+                refuse!(
+                    VersionSoftDeleted,
+                    "{it} is already soft-deleted; use permanent=true to delete it permanently"
+                )
             }
             _ => self.check_writable(subject)?,
         }
@@ -52,14 +66,16 @@ impl State {
         if is_permanent {
             records.extend(self.removal(subject, &[version]));
         } else {
-            let mut value: Value = serde_json::from_str(&version.written).expect("`apply` has printed it");
-            (value["schema"], value["deleted"]) = ((*version.content().text).into(), true.into());
+            let mut value: Value =
+                serde_json::from_str(&version.written).expect("`apply` serialized this JSON");
+            value["schema"] = (*version.content().text).into();
+            value["deleted"] = true.into();
             records.push(self.put(&version.key(), &value));
         }
         Ok(Decision { records, answer: version.number.into() })
     }
 
-    /// Removes a context from the list of contexts. Its config and mode stay, as in Confluent's registry.
+    /// Removes a context from the list of contexts. Its config and mode are kept, as in Confluent's registry.
     pub fn delete_context(&self, context: &str) -> Result<Decision> {
         if context == DEFAULT_CONTEXT {
             refuse!(NotPermitted, "the default context cannot be deleted");
@@ -67,14 +83,16 @@ impl State {
         if self.all().any(|version| version.context() == context) {
             refuse!(
                 ContextNotEmpty,
-                "the context '{context}' has subjects; delete them with permanent=true first"
+                "the context '{context}' still has subjects; delete them with permanent=true first"
             );
         }
         Ok(Decision { records: self.tombstones(&Key::Context(context.to_owned())), answer: Value::Null })
     }
 
-    /// A void schema is void by the order of records. Where those of these versions are replaced, compaction would
-    /// bring it to life: so it goes first.
+    /// Returns tombstones for the ignored schemas that share a subject or an id with `versions`.
+    ///
+    /// A schema record is ignored only because of other records in the topic. If the records of these
+    /// versions are replaced, compaction would make the ignored schema valid, so it must be deleted first.
     pub(super) fn sweep(&self, versions: &[&Version]) -> Vec<Record> {
         let near = self
             .void
@@ -90,13 +108,16 @@ impl State {
         records
     }
 
-    /// What is deleted softly is still read by its id, so what it refers to may go softly, but not for good.
+    /// Fails if a remaining version references `version`.
+    ///
+    /// A soft-deleted schema can still be read by id, so a version that it references may be soft-deleted but
+    /// not permanently deleted.
     fn check_unused(&self, version: &Version, stays: impl Fn(&Version) -> bool) -> Result<()> {
         match self.referrers(version).find(|it| stays(it) && (version.is_deleted || !it.is_deleted)) {
             None => Ok(()),
             Some(user) => refuse!(
                 Referenced,
-                "the schema with the id {} refers to version {} of '{}'",
+                "the schema with id {} references version {} of '{}'",
                 user.id,
                 version.number,
                 version.subject

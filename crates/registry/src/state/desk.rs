@@ -1,4 +1,4 @@
-//! What a decision is made with: one state, and its schemas parsed with all that they refer to.
+//! Parses the schemas of one state, together with everything that they reference, and caches the results.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,37 +13,41 @@ use super::subjects::{Shown, State, Version, Wanted};
 use crate::error::{Code, Result, refuse};
 use crate::names::qualified;
 
-/// Of one schema's references: in a row, in all, and their texts.
+/// The limits on one schema's references: their depth, their total number, and the total size of their texts.
 const REFERENCE_DEPTH_MAX: usize = 100;
 const REFERENCES_MAX: usize = 1000;
 const REFERENCES_BYTES_MAX: usize = 8 << 20;
-/// Of the texts of parsed schemas: a thousand of the usual size, fewer large ones.
+/// The cache limit, measured in schema text. It holds a thousand schemas of typical size, or fewer large
+/// ones.
 const PARSED_BYTES_MAX: usize = 4 << 20;
 const PARSED_BYTES_MIN: usize = 4 << 10;
 
-/// The answer counts once the records are in the topic.
+/// The outcome of a request. The response is valid only after the records have been written to the topic.
 #[derive(Debug)]
 pub struct Decision {
     pub records: Vec<Record>,
-    /// A string is sent as it is, without quotes. Null is sent as the status 204, without a body.
+    /// A string is sent as it is, without quotes. Null is sent as status 204, without a body.
     pub answer: Value,
 }
 
-/// Parsed schemas by all the texts that went into them, so that it serves any state.
+/// A cache of parsed schemas. The key consists of every text that went into a schema, so the cache is valid
+/// for any state.
 pub struct Parsed(Recent<Texts, Arc<Schema>>);
 
-/// The type with the schema's text, then the name of each dependency with its text.
+/// The schema's type and text, followed by the name and text of each dependency.
 type Texts = Vec<(String, Arc<str>)>;
 
+/// Gives access to the parsed schemas of one state.
 #[derive(Clone, Copy)]
 pub struct Desk<'a> {
     pub state: &'a State,
     pub parsed: &'a Parsed,
-    /// Nobody waits for the answer any more; asked before each schema.
+    /// Returns whether the caller has stopped waiting for the response. It is checked before each schema is
+    /// parsed.
     pub is_abandoned: &'a dyn Fn() -> bool,
 }
 
-/// A walk over references.
+/// The state of a depth-first traversal of references.
 #[derive(Default)]
 struct Walk<'a> {
     path: Vec<&'a Version>,
@@ -65,7 +69,8 @@ impl Default for Parsed {
 }
 
 impl State {
-    /// All that a content in `context` refers to: each name once, behind those that it needs.
+    /// Returns everything that `content` references, directly or indirectly, from `context`. Each name
+    /// appears once, after its own dependencies.
     pub fn dependencies<'a>(
         &'a self,
         context: &str,
@@ -78,7 +83,8 @@ impl State {
 
     fn walk<'a>(&'a self, context: &str, content: &'a Content, walk: &mut Walk<'a>) -> Result<()> {
         for reference in &content.references {
-            let (name, subject) = (reference.name.as_str(), qualified(context, &reference.subject));
+            let name = reference.name.as_str();
+            let subject = qualified(context, &reference.subject);
             let version = match reference.version {
                 -1 => self.version(&subject, Wanted::Latest, Shown::Live),
                 number => self.version(&subject, Wanted::Number(number), Shown::All),
@@ -86,7 +92,7 @@ impl State {
             let version =
                 version.map_err(|why| Code::InvalidSchema.because(format!("reference '{name}': {why}")))?;
             if walk.path.iter().any(|outer| std::ptr::eq(*outer, version)) {
-                refuse!(InvalidSchema, "reference '{name}' leads back to itself");
+                refuse!(InvalidSchema, "reference '{name}' is circular");
             }
             if !walk.names.insert(name) {
                 continue;
@@ -98,7 +104,8 @@ impl State {
             {
                 refuse!(
                     InvalidSchema,
-                    "references may be {REFERENCE_DEPTH_MAX} deep, {REFERENCES_MAX} in all, and {REFERENCES_BYTES_MAX} bytes"
+                    "the references exceed a limit: at most {REFERENCE_DEPTH_MAX} levels, \
+                     {REFERENCES_MAX} references, and {REFERENCES_BYTES_MAX} bytes"
                 );
             }
             walk.path.push(version);
@@ -111,7 +118,7 @@ impl State {
 }
 
 impl Desk<'_> {
-    /// Of a version that is there.
+    /// Returns the parsed schema of an existing version.
     pub fn schema(self, version: &Version) -> Result<Arc<Schema>> {
         self.parse(version.context(), version.content(), Validation::Lenient).map_err(|why| {
             why.code.because(format!("version {} of '{}': {why}", version.number, version.subject))
@@ -125,12 +132,12 @@ impl Desk<'_> {
         validation: Validation,
     ) -> Result<Arc<Schema>> {
         if (self.is_abandoned)() {
-            refuse!(TimedOut, "the request was given up");
+            refuse!(TimedOut, "the request was cancelled");
         }
         let Ok(schema_type) = content.schema_type.parse() else {
             refuse!(
                 InvalidSchema,
-                "'{}' is no schemaType; there are AVRO, JSON and PROTOBUF",
+                "'{}' is not a valid schemaType; use AVRO, JSON or PROTOBUF",
                 content.schema_type
             );
         };

@@ -1,21 +1,23 @@
-//! The records of `_schemas`, and what their keys mean. One key has had several spellings over the releases.
+//! The records of `_schemas` and the meaning of their keys. Different releases have serialized the same key
+//! in different ways.
 
 use bytes::Bytes;
 use serde_json::Value;
 
 use crate::names::{DEFAULT_CONTEXT, qualified};
 
-/// Other registries pass over the value of a NOOP; by the space, compaction tells this one from theirs.
+/// The key of the record that stores the highest ids. Other registries ignore the value of a NOOP record, and
+/// the extra space keeps compaction from treating this key as theirs.
 const HIGHEST_IDS: &str = r#"{"keytype":"NOOP", "magic":0}"#;
 
-/// One record; without a value it is a tombstone.
+/// A record of the topic. A record without a value is a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub key: Bytes,
     pub value: Option<Bytes>,
 }
 
-/// What the registry writes about. The empty subject is the default context.
+/// The keys that this registry writes. The empty subject stands for the default context.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     Schema(String, i32),
@@ -23,11 +25,11 @@ pub enum Key {
     Mode(String),
     DeleteSubject(String),
     Context(String),
-    /// Of each context: compaction leaves no other trace of an id that was deleted for good.
+    /// The highest id of each context. After compaction, this is the only trace of a permanently deleted id.
     HighestIds,
 }
 
-/// What it reads.
+/// The keys that this registry reads.
 pub enum Found {
     Own(Key),
     ClearSubject(String),
@@ -37,10 +39,10 @@ pub enum Found {
 
 impl Found {
     pub fn of(bytes: &[u8]) -> Result<Self, &'static str> {
-        let key: Value = serde_json::from_slice(bytes).map_err(|_| "a key that is no JSON")?;
+        let key: Value = serde_json::from_slice(bytes).map_err(|_| "a key that is not JSON")?;
         let subject = match &key["subject"] {
             Value::Null => String::new(),
-            given => qualified(DEFAULT_CONTEXT, given.as_str().ok_or("a subject that is no text")?),
+            given => qualified(DEFAULT_CONTEXT, given.as_str().ok_or("a subject that is not a string")?),
         };
         Ok(Self::Own(match key["keytype"].as_str().unwrap_or_default() {
             "SCHEMA" => {
@@ -61,7 +63,7 @@ impl Found {
 }
 
 impl Key {
-    /// As Confluent's current release spells it.
+    /// Serializes the key as Confluent's current release does.
     pub fn spelled(&self) -> Bytes {
         let quoted = |text: &str| Value::from(text);
         let about = |keytype, subject: &str| match subject {
@@ -89,7 +91,7 @@ impl Key {
     }
 }
 
-/// An id or a version, also in quotes.
+/// Parses an id or a version, which may be a JSON number or a string.
 pub fn number(value: &Value) -> Option<i32> {
     value.as_i64().and_then(|number| number.try_into().ok()).or_else(|| value.as_str()?.parse().ok())
 }

@@ -1,7 +1,8 @@
-//! A schema that somebody brings: looked up, tested, or registered.
+//! Looks up, tests and registers submitted schemas.
 //!
-//! What a subject has already is found before anything is checked: producers register their schema at each start, also
-//! one that was valid by older rules only, and also while nothing may be changed.
+//! The search for an existing version comes before any validation. Producers register their schema every time
+//! they start, and that must succeed even if the schema is only valid under older rules, or if the subject is
+//! read-only.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ use crate::error::{Code, Result, refuse};
 use crate::names::{DEFAULT_CONTEXT, context_of, is_context, qualified};
 
 impl<'a> Desk<'a> {
-    /// The newest version that equals it: as it was given, with the metadata and rules that a registration would add, or in
-    /// its normal form.
+    /// Returns the newest version that equals the submission, either as submitted, or with the metadata and
+    /// rules that registration would add, or in its normal form.
     pub fn look_up(
         self,
         subject: &str,
@@ -49,7 +50,8 @@ impl<'a> Desk<'a> {
         refuse!(UnknownSchema, "subject '{subject}' does not have this schema")
     }
 
-    /// What speaks against it: of one version, or of those that a registration would go by.
+    /// Returns the submission's incompatibilities, either with one version or with the versions that
+    /// registration would check.
     pub fn test(
         self,
         subject: &str,
@@ -78,7 +80,7 @@ impl<'a> Desk<'a> {
         self.objections(subject, &candidate.content, &candidate.schema, earlier)
     }
 
-    /// The version that it is, once the records are written.
+    /// Returns the records to write, and the version that the submission has once they are written.
     pub fn register(
         self,
         subject: &str,
@@ -93,7 +95,7 @@ impl<'a> Desk<'a> {
         let live = Vec::from_iter(self.state.versions(subject, Shown::Live));
         let imports = self.state.is_importing(subject);
         let mut given = given.clone();
-        // Without a text, the latest version's is registered with new metadata, rules or tags.
+        // Without a schema text, the latest version's text is registered with new metadata, rules or tags.
         let amended = live.last().filter(|_| given.content.text.trim().is_empty());
         if let Some(latest) = amended {
             let Content { metadata, rule_set, .. } = given.content;
@@ -116,17 +118,18 @@ impl<'a> Desk<'a> {
             };
             has_number && given.id.is_none_or(|id| id == it.id)
         });
-        // A version without the config's defaults and overrides is not what the producer should write with.
+        // A producer must not be given a version that lacks the config's defaults and overrides.
         let needs_completion = amended.is_some()
             || !imports
                 && self.state.has_contract_config(subject)
                 && self.state.check_writable(subject).is_ok();
-        // The completed form comes first, so that a producer learns of rules that were added to its schema.
+        // Look for the completed form first, so that a producer learns about rules that were added to its
+        // schema.
         let mut found = self.find(&candidate, &fitting);
         if found.is_none() && !needs_completion {
             found = self.find(&as_given, &fitting);
         }
-        // Karapace has stored what this producer sent it with the keys sorted.
+        // Karapace may have stored this producer's schema with its keys sorted.
         if found.is_none() && !needs_completion && as_given.schema.schema_type() == SchemaType::Json {
             found = self.find(&self.candidate(subject, &content, true)?, &fitting);
         }
@@ -141,7 +144,7 @@ impl<'a> Desk<'a> {
 
         self.state.check_writable(subject)?;
         contract::check_rule_set(&content.rule_set)?;
-        // Inherited rules may be older than these checks, and must not stop a producer.
+        // Inherited rules may predate these checks, and must not block a producer.
         if latest.is_none_or(|it| contract::check_rule_set(&it.content().rule_set).is_ok()) {
             contract::check_rule_set(&candidate.content.rule_set)?;
         }
@@ -151,9 +154,12 @@ impl<'a> Desk<'a> {
                 (id, self.imported_number(subject, id, given.version)?, stored)
             }
             (true, None) => {
-                refuse!(NotPermitted, "'{subject}' is in the mode IMPORT, where a schema brings its id")
+                refuse!(
+                    NotPermitted,
+                    "'{subject}' is in IMPORT mode, so the request must include a schema id"
+                )
             }
-            (false, Some(_)) => refuse!(NotPermitted, "a schema brings its id only in the mode IMPORT"),
+            (false, Some(_)) => refuse!(NotPermitted, "a schema id can be specified only in IMPORT mode"),
             (false, None) => {
                 let is_known_text = live.iter().any(|it| {
                     it.content().text == given.content.text && it.content().references == content.references
@@ -190,7 +196,8 @@ impl<'a> Desk<'a> {
     }
 
     fn check_new(self, subject: &str, content: &Content) -> Result<()> {
-        // Clients would fetch the alias's target, and the registry would check against the subject itself.
+        // Clients would fetch the alias's target, whereas the registry would validate against the subject
+        // itself.
         for reference in &content.references {
             let named = qualified(context_of(subject), &reference.subject);
             let target = self.state.resolve(&named);
@@ -228,7 +235,7 @@ impl<'a> Desk<'a> {
         }
     }
 
-    /// The id of an equal schema in the context, else a new one.
+    /// Returns the id of an equal schema in the context, or else a new id.
     fn identified(self, context: &str, candidate: Candidate) -> Result<(i32, Arc<Stored>)> {
         if let Some(equal) = self.find_in_context(context, &candidate) {
             return Ok((equal.id, equal.stored.clone()));
@@ -240,7 +247,8 @@ impl<'a> Desk<'a> {
     }
 
     fn imported(self, subject: &str, id: i32, candidate: Candidate, text: Arc<str>) -> Result<Arc<Stored>> {
-        // The text stays as it was given, because its GUID depends on it. A descriptor in base64 is not what readers of the topic expect.
+        // Keep the text as it was submitted, because the GUID depends on it. The exception is a base64
+        // descriptor, which readers of the topic do not expect.
         let is_text = text.contains(['"', '{', ';']);
         match self.state.with_id(id).find(|it| it.context() == context_of(subject)) {
             Some(owner) if self.is_equal(&candidate, owner) => Ok(owner.stored.clone()),
@@ -261,27 +269,31 @@ impl<'a> Desk<'a> {
         }
     }
 
-    /// An import may replace a soft-deleted version that nothing refers to.
+    /// Returns the version number for an import. An import may replace a soft-deleted version that nothing
+    /// references.
     fn imported_number(self, subject: &str, id: i32, wanted: NewVersion) -> Result<i32> {
         let NewVersion::Number(number) = wanted else { return self.next_number(subject, wanted) };
         match self.state.version(subject, Wanted::Number(number), Shown::All) {
             Ok(old) if old.id != id && (!old.is_deleted || self.state.referrers(old).next().is_some()) => {
-                refuse!(NotPermitted, "version {number} of '{subject}' is another schema")
+                refuse!(NotPermitted, "version {number} of '{subject}' already holds another schema")
             }
             _ => Ok(number),
         }
     }
 
     fn records_of(self, version: &Version) -> Vec<Record> {
-        let (state, context, mut records) = (self.state, version.context(), Vec::new());
+        let state = self.state;
+        let context = version.context();
+        let mut records = Vec::new();
         let declaration = Key::Context(context.to_owned());
         if context != DEFAULT_CONTEXT && !state.values.contains_key(&declaration) {
             records.push(state.put(&declaration, &json!({ "tenant": "default", "context": context })));
         }
         let mut value = version.content().to_json();
         value["subject"] = (*version.subject).into();
-        (value["version"], value["id"], value["deleted"]) =
-            (version.number.into(), version.id.into(), false.into());
+        value["version"] = version.number.into();
+        value["id"] = version.id.into();
+        value["deleted"] = false.into();
         if version.stored.guid != version.content().implied_guid() {
             value["guid"] = crate::names::guid_text(version.stored.guid).into();
         }
@@ -293,7 +305,7 @@ impl<'a> Desk<'a> {
         let overwritten = state.version(&version.subject, Wanted::Number(version.number), Shown::All);
         if let Some(old) = overwritten.ok().filter(|old| old.id != version.id) {
             records.extend(state.sweep(&[old]));
-            // Compaction leaves no other trace of the old id, which must not be given again.
+            // Compaction leaves no other trace of the old id, which must never be reused.
             records.push(state.highest_ids_record());
         }
         records.push(state.put(&version.key(), &value));

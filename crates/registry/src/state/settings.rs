@@ -1,4 +1,7 @@
-//! Configs and modes. A scope is a subject or a context; what it does not say, its context says, then `:.__GLOBAL:`.
+//! Configs and modes.
+//!
+//! A *scope* is a subject or a context. A setting that a scope does not have is inherited from its context,
+//! and then from `:.__GLOBAL:`.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +19,7 @@ use crate::names::{GLOBAL, SUBJECT_BYTES_MAX, context_of, is_context, is_within,
 pub const LEVEL: &str = "compatibilityLevel";
 const IMPORT: &str = "IMPORT";
 const READWRITE: &str = "READWRITE";
-/// Of a context: read-only, whatever its subjects say.
+/// Makes a context read-only, regardless of the modes of its subjects.
 const OVERRIDE: &str = "READONLY_OVERRIDE";
 const MODES: [&str; 4] = [READWRITE, "READONLY", OVERRIDE, IMPORT];
 pub const LEVELS: [&str; 7] =
@@ -24,7 +27,7 @@ pub const LEVELS: [&str; 7] =
 const ALIAS: &str = "alias";
 const FLAGS: [&str; 4] = ["normalize", "validateFields", "validateNewSchemas", "validateRules"];
 const CONTRACT: [&str; 4] = ["defaultMetadata", "overrideMetadata", "defaultRuleSet", "overrideRuleSet"];
-/// Every field of a config. In a request the level is also called `compatibility`.
+/// Every field of a config. In a request, the level may also be called `compatibility`.
 const FIELDS: [&str; 13] = [
     LEVEL,
     "compatibilityPolicy",
@@ -40,11 +43,12 @@ const FIELDS: [&str; 13] = [
     CONTRACT[3],
     "aliasForDeks",
 ];
-/// These cannot be switched on here, but a topic that was taken over may have them.
+/// These settings cannot be enabled here, but a topic that was taken over from another registry may contain
+/// them.
 const UNSUPPORTED: [&str; 2] = ["validateRules", "aliasForDeks"];
 
 impl State {
-    /// What is in force for a scope, field by field.
+    /// Returns the effective config of a scope. Each field is inherited separately.
     pub fn config(&self, scope: &str) -> Value {
         let mut all = json!({ LEVEL: LEVELS[0] });
         for name in FIELDS {
@@ -56,7 +60,7 @@ impl State {
         all
     }
 
-    /// One field of the config that is in force, or null. An alias is never inherited.
+    /// Returns one field of the effective config, or null. An alias is never inherited.
     pub fn setting(&self, scope: &str, name: &str) -> &Value {
         let layer_count = if name.starts_with(ALIAS) { 1 } else { usize::MAX };
         let configs =
@@ -64,17 +68,18 @@ impl State {
         configs.map(|config| &config[name]).find(|value| !value.is_null()).unwrap_or(&Value::Null)
     }
 
-    /// Whether default or override metadata or rules are in force for a subject.
+    /// Returns whether any default or override metadata or rules apply to a subject.
     pub(super) fn has_contract_config(&self, subject: &str) -> bool {
         CONTRACT.iter().any(|name| !self.contract_setting(subject, name).is_null())
     }
 
-    /// Default or override metadata or rules, or null if they are empty.
+    /// Returns the default or override metadata or rules, or null if they are empty.
     pub(super) fn contract_setting(&self, subject: &str, name: &str) -> &Value {
         Some(self.setting(subject, name)).filter(|it| !contract::is_empty(it)).unwrap_or(&Value::Null)
     }
 
-    /// The subject that `subject` is an alias of, or else itself. An alias of an alias is not followed.
+    /// Returns the target if `subject` is an alias, or else `subject` itself. An alias of an alias is not
+    /// followed.
     pub fn resolve(&self, subject: &str) -> String {
         match self.setting(subject, ALIAS).as_str() {
             Some(target) if !target.is_empty() && !is_context(subject) => {
@@ -84,7 +89,7 @@ impl State {
         }
     }
 
-    /// Each alias with its target.
+    /// Returns each alias with its target.
     pub fn aliases(&self) -> impl Iterator<Item = (&str, String)> {
         self.values.iter().filter_map(|(key, value)| match key {
             Key::Config(subject) if value[ALIAS].is_string() => {
@@ -94,15 +99,15 @@ impl State {
         })
     }
 
-    /// The same, of a scope that must have a config of its own.
+    /// Like [`Self::config`], but fails if the scope has no config of its own.
     pub fn own_config(&self, scope: &str) -> Result<Value> {
         if !is_top(scope) && !self.values.contains_key(&Key::Config(scope.to_owned())) {
-            refuse!(NoConfig, "'{scope}' has no config of its own");
+            refuse!(NoConfig, "'{scope}' has no subject-level config");
         }
         Ok(self.config(scope))
     }
 
-    /// Sets the fields that `body` names, clears those that it sets to null, and leaves the rest.
+    /// Sets the fields that are in `body`, clears those that it sets to null, and leaves the rest unchanged.
     pub fn set_config(&self, scope: &str, body: &Value) -> Result<Decision> {
         check_name(scope)?;
         refuse_unknown_fields(body, &[&["compatibility"][..], &FIELDS].concat(), Code::InvalidLevel)?;
@@ -114,10 +119,15 @@ impl State {
             }
         }
         if changes.is_empty() {
-            refuse!(InvalidLevel, "nothing is set; \"compatibility\" is one of {}", LEVELS.join(", "));
+            refuse!(
+                InvalidLevel,
+                "the request sets no field; \"compatibility\" must be one of {}",
+                LEVELS.join(", ")
+            );
         }
         self.check_writable(scope)?;
-        // Clients fetch references through aliases, so they would read existing records with another schema.
+        // Clients fetch references through aliases, so they would decode existing records with a different
+        // schema.
         let is_referred_to =
             || self.versions(scope, Shown::All).any(|it| self.referrers(it).next().is_some());
         if changes.get(ALIAS).is_some_and(Value::is_string) && is_referred_to() {
@@ -140,7 +150,7 @@ impl State {
         Ok(Decision { records: self.tombstones(&Key::Config(scope.to_owned())), answer })
     }
 
-    /// Settings in the topic that change nothing here.
+    /// Returns the settings that are enabled in the topic but have no effect in this registry.
     pub fn not_honoured(&self) -> BTreeSet<&'static str> {
         let is_on = |value: &Value| !value.is_null() && *value != false;
         UNSUPPORTED
@@ -149,7 +159,7 @@ impl State {
             .collect_ordered()
     }
 
-    /// What is in force for a scope.
+    /// Returns the effective mode of a scope.
     pub fn mode(&self, scope: &str) -> &str {
         let modes = layers(scope).map(|layer| self.values.get(&Key::Mode(layer))?["mode"].as_str());
         if modes.contains(&Some(OVERRIDE)) {
@@ -159,10 +169,10 @@ impl State {
         }
     }
 
-    /// The same, of a scope that must have a mode of its own.
+    /// Like [`Self::mode`], but fails if the scope has no mode of its own.
     pub fn own_mode(&self, scope: &str) -> Result<&str> {
         if !is_top(scope) && !self.values.contains_key(&Key::Mode(scope.to_owned())) {
-            refuse!(NoMode, "'{scope}' has no mode of its own");
+            refuse!(NoMode, "'{scope}' has no subject-level mode");
         }
         Ok(self.mode(scope))
     }
@@ -179,10 +189,7 @@ impl State {
         let mode = one_of("mode", &body["mode"], &MODES, Code::InvalidMode)?;
         let has_schemas = || self.all().any(|it| !it.is_deleted && is_within(&it.subject, scope));
         if mode == IMPORT && self.mode(scope) != IMPORT && !is_forced && has_schemas() {
-            refuse!(
-                NotPermitted,
-                "there are schemas already; force=true enters the mode IMPORT all the same"
-            );
+            refuse!(NotPermitted, "schemas already exist; use force=true to enter IMPORT mode anyway");
         }
         let changes = Map::from_iter([("mode".to_owned(), mode)]);
         let records = self.changed(&Key::Mode(scope.to_owned()), scope, changes.clone());
@@ -193,7 +200,7 @@ impl State {
         self.mode(scope) == IMPORT
     }
 
-    /// With `is_recursive`, the modes of a context's subjects are deleted with its own.
+    /// Deletes the mode of a scope. With `is_recursive`, the modes of a context's subjects are deleted too.
     pub fn delete_mode(&self, scope: &str, is_recursive: bool) -> Result<Decision> {
         let answer = match self.own_mode(scope) {
             Ok(mode) => json!({ "mode": mode }),
@@ -207,11 +214,11 @@ impl State {
         Ok(Decision { records: keys.flat_map(|key| self.tombstones(key)).collect(), answer })
     }
 
-    /// A mode that is not known here allows nothing.
+    /// Fails unless the scope's mode allows changes. An unknown mode allows none.
     pub(super) fn check_writable(&self, scope: &str) -> Result<()> {
         match self.mode(scope) {
             READWRITE | IMPORT => Ok(()),
-            mode => refuse!(NotPermitted, "nothing can be changed here: the mode is {mode}"),
+            mode => refuse!(NotPermitted, "changes are not allowed because the mode is {mode}"),
         }
     }
 
@@ -229,18 +236,18 @@ impl State {
     }
 }
 
-/// For a name that is to be written.
+/// Validates a subject name that is about to be written.
 pub fn check_name(subject: &str) -> Result<()> {
     let is_reserved = matches!(split(subject).1, "__GLOBAL" | "__EMPTY")
         || subject.starts_with(":*:")
         || subject != GLOBAL && subject.starts_with(GLOBAL);
     if is_reserved || subject.contains(char::is_control) {
-        refuse!(InvalidSubject, "{subject:?} is reserved, or has a control character");
+        refuse!(InvalidSubject, "{subject:?} is reserved or contains a control character");
     }
     Ok(())
 }
 
-/// A field of a config as it is stored. Null clears the field.
+/// Validates a config field and returns it as it is stored. Null clears the field.
 fn config_value(scope: &str, name: &str, given: &Value) -> Result<Value> {
     let value = match (name, given) {
         (_, Value::Null) => Value::Null,
@@ -264,7 +271,8 @@ fn config_value(scope: &str, name: &str, given: &Value) -> Result<Value> {
             if is_context(scope) || is_context(&target) || target.len() > SUBJECT_BYTES_MAX {
                 refuse!(
                     InvalidSubject,
-                    "an alias and its target must both be subjects, of up to {SUBJECT_BYTES_MAX} bytes"
+                    "an alias and its target must both be subject names of at most \
+                     {SUBJECT_BYTES_MAX} bytes"
                 );
             }
             given.clone()
@@ -278,7 +286,7 @@ fn config_value(scope: &str, name: &str, given: &Value) -> Result<Value> {
     Ok(value)
 }
 
-/// The strongest first.
+/// Returns the scopes whose settings apply, highest precedence first.
 fn layers(scope: &str) -> [String; 3] {
     [scope.to_owned(), qualified(context_of(scope), ""), GLOBAL.to_owned()]
 }

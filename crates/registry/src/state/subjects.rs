@@ -1,7 +1,11 @@
-//! The state: subjects with their versions, the indexes over them, and `apply`. Clones are cheap.
+//! The registry's state: subjects and their versions, the indexes over them, and `apply`. Cloning the state
+//! is cheap.
 //!
-//! **Invariants:** no record makes `apply` fail, and one that is passed over is counted. An id keeps its first schema
-//! while any version has it, and the highest id of a context never falls.
+//! # Invariants
+//!
+//! - `apply` never fails. A record that it skips is counted.
+//! - An id keeps its first schema for as long as any version has that id.
+//! - The highest id of a context never decreases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +19,7 @@ use super::record::{Found, Key, Record, number};
 use crate::error::{Result, refuse};
 use crate::names::{DEFAULT_CONTEXT, context_of, guid_of, is_within, qualified};
 
-/// A subject and the number of a version.
+/// A subject and a version number.
 type Place = (Arc<str>, i32);
 
 #[derive(Clone, Default)]
@@ -23,17 +27,18 @@ pub struct State {
     versions: OrdMap<Place, Arc<Version>>,
     by_id: OrdSet<(i32, Place)>,
     by_guid: OrdSet<([u8; 16], Place)>,
-    /// What is referred to, then who refers to it.
+    /// Pairs of a referenced version and a version that references it.
     referrers: OrdSet<(Place, Place)>,
-    /// Schemas that lie in the topic and do not count, with their ids.
+    /// Schema records that are in the topic but are not in effect, with their ids.
     pub(super) void: OrdMap<Place, i32>,
     pub(super) highest_ids: OrdMap<String, i32>,
     /// Configs, modes and contexts, as they were written.
     pub(super) values: OrdMap<Key, Value>,
     associations: OrdMap<Bytes, Value>,
-    /// Under which each key has a value in the topic, the latest last: compaction goes by bytes.
+    /// The serialized forms under which each key has a value in the topic, latest last. They matter because
+    /// compaction compares key bytes.
     spellings: OrdMap<Key, Vec<Bytes>>,
-    /// By reason: the first offset, and how many.
+    /// The records that were skipped, by reason: the first offset and the count.
     pub passed_over: BTreeMap<&'static str, (i64, u64)>,
 }
 
@@ -45,11 +50,12 @@ pub struct Version {
     pub stored: Arc<Stored>,
     pub is_deleted: bool,
     pub time_ms: i64,
-    /// Its record's value but for the text, so that a deletion loses no property.
+    /// The value of the version's record without the schema text. A soft deletion rewrites it, so that no
+    /// property is lost.
     pub(super) written: Box<str>,
 }
 
-/// Which versions count.
+/// Selects versions by whether they are soft-deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
     Live,
@@ -92,12 +98,12 @@ impl Version {
 }
 
 impl State {
-    /// By subject and number.
+    /// Returns all versions, ordered by subject and version number.
     pub fn all(&self) -> impl Iterator<Item = &Version> {
         self.versions.values().map(Arc::as_ref)
     }
 
-    /// The oldest first.
+    /// Returns the versions of a subject, oldest first.
     pub fn versions(
         &self,
         subject: &str,
@@ -108,7 +114,7 @@ impl State {
         all.map(|(_, version)| &**version).filter(move |version| shown.has(version))
     }
 
-    /// The same of a subject that must have some.
+    /// Like [`Self::versions`], but fails if there are none.
     pub fn subject(&self, subject: &str, shown: Shown) -> Result<Vec<&Version>> {
         match Vec::from_iter(self.versions(subject, shown)) {
             all if all.is_empty() => refuse!(UnknownSubject, "there is no subject '{subject}'"),
@@ -127,7 +133,7 @@ impl State {
         }
     }
 
-    /// In all contexts, deleted ones too.
+    /// Returns the versions with this id in all contexts, including soft-deleted ones.
     pub fn with_id(&self, id: i32) -> impl Iterator<Item = &Version> {
         self.indexed(&self.by_id, id)
     }
@@ -148,7 +154,7 @@ impl State {
         self.associations.values()
     }
 
-    /// Those that were declared; a topic of an old release has others too.
+    /// Returns the declared contexts. A topic that an old release wrote may also use undeclared ones.
     pub fn contexts(&self) -> impl Iterator<Item = &str> {
         let declared = self.values.keys().filter_map(|key| match key {
             Key::Context(name) => Some(name.as_str()),
@@ -157,14 +163,14 @@ impl State {
         declared.chain([DEFAULT_CONTEXT])
     }
 
-    /// Under the spelling that the topic has for it.
+    /// Returns a record that sets `key`, serialized in the form that the topic already has for it.
     pub(super) fn put(&self, key: &Key, value: &Value) -> Record {
         let key =
             self.spellings.get(key).and_then(|all| all.last().cloned()).unwrap_or_else(|| key.spelled());
         Record { key, value: Some(value.to_string().into()) }
     }
 
-    /// One for each spelling; none for what is not there.
+    /// Returns one tombstone for each serialized form of `key`, or none if the key is not in the topic.
     pub(super) fn tombstones(&self, key: &Key) -> Vec<Record> {
         self.spellings
             .get(key)
@@ -184,7 +190,7 @@ impl State {
         // Old releases of Karapace wrote their tombstones as empty values.
         let value = value.filter(|value| !value.is_empty());
         let object = |bytes| serde_json::from_slice(bytes).ok().filter(Value::is_object);
-        let value = value.map(|bytes| object(bytes).ok_or("a value that is no JSON object")).transpose();
+        let value = value.map(|bytes| object(bytes).ok_or("a value that is not a JSON object")).transpose();
         match Found::of(spelling)? {
             Found::Noop => {}
             Found::ClearSubject(scope) => value?.iter().for_each(|_| self.clear(&scope)),
@@ -229,10 +235,10 @@ impl State {
     fn add(&mut self, place: Place, time_ms: i64, mut value: Value) -> Result<(), &'static str> {
         let id = number(&value["id"]).filter(|id| *id >= 0).ok_or("a schema without an id")?;
         let context = context_of(&place.0);
-        // Records may carry the id even of what cannot be read here.
+        // Records may carry this id even if the schema cannot be read here, so it must not be reused.
         self.raise_highest_id(context, id);
         let content = Content::of(&value).ok().filter(|content| !content.text.is_empty());
-        let content = content.ok_or("a schema without a text, or with broken references")?;
+        let content = content.ok_or("a schema with no text or with invalid references")?;
         let owner = self.with_id(id).find(|it| it.context() == context).map(|it| it.stored.clone());
         let stored = match owner {
             Some(owner) if owner.content == content => owner,
@@ -240,7 +246,7 @@ impl State {
                 if !self.versions.contains_key(&place) {
                     self.void.insert(place, id);
                 }
-                return Err("a schema with the id of another");
+                return Err("a schema whose id belongs to another schema");
             }
             _ => {
                 let guid = value["guid"].as_str().and_then(guid_of).unwrap_or_else(|| content.implied_guid());

@@ -1,4 +1,4 @@
-//! The bodies of requests that bring a schema, or that change its tags.
+//! Parses the bodies of requests that submit a schema or change its tags.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,16 +23,16 @@ pub struct Submission {
     pub id: Option<i32>,
     pub version: NewVersion,
     pub tag_changes: BTreeMap<Entity, TagChange>,
-    /// Whether the tags of the latest version are added.
+    /// Whether to copy the tags of the latest version.
     pub propagates_tags: bool,
 }
 
-/// Which version a registration is to be.
+/// The version number that a registration requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewVersion {
-    /// Any version with that content, or else the next.
+    /// Any existing version with the same content, or else the next number.
     Any,
-    /// The latest if it has that content, or else the next.
+    /// The latest version if it has the same content, or else the next number.
     Latest,
     Number(i32),
 }
@@ -57,12 +57,13 @@ impl Submission {
             Value::Bool(flag) => *flag,
             _ => refuse!(InvalidSchema, "\"propagateSchemaTags\" must be true or false"),
         };
-        // Clients write "no id" as 0 or -1.
+        // Clients send 0 or -1 to mean "no id".
         let id = optional_number(body, "id", Code::InvalidSchema)?.filter(|id| *id > 0);
         Ok(Self { content, id, version, tag_changes, propagates_tags })
     }
 
-    /// What `POST /subjects/{subject}/versions/{version}/tags` registers: `base` with other tags, metadata or rules.
+    /// Returns the submission for `POST /subjects/{subject}/versions/{version}/tags`, which is `base` with
+    /// different tags, metadata or rules.
     pub fn retagging(state: &State, base: &Version, body: &Value) -> Result<Self> {
         refuse_unknown_fields(body, &TAGS_FIELDS, Code::InvalidSchema)?;
         let version = match optional_number(body, "newVersion", Code::InvalidVersion)? {
@@ -102,13 +103,14 @@ impl Submission {
     }
 }
 
-/// An entity with its tags, as the API shows it.
+/// Returns an entity and its tags in the API's JSON format.
 pub fn tags_to_json(entity: &Entity, tags: &[String]) -> Value {
     let entity_type = ENTITY_TYPES.iter().find(|it| it.0 == entity.kind).map(|it| it.1);
     json!({ "schemaEntity": { "entityPath": entity.path, "entityType": entity_type }, "tags": tags })
 }
 
-/// Refuses a field that is not `known`, unless it is null. Some clients send every field that their type has.
+/// Rejects any field that is not in `known`, unless it is null. Some clients send every field that their type
+/// has.
 pub fn refuse_unknown_fields(body: &Value, known: &[&str], code: Code) -> Result<()> {
     let mut given = body.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     match given.find(|(name, _)| !known.contains(&name.as_str())) {

@@ -1,4 +1,5 @@
-//! Work that may keep a core busy, away from the threads that serve connections: in `klamm serve` those are the broker's.
+//! Runs CPU-heavy work away from the threads that serve connections. In `klamm serve`, those threads belong
+//! to the broker.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::error::{Code, Result};
 #[derive(Clone)]
 pub enum Aside {
     Threads(Arc<Semaphore>),
-    /// Virtual time knows no other thread.
+    /// Runs the work on the calling thread, because virtual time does not work with other threads.
     #[cfg(test)]
     Here,
 }
@@ -19,7 +20,7 @@ impl Aside {
         Self::Threads(Arc::new(Semaphore::new(count_max)))
     }
 
-    /// `work` can ask whether its caller has gone.
+    /// Runs `work`. Its argument returns whether the caller has stopped waiting.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Fn() -> bool) -> Result<T> + Send + 'static,
@@ -34,8 +35,8 @@ impl Aside {
             let outcome = work(&|| done.is_closed());
             drop((place, done.send(outcome)));
         });
-        outcome.await.unwrap_or_else(|_| {
-            Err(Code::StoreFailed.because("the registry has failed at this; see its log"))
-        })
+        outcome
+            .await
+            .unwrap_or_else(|_| Err(Code::StoreFailed.because("internal error in the registry; see its log")))
     }
 }

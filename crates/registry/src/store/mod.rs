@@ -1,4 +1,6 @@
-//! The topic `_schemas`, by the client: read when somebody asks, and appended to by whichever registry is asked.
+//! Access to the `_schemas` topic through the Kafka client.
+//!
+//! The topic is read on demand, and whichever registry receives a request appends to it.
 
 mod aside;
 mod reader;

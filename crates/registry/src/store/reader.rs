@@ -1,7 +1,10 @@
-//! Reads the topic up to its end whenever somebody asks; all who ask meanwhile share the next round. Idle, it does nothing.
+//! Reads the topic up to its end on demand.
 //!
-//! **Invariant:** a view is the whole topic up to its `end`. Where the log may have changed behind the reader, by a new
-//! leader or by compaction of what it had not read yet, it reads from the beginning.
+//! All callers that arrive during a round share the next round. An idle reader does nothing.
+//!
+//! **Invariant:** a view reflects the whole topic up to its `end`. If the log may have changed without the
+//! reader noticing, through a new leader or through compaction of records that it had not read yet, the
+//! reader starts again from the beginning.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,23 +18,23 @@ use super::aside::Aside;
 use super::topic::{Fault, Topic};
 use crate::state::State;
 
-/// Then a read is answered from what is known.
+/// How long a read waits for a fresh view before it falls back to the cached one.
 const PATIENCE_MS: u64 = 2_000;
 const RETRY_MS: u64 = 50;
-/// While the cluster fails and nobody asks.
+/// The retry interval while the cluster is failing and no caller is waiting.
 const IDLE_RETRY_MS: u64 = 2_000;
 
-/// The state at one offset.
+/// The registry's state at one offset of the topic.
 #[derive(Clone, Default)]
 pub struct View {
     pub state: State,
-    /// `None` while there is no topic.
+    /// `None` if the topic does not exist.
     pub topic_id: Option<String>,
     pub end: i64,
     leader_epoch: Option<i32>,
 }
 
-/// Its task ends with the last clone.
+/// A handle to the reader task, which stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct Reader {
     pub(super) topic: Topic,
@@ -41,9 +44,9 @@ pub struct Reader {
 
 #[derive(Default)]
 struct Round {
-    /// It began after so many questions.
+    /// The number of requests that had been made when the round started.
     asked_count: u64,
-    /// The last good one, and when its round began.
+    /// The last successfully read view, and when its round started.
     view: Option<(Arc<View>, MonoMs)>,
     fault: Option<Fault>,
 }
@@ -52,19 +55,21 @@ struct Task {
     topic: Topic,
     aside: Aside,
     admin: Option<Admin>,
-    /// What the log has been told of.
+    /// The warnings that have already been logged.
     named: BTreeSet<&'static str>,
 }
 
 impl Reader {
     pub fn start(topic: Topic, aside: Aside) -> Self {
-        let ((asked, questions), (rounds, latest)) = (watch::channel(0), watch::channel(Round::default()));
+        let (asked, request_receiver) = watch::channel(0);
+        let (rounds, latest) = watch::channel(Round::default());
         let task = Task { topic: topic.clone(), aside, admin: None, named: BTreeSet::new() };
-        topic.runtime.spawn(Box::pin(task.run(questions, rounds)));
+        topic.runtime.spawn(Box::pin(task.run(request_receiver, rounds)));
         Self { topic, asked, latest }
     }
 
-    /// With all that any registry had acknowledged when this was called. The caller bounds its time.
+    /// Returns a view that includes everything that any registry had acknowledged before this call. It
+    /// retries transient errors indefinitely, so the caller must apply a timeout.
     pub async fn fresh(&self) -> Result<Arc<View>, Fault> {
         loop {
             match self.round().await {
@@ -74,9 +79,11 @@ impl Reader {
         }
     }
 
-    /// One that is younger than `age_ms_max`, or an older one while the cluster does not answer; and whether it is fresh.
+    /// Returns a view and whether it is fresh. The view is younger than `age_ms_max`, unless the cluster is
+    /// not responding.
     pub async fn recent(&self, age_ms_max: u64) -> Result<(Arc<View>, bool), Fault> {
-        let (runtime, now) = (&self.topic.runtime, self.topic.runtime.mono());
+        let runtime = &self.topic.runtime;
+        let now = self.topic.runtime.mono();
         let (known, is_failing) = {
             let latest = self.latest.borrow();
             (latest.view.clone(), latest.fault.is_some())
@@ -92,15 +99,16 @@ impl Reader {
         }
     }
 
-    /// Why the last round has failed.
+    /// Returns the error of the last round, if it failed.
     pub fn fault(&self) -> Option<Fault> {
         self.latest.borrow().fault.clone()
     }
 
-    /// One try.
+    /// Makes one attempt to read up to the end of the topic.
     pub async fn round(&self) -> Result<Arc<View>, Fault> {
         self.asked.send_modify(|count| *count += 1);
-        let (count, mut latest) = (*self.asked.borrow(), self.latest.clone());
+        let count = *self.asked.borrow();
+        let mut latest = self.latest.clone();
         match latest.wait_for(|round| round.asked_count >= count).await.as_deref() {
             Ok(Round { fault: Some(fault), .. }) => Err(fault.clone()),
             Ok(Round { view: Some((view, _)), .. }) => Ok(view.clone()),
@@ -111,8 +119,9 @@ impl Reader {
 
 impl Task {
     async fn run(mut self, mut questions: watch::Receiver<u64>, rounds: watch::Sender<Round>) {
-        let (runtime, mut known, mut is_failing) =
-            (self.topic.runtime.clone(), None::<(Arc<View>, _)>, false);
+        let runtime = self.topic.runtime.clone();
+        let mut known = None::<(Arc<View>, _)>;
+        let mut is_failing = false;
         loop {
             let question = match is_failing && known.is_some() {
                 true => runtime.until(runtime.mono().plus_ms(IDLE_RETRY_MS), questions.changed()).await,
@@ -121,7 +130,8 @@ impl Task {
             if let Some(Err(_)) = question {
                 return;
             }
-            let (asked_count, began) = (*questions.borrow_and_update(), runtime.mono());
+            let asked_count = *questions.borrow_and_update();
+            let began = runtime.mono();
             let outcome =
                 self.catch_up(known.as_ref().map(|(view, _)| view.clone()).unwrap_or_default()).await;
             match &outcome {
@@ -135,14 +145,17 @@ impl Task {
     }
 
     async fn catch_up(&mut self, known: Arc<View>) -> Result<Arc<View>, Fault> {
-        let (admin, at) = (self.topic.admin(&mut self.admin).await?, self.topic.partition());
+        let admin = self.topic.admin(&mut self.admin).await?;
+        let at = self.topic.partition();
         let topic_id @ Some(_) = self.topic.id(&admin).await? else { return Ok(Arc::default()) };
-        // A new leader names no end before that covers all that was committed (KIP-207); a fetch would.
+        // Use ListOffsets, because a new leader does not return an end offset until it covers all committed
+        // records (KIP-207). A fetch has no such guarantee.
         let end = admin.offsets_for_times(singleton((at.clone(), -1))).await?.one()?.ok_or(Fault::Moved)?;
-        let (leader_epoch, end) = (end.leader_epoch, end.offset);
+        let leader_epoch = end.leader_epoch;
+        let end = end.offset;
         let mut view = None;
         if topic_id == known.topic_id {
-            // A leader that was deposed and has not heard of it.
+            // The response came from a former leader that does not yet know that it was replaced.
             if leader_epoch < known.leader_epoch && leader_epoch.is_some() {
                 return Err(Fault::Moved);
             }
@@ -171,7 +184,8 @@ impl Task {
         Ok(Arc::new(view))
     }
 
-    /// Up to `end` at least, and never into the middle of a batch; with the count of the records.
+    /// Reads at least up to `end`, and always to the end of a batch. Returns the view and the number of
+    /// records read.
     async fn read(&self, admin: &Admin, mut view: View, end: i64) -> Result<(View, i64), Fault> {
         let mut count = 0;
         while view.end < end {
@@ -179,7 +193,8 @@ impl Task {
             if next <= view.end {
                 return Err(Fault::Moved);
             }
-            (view.end, count) = (next, count + records.len() as i64);
+            view.end = next;
+            count += records.len() as i64;
             let applying = self.aside.run(move |_| {
                 for record in &records {
                     view.state.apply(
@@ -210,14 +225,16 @@ impl Task {
         for (reason, (offset, count)) in &state.passed_over {
             if self.named.insert(reason) {
                 tracing::warn!(
-                    "{name} has {reason} at offset {offset}, {count} in all; they stay, and are passed over"
+                    "{name} has {reason} at offset {offset} ({count} in total); such records are \
+                     ignored and left in the topic"
                 );
             }
         }
         for setting in state.not_honoured() {
             if self.named.insert(setting) {
                 tracing::warn!(
-                    "{name} has configs with \"{setting}\"; that stays, and has no effect in this registry"
+                    "{name} has configs that set \"{setting}\"; the setting is preserved but has no \
+                     effect in this registry"
                 );
             }
         }
