@@ -1,8 +1,8 @@
 /* Linked into the static binary by `cargo xtask package`.
  *
- * A static glibc looks names up in /etc/hosts and by DNS itself, and loads a library of the machine for every other
- * source that /etc/nsswitch.conf names. Such a library brings the machine's own glibc along, which may be of another
- * version and crash the process. So only the two are asked, before main. */
+ * A static glibc resolves host names through /etc/hosts and DNS by itself. For every other source in /etc/nsswitch.conf,
+ * it loads a shared library from the system. That library loads the system's glibc, which may be a different version
+ * and crash the process. This constructor runs before main and restricts lookups to the two built-in sources. */
 
 #include <nss.h>
 

@@ -1,4 +1,5 @@
-// Comforts only: local times, copying, keys, pages that keep themselves fresh. Text is never put in as HTML.
+// Optional enhancements: local times, copy buttons, keyboard shortcuts and automatic refresh. The pages work without
+// this script. It never inserts text as HTML.
 "use strict";
 
 const REFRESH_MS = 10000;
@@ -15,7 +16,7 @@ function applyScheme() {
   document.documentElement.dataset.scheme = localStorage.getItem("scheme") ?? "system";
 }
 
-// With its offset, so that it can be pasted into a search.
+// The result includes the UTC offset, so that it can be pasted into a search form.
 function localTime(date) {
   const ahead = -date.getTimezoneOffset() * 60000;
   const zone = ahead ? (ahead < 0 ? "-" : "+") + new Date(Math.abs(ahead)).toISOString().slice(11, 16) : "UTC";
@@ -34,7 +35,7 @@ function improve(main) {
   }
 }
 
-// Never under somebody's hands.
+// Whether the user is interacting with the page, in which case it must not be refreshed.
 function isBusy(main) {
   const hasFocus = main !== document.activeElement && main.contains(document.activeElement);
   return hasFocus || main.dataset.typed || main.querySelector("details[open]") || !getSelection().isCollapsed;
@@ -51,7 +52,7 @@ async function refresh(main) {
         improve(main);
       }
     } catch {
-      const text = `The console has not answered since ${localTime(new Date())}: this page is out of date.`;
+      const text = `The console has not responded since ${localTime(new Date())}, so this page is out of date.`;
       if (!main.querySelector("#old")) main.prepend(make("p", { id: "old", className: "note bad", role: "alert" }, text));
     }
   }
@@ -70,11 +71,11 @@ function settings() {
     return make("label", { className: "check" }, make("input", { type: "checkbox", checked: isOn(name), onchange }), text);
   };
   const places = all("[data-key]").map((link) => [`g ${link.dataset.key}`, link.textContent]);
-  const keys = [["/", "First field"], ["j k", "Next and previous row"], ...places, ["?", "This help"]];
+  const keys = [["/", "Focus the first field"], ["j k", "Next and previous row"], ...places, ["?", "Show this help"]];
   return make(
     "dialog",
-    { ariaLabel: "View and keys" },
-    make("h2", {}, "View and keys"),
+    { ariaLabel: "View and keyboard shortcuts" },
+    make("h2", {}, "View and keyboard shortcuts"),
     make("p", { className: "field" }, make("label", { htmlFor: "scheme" }, "Colours"), scheme),
     toggle("refresh", "Refresh every 10 seconds"),
     toggle("keys", "Use these keys"),
