@@ -1,5 +1,5 @@
-//! What a member says of the records that it has. Everything is checked before anything changes, so a partition's
-//! acknowledgements count all or none (D6, D7).
+//! Handles a member's acknowledgements. All of them are validated before anything changes, so the
+//! acknowledgements for a partition are applied either completely or not at all.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,35 +15,35 @@ const GAP: i8 = 0;
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
-/// KIP-1222.
+/// Renews the acquisition lock (KIP-1222).
 const RENEW: i8 = 4;
 
-/// An acknowledgement batch, as it came.
+/// An acknowledgement batch as received from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acknowledgement {
-    /// Its first offset.
+    /// The first offset of the batch.
     pub first: Offset,
-    /// Its last one.
+    /// The last offset of the batch, inclusive.
     pub last: Offset,
-    /// One for all offsets, or one for each: 0 gap, 1 accept, 2 release, 3 reject, 4 renew.
+    /// Either one type for all offsets or one type per offset: 0 gap, 1 accept, 2 release, 3 reject, 4 renew.
     pub types: Vec<i8>,
 }
 
-/// The batches of one partition, well formed.
+/// The well-formed acknowledgement batches of one partition.
 #[derive(Clone, Debug)]
 pub struct Acknowledgements(Vec<Acknowledgement>);
 
-/// Why none of a partition's acknowledgements counts.
+/// The reason why all acknowledgements for a partition were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AcknowledgeError {
-    /// See [`Acknowledgements::check`].
-    #[error("The batches are reversed, overlap, or have the wrong acknowledge types.")]
+    /// The batches failed [`Acknowledgements::check`].
+    #[error("The acknowledgement batches are out of order, overlap, or have invalid acknowledge types.")]
     Malformed,
-    /// They reach beyond the window.
-    #[error("The offsets lie past the records that were delivered.")]
+    /// The batches extend past the end of the window.
+    #[error("The acknowledged offsets are past the last delivered record.")]
     NeverDelivered,
-    /// Some offset is not the member's to acknowledge.
-    #[error("A record is not acquired by this member: its lock has ended, or it is acknowledged already.")]
+    /// An offset is not acquired by the member.
+    #[error("A record is not acquired by this member: its lock has expired, or it was already acknowledged.")]
     NotAcquired,
     /// `share.renew.acknowledge.enable` is false.
     #[error("The group does not allow locks to be renewed.")]
@@ -51,7 +51,7 @@ pub enum AcknowledgeError {
 }
 
 impl AcknowledgeError {
-    /// What a client is told.
+    /// Returns the error code to send to the client.
     #[must_use]
     pub fn error_code(self) -> ErrorCode {
         match self {
@@ -62,10 +62,11 @@ impl AcknowledgeError {
 }
 
 impl Acknowledgements {
-    /// Takes batches that rise and have types of which there are; renewals only in a request that `is_renewal`.
+    /// Checks that the batches are in ascending order and have valid types. Renewals are only valid if
+    /// `is_renewal` is set.
     ///
     /// # Errors
-    /// [`AcknowledgeError::Malformed`].
+    /// Returns [`AcknowledgeError::Malformed`] if a check fails.
     pub fn check(batches: Vec<Acknowledgement>, is_renewal: bool) -> Result<Self, AcknowledgeError> {
         let known = GAP..=if is_renewal { RENEW } else { REJECT };
         let mut previous = Offset(-1);
@@ -81,7 +82,7 @@ impl Acknowledgements {
         Ok(Self(batches))
     }
 
-    /// Neighbouring offsets of one type, from `start` on.
+    /// Returns the runs of consecutive offsets with the same type, starting at `start`.
     fn runs(&self, start: Offset) -> impl Iterator<Item = (Range<Offset>, i8)> {
         self.0.iter().filter(move |batch| batch.last >= start).flat_map(
             move |Acknowledgement { first, last, types }| {
@@ -97,11 +98,11 @@ impl Acknowledgements {
 }
 
 impl SharePartition {
-    /// Notes what `member` says. True if its answer must wait for the next write; renewals count at once, and what lies below
-    /// the start needs nothing.
+    /// Stages the acknowledgements of `member`, and returns `true` if the response must wait for the next
+    /// write. Renewals take effect immediately, and offsets below the start offset are ignored.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// Fails without changing anything if the acknowledgements cannot be applied.
     pub fn acknowledge(
         &mut self,
         now: MonoMs,
@@ -141,7 +142,7 @@ impl SharePartition {
         let mut previous = None;
         for batch in said.0.iter().filter(|batch| batch.last >= window.start) {
             if batch.last >= window.end {
-                // Kafka tells the two apart in this way.
+                // This is how Kafka distinguishes the two errors.
                 return Err(if window.is_empty() {
                     AcknowledgeError::NotAcquired
                 } else {

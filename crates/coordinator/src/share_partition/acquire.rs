@@ -1,4 +1,5 @@
-//! Which records a member gets, in two steps: what to read, and what of that is still available when it has been read.
+//! Selects the records for a member in two steps: first the offsets to read, and then, after the read, the
+//! records that are still available.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,42 +10,43 @@ use klamm_protocol::time::MonoMs;
 use super::{Delivery, Reason, SharePartition, State};
 use crate::runs::count_of;
 
-/// So far a batch that is taken whole may reach beyond a full window: a snapshot takes up to 20 bytes for each offset, and
-/// must fit one batch of `__share_group_state`.
+/// The number of offsets by which a batch that is acquired whole may exceed a full window. A snapshot takes
+/// up to 20 bytes per offset and must fit in one batch of `__share_group_state`.
 const BEYOND_WINDOW_MAX: i64 = 20_000;
 
-/// How much a member asks for (D4).
+/// The limits on how many records a member acquires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Demand {
-    /// MaxRecords, less what other partitions have given; at least 1.
+    /// The request's `MaxRecords` minus the records already acquired from other partitions. It is at least 1.
     pub records_max: i64,
-    /// The limit holds inside a batch, too (KIP-1206); else the last batch is taken whole.
+    /// Whether the limit also applies within a batch (KIP-1206). Otherwise, the last batch is acquired whole.
     pub is_strict: bool,
-    /// What is acquired is told in parts of at least so many offsets that end with batches, unless it is strict.
+    /// Unless the limit is strict, acquired offsets are reported in ranges of at least this size that end on
+    /// batch boundaries.
     pub batch_size: i64,
 }
 
-/// A batch of the log.
+/// A record batch in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogBatch {
-    /// From its base offset to behind its last one.
+    /// The offsets from the base offset to the last offset.
     pub offsets: Range<Offset>,
-    /// Why it is not for members, if so.
+    /// The reason why the batch must not be delivered, if any.
     pub passed_over: Option<Reason>,
 }
 
-/// Offsets that are a member's now.
+/// A range of offsets that a member has acquired.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acquired {
-    /// Which.
+    /// The acquired offsets.
     pub offsets: Range<Offset>,
-    /// With this delivery.
+    /// The delivery count, including this delivery.
     pub delivery_count: u8,
 }
 
 impl SharePartition {
-    /// The offsets to read for up to `records_max` records, whether the log has them yet or not; `None` while the window is
-    /// full and nothing in it is available (D2).
+    /// Returns the offsets to read in order to acquire up to `records_max` records, even if the log does not
+    /// contain them yet. Returns `None` while the window is full and has no available records.
     #[must_use]
     pub fn wanted(&self, records_max: i64) -> Option<Range<Offset>> {
         let inside =
@@ -52,21 +54,26 @@ impl SharePartition {
         let behind = Some(self.window.end()..self.full_at()).filter(|room| !room.is_empty());
         let mut available = inside.chain(behind).peekable();
         let start = available.peek()?.start;
-        let (mut end, mut left, mut between) = (start, records_max, 0);
+        let mut end = start;
+        let mut left = records_max;
+        let mut between = 0;
         for offsets in available {
-            // What lies between is sent, too, and dropped by the client.
+            // The records between available ranges are also sent, and the client drops them.
             between += offsets.start.0 - end.0;
             if left == 0 || between > records_max {
                 break;
             }
             let count = count_of(&offsets).min(left);
-            (end, left) = (offsets.start.plus(count), left - count);
+            end = offsets.start.plus(count);
+            left -= count;
         }
         Some(start..end)
     }
 
-    /// Locks for `member` what is available in `batches`: those that the log has from `from` on, where something
-    /// [`SharePartition::wanted`] began. What lies between them, or is not for members, is archived (D11).
+    /// Acquires the available records in `batches` for `member`.
+    ///
+    /// `batches` are the log's batches starting at `from`, which is the start of a range returned by
+    /// [`SharePartition::offsets_to_read`]. Gaps between them and undeliverable batches are archived.
     pub fn acquire(
         &mut self,
         now: MonoMs,
@@ -100,7 +107,7 @@ impl SharePartition {
         choice.acquired
     }
 
-    /// Adds what the member gets of one batch.
+    /// Adds the records that the member gets from one batch to the selection.
     fn choose(&mut self, batch: Range<Offset>, choice: &mut Choice) {
         for (offsets, delivery) in
             self.window.within(batch.clone()).filter(|(_, it)| it.rests_in(State::Available))
@@ -108,7 +115,7 @@ impl SharePartition {
             if self.is_suspect(delivery) {
                 match choice.acquired.last() {
                     None => choice.narrow(self.suspects_at_once(offsets.start, delivery)),
-                    // The same run, in its next batch.
+                    // The same run continues in the next batch.
                     Some(last) if last.is_continued_by(&offsets, delivery) => {}
                     Some(_) => choice.narrow(0),
                 }
@@ -131,12 +138,14 @@ impl SharePartition {
         self.rules.delivery_count_limit.div_ceil(2).max(2)
     }
 
-    /// It came back so often that it, or a neighbour, may be what members fail on.
+    /// Returns whether the record was redelivered so often that it, or a neighbour, may be causing members to
+    /// fail.
     fn is_suspect(&self, delivery: Delivery) -> bool {
         delivery.count >= self.suspect_from_count()
     }
 
-    /// Fewer with each attempt and one with the last, so that a bad record takes no good one with it (D5).
+    /// Returns how many suspect records to deliver together. The number shrinks with each attempt and is one
+    /// for the last attempt, so that good records are not archived along with a bad one.
     fn suspects_at_once(&self, from: Offset, delivery: Delivery) -> i64 {
         if delivery.count.saturating_add(1) >= self.rules.delivery_count_limit {
             return 1;
@@ -153,7 +162,7 @@ impl Acquired {
     }
 }
 
-/// What a member is about to get.
+/// The records selected for a member so far.
 struct Choice {
     demand: Demand,
     left: i64,
@@ -162,10 +171,11 @@ struct Choice {
 
 impl Choice {
     fn narrow(&mut self, count: i64) {
-        (self.left, self.demand.is_strict) = (self.left.min(count), true);
+        self.left = self.left.min(count);
+        self.demand.is_strict = true;
     }
 
-    /// Takes as much of `offsets` as is asked for; tells where that ends.
+    /// Selects as much of `offsets` as the limits allow, and returns the end of the selected range.
     fn take(&mut self, mut offsets: Range<Offset>, available: Delivery) -> Offset {
         let Demand { is_strict, batch_size, .. } = self.demand;
         let count = count_of(&offsets).min(if is_strict { self.left } else { i64::MAX });

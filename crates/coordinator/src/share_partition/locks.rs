@@ -1,6 +1,6 @@
-//! Acquisition locks: one for all the records that a member got or renewed at once.
+//! Acquisition locks. One lock covers all the records that a member acquired or renewed together.
 //!
-//! **Invariant:** a lock is there for as long as an offset names it.
+//! **Invariant:** a lock exists for as long as an offset refers to it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use klamm_protocol::time::MonoMs;
 
-/// Four bytes in a run, in the place of a member and a deadline.
+/// Identifies a lock, so that a run stores four bytes instead of a member and a deadline.
 pub(super) type LockId = NonZeroU32;
 
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub(super) struct Locks {
 #[derive(Clone, Debug)]
 struct Lock {
     member: Arc<str>,
-    /// `None` once it has ended.
+    /// `None` once the lock has expired or was released.
     deadline: Option<MonoMs>,
     offset_count: i64,
 }
@@ -37,23 +37,24 @@ impl Locks {
         }
     }
 
-    /// So many offsets name it no more.
+    /// Detaches `offset_count` offsets from the lock, and removes the lock when none remain.
     pub(super) fn leave(&mut self, id: Option<LockId>, offset_count: i64) {
         let Some(id) = id else { return };
-        let lock = self.by_id.get_mut(&id).expect("offsets name it");
+        let lock = self.by_id.get_mut(&id).expect("a lock exists while offsets refer to it");
         lock.offset_count -= offset_count;
         if lock.offset_count == 0 {
             self.by_id.remove(&id);
         }
     }
 
-    /// Whose it is, while it lives.
+    /// Returns the member that holds the lock, unless the lock has ended.
     pub(super) fn holder(&self, id: Option<LockId>) -> Option<&str> {
         let lock = self.by_id.get(&id?)?;
         lock.deadline.map(|_| &*lock.member)
     }
 
-    /// Ends those of whose member and deadline `is_over` says so; true if there were any.
+    /// Ends the locks for which `should_end` returns `true`, given their member and deadline. Returns whether
+    /// any lock ended.
     pub(super) fn end(&mut self, is_over: impl Fn(&str, MonoMs) -> bool) -> bool {
         let mut is_any = false;
         for Lock { member, deadline, .. } in self.by_id.values_mut() {

@@ -1,20 +1,25 @@
-//! What is in flight between one share group and one partition (KIP-932), on the partition's leader.
+//! The in-flight records of one share group on one partition (KIP-932), tracked by the partition leader.
 //!
-//! The window begins at the first offset that is not done with, and ends behind the last that was delivered.
+//! The window starts at the first offset whose delivery is not complete, and ends after the last delivered
+//! offset.
 //!
-//! | an offset that is | becomes | by |
+//! | from | to | trigger |
 //! |---|---|---|
-//! | available | acquired, with one more delivery | `acquire` |
-//! | available | archived | the log has no record for members there |
-//! | acquired | acknowledged | `acknowledge`: accept |
-//! | acquired | available; at the delivery limit as if rejected | release, the end of its lock or of its session |
-//! | acquired | archived; with dead letters archiving first | reject |
+//! | available | acquired, with the delivery count incremented | `acquire` |
+//! | available | archived | the log has no deliverable record at that offset |
+//! | acquired | acknowledged | `acknowledge` with accept |
+//! | acquired | available, or treated as rejected at the delivery limit | release, lock expiry or session close |
+//! | acquired | archived, via archiving if dead letters are enabled | reject |
 //!
-//! Only the first happens at once. Every other change is noted, goes into the next write (`write`), and happens when that
-//! has succeeded. What it deliberately does not do: read the log, write, look at a clock.
+//! Only the first transition takes effect immediately. Every other change is staged, included in the next
+//! state write (see `write`), and takes effect when that write succeeds. This module deliberately does not
+//! read the log, perform writes or read a clock.
 //!
-//! **Invariants:** one write is under way at a time; an offset with a change noted is not delivered, acknowledged, expired
-//! or passed by the start; a delivery count never falls (`tests/share_model.rs`).
+//! **Invariants** (checked by `tests/share_model.rs`):
+//! - At most one write is in flight.
+//! - An offset with a staged change is not delivered, acknowledged or expired, and the start offset does not
+//!   move past it.
+//! - A delivery count never decreases.
 
 mod acknowledge;
 mod acquire;
@@ -35,59 +40,59 @@ use locks::{LockId, Locks};
 pub use settings::{OffsetReset, Rules, ShareConfig};
 pub use write::Finished;
 
-/// Why offsets are archived.
+/// The reason why offsets are archived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// A member has rejected them.
+    /// A member rejected the records.
     Rejected,
-    /// Their attempts are spent.
+    /// The records reached the delivery count limit.
     DeliveryCountExceeded,
-    /// Retention was faster than the group.
+    /// Retention deleted the records before the group consumed them.
     LogStart,
-    /// Their transaction was aborted.
+    /// The records belong to an aborted transaction.
     Aborted,
-    /// They have no record: a marker, or what compaction took.
+    /// The offsets hold no data record: they are control records or were removed by compaction.
     Gap,
 }
 
-/// Records that are archiving: to be copied to the group's dead-letter topic (KIP-1191).
+/// Records in the archiving state, which must be copied to the group's dead-letter topic (KIP-1191).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetters {
-    /// Which.
+    /// The offsets of the records.
     pub offsets: Range<Offset>,
-    /// How often they were delivered.
+    /// The number of times that the records were delivered.
     pub delivery_count: u8,
-    /// Why they are not delivered again.
+    /// The reason why the records will not be delivered again.
     pub reason: Reason,
 }
 
-/// How many offsets of the window are in which state.
+/// The number of offsets in each state within the window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Census {
-    /// Waiting to be delivered again.
+    /// Offsets that are waiting to be redelivered.
     pub available: i64,
-    /// With a member.
+    /// Offsets that a member has acquired.
     pub acquired: i64,
-    /// On their way to the dead-letter topic.
+    /// Offsets that are being copied to the dead-letter topic.
     pub archiving: i64,
-    /// Acknowledged or archived.
+    /// Offsets that are acknowledged or archived.
     pub complete: i64,
 }
 
-/// See the module.
+/// The delivery state of one share partition. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct SharePartition {
-    /// May change between two calls; running locks keep their deadlines.
+    /// The delivery configuration. It may change between calls, but existing locks keep their deadlines.
     pub rules: Rules,
     window: Runs<Delivery>,
     locks: Locks,
-    /// Some change is noted and in no write yet.
+    /// Whether there is a staged change that is not part of a write yet.
     has_changes: bool,
     is_writing: bool,
     dead_letters: Vec<DeadLetters>,
 }
 
-/// Numbered as on disk.
+/// The state of an offset. The discriminants are the values stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     #[default]
@@ -98,30 +103,30 @@ enum State {
     Archived = 4,
 }
 
-/// What is to happen to an offset.
+/// A staged change to an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Accept,
     Release,
     Archive(Reason),
-    /// Its dead letter is written, or given up.
+    /// The copy to the dead-letter topic has succeeded or was abandoned.
     Copied,
 }
 
-/// How far an offset has come.
+/// The delivery state of an offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Delivery {
     state: State,
-    /// No limit is above 25.
+    /// The delivery count. It fits in a byte because the delivery limit is at most 25.
     count: u8,
-    /// While it is acquired.
+    /// The acquisition lock, while the offset is acquired.
     lock: Option<LockId>,
     change: Option<Change>,
-    /// What the write under way makes of that change.
+    /// The state that the in-flight write stores as the result of `change`.
     written_as: Option<State>,
 }
 
-// A window of which every second record is acknowledged has one for each offset.
+// Keep this small: if every second record is acknowledged, the window holds one `Delivery` per offset.
 const _: () = assert!(size_of::<Delivery>() == 8);
 
 impl State {
@@ -131,15 +136,17 @@ impl State {
 }
 
 impl Delivery {
-    /// In `state`, and not about to leave it.
+    /// Returns whether the offset is in `state` and has no staged change.
     fn rests_in(self, state: State) -> bool {
         self.state == state && self.change.is_none()
     }
 }
 
 impl SharePartition {
-    /// Goes on from what was written, which has a start offset. What lies between the batches was in flight when the last
-    /// leader went, and is available (D1).
+    /// Restores a share partition from its persisted state, which must have a start offset.
+    ///
+    /// Offsets between the persisted batches were in flight when the previous leader stopped, so they are
+    /// available.
     #[must_use]
     pub fn load(rules: Rules, progress: &Progress) -> Self {
         let mut window = Runs::new(progress.start_offset);
@@ -151,7 +158,8 @@ impl SharePartition {
             window.extend_to(batch.offsets.end, Delivery::default());
             window.change(batch.offsets.clone(), |_, _| Delivery { state, count, ..Delivery::default() });
         }
-        // Also where dead letters are off by now, or the start would never pass them. The reason was not written (D18).
+        // Queue these even if dead letters have since been disabled, or the start offset would never move
+        // past them. The reason is not persisted, so it is inferred from the delivery count.
         let archiving = window.iter().filter(|(_, delivery)| delivery.state == State::Archiving);
         let dead_letters = archiving
             .map(|(offsets, Delivery { count, .. })| {
@@ -172,13 +180,13 @@ impl SharePartition {
         loaded
     }
 
-    /// The offsets in flight.
+    /// Returns the range of in-flight offsets.
     #[must_use]
     pub fn window(&self) -> Range<Offset> {
         self.window.covered()
     }
 
-    /// Counts the window.
+    /// Counts the offsets in the window by state.
     #[must_use]
     pub fn census(&self) -> Census {
         let mut census = Census::default();
@@ -193,52 +201,55 @@ impl SharePartition {
         census
     }
 
-    /// True if nothing is under way: a load would give the same.
+    /// Returns `true` if nothing is in progress, so that a reload would produce the same state.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         self.window.iter().all(|(_, it)| it.state.is_terminal() || it.rests_in(State::Available))
     }
 
-    /// When [`SharePartition::expire`] is due (D9).
+    /// Returns the time at which [`SharePartition::expire`] must be called next.
     #[must_use]
     pub fn next_deadline(&self) -> Option<MonoMs> {
         self.locks.next_deadline()
     }
 
-    /// Ends the locks that have run out; tells how many records that releases.
+    /// Expires the locks whose deadline has passed, and returns the number of records released.
     pub fn expire(&mut self, now: MonoMs) -> i64 {
         if self.locks.end(|_, deadline| deadline <= now) { self.release_unlocked() } else { 0 }
     }
 
-    /// The session of `member` has closed. Its deliveries count, or who crashes on a record would meet it for ever (D10).
+    /// Releases all records of `member`, whose session has closed.
+    ///
+    /// The deliveries still count towards the limit. Otherwise, a consumer that crashes on a record would
+    /// receive it forever.
     pub fn release_all(&mut self, member: &str) {
         if self.locks.end(|holder, _| holder == member) {
             self.release_unlocked();
         }
     }
 
-    /// What is available below `log_start` is gone; what members have stays theirs (D12).
+    /// Archives the available offsets below `log_start`. Acquired records stay with their members.
     pub fn follow_log_start(&mut self, log_start: Offset) {
         self.pass_over(self.window.start()..log_start, Reason::LogStart);
     }
 
-    /// True if [`SharePartition::take_dead_letters`] has some.
+    /// Returns `true` if [`SharePartition::take_dead_letters`] would return any records.
     #[must_use]
     pub fn has_dead_letters(&self) -> bool {
         !self.dead_letters.is_empty()
     }
 
-    /// What is written down as archiving, each once.
+    /// Returns the records whose archiving state has been persisted. Each is returned only once.
     pub fn take_dead_letters(&mut self) -> Vec<DeadLetters> {
         std::mem::take(&mut self.dead_letters)
     }
 
-    /// These dead letters are done with, whatever came of the copy (D17).
+    /// Marks these dead letters as finished, whether or not the copy succeeded.
     pub fn copied(&mut self, offsets: Range<Offset>) {
         self.note(offsets, State::Archiving, Change::Copied);
     }
 
-    /// Archives what is available of `offsets`, which begin in the window or at its end.
+    /// Archives the available part of `offsets`, which must start inside the window or at its end.
     fn pass_over(&mut self, offsets: Range<Offset>, reason: Reason) {
         if !offsets.is_empty() {
             self.window.extend_to(offsets.end, Delivery::default());
@@ -246,7 +257,7 @@ impl SharePartition {
         }
     }
 
-    /// Notes `change` for those of `offsets` that rest in `state`.
+    /// Stages `change` for those `offsets` that are in `state` and have no staged change yet.
     fn note(&mut self, offsets: Range<Offset>, state: State, change: Change) {
         self.window.change(offsets, |_, mut delivery| {
             if delivery.rests_in(state) {

@@ -1,4 +1,4 @@
-//! What a share group's configuration says about delivery: its own, else the broker's.
+//! The delivery configuration of a share group. Group overrides take precedence over the broker's defaults.
 
 use std::sync::Arc;
 
@@ -6,38 +6,38 @@ use klamm_cluster::config::{ConfigLayers, duration_ms, group_number};
 use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
 
-/// The level of `share.version` that brings dead letters (KIP-1191).
+/// The level of `share.version` that enables dead-letter topics (KIP-1191).
 const DEAD_LETTERS_LEVEL: i16 = 2;
 
-/// What a share partition goes by.
+/// The delivery configuration of a share partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// `share.record.lock.duration.ms`.
     pub lock_duration_ms: u64,
     /// `share.delivery.count.limit`.
     pub delivery_count_limit: u8,
-    /// `share.partition.max.record.locks`: the offsets of a full window.
+    /// `share.partition.max.record.locks`: the number of offsets in a full window.
     pub record_locks_max: i64,
     /// `share.renew.acknowledge.enable`.
     pub may_renew: bool,
-    /// `share.isolation.level` is `read_committed`.
+    /// Whether `share.isolation.level` is `read_committed`.
     pub reads_committed: bool,
-    /// The group names a topic for them, and `share.version` has them (D16).
+    /// Whether the group has a dead-letter topic and `share.version` supports it.
     pub has_dead_letters: bool,
 }
 
 /// `share.auto.offset.reset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffsetReset {
-    /// At the log's end.
+    /// Start at the log end offset.
     Latest,
-    /// At its start.
+    /// Start at the log start offset.
     Earliest,
-    /// At the first record of the last so many milliseconds.
+    /// Start at the first record that is at most this many milliseconds old.
     ByDurationMs(i64),
 }
 
-/// The configuration of one share group in one image.
+/// The configuration of one share group in a metadata image.
 #[derive(Clone, Copy, Debug)]
 pub struct ShareConfig<'a> {
     image: &'a MetadataImage,
@@ -45,13 +45,13 @@ pub struct ShareConfig<'a> {
 }
 
 impl<'a> ShareConfig<'a> {
-    /// That of `group`.
+    /// Returns the configuration of `group`.
     #[must_use]
     pub fn of(image: &'a MetadataImage, group: &Arc<str>) -> Self {
         Self { image, own: image.config(&ConfigResource::new(ConfigResourceType::Group, group.clone())) }
     }
 
-    /// With the broker's defaults and bounds in `layers`.
+    /// Returns the delivery rules, using the broker's defaults and bounds from `layers`.
     #[must_use]
     pub fn rules(self, layers: &ConfigLayers) -> Rules {
         let number = |of_broker: &str| {
@@ -69,7 +69,7 @@ impl<'a> ShareConfig<'a> {
         }
     }
 
-    /// Where the group begins with a partition.
+    /// Returns where the group starts on a partition that it has not consumed before.
     #[must_use]
     pub fn offset_reset(self) -> OffsetReset {
         const KEY: &str = "share.auto.offset.reset";

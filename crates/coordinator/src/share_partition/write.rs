@@ -1,4 +1,5 @@
-//! From changes that are noted to changes that have happened: all that has come since the last write is one write.
+//! Persists staged changes and applies them afterwards. All changes staged since the last write go into one
+//! write.
 
 use klamm_protocol::ids::Offset;
 
@@ -6,34 +7,37 @@ use super::{Change, DeadLetters, Delivery, Reason, Rules, SharePartition, State}
 use crate::runs::count_of;
 use crate::share_state::{Progress, StateBatch};
 
-/// The offsets that one write has taken out of delivery, counted.
+/// The number of offsets that one write removed from delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Finished {
-    /// Accepted by members.
+    /// The number of offsets that members accepted.
     pub acknowledged: i64,
-    /// Archived or archiving, run by run.
+    /// The reason and offset count of each run that became archived or archiving.
     pub archived: Vec<(Reason, i64)>,
 }
 
 impl SharePartition {
-    /// True if something waits for the next write.
+    /// Returns `true` if there are staged changes for the next write.
     #[must_use]
     pub fn has_changes(&self) -> bool {
         self.has_changes
     }
 
-    /// What to write; `None` if that is nothing, or a write is under way. [`SharePartition::write_succeeded`] or
-    /// [`SharePartition::write_failed`] must follow.
+    /// Starts a write and returns the state to persist, or `None` if there are no changes or a write is in
+    /// flight. The caller must then call [`SharePartition::write_succeeded`] or
+    /// [`SharePartition::write_failed`].
     pub fn begin_write(&mut self) -> Option<Progress> {
         if self.is_writing || !self.has_changes {
             return None;
         }
-        (self.is_writing, self.has_changes) = (true, false);
+        self.is_writing = true;
+        self.has_changes = false;
         self.window
             .change(self.window.covered(), |_, it| Delivery { written_as: it.next_state(&self.rules), ..it });
 
         let start_offset = self.start_once_written();
-        let (mut complete_count, mut batches) = (0, Vec::new());
+        let mut complete_count = 0;
+        let mut batches = Vec::new();
         for (offsets, delivery) in self.window.within(start_offset..self.window.end()) {
             if delivery.is_terminal_once_written() {
                 complete_count += count_of(&offsets);
@@ -50,7 +54,7 @@ impl SharePartition {
         Some(Progress { start_offset, delivery_complete_count, batches })
     }
 
-    /// What was in the write has happened, and the start moves (D2).
+    /// Applies the changes of the completed write and advances the start offset.
     pub fn write_succeeded(&mut self) -> Finished {
         self.is_writing = false;
         let mut finished = Finished::default();
@@ -72,8 +76,11 @@ impl SharePartition {
         finished
     }
 
-    /// What members have acknowledged is theirs again, or released if its lock has ended meanwhile (D8). That and all other
-    /// changes wait for the next write: while nothing can be written, no record loses a second attempt.
+    /// Handles a failed write.
+    ///
+    /// Acknowledged records return to their members, or are released if their lock has ended in the meantime.
+    /// Those releases and all other changes wait for the next write, so no record uses up a second delivery
+    /// attempt while writes are failing.
     pub fn write_failed(&mut self) {
         self.is_writing = false;
         self.window.change(self.window.covered(), |_, mut delivery| {
@@ -102,7 +109,7 @@ impl Delivery {
         })
     }
 
-    /// Why the write under way archives it, if it does.
+    /// Returns the reason why the in-flight write archives this offset, if it does.
     fn reason(self) -> Option<Reason> {
         match self.change? {
             Change::Release if self.written_as != Some(State::Available) => {

@@ -1,12 +1,14 @@
-//! The share coordinator (KIP-932): what one partition of `__share_group_state` remembers of share partitions.
+//! The share coordinator (KIP-932), which stores the state of share partitions in one partition of
+//! `__share_group_state`.
 //!
-//! The topic is not compacted. A share partition's state is its latest snapshot and the updates behind it, and the log
-//! is cut below the oldest of those snapshots. What it deliberately does not know: members, locks, what a state means
-//! ([`crate::share_partition`] does).
+//! The topic is not compacted. The state of a share partition is its latest snapshot plus the updates after
+//! it, and the log is pruned below the oldest of those snapshots. The coordinator deliberately knows nothing
+//! about members, locks or the meaning of delivery states; see [`crate::share_partition`] for those.
 //!
-//! **Invariants:** see [`crate::contract`]; between two initializations a start offset never falls; the order of writes
-//! does not matter to the batches; a replay from [`needed_from`] gives what a replay of everything gives
-//! (`tests/share_state.rs`).
+//! **Invariants** (checked by `tests/share_state.rs`), in addition to those of [`crate::contract`]:
+//! - A start offset never decreases between two initializations.
+//! - The merged state batches do not depend on the order of the writes.
+//! - Replaying from [`prune_offset`] produces the same state as replaying the entire log.
 
 mod record;
 mod state;
@@ -31,70 +33,70 @@ type Question<A> = contract::Question<ShareCoordinator, A>;
 type ShareCtx<'a> = Ctx<'a, ShareStateSettings>;
 type ShareOutcome = Outcome<ShareCoordinator>;
 
-/// What is done with a share partition's state: one for each of the five APIs.
+/// An operation on a share partition's state. There is one for each of the five share state APIs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// It begins anew.
+    /// Creates or resets the state.
     Initialize {
-        /// Fences who has read an earlier one.
+        /// The new state epoch, which fences leaders that have read an earlier one.
         state_epoch: i32,
-        /// Where; or [`NO_START`].
+        /// The new start offset, or [`NO_START`].
         start_offset: Offset,
     },
-    /// The partition's leader reads all of it, and fences earlier leaders.
+    /// The partition leader reads the full state and fences earlier leaders.
     Read(LeaderEpoch),
-    /// The leader adds to it.
+    /// The partition leader writes changes to the state.
     Write(ShareState),
-    /// It ends.
+    /// Deletes the state.
     Delete,
-    /// Anybody reads it, without its batches.
+    /// Reads the state without its batches. The caller does not have to be the leader.
     Summarize,
 }
 
-/// What an [`Operation`] has read; the default where it reads nothing.
+/// The state that an [`Operation`] read, or the default state if the operation reads nothing.
 pub type Operated = Result<ShareState, ApiError>;
 
-/// What a share coordinator is asked.
+/// A command for the share coordinator.
 #[derive(Clone, Debug)]
 pub enum ShareCommand {
     /// See [`operate`].
     Operate(ShareKey, Operation),
-    /// See [`needed_from`].
+    /// See [`prune_offset`].
     NeededFrom,
 }
 
-/// What it answers.
+/// A reply from the share coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShareReply {
-    /// To [`ShareCommand::Operate`].
+    /// The reply to [`ShareCommand::Operate`].
     Operated(Operated),
-    /// To [`ShareCommand::NeededFrom`].
+    /// The reply to [`ShareCommand::PruneOffset`].
     NeededFrom(Offset),
 }
 
 questions! {
-    /// One partition of one of the five APIs.
+    /// Runs an operation from one of the five share state APIs on one partition.
     operate(key: ShareKey, operation: Operation) -> Operated {
         ShareCommand::Operate(key, operation);
         ShareReply::Operated(operated) => operated
     }
-    /// The offset below which the coordinator's log says nothing that counts (T6).
+    /// Returns the offset below which the coordinator's log is redundant and can be deleted.
     needed_from() -> Offset {
         ShareCommand::NeededFrom;
         ShareReply::NeededFrom(offset) => offset
     }
 }
 
-/// `share.coordinator.*`.
+/// The `share.coordinator.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareStateSettings {
-    /// `….snapshot.update.records.per.snapshot`.
+    /// `share.coordinator.snapshot.update.records.per.snapshot`.
     pub updates_per_snapshot: u64,
-    /// `….cold.partition.snapshot.interval.ms`.
+    /// `share.coordinator.cold.partition.snapshot.interval.ms`.
     pub cold_snapshot_interval_ms: u64,
-    /// `….state.topic.prune.interval.ms`.
+    /// `share.coordinator.state.topic.prune.interval.ms`.
     pub prune_interval_ms: u64,
-    /// `….write.timeout.ms`.
+    /// `share.coordinator.write.timeout.ms`.
     pub write_timeout_ms: u64,
 }
 
@@ -110,21 +112,21 @@ impl From<&ConfigLayers> for ShareStateSettings {
     }
 }
 
-/// The one timer: old snapshots are written again, so that the log can be cut.
+/// The coordinator's only timer, which rewrites old snapshots so that the log can be pruned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ColdSnapshots;
 
-/// The share partitions of one partition of `__share_group_state`.
+/// The state of the share partitions stored in one partition of `__share_group_state`.
 #[derive(Debug, Default, PartialEq)]
 pub struct ShareCoordinator {
     states: BTreeMap<ShareKey, Kept>,
-    /// Behind the last record.
+    /// The offset after the last applied record.
     end: Offset,
 }
 
 #[derive(Debug, Default, PartialEq)]
 struct Kept {
-    /// What a snapshot would say now, but for the batches.
+    /// The current state as a snapshot, without the batches.
     head: ShareSnapshotValue,
     batches: Merged,
     snapshot_at: Offset,
@@ -139,7 +141,7 @@ impl Coordinator for ShareCoordinator {
     type Effect = Infallible;
     type Settings = ShareStateSettings;
 
-    // It has nothing beside its records.
+    // There is no soft state to repair.
     const OUTLIVES_REFUSALS: bool = true;
 
     fn decide(&mut self, cx: &ShareCtx<'_>, key: ReplyKey, command: ShareCommand, out: &mut ShareOutcome) {
@@ -156,7 +158,7 @@ impl Coordinator for ShareCoordinator {
 
     fn expire(&mut self, cx: &ShareCtx<'_>, _: ColdSnapshots, out: &mut ShareOutcome) {
         self.loaded(cx, out);
-        // Where nothing happens, nothing is written.
+        // An idle coordinator writes nothing.
         if self.states.values().all(Kept::is_cold_snapshot) {
             return;
         }
@@ -193,7 +195,8 @@ impl Coordinator for ShareCoordinator {
                     .merge(Offset(snapshot.start_offset), snapshot.state_batches.iter().map(Into::into));
                 self.states.insert(key.clone(), kept);
             }
-            // Its snapshot may be cut off; then another one follows, or the tombstone.
+            // The snapshot for this update may have been pruned. In that case, a newer snapshot or a
+            // tombstone follows.
             ShareRecord::Update(key, Some(update)) => {
                 self.states.entry(key.clone()).or_insert_with(fresh).apply(update)
             }
@@ -244,7 +247,8 @@ impl ShareCoordinator {
         Ok(ShareState::default())
     }
 
-    /// Else their snapshots would hold the log for ever.
+    /// Deletes the state of topics that no longer exist. Their snapshots would otherwise block pruning
+    /// forever.
     fn delete_lost_topics(&self, cx: &ShareCtx<'_>, out: &mut ShareOutcome) {
         out.is_divisible = true;
         for key in self.states.keys().filter(|key| cx.image.topic(key.topic).is_none()) {
@@ -253,7 +257,7 @@ impl ShareCoordinator {
     }
 }
 
-/// T5, in Kafka's order.
+/// Validates the partition and the epochs of an operation, in the same order as Kafka.
 fn check(
     cx: &ShareCtx<'_>,
     key: &ShareKey,
@@ -269,19 +273,19 @@ fn check(
     let is_below = |epoch: Option<i32>, least| epoch.is_some_and(|epoch| epoch < least);
     let (code, message) = match kept {
         _ if key.partition.0 < 0 || is_below(leader_epoch, 0) || is_below(state_epoch, 0) => {
-            (ErrorCode::InvalidRequest, "The partition or an epoch is negative.")
+            (ErrorCode::InvalidRequest, "The partition index and the epochs must not be negative.")
         }
         None if leader_epoch.is_some() => {
             (ErrorCode::InvalidRequest, "The share partition is not initialized.")
         }
         Some(kept) if is_below(leader_epoch, kept.head.leader_epoch) => {
-            (ErrorCode::FencedLeaderEpoch, "A later leader has read the share partition.")
+            (ErrorCode::FencedLeaderEpoch, "A leader with a newer epoch has read the share partition.")
         }
         Some(kept) if is_below(state_epoch, kept.head.state_epoch) => {
-            (ErrorCode::FencedStateEpoch, "The share partition was initialized with a later epoch.")
+            (ErrorCode::FencedStateEpoch, "The share partition was initialized with a newer state epoch.")
         }
         _ if cx.image.partition(key.topic, key.partition).is_none() => {
-            (ErrorCode::UnknownTopicOrPartition, "The topic or the partition is not known.")
+            (ErrorCode::UnknownTopicOrPartition, "The topic or partition does not exist.")
         }
         _ => return Ok(()),
     };
@@ -296,7 +300,8 @@ impl Kept {
         ShareState { state_epoch, leader_epoch: LeaderEpoch(leader_epoch), progress }
     }
 
-    /// Its last record only repeats earlier ones, which Kafka tells by the two timestamps, too.
+    /// Returns whether the last record is a snapshot that only repeats earlier records. Kafka also detects
+    /// this by comparing the two timestamps.
     fn is_cold_snapshot(&self) -> bool {
         self.update_count == 0 && self.head.create_timestamp != self.head.write_timestamp
     }
@@ -306,13 +311,16 @@ impl Kept {
         ShareSnapshotValue { snapshot_epoch, write_timestamp: cx.wall.0, ..self.head.clone() }
     }
 
-    /// The start and the count that hold once these have come: a count belongs to its start (T7).
+    /// Returns the start offset and delivery complete count after merging in the given ones.
+    ///
+    /// A count is only valid for the start offset that it came with. The higher start offset wins, and with
+    /// equal start offsets the higher count wins.
     fn furthest(&self, start_offset: i64, delivery_complete_count: i32) -> (i64, i32) {
         (self.head.start_offset, self.head.delivery_complete_count)
             .max((start_offset, delivery_complete_count))
     }
 
-    /// An update, or a snapshot in its place (T3).
+    /// Builds an update record, or a snapshot instead if enough updates have accumulated.
     fn record(&self, cx: &ShareCtx<'_>, key: ShareKey, leader_epoch: i32, written: Progress) -> ShareRecord {
         let (start_offset, delivery_complete_count) =
             self.furthest(written.start_offset.0, written.delivery_complete_count);

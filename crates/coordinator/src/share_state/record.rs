@@ -1,4 +1,4 @@
-//! The records of `__share_group_state`, as Kafka 4.4 writes and reads them.
+//! The records of `__share_group_state`, in the format that Kafka 4.4 uses.
 
 use bytes::{Buf, Bytes};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
@@ -13,12 +13,12 @@ use crate::record::{Codec, RecordError};
 const SNAPSHOT: i16 = ShareSnapshotKey::API_KEY;
 const UPDATE: i16 = ShareUpdateKey::API_KEY;
 
-/// One record. The keys of both kinds have the same fields.
+/// A record of `__share_group_state`. The keys of both record types have the same fields.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShareRecord {
-    /// All of a share partition's state; without a value its end.
+    /// The full state of a share partition. A tombstone deletes the state.
     Snapshot(ShareKey, Option<ShareSnapshotValue>),
-    /// What one write has changed; without a value it says nothing.
+    /// The changes from one write. A tombstone has no effect.
     Update(ShareKey, Option<ShareUpdateValue>),
 }
 
@@ -58,7 +58,7 @@ impl Codec for ShareRecord {
         Ok((with_kind(kind, &wire::encode_data(&key, 0)?).into(), value.transpose()?))
     }
 
-    /// Updates add up; only a snapshot says everything anew.
+    /// Updates are cumulative, so only a snapshot supersedes earlier records.
     fn replaced_keys(key: &[u8]) -> Vec<Vec<u8>> {
         let fields = key.strip_prefix(&SNAPSHOT.to_be_bytes());
         fields.map_or_else(Vec::new, |fields| vec![key.to_vec(), with_kind(UPDATE, fields)])

@@ -1,4 +1,4 @@
-//! What is remembered of one share partition, and what names it.
+//! The key and the persisted state of a share partition.
 
 use std::fmt;
 use std::ops::Range;
@@ -8,24 +8,25 @@ use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 
 use crate::runs::Runs;
 
-/// The start offset of a share partition that nobody has fetched from: `share.auto.offset.reset` decides.
+/// The start offset of a share partition that has never been fetched from. `share.auto.offset.reset`
+/// determines the actual start.
 pub const NO_START: Offset = Offset(-1);
-/// A delivery complete count that nobody knows.
+/// The delivery complete count when it is unknown.
 pub const UNKNOWN_COUNT: i32 = -1;
 
-/// Names a share partition. As text it is the key by which its coordinator is found (T2).
+/// Identifies a share partition. Its text form is the key that is used to find its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShareKey {
     /// The share group.
     pub group: Arc<str>,
     /// The topic.
     pub topic: TopicId,
-    /// Its partition.
+    /// The partition index.
     pub partition: PartitionIndex,
 }
 
 impl ShareKey {
-    /// Reads `group:topicId:partition`, from the right: a group's id may hold colons.
+    /// Parses `group:topicId:partition`. It splits from the right, because a group id may contain colons.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.rsplitn(3, ':');
@@ -42,18 +43,18 @@ impl fmt::Display for ShareKey {
     }
 }
 
-/// Neighbouring offsets that have come equally far.
+/// Consecutive offsets with the same delivery state and delivery count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateBatch {
-    /// Which.
+    /// The offsets in the batch.
     pub offsets: Range<Offset>,
-    /// 0 available, 2 acknowledged, 3 archiving, 4 archived.
+    /// The delivery state: 0 available, 2 acknowledged, 3 archiving, 4 archived.
     pub delivery_state: i8,
-    /// How often they were delivered.
+    /// The number of times that the records were delivered.
     pub delivery_count: i16,
 }
 
-/// Two records and two messages have a struct of their own for it.
+/// Implements conversions for the two records and two messages that each have their own state batch struct.
 macro_rules! state_batches {
     ($($module:ident::$name:ident),*) => {$(
         impl From<&klamm_protocol::messages::$module::$name> for StateBatch {
@@ -87,26 +88,26 @@ state_batches!(
     write_share_group_state::StateBatch
 );
 
-/// How far a group is with a partition.
+/// A group's delivery progress on a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Everything below is done with; or [`NO_START`].
+    /// The offset below which all deliveries are complete, or [`NO_START`].
     pub start_offset: Offset,
-    /// How many offsets from the start on are done with, too (KIP-1226); or [`UNKNOWN_COUNT`].
+    /// The number of completed deliveries at or above the start offset (KIP-1226), or [`UNKNOWN_COUNT`].
     pub delivery_complete_count: i32,
-    /// Where it is read, all that is known; where it is written, what has changed.
+    /// All known batches in a read, or the changed batches in a write.
     pub batches: Vec<StateBatch>,
 }
 
 impl Progress {
-    /// Nothing from `start_offset` on was delivered.
+    /// Returns the progress of a group that has not received anything from `start_offset` onwards.
     #[must_use]
     pub fn at(start_offset: Offset) -> Self {
         let delivery_complete_count = if start_offset == NO_START { UNKNOWN_COUNT } else { 0 };
         Self { start_offset, delivery_complete_count, batches: Vec::new() }
     }
 
-    /// How many offsets below `log_end` are still to be worked off, if that is known.
+    /// Returns the number of offsets below `log_end` whose delivery is not complete, if that is known.
     #[must_use]
     pub fn lag(&self, log_end: Offset) -> Option<i64> {
         let done = self.start_offset.0.saturating_add(self.delivery_complete_count.into());
@@ -114,14 +115,14 @@ impl Progress {
     }
 }
 
-/// A share partition's progress, with the epochs that fence who writes it.
+/// A share partition's progress, with the epochs that fence its writers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareState {
-    /// Set by each initialization.
+    /// The state epoch, which is set by each initialization.
     pub state_epoch: i32,
-    /// Of the partition's leader.
+    /// The leader epoch of the partition.
     pub leader_epoch: LeaderEpoch,
-    /// How far the group is.
+    /// The group's delivery progress.
     pub progress: Progress,
 }
 
@@ -131,7 +132,8 @@ impl Default for ShareState {
     }
 }
 
-/// State batches, merged (T4): delivery count and state, in the order in which they decide.
+/// Merged state batches, stored as `(delivery count, state)`. Where batches overlap, the higher delivery
+/// count wins, and then the higher state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Merged(Runs<Option<(i16, i8)>>);
 

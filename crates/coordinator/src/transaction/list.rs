@@ -1,4 +1,4 @@
-//! ListTransactions: which transactional ids there are, and where their transactions stand.
+//! ListTransactions: lists the transactional ids and the states of their transactions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,35 +10,35 @@ use super::state::TransactionState;
 use super::{Remembered, TransactionCoordinator, TransactionCtx};
 use crate::re2::compile_whole;
 
-/// Which ones are wanted.
+/// Selects the transactions to list.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionFilter {
-    /// Only those of these producers; all if empty.
+    /// The producer ids to include. An empty set includes all.
     pub producer_ids: BTreeSet<ProducerId>,
-    /// Only those in one of these states.
+    /// The states to include.
     pub states: Option<BTreeSet<TransactionState>>,
-    /// Only those that began longer ago.
+    /// Includes only transactions that started more than this many milliseconds ago.
     pub longer_than_ms: Option<i64>,
-    /// Only those whose id as a whole matches.
+    /// Includes only transactional ids that match this pattern in full.
     pub pattern: Option<Regex>,
 }
 
-/// One of them.
+/// A transaction that matched the filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedTransaction {
-    /// Its id.
+    /// The transactional id.
     pub transactional_id: Arc<str>,
-    /// Its producer's.
+    /// The producer id.
     pub producer_id: ProducerId,
-    /// Where it stands.
+    /// The state of the transaction.
     pub state: TransactionState,
 }
 
 impl TransactionFilter {
-    /// The expression that matches a whole id where `pattern` does.
+    /// Compiles `pattern` into a regex that only matches an entire transactional id.
     ///
     /// # Errors
-    /// `pattern` is no expression.
+    /// Fails if `pattern` is not a valid regular expression.
     pub fn whole(pattern: &str) -> Result<Regex, regex::Error> {
         compile_whole(pattern).map_err(regex::Error::Syntax)
     }

@@ -1,19 +1,23 @@
-//! Transactions: what one partition of `__transaction_state` says (KIP-98, KIP-360, KIP-890).
+//! The transaction coordinator: the state machine for one partition of `__transaction_state` (KIP-98,
+//! KIP-360, KIP-890).
 //!
-//! A transactional id has a producer and at most one transaction. Ending one takes three steps: the
-//! decision is written (`PrepareCommit`, `PrepareAbort`), the host writes a marker into every partition
-//! of the transaction, and once it has, the transaction is complete. A request that would be refused only
-//! because markers are still on their way waits for them a moment instead: a client that is refused
-//! comes back no sooner.
+//! A transactional id has one producer and at most one transaction. Ending a transaction takes three steps:
+//! 1. The coordinator writes the decision (`PrepareCommit` or `PrepareAbort`).
+//! 2. The host writes a marker to every partition of the transaction.
+//! 3. The coordinator marks the transaction as complete.
 //!
-//! What it deliberately does not do: write markers, give out producer ids (the host does both), choose
-//! the partition of a transactional id, authorize.
+//! A request that would fail only because markers are still being written waits briefly for them instead,
+//! since the client would not retry any sooner.
 //!
-//! **Invariants:** see [`crate::contract`]; and
-//! - markers are asked for only once the decision is committed, and again after every load until the
-//!   transaction is complete (`coordinator/tests/transaction_simulation.rs`);
-//! - no partition joins a transaction whose end is decided;
-//! - the epoch before the last bump is soft, as in Kafka: a retry of InitProducerId is fenced after a load.
+//! This module deliberately does not write markers or allocate producer ids (the host does both). It also
+//! does not map transactional ids to partitions or authorize requests.
+//!
+//! **Invariants**, in addition to those of [`crate::contract`]:
+//! - Markers are requested only after the decision is committed, and again after every load until the
+//!   transaction is complete (`coordinator/tests/transaction_simulation.rs`).
+//! - No partition is added to a transaction whose outcome has been decided.
+//! - As in Kafka, the epoch before the last bump is soft state, so a retried InitProducerId is fenced after a
+//!   load.
 
 mod list;
 pub mod questions;
@@ -39,130 +43,133 @@ pub use state::{EPOCH_BUMP_LEVEL, Ending, Partitions, Producer, Transaction, Tra
 use crate::contract::{At, Coordinator, Ctx, Outcome, ReplyKey};
 use turn::Turn;
 
-/// What a transaction coordinator sees of the world.
+/// The inputs to a transaction coordinator's decisions.
 pub type TransactionCtx<'a> = Ctx<'a, TransactionSettings>;
-/// What follows from a command to a transaction coordinator.
+/// The result of a transaction coordinator's decision.
 pub type TransactionOutcome = Outcome<TransactionCoordinator>;
 
-/// A request about one transactional id, or about all.
+/// A command for one transactional id, or for all of them.
 #[derive(Clone, Debug)]
 pub enum TransactionCommand {
-    /// InitProducerId of a transactional producer.
+    /// InitProducerId from a transactional producer.
     InitProducerId(InitProducerId),
-    /// AddPartitionsToTxn, AddOffsetsToTxn, and what a produce request adds by itself.
+    /// AddPartitionsToTxn, AddOffsetsToTxn, or the partitions that a produce request adds implicitly.
     AddPartitions(AddPartitions),
-    /// Whether partitions are in a transaction.
+    /// Checks whether partitions are part of a transaction.
     VerifyPartitions {
-        /// Whose.
+        /// The transactional id.
         transactional_id: Arc<str>,
-        /// As the request has it.
+        /// The producer id and epoch from the request.
         producer: Producer,
-        /// Which.
+        /// The partitions to check.
         partitions: Partitions,
     },
     /// EndTxn.
     EndTxn(EndTxn),
-    /// What [`TransactionEffect::WriteMarkers`] stands for.
+    /// Returns the markers to write for a [`TransactionEffect::WriteMarkers`].
     Markers(Arc<str>),
-    /// Every partition of a prepared transaction has its marker, or is gone.
+    /// Reports that every partition of a prepared transaction has its marker or no longer exists.
     MarkersWritten {
-        /// Whose.
+        /// The transactional id.
         transactional_id: Arc<str>,
-        /// As [`Markers`] has it.
+        /// The `prepared_at` offset from [`Markers`].
         prepared_at: Offset,
     },
-    /// [`TransactionEffect::FetchProducerId`] was done.
+    /// Aborts a timed-out transaction after [`TransactionEffect::FetchProducerId`] has completed.
     AbortTimedOut {
-        /// Whose.
+        /// The transactional id.
         transactional_id: Arc<str>,
-        /// As it was then.
+        /// The producer at the time of the effect.
         producer: Producer,
-        /// An id that nobody had before.
+        /// A newly allocated producer id.
         fresh: ProducerId,
     },
-    /// One transactional id of DescribeTransactions.
+    /// DescribeTransactions for one transactional id.
     Describe(Arc<str>),
     /// ListTransactions.
     List(TransactionFilter),
 }
 
-/// A producer with a transactional id begins.
+/// A request to initialize a transactional producer.
 #[derive(Clone, Debug)]
 pub struct InitProducerId {
-    /// Not empty.
+    /// The transactional id, which must not be empty.
     pub transactional_id: Arc<str>,
-    /// How long its transactions may take.
+    /// The timeout for the producer's transactions.
     pub timeout_ms: i32,
-    /// What it had before (KIP-360).
+    /// The producer's previous id and epoch (KIP-360).
     pub expected: Option<Producer>,
-    /// Fetched after [`TransactionReply::NeedsProducerId`].
+    /// A producer id that was allocated in response to [`TransactionReply::NeedsProducerId`].
     pub fresh: Option<ProducerId>,
 }
 
-/// Partitions join a transaction.
+/// A request to add partitions to a transaction.
 #[derive(Clone, Debug)]
 pub struct AddPartitions {
-    /// Not empty.
+    /// The transactional id, which must not be empty.
     pub transactional_id: Arc<str>,
-    /// As the request has it.
+    /// The producer id and epoch from the request.
     pub producer: Producer,
-    /// Which.
+    /// The partitions to add.
     pub partitions: Partitions,
-    /// The feature level that the client follows.
+    /// The `transaction.version` level that the client uses.
     pub client_version: i16,
 }
 
-/// A client ends its transaction.
+/// A request to end a transaction.
 #[derive(Clone, Debug)]
 pub struct EndTxn {
-    /// Not empty.
+    /// The transactional id, which must not be empty.
     pub transactional_id: Arc<str>,
-    /// As the request has it.
+    /// The producer id and epoch from the request.
     pub producer: Producer,
-    /// How.
+    /// Whether to commit or abort.
     pub ending: Ending,
-    /// The feature level that the client follows.
+    /// The `transaction.version` level that the client uses.
     pub client_version: i16,
-    /// Fetched after [`TransactionReply::NeedsProducerId`].
+    /// A producer id that was allocated in response to [`TransactionReply::NeedsProducerId`].
     pub fresh: Option<ProducerId>,
 }
 
-/// What a transaction coordinator answers.
+/// A reply from the transaction coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TransactionReply {
-    /// To InitProducerId and EndTxn: take an id that nobody had, and ask again with it.
+    /// A reply to InitProducerId or EndTxn. The caller must allocate a new producer id and retry with it.
     NeedsProducerId,
-    /// To [`TransactionCommand::InitProducerId`].
+    /// The reply to [`TransactionCommand::InitProducerId`].
     InitProducerId(Result<Producer, ErrorCode>),
-    /// To [`TransactionCommand::AddPartitions`].
+    /// The reply to [`TransactionCommand::AddPartitions`].
     AddPartitions(Result<(), ErrorCode>),
-    /// To [`TransactionCommand::VerifyPartitions`]: those that are not in the transaction.
+    /// The reply to [`TransactionCommand::VerifyPartitions`]: the partitions that are not in the transaction.
     VerifyPartitions(Result<Partitions, ErrorCode>),
-    /// To [`TransactionCommand::EndTxn`]: with whom the client goes on; nobody where it keeps its epoch.
+    /// The reply to [`TransactionCommand::EndTxn`]: the producer id and epoch that the client continues with,
+    /// or no producer if the client keeps its epoch.
     EndTxn(Result<Producer, ErrorCode>),
-    /// To [`TransactionCommand::Markers`]: none if the transaction is complete.
+    /// The reply to [`TransactionCommand::Markers`], which is `None` if the transaction is complete.
     Markers(Option<Markers>),
-    /// To [`TransactionCommand::MarkersWritten`] and [`TransactionCommand::AbortTimedOut`].
+    /// The reply to [`TransactionCommand::MarkersWritten`] and [`TransactionCommand::AbortTimedOut`].
     Noted,
-    /// To [`TransactionCommand::Describe`].
+    /// The reply to [`TransactionCommand::Describe`].
     Described(Option<Transaction>),
-    /// To [`TransactionCommand::List`].
+    /// The reply to [`TransactionCommand::List`].
     Listed(Vec<ListedTransaction>),
 }
 
-/// What a transaction coordinator wants done.
+/// Work that the transaction coordinator requests from its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransactionEffect {
-    /// The markers of this id, which [`TransactionCommand::Markers`] tells, then
-    /// [`TransactionCommand::MarkersWritten`]. After a load it may come a second time: whoever writes must
-    /// ask first, and not begin before an earlier one has ended, or it would end the next transaction.
+    /// Get this id's markers with [`TransactionCommand::Markers`], write them, and then send
+    /// [`TransactionCommand::MarkersWritten`].
+    ///
+    /// This effect may be repeated after a load. The host must wait for any earlier marker write to finish
+    /// and must get the markers before it writes them, or it could end the next transaction.
     WriteMarkers(Arc<str>),
-    /// An id that nobody had, for a timed out transaction whose producer has no epoch left; then
-    /// [`TransactionCommand::AbortTimedOut`].
+    /// Allocate a new producer id for a timed-out transaction whose producer epoch is exhausted, and then
+    /// send [`TransactionCommand::AbortTimedOut`].
     FetchProducerId {
-        /// Whose.
+        /// The transactional id.
         transactional_id: Arc<str>,
-        /// As it is now.
+        /// The current producer id and epoch.
         producer: Producer,
     },
 }
@@ -170,54 +177,54 @@ pub enum TransactionEffect {
 /// The markers of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Markers {
-    /// Whose.
+    /// The transactional id.
     pub transactional_id: Arc<str>,
-    /// As the markers have it.
+    /// The producer id and epoch to write in the markers.
     pub producer: Producer,
-    /// How the transaction ends.
+    /// Whether the transaction commits or aborts.
     pub ending: Ending,
-    /// Where.
+    /// The partitions that need a marker.
     pub partitions: Partitions,
-    /// Fences the markers of earlier coordinators.
+    /// The coordinator epoch, which fences the markers of earlier coordinators.
     pub coordinator_epoch: LeaderEpoch,
-    /// The feature level of the transaction, which decides how epochs are compared (KIP-1228).
+    /// The transaction's feature level, which determines how epochs are compared (KIP-1228).
     pub transaction_version: i16,
-    /// Where the decision lies in the log: it tells this transaction from the next, which may have the
-    /// same producer.
+    /// The offset of the prepare record. It distinguishes this transaction from the next one, which may have
+    /// the same producer id and epoch.
     pub prepared_at: Offset,
 }
 
 /// A timer of a transaction coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TransactionTimer {
-    /// Transactions that take too long are aborted.
+    /// Aborts transactions that have timed out.
     Abort,
-    /// Ids that nobody used for long are forgotten.
+    /// Removes transactional ids that have been unused for too long.
     Expiration,
-    /// Requests waited long enough for the markers of this id.
+    /// Fails the requests that have waited too long for this id's markers.
     Patience(Arc<str>),
 }
 
-/// The transactional ids of one partition.
+/// The transactional ids stored in one partition.
 #[derive(Debug, Default)]
 pub struct TransactionCoordinator {
     transactions: BTreeMap<Arc<str>, Remembered>,
     soft: Soft,
 }
 
-/// The last record of a transactional id.
+/// The latest record of a transactional id.
 #[derive(Debug)]
 struct Remembered {
     transaction: Transaction,
     at: Offset,
 }
 
-/// What a reload forgets.
+/// The state that a reload discards.
 #[derive(Debug, Default)]
 struct Soft {
-    /// The epoch before the last bump: a retry of the request that bumped it names it.
+    /// The epoch before the last bump. A retry of the request that caused the bump carries this epoch.
     last_epochs: BTreeMap<Arc<str>, ProducerEpoch>,
-    /// Who waits for markers, in the order they came.
+    /// The requests that are waiting for markers, in arrival order.
     parked: BTreeMap<Arc<str>, Vec<(ReplyKey, TransactionCommand)>>,
 }
 
@@ -236,7 +243,7 @@ impl TransactionCommand {
         }
     }
 
-    /// The answer that says no.
+    /// Returns the reply that fails this command with `error`.
     fn refused(&self, error: ErrorCode) -> TransactionReply {
         match self {
             Self::InitProducerId(_) => TransactionReply::InitProducerId(Err(error)),
@@ -294,13 +301,15 @@ impl Coordinator for TransactionCoordinator {
         }
     }
 
-    /// Topics that go are noticed by who writes the markers.
+    /// The marker writer handles deleted topics, so there is nothing to do here.
     fn follow_image(&mut self, _: &TransactionCtx<'_>, _: &MetadataDelta, _: &mut TransactionOutcome) {}
 
-    /// What is missing may have been the word that a transaction commits, or that its producer has another epoch. So the
-    /// id is forgotten: its next producer gets a producer id that nobody had, and an open transaction is neither
-    /// committed nor aborted. Where it is not known whose word it was that is everybody who was heard of before; but what
-    /// was decided already is carried out.
+    /// Removes the transactional ids that the missing records may have changed.
+    ///
+    /// A missing record may have committed a transaction or bumped a producer epoch. The id's next producer
+    /// therefore gets a new producer id, and an open transaction is neither committed nor aborted. If the
+    /// keys of the missing records are unknown, this applies to every id whose latest record precedes the
+    /// gap, except that prepared transactions are still completed.
     fn go_on_without(&mut self, offset: Offset, about: Option<&[TransactionRecord]>) -> Vec<Arc<str>> {
         let is_lost = |id: &Arc<str>, remembered: &mut Remembered| match about {
             Some(records) => records.iter().any(|record| record.transactional_id == *id),
@@ -323,7 +332,8 @@ impl Coordinator for TransactionCoordinator {
         for id in prepared {
             self.turn(cx, &id, out).go_on_to_markers();
         }
-        // A partition that loads more often than the timer fires would never abort any.
+        // Without this, a partition that is reloaded more often than the timer fires would never abort a
+        // transaction.
         self.abort_timed_out(cx, out);
     }
 
@@ -378,7 +388,7 @@ impl TransactionCoordinator {
     }
 }
 
-/// The finalized level of `transaction.version`.
+/// Returns the finalized level of `transaction.version`.
 fn level(cx: &TransactionCtx<'_>) -> i16 {
     cx.image.feature_level(TRANSACTION_VERSION)
 }
