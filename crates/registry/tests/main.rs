@@ -1,4 +1,4 @@
-//! The registry from outside: over a topic in memory, and over a broker in this process.
+//! Black-box tests of the registry, on an in-memory topic and on a broker in this process.
 
 mod remote;
 mod routes;

@@ -1,4 +1,4 @@
-//! The client, against the registry and against stand-ins.
+//! Tests of the registry client, against the real registry and against mock servers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +14,7 @@ use klamm_testing::Cluster;
 use crate::served::{converse, registry};
 
 #[tokio::test]
-async fn a_record_is_read_by_its_schema_with_the_references_of_its_context() {
+async fn a_record_is_decoded_with_references_from_its_schemas_context() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();
     let script = r#"
@@ -35,7 +35,7 @@ async fn a_record_is_read_by_its_schema_with_the_references_of_its_context() {
 }
 
 #[tokio::test]
-async fn records_that_only_look_framed_cost_few_requests() {
+async fn records_that_only_appear_to_have_a_schema_id_cause_few_requests() {
     for (status, count_max) in [(StatusCode::NOT_FOUND, 64), (StatusCode::BAD_GATEWAY, 2)] {
         let count = Arc::new(AtomicUsize::new(0));
         let counting = count.clone();
@@ -51,7 +51,7 @@ async fn records_that_only_look_framed_cost_few_requests() {
 }
 
 #[tokio::test]
-async fn the_next_url_is_tried_and_each_login_goes_where_it_belongs() {
+async fn the_client_fails_over_to_the_next_url_and_sends_each_url_its_own_credentials() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let echo = async |request: Request| {

@@ -1,4 +1,4 @@
-//! Routes and codes, as the conversations of `routes.txt`.
+//! Tests of routes and error codes, driven by the transcripts in `routes.txt`.
 
 use klamm_registry::Rehearsal;
 use serde_json::{Value, json};
@@ -27,11 +27,11 @@ pub fn schema(name: &str) -> String {
         "USER" => record("U", r#"{"name":"r","type":"R"}"#),
         "RESOLVED" => record("U", &format!(r#"{{"name":"r","type":{}}}"#, schema("A"))),
         "OPEN" => r#"{"type":"object","properties":{"a":{"type":"string"}}}"#.to_owned(),
-        _ => panic!("no schema {name}"),
+        _ => panic!("unknown test schema {name}"),
     }
 }
 
-/// With the schema in place of each `<NAME>`.
+/// Replaces each `<NAME>` with the test schema of that name.
 pub fn filled(text: &str) -> String {
     let part = |(index, part): (usize, &str)| {
         if index % 2 == 0 { part.to_owned() } else { json!(schema(part)).to_string() }
@@ -51,7 +51,8 @@ impl Line<'_> {
         script.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
             let (request, expected) = line.split_once(" => ").unwrap();
             let mut words = request.splitn(3, ' ');
-            let (method, target) = (words.next().unwrap(), words.next().unwrap());
+            let method = words.next().unwrap();
+            let target = words.next().unwrap();
             Line { method, target, body: words.next().map(|body| filled(body).parse().unwrap()), expected }
         })
     }
@@ -66,19 +67,21 @@ impl Line<'_> {
             }
             None => *answer == filled(expected).parse::<Value>().unwrap(),
         };
-        assert!(fits, "{method} {target} {}: not {expected}, but {answer}", json!(body));
+        assert!(fits, "{method} {target} {}: expected {expected}, got {answer}", json!(body));
     }
 
     pub fn rehearse(&self, registry: &mut Rehearsal) {
-        let (method, takes_all) = (self.method.trim_start_matches('+'), self.method.starts_with('+'));
+        let method = self.method.trim_start_matches('+');
+        let takes_all = self.method.starts_with('+');
         self.check(&registry.call(method, self.target, json!(self.body), takes_all));
     }
 }
 
 #[test]
-fn all_answer_as_written_also_with_a_compaction_and_a_start_before_each() {
+fn transcripts_pass_with_and_without_compaction_and_restart_before_each_request() {
     for script in include_str!("routes.txt").split("\n\n") {
-        let (mut steady, mut restarted) = (Rehearsal::default(), Rehearsal::default());
+        let mut steady = Rehearsal::default();
+        let mut restarted = Rehearsal::default();
         for line in Line::all(script) {
             line.rehearse(&mut steady);
             line.rehearse(&mut restarted);
@@ -88,26 +91,26 @@ fn all_answer_as_written_also_with_a_compaction_and_a_start_before_each() {
 }
 
 #[test]
-fn references_end_at_a_hundred_and_in_circles() {
+fn references_that_are_too_deep_or_circular_are_rejected() {
     let body = |number: i32, to: i32| {
         let references = json!([{ "name": format!("F{to}"), "subject": format!("s{to}"), "version": 1 }]);
         json!({ "schema": format!(r#"{{"type":"fixed","name":"F{number}","size":1}}"#), "references": (to > 0).then_some(references) })
     };
     let mut registry = Rehearsal::default();
     for (number, to) in (1..=101).map(|number| (number, number - 1)).chain([(201, 202), (202, 201)]) {
-        let (key, mut value) =
-            (json!({ "keytype": "SCHEMA", "subject": format!("s{number}"), "version": 1 }), body(number, to));
+        let key = json!({ "keytype": "SCHEMA", "subject": format!("s{number}"), "version": 1 });
+        let mut value = body(number, to);
         value["id"] = number.into();
         registry.append(key.to_string().as_bytes(), Some(value.to_string().as_bytes()));
     }
-    for (to, words) in [(101, "100 deep"), (201, "back to itself"), (100, r#"{"id":203}"#)] {
+    for (to, words) in [(101, "100 levels"), (201, "is circular"), (100, r#"{"id":203}"#)] {
         let answer = registry.call("POST", "/subjects/new/versions", body(0, to), false).to_string();
         assert!(answer.contains(words), "{answer}");
     }
 }
 
 #[test]
-fn a_list_of_schemas_is_bounded_in_bytes_and_its_refusal_names_a_limit_that_fits() {
+fn a_schema_list_has_a_size_limit_and_the_error_suggests_a_limit_that_fits() {
     let mut registry = Rehearsal::default();
     let mut call = |method, target: &str, body| registry.call(method, target, body, false);
     let large = json!({ "type": "record", "name": "R", "doc": "x".repeat(900_000), "fields": [] });

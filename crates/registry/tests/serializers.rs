@@ -1,4 +1,4 @@
-//! The client's serializers, against the registry.
+//! Tests of the Kafka client's serializers against the registry.
 
 use klamm_client::schema_registry::{RegistryError, SchemaRegistry, SubjectNameStrategy};
 use klamm_client::{Consumer, Producer, Record};
@@ -10,7 +10,7 @@ use crate::routes::schema;
 use crate::served::{converse, registry};
 
 #[tokio::test]
-async fn keys_and_values_are_read_back_and_a_null_is_none() {
+async fn keys_and_values_round_trip_and_null_becomes_none() {
     let cluster = Cluster::start().await;
     let registry: &SchemaRegistry = &Remote::within(registry(&cluster).router());
     let proto = r#"syntax = "proto3"; package shop; message First {} message Key { string order_name = 1; }"#;
@@ -37,7 +37,7 @@ async fn keys_and_values_are_read_back_and_a_null_is_none() {
 }
 
 #[tokio::test]
-async fn the_schema_is_found_as_the_options_say() {
+async fn serializer_options_select_the_schema() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();
     let registry: &SchemaRegistry = &Remote::within(router.clone());

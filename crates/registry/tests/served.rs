@@ -1,4 +1,4 @@
-//! The registry over a broker: its topic, its neighbours, and what a port refuses.
+//! Tests of the registry on a real broker: its topic, other registries, and the port's access checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ pub async fn converse(router: &Router, script: &str) {
 pub async fn soon(mut condition: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !condition().await {
-        assert!(began.elapsed() < Duration::from_secs(60), "it has not come about");
+        assert!(began.elapsed() < Duration::from_secs(60), "the condition was not met within 60 seconds");
     }
 }
 
@@ -57,7 +57,7 @@ async fn send(router: &Router, method: &str, target: &str, headers: &[(&str, &st
 }
 
 #[tokio::test]
-async fn the_first_change_makes_the_topic_and_all_registries_know_at_once() {
+async fn the_first_change_creates_the_topic_and_all_registries_see_changes_immediately() {
     let cluster = Cluster::start().await;
     let routers = [(); 3].map(|()| registry(&cluster).router());
     converse(&routers[0], "GET /subjects => []\nPOST /subjects/s/versions {} => !42201").await;
@@ -84,9 +84,10 @@ async fn the_first_change_makes_the_topic_and_all_registries_know_at_once() {
 }
 
 #[tokio::test]
-async fn a_topic_that_would_lose_schemas_is_not_used_until_it_is_mended() {
+async fn a_topic_that_would_lose_schemas_is_not_used_until_it_is_fixed() {
     let cluster = Cluster::start().await;
-    let (admin, registry) = (cluster.admin(), registry(&cluster));
+    let admin = cluster.admin();
+    let registry = registry(&cluster);
     admin.create_topics([NewTopic::new("_schemas").partitions(2)]).await.unwrap().one().unwrap();
     assert!(
         registry
@@ -111,12 +112,13 @@ async fn a_topic_that_would_lose_schemas_is_not_used_until_it_is_mended() {
 }
 
 #[tokio::test]
-async fn beside_another_kind_of_registry_it_only_reads() {
+async fn the_registry_is_read_only_while_another_implementation_is_running() {
     let cluster = Cluster::start().await;
-    let (router, other) = (registry(&cluster).router(), Connection::open(&cluster).await.unwrap());
+    let router = registry(&cluster).router();
+    let other = Connection::open(&cluster).await.unwrap();
     converse(&router, FIRST).await;
     cluster.admin().group_offsets(["schema-registry"]).await.unwrap().one().unwrap();
-    for (protocol_type, outcome) in [("sr", "!42205 only reads"), ("consumer", r#"{"id":2}"#)] {
+    for (protocol_type, outcome) in [("sr", "!42205 is read-only"), ("consumer", r#"{"id":2}"#)] {
         let join = JoinGroupRequest {
             group_id: "schema-registry".into(),
             session_timeout_ms: 60_000,
@@ -136,9 +138,10 @@ async fn beside_another_kind_of_registry_it_only_reads() {
 }
 
 #[tokio::test]
-async fn a_port_refuses_strangers_and_pages_of_other_sites() {
+async fn a_port_rejects_anonymous_remote_callers_and_cross_site_requests() {
     let cluster = Cluster::start().await;
-    let (registry, here) = (registry(&cluster), ("host", "localhost"));
+    let registry = registry(&cluster);
+    let here = ("host", "localhost");
     for (address, anonymous, headers, codes) in [
         ("127.0.0.1:1", "none", &[here][..], [0, 0]),
         ("127.0.0.1:1", "none", &[("host", "rebound.example")], [40301, 40301]),
@@ -159,7 +162,7 @@ async fn a_port_refuses_strangers_and_pages_of_other_sites() {
 }
 
 #[tokio::test]
-async fn bad_input_gets_an_answer() {
+async fn malformed_input_gets_an_error_response() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();
     let of = |schema_type, schema: String| json!({ "schemaType": schema_type, "schema": schema }).to_string();

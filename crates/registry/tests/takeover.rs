@@ -1,4 +1,5 @@
-//! Topics as other registries leave them: read, changed, compacted by the broker, and read again.
+//! Tests that take over topics written by other registries. Each topic is read, changed, compacted by the
+//! broker, and read again.
 
 use klamm_client::{NewTopic, Producer, Record, TopicPartition};
 use klamm_registry::Rehearsal;
@@ -12,9 +13,9 @@ use crate::served::{converse, registry, soon};
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Release {
     Confluent,
-    /// `"subject":null` in global keys.
+    /// Writes `"subject":null` in global keys.
     OldConfluent,
-    /// Another order, and spaces.
+    /// Writes the fields of a key in a different order, with spaces.
     OldKarapace,
 }
 
@@ -34,7 +35,7 @@ fn key(release: Release, keytype: &str, subject: Option<&str>, version: Option<i
     format!("{{{}}}", parts.join(if release == Release::OldKarapace { ", " } else { "," }))
 }
 
-/// Begun by one release, and carried on by another.
+/// Returns the records of a topic that one release started and another continued.
 fn fixture(first: Release, second: Release) -> Vec<(String, Option<String>)> {
     let version = |release, subject, number, id: i32, rest: &str| {
         let value =
@@ -114,7 +115,7 @@ fn rehearsal(first: Release, second: Release) -> Rehearsal {
 }
 
 #[test]
-fn each_form_is_taken_over_compacted_or_not() {
+fn every_key_format_is_taken_over_with_and_without_compaction() {
     for whole in RELEASES.into_iter().flat_map(|first| RELEASES.map(|second| rehearsal(first, second))) {
         for mut registry in [whole.compacted(), whole] {
             Line::all(READ_AND_CHANGED).for_each(|line| line.rehearse(&mut registry));
@@ -125,7 +126,7 @@ fn each_form_is_taken_over_compacted_or_not() {
 }
 
 #[tokio::test]
-async fn what_the_broker_has_compacted_is_read_again_and_handed_back() {
+async fn a_topic_compacted_by_the_broker_is_reread_and_can_be_handed_back() {
     for first in RELEASES {
         let cluster = Cluster::builder().set("log.cleaner.backoff.ms", 10).start().await;
         let settings = [
@@ -142,7 +143,7 @@ async fn what_the_broker_has_compacted_is_read_again_and_handed_back() {
         for (key, value) in fixture(first, Release::Confluent) {
             producer.send(Record::to("_schemas").key(key).value(value)).await.unwrap();
         }
-        // It is not asked again until the tombstones have come and gone.
+        // This registry gets no further requests until the tombstones have been written and removed.
         let idle = registry(&cluster).router();
         converse(&idle, "GET /schemas/ids/41 => {\"schema\":<C>}").await;
         converse(&registry(&cluster).router(), READ_AND_CHANGED).await;
@@ -185,7 +186,8 @@ async fn what_the_broker_has_compacted_is_read_again_and_handed_back() {
 }
 
 async fn records(cluster: &Cluster) -> Vec<(String, Option<String>)> {
-    let (mut all, mut offset) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut offset = 0;
     loop {
         let (records, next) =
             cluster.admin().read_batches(&TopicPartition::new("_schemas", 0), offset).await.unwrap();
@@ -200,11 +202,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn compaction_changes_no_answer(first in 0..3_usize, steps in prop::collection::vec((0..10, 0..4_usize, 1..4_usize), 1..40)) {
+    fn compaction_does_not_change_any_response(first in 0..3_usize, steps in prop::collection::vec((0..10, 0..4_usize, 1..4_usize), 1..40)) {
         let mut steady = rehearsal(RELEASES[first], Release::Confluent);
         let mut restarted = steady.compacted();
         for (kind, subject, number) in steps {
-            let (subject, schema) = (["a", "b", "d", ":.c:a"][subject], schema(["A", "B", "C"][number - 1]));
+            let subject = ["a", "b", "d", ":.c:a"][subject];
+            let schema = schema(["A", "B", "C"][number - 1]);
             let (method, target, body) = match kind {
                 0..3 => ("POST", format!("/subjects/{subject}/versions?force"), json!({ "schema": schema })),
                 3..5 => ("DELETE", format!("/subjects/{subject}?permanent={}", kind - 3), Value::Null),

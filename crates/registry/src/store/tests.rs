@@ -1,4 +1,5 @@
-//! Several writers on three brokers, in virtual time. `KLAMM_REGISTRY_SEEDS=500` tries more histories.
+//! Tests of several writers on three brokers, in virtual time. Set `KLAMM_REGISTRY_SEEDS=500` for more
+//! simulation runs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ use crate::error::Result;
 use crate::state::{Decision, Desk, Parsed, Submission};
 
 fn registry(cluster: &Cluster) -> (Reader, Writer) {
-    let (name, group) = ("_schemas".to_owned(), "schema-registry".to_owned());
+    let name = "_schemas".to_owned();
+    let group = "schema-registry".to_owned();
     let reader = Reader::start(
         Topic { name, group, cluster: cluster.into(), runtime: cluster.runtime() },
         Aside::Here,
@@ -26,7 +28,8 @@ fn text(number: u32) -> String {
     format!(r#"{{"type":"fixed","name":"F","size":{number}}}"#)
 }
 
-/// All go into one subject, so that writers want the same key as well as the same id.
+/// Registers every schema in the same subject, so that the writers compete for the same key as well as the
+/// same id.
 fn decide(view: &View, number: u32) -> Result<Decision> {
     let desk = Desk { state: &view.state, parsed: &Parsed::default(), is_abandoned: &|| false };
     let (records, version) =
@@ -43,7 +46,7 @@ async fn register((reader, writer): &(Reader, Writer), number: u32) -> Result<i3
 }
 
 #[test]
-fn a_write_that_was_given_up_and_arrives_late_changes_nothing() {
+fn an_abandoned_write_that_arrives_late_has_no_effect() {
     Cluster::builder().simulate(1, async |cluster| {
         let own = registry(&cluster);
         assert_eq!(register(&own, 1).await, Ok(1));
@@ -62,30 +65,33 @@ fn a_write_that_was_given_up_and_arrives_late_changes_nothing() {
 }
 
 #[test]
-fn no_id_is_given_twice_and_none_is_lost_while_leaders_fail() {
+fn ids_are_never_duplicated_or_lost_while_leaders_fail() {
     for seed in 0..std::env::var("KLAMM_REGISTRY_SEEDS").map_or(3, |count| count.parse().unwrap()) {
         Cluster::builder().brokers(3).simulate(seed, async |cluster| history(seed, &cluster).await);
     }
 }
 
 async fn history(seed: u64, cluster: &Cluster) {
-    let (runtime, registries) = (cluster.runtime(), [(); 3].map(|()| registry(cluster)));
+    let runtime = cluster.runtime();
+    let registries = [(); 3].map(|()| registry(cluster));
     let below = |bound: u64| runtime.random() as u64 % bound;
     let pause = |ms| runtime.sleep_until(runtime.mono().plus_ms(ms));
-    let (next, is_over) = (Cell::new(2), Cell::new(false));
+    let next = Cell::new(2);
+    let is_over = Cell::new(false);
     let acknowledged = RefCell::new(BTreeMap::from([(register(&registries[0], 1).await.unwrap(), 1)]));
     let writing = join_all(registries.iter().map(|own| async {
         while !is_over.get() {
-            // In step, so that they meet; some give up in the middle.
+            // The writers start at the same time, so that they race. Some of them time out in the middle of a
+            // write.
             pause(500 - runtime.mono().0 % 500).await;
-            let (number, patience_ms) =
-                (next.replace(next.get() + 1), below([50, 1_000, 30_000][below(3) as usize]));
+            let number = next.replace(next.get() + 1);
+            let patience_ms = below([50, 1_000, 30_000][below(3) as usize]);
             if let Some(id) = runtime.until(runtime.mono().plus_ms(patience_ms), register(own, number)).await
             {
                 assert_eq!(
                     acknowledged.borrow_mut().insert(id.unwrap(), number),
                     None,
-                    "seed {seed}: an id twice"
+                    "seed {seed}: an id was assigned twice"
                 );
             }
         }
@@ -108,13 +114,13 @@ async fn history(seed: u64, cluster: &Cluster) {
         is_over.set(true);
     };
     join(writing, harming).await;
-    assert!(acknowledged.borrow().len() > 10, "seed {seed}: hardly anything was registered");
+    assert!(acknowledged.borrow().len() > 10, "seed {seed}: too few schemas were registered");
     for (reader, _) in registries.iter().chain([&registry(cluster)]) {
         let view = reader.fresh().await.unwrap();
         assert_eq!(
             view.state.all().count() as i64,
             view.end,
-            "seed {seed}: a record lost a race, and is in the topic"
+            "seed {seed}: a record that lost a race is in the topic"
         );
         for (id, number) in acknowledged.borrow().iter() {
             let texts =

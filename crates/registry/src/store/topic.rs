@@ -1,4 +1,5 @@
-//! The topic as a whole: whether it is fit for schemas, how it is made, and whether another kind of registry writes it.
+//! Operations on the schemas topic itself: checking that it is suitable, creating it, and detecting another
+//! registry implementation that writes to it.
 
 use std::sync::Arc;
 
@@ -9,11 +10,11 @@ use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition}
 use crate::error::{Code, Error};
 
 const COPIES_MAX: usize = 3;
-/// A broker that has fallen silent is given up in time to ask its successor within the same request.
+/// These timeouts abandon an unresponsive broker early enough to try its successor within the same request.
 const CALL_MS_MAX: u64 = 6_000;
 const REQUEST_MS_MAX: u64 = 5_000;
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// Of the group in which Confluent's registries and Karapace elect their writer.
+/// The protocol type of the group in which Confluent's registries and Karapace elect their writer.
 const PROTOCOL_TYPE: &str = "sr";
 
 #[derive(Clone)]
@@ -24,14 +25,14 @@ pub struct Topic {
     pub runtime: Arc<dyn Runtime>,
 }
 
-/// Why the topic was not read or written.
+/// The reason why the topic could not be read or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    #[error("the topic of the schemas: {0}")]
+    #[error("cannot access the schemas topic: {0}")]
     Cluster(#[from] klamm_client::Error),
-    #[error("the topic of the schemas has a new leader")]
+    #[error("the leader of the schemas topic has changed")]
     Moved,
-    /// Nothing is served until somebody mends it.
+    /// The topic's configuration is unsuitable. Nothing is served until an operator fixes it.
     #[error("{0}")]
     Unfit(String),
     #[error(transparent)]
@@ -58,7 +59,7 @@ impl Topic {
         TopicPartition::new(&self.name, 0)
     }
 
-    /// Connects at the first need.
+    /// Returns the cached admin client, and connects on first use.
     pub(super) async fn admin(&self, known: &mut Option<Admin>) -> Result<Admin, Fault> {
         if let Some(admin) = known {
             return Ok(admin.clone());
@@ -79,13 +80,14 @@ impl Topic {
         self.runtime.sleep_until(self.runtime.mono().plus_ms(ms)).await;
     }
 
-    /// Its id, if it is there.
+    /// Returns the topic id, or `None` if the topic does not exist.
     pub(super) async fn id(&self, admin: &Admin) -> Result<Option<String>, Fault> {
         let name = &self.name;
         match described(admin, name).await? {
             Some(topic) if topic.partitions.len() > 1 => Err(Fault::Unfit(format!(
-                "{name} has {} partitions and must have one. If it holds nothing that you need: klamm topic delete {name}; \
-                 else name another topic in klamm.registry.topic",
+                "{name} has {} partitions but must have exactly one. If it contains nothing that you \
+                 need, run: klamm topic delete {name}; otherwise set klamm.registry.topic to another \
+                 topic",
                 topic.partitions.len()
             ))),
             topic => Ok(topic.map(|topic| topic.id)),
@@ -98,8 +100,8 @@ impl Topic {
         match configs.get("cleanup.policy").and_then(|entry| entry.value.as_deref()).unwrap_or_default() {
             "compact" => Ok(()),
             policy => Err(Fault::Unfit(format!(
-                "{name} has cleanup.policy={policy}, by which schemas would be lost. To mend it: \
-                 klamm config set topic {name} cleanup.policy=compact"
+                "{name} has cleanup.policy={policy}, which would lose schemas. To fix it, run: klamm \
+                 config set topic {name} cleanup.policy=compact"
             ))),
         }
     }
@@ -114,9 +116,10 @@ impl Topic {
         }
     }
 
-    /// Other kinds of registry append without a condition, so beside one of them nothing is written.
+    /// Fails if another registry implementation is active. Those append unconditionally, so this registry
+    /// must not write alongside one.
     pub(super) async fn check_alone(&self, admin: &Admin) -> Result<(), Fault> {
-        // To ask for a group would make that topic.
+        // Describing a group would create the offsets topic, so check first that it exists.
         if matches!(described(admin, OFFSETS_TOPIC).await, Ok(None)) {
             return Ok(());
         }
@@ -131,7 +134,8 @@ impl Topic {
             return Ok(());
         }
         Err(Fault::Refused(Code::NotPermitted.because(format!(
-            "this registry only reads while another is alive: the group {} has a member at {}",
+            "this registry is read-only while another registry is running: the group {} has a member \
+             at {}",
             self.group,
             member.host.trim_start_matches('/')
         ))))

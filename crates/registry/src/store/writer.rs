@@ -1,8 +1,10 @@
 //! Appends a decision to exactly the state that it was made on (ADR 0023).
 //!
-//! A decision on the view that ends at offset N is one batch, sent as the first of the idempotent producer
-//! `FIRST_PRODUCER_ID + N`. A partition takes one first batch of a producer, whoever sends it and however late: so each
-//! offset has one writer. Whose it was, the log alone says; who has lost decides again.
+//! A decision on the view that ends at offset N is written as one batch, which is the first batch of the
+//! idempotent producer `FIRST_PRODUCER_ID + N`. A partition accepts only one first batch from a producer, no
+//! matter who sends it or how late. Each offset therefore has exactly one writer.
+//!
+//! Only the log shows which writer won. A writer that has lost makes its decision again on the new state.
 
 use std::sync::Arc;
 
@@ -19,16 +21,18 @@ use super::topic::Fault;
 use crate::error::{Code, Result};
 use crate::state::{Decision, Record};
 
-/// A cluster hands its ids out from 0 upwards, and never gets here.
+/// A cluster assigns producer ids from 0 upwards, and never reaches this value.
 const FIRST_PRODUCER_ID: i64 = 1 << 62;
-/// More tombstones, as of a subject with very many versions, fit one batch only if it is compressed.
+/// Larger batches are compressed. The tombstones for a subject with very many versions would not fit in one
+/// batch otherwise.
 const PLAIN_RECORDS_MAX: usize = 500;
 const RETRY_MS: u64 = 20;
 
 pub struct Writer {
     reader: Reader,
-    /// Held for a whole change, as those of one process would only beat each other. The connections are its own: a
-    /// broker answers nothing behind an append that waits.
+    /// The lock is held for a whole change, because concurrent writes from one process would only conflict
+    /// with each other. The writer has its own connections, because a broker does not respond to later
+    /// requests on a connection while an append is waiting.
     turn: Mutex<Option<Admin>>,
 }
 
@@ -37,7 +41,7 @@ impl Writer {
         Self { reader, turn: Mutex::default() }
     }
 
-    /// Says why it would write nothing now, if that is another registry.
+    /// Returns a message if another registry is currently preventing writes.
     pub async fn rival(&self) -> Option<String> {
         let topic = &self.reader.topic;
         match topic.check_alone(&topic.admin(&mut None).await.ok()?).await {
@@ -46,16 +50,21 @@ impl Writer {
         }
     }
 
-    /// Carries out `decision`, which was made on `view`, or what `decide` says on a later one. The caller bounds its
-    /// time; dropped at any point, it is carried out as a whole or never.
+    /// Writes `decision`, which was made on `view`. If the topic has advanced since then, writes what
+    /// `decide` returns for the newer view instead.
+    ///
+    /// The caller must apply a timeout. If the future is dropped at any point, the decision is written either
+    /// completely or not at all.
     pub async fn write<F: Future<Output = Result<Decision>>>(
         &self,
         mut view: Arc<View>,
         mut decision: Decision,
         decide: impl Fn(Arc<View>) -> F,
     ) -> Result<Value> {
-        let (topic, mut turn) = (&self.reader.topic, self.turn.lock().await);
-        let (mut was_sent, mut is_checked) = (false, false);
+        let topic = &self.reader.topic;
+        let mut turn = self.turn.lock().await;
+        let mut was_sent = false;
+        let mut is_checked = false;
         loop {
             let attempt = async {
                 let admin = topic.admin(&mut turn).await?;
@@ -77,7 +86,9 @@ impl Writer {
                     if may_be_there && self.is_at(&admin, view.end, &decision.records).await? {
                         return Ok(true);
                     }
-                    (decision, view, was_sent) = (decide(now.clone()).await?, now, false);
+                    decision = decide(now.clone()).await?;
+                    view = now;
+                    was_sent = false;
                     if decision.records.is_empty() {
                         return Ok(true);
                     }
@@ -96,7 +107,8 @@ impl Writer {
         }
     }
 
-    /// A success says nothing: a broker answers what it takes for a duplicate as it did the original.
+    /// Sends the batch. Success does not mean that it was written, because a broker responds to an apparent
+    /// duplicate as it did to the original.
     async fn append(&self, admin: &Admin, end: i64, records: &[Record]) -> Result<(), Fault> {
         let topic = &self.reader.topic;
         let Err(error) =
@@ -107,7 +119,7 @@ impl Writer {
         match error.code().map(|code| ErrorCode::of(code.0)) {
             Some(ErrorCode::OutOfOrderSequenceNumber | ErrorCode::DuplicateSequenceNumber) => Ok(()),
             Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge) => Err(Code::TooLarge
-                .because(format!("that is more than max.message.bytes of {}", topic.name))
+                .because(format!("the change exceeds max.message.bytes of {}", topic.name))
                 .into()),
             _ => Err(error.into()),
         }
