@@ -1,13 +1,13 @@
-//! The aborted transactions of one segment: Kafka's `.txnindex`, 34 bytes an entry.
+//! The aborted transactions of one segment, stored in Kafka's `.txnindex` format with 34 bytes per entry.
 //!
-//! Entries are few; they are read whole when first asked for and kept. An aborted
-//! transaction is listed in the segment where its marker lies. What is unreadable in the
-//! file ends the list. Nothing covers the file, and without aborted transactions there is
-//! none: a list that comes from the disk is believed only for bytes whose transactions were
-//! compared with their markers ([`crate::read`]).
+//! There are few entries, so the entire file is read on first use and cached. An aborted transaction is
+//! listed in the segment that contains its marker. The first unreadable entry ends the list. The file has no
+//! checksum, and does not exist if the segment has no aborted transactions. A list read from disk is
+//! therefore trusted only for the byte ranges whose transactions have been compared with their markers (see
+//! [`crate::read`]).
 //!
-//! **Invariant:** what could not be written, or not be flushed, stays in memory, and is written anew as a
-//! whole before a producer snapshot builds on it.
+//! **Invariant:** entries that could not be written or flushed stay in memory, and the entire file is
+//! rewritten before a producer snapshot depends on it.
 
 use std::io;
 use std::ops::Range;
@@ -20,17 +20,17 @@ use klamm_protocol::ids::{Offset, ProducerId};
 use crate::disk::{Disk, DiskMutex, OpenMode, Patience, write_all_at};
 
 const ENTRY_BYTES: usize = 34;
-/// More aborted transactions than a 2 GiB segment has room for markers.
+/// Enough for more aborted transactions than there can be markers in a 2 GiB segment.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// A transaction that ended in an abort marker.
+/// A transaction that ended with an abort marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Who wrote it.
+    /// The producer that wrote the transaction.
     pub producer_id: ProducerId,
-    /// Its first record.
+    /// The offset of the transaction's first record.
     pub first_offset: Offset,
-    /// Its marker.
+    /// The offset of the abort marker.
     pub last_offset: Offset,
     /// The last stable offset when the marker was written.
     pub last_stable_offset: Offset,
@@ -39,19 +39,19 @@ pub struct AbortedTransaction {
 pub(crate) struct TransactionIndex {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// `None` until the file was read.
+    /// `None` until the file has been read.
     entries: DiskMutex<Option<Arc<Vec<AbortedTransaction>>>>,
-    /// True while the file may not be durable.
+    /// Whether the file may have unflushed data.
     is_dirty: AtomicBool,
-    /// True if the file lacks what is in memory.
+    /// Whether the file lacks entries that are in memory.
     is_file_behind: AtomicBool,
-    /// Bytes of the segment whose transactions the list has.
+    /// The byte range of the segment for which the list is known to be complete.
     checked: Mutex<Range<u32>>,
 }
 
 impl TransactionIndex {
     pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        // What lies there may be as new as the last crash.
+        // Start dirty, because the file may have been written just before a crash and never flushed.
         Self {
             disk,
             path,
@@ -70,28 +70,29 @@ impl TransactionIndex {
         &self.path
     }
 
-    /// True if nobody needs to look whether transactions in these bytes were aborted.
+    /// Returns whether the list is known to include every aborted transaction in this byte range.
     pub(crate) fn has_checked(&self, bytes: &Range<u32>) -> bool {
-        let checked = self.checked.lock().expect("no holder panics");
+        let checked = self.checked.lock().expect("mutex poisoned");
         checked.start <= bytes.start && bytes.end <= checked.end
     }
 
     pub(crate) fn note_checked(&self, bytes: Range<u32>) {
-        let mut checked = self.checked.lock().expect("no holder panics");
+        let mut checked = self.checked.lock().expect("mutex poisoned");
         let meets = bytes.start <= checked.end && checked.start <= bytes.end;
         *checked = if meets { checked.start.min(bytes.start)..checked.end.max(bytes.end) } else { bytes };
     }
 
-    /// The list is this process's own, or was made anew from all markers.
+    /// Marks the entire list as checked, because this process wrote it or rebuilt it from all the markers.
     pub(crate) fn note_all_checked(&self) {
         self.note_checked(0..u32::MAX);
     }
 
     pub(crate) fn entries(&self) -> io::Result<Arc<Vec<AbortedTransaction>>> {
-        self.load(&mut self.entries.lock().expect("no holder panics"))
+        self.load(&mut self.entries.lock().expect("mutex poisoned"))
     }
 
-    /// The same for a reader of any patience: also who reads the file is not waited for.
+    /// Like `entries`, but in non-blocking mode it neither reads the file nor waits for another thread that
+    /// is reading it.
     pub(crate) fn entries_as(&self, patience: Patience) -> io::Result<Arc<Vec<AbortedTransaction>>> {
         match patience {
             Patience::Waits => self.entries(),
@@ -119,10 +120,11 @@ impl TransactionIndex {
         Ok(entries)
     }
 
-    /// Adds one behind the others, which must have been asked for. The file has it as well unless the disk refuses.
+    /// Appends an entry. The existing entries must already be loaded. If the write fails, the entry is kept
+    /// in memory only.
     pub(crate) fn append(&self, entry: AbortedTransaction) {
-        let mut slot = self.entries.lock().expect("no holder panics");
-        let mut entries = slot.as_ref().expect("the others were asked for").to_vec();
+        let mut slot = self.entries.lock().expect("mutex poisoned");
+        let mut entries = slot.as_ref().expect("existing entries should be loaded before an append").to_vec();
         entries.push(entry);
         self.is_dirty.store(true, Ordering::Release);
         if !self.is_file_behind.load(Ordering::Acquire) {
@@ -135,10 +137,12 @@ impl TransactionIndex {
         *slot = Some(Arc::new(entries));
     }
 
-    /// Takes over what the markers below `up_to` say; in memory only, since the name may be
-    /// another file's by now. The log's writer writes it.
+    /// Replaces the entries below `up_to` with `listed`, which was rebuilt from the markers.
+    ///
+    /// This changes only the in-memory list, because the path may refer to a different file by now. The log's
+    /// writer writes the file later.
     pub(crate) fn repair(&self, mut listed: Vec<AbortedTransaction>, up_to: Offset) -> io::Result<()> {
-        let mut slot = self.entries.lock().expect("no holder panics");
+        let mut slot = self.entries.lock().expect("mutex poisoned");
         let known = self.load(&mut slot)?;
         listed.extend(known.iter().filter(|entry| entry.last_offset >= up_to));
         self.is_file_behind.store(true, Ordering::Release);
@@ -146,13 +150,13 @@ impl TransactionIndex {
         Ok(())
     }
 
-    /// Writes what only memory has; for the log's writer alone.
+    /// Writes any entries that exist only in memory. Only the log's writer may call this.
     pub(crate) fn write_missing(&self) -> io::Result<()> {
         if self.is_file_behind.load(Ordering::Acquire) { self.sync() } else { Ok(()) }
     }
 
-    /// Makes what was added durable: before a producer snapshot, behind which nobody looks for
-    /// markers below it. For the log's writer alone.
+    /// Makes all entries durable. This must precede a producer snapshot, because recovery does not look for
+    /// markers below a snapshot. Only the log's writer may call this.
     pub(crate) fn sync(&self) -> io::Result<()> {
         if self.is_file_behind.load(Ordering::Acquire) {
             self.create(&self.entries()?)?;
@@ -161,7 +165,7 @@ impl TransactionIndex {
         }
         if self.is_dirty.load(Ordering::Acquire) {
             match self.disk.open(&self.path, OpenMode::Write) {
-                // After a failure only what is written again is flushed again.
+                // After a failed flush, only data that is written again will be flushed again.
                 Ok(file) => {
                     file.sync_data().inspect_err(|_| self.is_file_behind.store(true, Ordering::Release))?
                 }
@@ -173,19 +177,19 @@ impl TransactionIndex {
         Ok(())
     }
 
-    /// Writes a new file, also for no entries.
+    /// Writes a new file, even if there are no entries.
     pub(crate) fn create(&self, entries: &[AbortedTransaction]) -> io::Result<()> {
         let file = self.disk.open(&self.path, OpenMode::Create)?;
         file.set_len(0)?;
         write_all_at(&*file, &entries.iter().flat_map(encode).collect::<Vec<u8>>(), 0)
     }
 
-    /// What the file will hold once it has its name.
+    /// Caches the entries that the file will contain once it has its final name.
     pub(crate) fn remember(&self, entries: Vec<AbortedTransaction>) {
-        *self.entries.lock().expect("no holder panics") = Some(Arc::new(entries));
+        *self.entries.lock().expect("mutex poisoned") = Some(Arc::new(entries));
     }
 
-    /// Replaces everything, durably: recovery rebuilds the index from the markers.
+    /// Durably replaces all entries. Recovery uses this to rebuild the index from the markers.
     pub(crate) fn replace(&self, entries: Vec<AbortedTransaction>) -> io::Result<()> {
         if *self.entries()? != entries || entries.is_empty() {
             if entries.is_empty() && !self.disk.exists(&self.path)? {
@@ -197,7 +201,7 @@ impl TransactionIndex {
             file.sync_data()?;
         }
         self.is_file_behind.store(false, Ordering::Release);
-        *self.entries.lock().expect("no holder panics") = Some(Arc::new(entries));
+        *self.entries.lock().expect("mutex poisoned") = Some(Arc::new(entries));
         Ok(())
     }
 }
@@ -213,14 +217,17 @@ fn encode(entry: &AbortedTransaction) -> [u8; ENTRY_BYTES] {
 }
 
 fn decode(bytes: &[u8]) -> Option<AbortedTransaction> {
-    let field = |at: usize| i64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+    let field = |at: usize| {
+        i64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice should be eight bytes long"))
+    };
     let entry = AbortedTransaction {
         producer_id: ProducerId(field(2)),
         first_offset: Offset(field(10)),
         last_offset: Offset(field(18)),
         last_stable_offset: Offset(field(26)),
     };
-    // A marker comes behind what it ends; and a lost write leaves zeros.
+    // A marker always comes after the transaction's first record. This also rejects the zeros of a lost
+    // write.
     (bytes[..2] == [0, 0] && entry.first_offset < entry.last_offset).then_some(entry)
 }
 
@@ -231,7 +238,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn entries_survive_and_a_torn_one_is_dropped() {
+    fn entries_persist_and_a_torn_entry_is_dropped() {
         let disk = MemoryDisk::new();
         let path = Path::new("/0.txnindex");
         let open = || TransactionIndex::new(Arc::new(disk.clone()), path.to_owned());
@@ -253,11 +260,13 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_refuses_is_written_with_the_next_sync() {
+    fn failed_writes_are_retried_by_the_next_sync() {
         let disk = MemoryDisk::new();
         let path = Path::new("/0.txnindex");
         let open = || TransactionIndex::new(Arc::new(disk.clone()), path.to_owned());
-        let (first_offset, last_offset, last_stable_offset) = (Offset(1), Offset(2), Offset(3));
+        let first_offset = Offset(1);
+        let last_offset = Offset(2);
+        let last_stable_offset = Offset(3);
         let entry =
             AbortedTransaction { producer_id: ProducerId(0), first_offset, last_offset, last_stable_offset };
         let index = open();

@@ -1,6 +1,6 @@
-//! What opening a log is told, and what it tells.
+//! The inputs and outputs of opening a log.
 //!
-//! Every step of a start goes by one [`OpenLog`] and adds to one [`RecoveryReport`].
+//! All startup steps read the same [`OpenLog`] and add to the same [`RecoveryReport`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,60 +13,61 @@ use crate::disk::Disk;
 use crate::journal::JournaledBatches;
 use crate::segment::WalkError;
 
-/// What a log is opened with.
+/// The parameters for opening a log.
 #[derive(Clone)]
 pub struct OpenLog {
-    /// Where its files are.
+    /// The disk that stores the log's files.
     pub disk: Arc<dyn Disk>,
     /// The partition's directory, `<topic>-<partition>`.
     pub dir: PathBuf,
-    /// Whose records they are.
+    /// The ID of the topic that the log belongs to.
     pub topic_id: TopicId,
-    /// The settings.
+    /// The log's configuration.
     pub config: LogConfig,
-    /// From `recovery-point-offset-checkpoint`; 0 if it is not there.
+    /// The offset from `recovery-point-offset-checkpoint`, or 0 if there is no entry.
     pub recovery_point: Offset,
-    /// From `log-start-offset-checkpoint`; 0 if it is not there.
+    /// The offset from `log-start-offset-checkpoint`, or 0 if there is no entry.
     pub log_start: Offset,
-    /// From `replication-offset-checkpoint`; `None` puts the watermark at the end.
+    /// The offset from `replication-offset-checkpoint`. `None` sets the high watermark to the log end offset.
     pub high_watermark: Option<Offset>,
-    /// True if the log directory was stopped cleanly.
+    /// Whether the log directory was shut down cleanly.
     pub was_clean: bool,
-    /// What the directory's commit journal has of this log.
+    /// This log's batches in the directory's commit journal.
     pub journaled: JournaledBatches,
-    /// The time, for new segments and for expired producers.
+    /// The current time, used for new segments and for producer expiration.
     pub now: WallMs,
 }
 
-/// What opening a log found and did. Everything but `rebuilt_indexes` deserves a log line.
+/// The problems found and the repairs made while opening a log. Everything except `rebuilt_indexes` is worth
+/// logging.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// Bytes that were checked.
+    /// The number of bytes that were verified.
     pub checked_bytes: u64,
-    /// Batches that the segments had lost and the commit journal had.
+    /// The number of batches that were missing from the segments and restored from the commit journal.
     pub put_back: u64,
-    /// Tails that were cut, in order.
+    /// The tails that were truncated, in order.
     pub truncations: Vec<Truncation>,
     /// Segments whose index files were missing or wrong.
     pub rebuilt_indexes: Vec<PathBuf>,
-    /// Unfinished business of an earlier process that was finished or removed.
+    /// Files from interrupted operations of the previous process that were completed or removed.
     pub leftovers: Vec<PathBuf>,
-    /// Producer snapshots that were not intact.
+    /// Producer snapshots that were corrupt.
     pub bad_snapshots: Vec<PathBuf>,
-    /// Small files that say what cannot be, and were left out of account.
+    /// Metadata files that were ignored because their contents are invalid.
     pub ignored: Vec<PathBuf>,
-    /// Durable bytes that are not what was written. They stay; who reads them gets an error.
+    /// Corruption found in durable data. The bytes are left in place, and reading them returns an error.
     pub corrupt: Vec<CorruptPlace>,
 }
 
-/// Where opening a log met corrupt bytes below the recovery point.
+/// The location of corrupt bytes found below the recovery point while opening a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptPlace {
-    /// The segment's file.
+    /// The segment file.
     pub path: PathBuf,
-    /// Where in it.
+    /// The byte position in the file.
     pub position: u64,
-    /// What is wrong.
+    /// A description of the corruption.
     pub reason: String,
 }
 
@@ -75,38 +76,39 @@ impl CorruptPlace {
         let (position, reason) = match fault {
             WalkError::Invalid { position, reason } => (*position, reason.clone()),
             WalkError::Torn { position } | WalkError::Io { position, .. } => {
-                (*position, "a batch that does not end".to_owned())
+                (*position, "incomplete batch".to_owned())
             }
         };
         Self { path: path.to_owned(), position, reason }
     }
 }
 
-/// A tail that was cut off a segment.
+/// A tail that was truncated from a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Truncation {
-    /// The segment's file.
+    /// The segment file.
     pub path: PathBuf,
-    /// Where it ends now.
+    /// The size of the file after the truncation.
     pub position: u64,
-    /// What was cut.
+    /// The number of bytes removed.
     pub removed_bytes: u64,
-    /// What it was.
+    /// The contents of the removed tail.
     pub tail: Tail,
 }
 
-/// What a cut tail was.
+/// The contents of a truncated tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tail {
-    /// Room that was filled with zeros beforehand.
+    /// Space that was prefilled with zeros.
     Zeros,
-    /// A write that did not end; nothing valid behind it.
+    /// An incomplete write with no valid batch after it.
     Torn(String),
-    /// An invalid batch with valid ones behind it: corruption. The bytes are in `kept`.
+    /// An invalid batch followed by valid ones, which indicates corruption. The bytes are saved in
+    /// `saved_path`.
     Corrupt {
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
-        /// The file that holds the tail.
+        /// The file to which the tail was saved.
         kept: PathBuf,
     },
 }

@@ -1,10 +1,11 @@
-//! What an interrupted deletion, cleaning or swap leaves in a partition's directory.
+//! Cleans up the files that an interrupted deletion, cleaning or swap left in a partition directory.
 //!
-//! As Kafka: `.deleted` and `.cleaned` go, and so does every `.swap` at or behind the lowest
-//! `.cleaned` (its group was not complete); other swaps are finished: the segments between the
-//! first offset and the last one that they hold go, then they take their names. A segment of
-//! the group behind that, all of whose records went, may stay as it was: what it says is said
-//! again later in the log, or of keys that are gone.
+//! As in Kafka, `.deleted` and `.cleaned` files are removed. So is every `.swap` file at or above the lowest
+//! `.cleaned` offset, because its group was incomplete. The remaining swaps are completed: the segments
+//! between their first and last offsets are removed, and the `.swap` files are renamed to their final names.
+//!
+//! A later segment of the same group may remain unchanged if the cleaner had discarded all of its records.
+//! This is harmless, because those records are superseded later in the log or belong to deleted keys.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::files::{
 };
 use crate::segment::{Walk, scan_buffer};
 
-/// Finishes them; tells which files were touched.
+/// Completes or removes all leftovers in `dir`, and returns the affected files.
 pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogError> {
     let entries = disk.list_dir(dir).map_err(LogError::io("list", dir))?;
     let names: Vec<&str> = entries.iter().filter(|e| !e.is_dir).map(|e| e.name.as_str()).collect();
@@ -35,7 +36,8 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
     }
     let sync = || disk.sync_dir(dir).map_err(LogError::io("sync", dir));
     if !touched.is_empty() {
-        // Before the `.cleaned` goes that tells that they are incomplete.
+        // The removals must be durable before the `.cleaned` file that marks these swaps as incomplete is
+        // removed.
         sync()?;
     }
     let mut swaps = Vec::new();
@@ -52,7 +54,7 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
     for name in &swaps {
         let Some(base) = name.strip_suffix(SWAP).and_then(|name| files::base_of(name, LOG)) else { continue };
         let next = next_offset(disk, &dir.join(name))?.unwrap_or(base);
-        // One swap at a time: several files belong together.
+        // Only one swap runs at a time, so all `.swap` files belong to the same one.
         let range = replaced.get_or_insert(base..next);
         *range = range.start.min(base)..range.end.max(next);
     }
@@ -63,14 +65,15 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
         }
     }
     if !swaps.is_empty() {
-        // What is replaced must not come back beside what replaces it.
+        // After a crash, the replaced segments must not reappear next to their replacements.
         sync()?;
     }
-    // The batches first: while they are under a name that ends in `.swap`, no other file of the
-    // segment is the new one.
+    // Rename the log files first. As long as a log file still ends in `.swap`, none of the segment's other
+    // files is the new version.
     swaps.sort_by_key(|name| !name.ends_with(".log.swap"));
     for name in &swaps {
-        let (from, to) = (dir.join(name), dir.join(name.strip_suffix(SWAP).unwrap_or(name)));
+        let from = dir.join(name);
+        let to = dir.join(name.strip_suffix(SWAP).unwrap_or(name));
         disk.rename(&from, &to).map_err(LogError::io("rename", &from))?;
     }
     if !touched.is_empty() {
@@ -79,7 +82,8 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
     Ok(touched)
 }
 
-/// Removes a segment that was replaced. Its producer snapshot holds for what has its place.
+/// Removes a replaced segment. Its producer snapshot remains valid for a replacement with the same base
+/// offset.
 fn remove_old(disk: &dyn Disk, dir: &Path, base: Offset, swaps: &[&str]) -> Result<(), LogError> {
     let has_heir =
         swaps.iter().any(|name| name.strip_suffix(SWAP).and_then(|n| files::base_of(n, LOG)) == Some(base));
@@ -94,7 +98,7 @@ fn remove_old(disk: &dyn Disk, dir: &Path, base: Offset, swaps: &[&str]) -> Resu
 
 fn next_offset(disk: &dyn Disk, path: &Path) -> Result<Option<Offset>, LogError> {
     let file = disk.open(path, OpenMode::Read).map_err(LogError::io("open", path))?;
-    let len = file.len().map_err(LogError::io("look at", path))?;
+    let len = file.len().map_err(LogError::io("stat", path))?;
     let mut buffer = scan_buffer(len);
     let mut walk = Walk::new(&*file, 0, len, &mut buffer);
     let mut next = None;

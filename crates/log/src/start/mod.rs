@@ -1,13 +1,14 @@
-//! Starting a log: what an earlier process left is finished, checked and made whole.
+//! Log startup: completes, verifies and repairs the files that the previous process left.
 //!
-//! `open` is the way in. Each step goes by the `contract` and adds to its report: `leftovers` finishes interrupted
-//! deletions and swaps, `recovery` decides which batches are believed and has `renew` write again what may not be
-//! durable, `producers` brings their state back. A truncation takes the last two steps as well.
+//! `open` is the entry point. `contract` defines the parameters that each step reads and the report that it
+//! adds to. `leftovers` completes interrupted deletions and swaps. `recovery` decides which batches are valid
+//! and uses `renew` to rewrite data that may not be durable. `producers` restores the producer state. A
+//! truncation also runs the last two steps.
 //!
-//! **Invariants:** a damaged index, snapshot or checkpoint costs time and nothing else, for each is believed only as
-//! far as the batches say the same (`log/tests/damaged_files.rs`, `log/tests/opening.rs`); whatever lies in the
-//! directory, opening it neither panics nor hangs, and a second time finds no more faults
-//! (`crates/fuzz-targets/src/recovery.rs`).
+//! **Invariants:** a damaged index, snapshot or checkpoint only costs time, because each is trusted only as
+//! far as the batches agree with it (see `log/tests/damaged_files.rs` and `log/tests/opening.rs`). Opening a
+//! directory never panics or hangs, whatever it contains, and opening it a second time finds no new faults
+//! (see `crates/fuzz-targets/src/recovery.rs`).
 
 mod contract;
 mod leftovers;

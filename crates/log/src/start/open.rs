@@ -1,10 +1,10 @@
-//! Creating a log and opening one that is there.
+//! Creates a new log or opens an existing one.
 //!
-//! After a clean stop sizes are trusted and only the last segment is looked into; otherwise
-//! everything behind the recovery point is checked ([`super::recovery`]). Leftovers of an
-//! interrupted deletion, cleaning or swap are finished first, as Kafka does.
+//! After a clean shutdown, file sizes are trusted and only the last segment is read. Otherwise, everything
+//! after the recovery point is verified (see [`super::recovery`]). As in Kafka, leftovers from an interrupted
+//! deletion, cleaning or swap are handled first.
 //!
-//! Nothing is logged: [`RecoveryReport`] says what was found, the caller logs it.
+//! This module does not log. It returns a [`RecoveryReport`], which the caller logs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,11 +29,12 @@ use crate::read::{PartitionView, Segments};
 use crate::removal::Outgoing;
 
 impl Log {
-    /// Creates a partition's directory and an empty log that begins at `log_start`.
+    /// Creates the partition directory and an empty log that starts at `log_start`.
     pub fn create(open: OpenLog) -> Result<Self, LogError> {
-        let (disk, dir) = (Arc::clone(&open.disk), open.dir.clone());
+        let disk = Arc::clone(&open.disk);
+        let dir = open.dir.clone();
         disk.create_dir_all(&dir).map_err(LogError::io("create", &dir))?;
-        // Durable before the first append: Kafka takes a log without it for a stray.
+        // The file must be durable before the first append, because Kafka treats a log without it as a stray.
         partition_metadata::begin(&*disk, &dir, open.topic_id)?;
         let (log, _) = Self::open(OpenLog { was_clean: true, ..open })?;
         disk.sync_dir(&dir).map_err(LogError::io("sync", &dir))?;
@@ -41,7 +42,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Opens the log in a directory.
+    /// Opens the log in an existing directory, and recovers it if necessary.
     pub fn open(open: OpenLog) -> Result<(Self, RecoveryReport), LogError> {
         let OpenLog { disk, dir, .. } = &open;
         let mut report = RecoveryReport::default();
@@ -62,9 +63,10 @@ impl Log {
         let first_base = segments.first().map_or(active.shape.base_offset, |segment| segment.base_offset());
         let log_start = open.log_start.max(first_base);
         if end.offset < log_start {
-            // All there is was deleted, says the checkpoint. Begin anew behind it, but remove nothing:
-            // a number that changed may say so too.
-            let reason = format!("the log start {log_start} lies behind the end {}", end.offset);
+            // According to the checkpoint, all data was deleted. Reset the log to the log start offset, but
+            // set the segments aside instead of removing them, because the checkpoint itself may be corrupt.
+            let reason =
+                format!("the log start offset {log_start} is past the log end offset {}", end.offset);
             let bases = segments.iter().map(|segment| segment.base_offset());
             for base in below.into_iter().chain(bases).chain([active.shape.base_offset]) {
                 set_segment_aside(&open, base, reason.clone(), &mut report)?;
@@ -124,7 +126,8 @@ impl Log {
         log.remove_snapshots_of_what_is_lost(rebuilt.trusted)?;
         log.remove_stray_snapshots(end.offset)?;
         log.set_high_watermark(open.high_watermark, &mut report)?;
-        // All of it is durable. Whoever appends or reads opens it again; most partitions idle.
+        // Everything is durable, so close the file. Most partitions are idle, and an append or read reopens
+        // it.
         log.active.segment.file().close();
         Ok((log, report))
     }
@@ -139,7 +142,7 @@ impl Log {
         let to = match at {
             None => limits.end,
             Some(offset) if offset >= limits.end.offset => limits.end,
-            // Never above what it was: nobody knows how far what is corrupt there was committed.
+            // Never exceed the checkpointed value: it is unknown how much of a corrupt range was committed.
             Some(offset) => readable_position(&self.view, &self.dir, offset.max(limits.log_start), report)?,
         };
         let floor = LogPosition { offset: to.offset.max(limits.log_start), ..to };
@@ -149,8 +152,9 @@ impl Log {
         Ok(())
     }
 
-    /// What they count may not have survived: in a compacted log there may be a hole below them. The
-    /// next start would believe them, so they go for good.
+    /// Removes the snapshots above `trusted`, because the records that they cover may have been lost. In a
+    /// compacted log there may be a hole below them. The removal is durable, because the next startup would
+    /// otherwise trust them.
     fn remove_snapshots_of_what_is_lost(&self, trusted: Offset) -> Result<(), LogError> {
         let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
         let lost: Vec<Offset> = offsets.into_iter().filter(|offset| *offset > trusted).collect();
@@ -164,7 +168,8 @@ impl Log {
         }
     }
 
-    /// Snapshots are of use at a segment's base and at the end; the rest pile up.
+    /// Removes unneeded snapshots, which would otherwise accumulate. Only those at a segment's base offset or
+    /// at the log end are useful.
     fn remove_stray_snapshots(&self, end: Offset) -> Result<(), LogError> {
         let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
         let segments = self.view.segments();
@@ -178,19 +183,19 @@ impl Log {
     }
 }
 
-/// The base offsets and sizes of the segments in a directory, rising. Files of segments
-/// whose batches are gone are removed.
+/// Returns the base offset and size of each segment in `dir`, in ascending order. Also removes index files
+/// that have no log file.
 fn segment_bases(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, u32)>, LogError> {
     let entries = disk.list_dir(dir).map_err(LogError::io("list", dir))?;
     let mut bases = Vec::new();
     for entry in entries.iter().filter(|entry| !entry.is_dir) {
         if let Some(base) = files::base_of(&entry.name, LOG) {
             let path = dir.join(&entry.name);
-            let len = disk.metadata(&path).map_err(LogError::io("look at", &path))?.len_bytes;
+            let len = disk.metadata(&path).map_err(LogError::io("stat", &path))?.len_bytes;
             let size = u32::try_from(len).map_err(|_| LogError::Corrupt {
                 path,
                 position: u64::from(u32::MAX),
-                reason: "a segment beyond 4 GiB".to_owned(),
+                reason: "segment exceeds 4 GiB".to_owned(),
             })?;
             bases.push((base, size));
         }

@@ -1,13 +1,14 @@
-//! Bringing the producer state back: the newest intact snapshot, then the batches behind it.
+//! Restores the producer state from the newest intact snapshot and the batches after it.
 //!
-//! A snapshot holds only each producer's last batch, and five are needed to know a
-//! duplicate: headers before it are read backwards until they are known, the producer's
-//! first batch is reached, or [`RECALL_BYTES_MAX`] were looked at. Aborted transactions
-//! behind the snapshot are listed anew from their markers.
+//! A snapshot holds only the last batch of each producer, but duplicate detection needs the last five. The
+//! headers before the snapshot are therefore read backwards until five batches are known, the producer's
+//! first batch is reached, or [`LOOKBACK_BYTES_MAX`] bytes have been read. Aborted transactions after the
+//! snapshot are rebuilt from their markers.
 //!
-//! **Invariants:** what a producer may repeat is known again after every start (`log/tests/transactions.rs`:
-//! `five_batches_in_flight_are_known_after_a_stop_and_a_kill`); a transaction stays open until its marker, as while
-//! the log was open; deleting its first records, or all of them, ends nothing.
+//! **Invariants:** every batch that a producer may retry is recognized after a restart (see
+//! `five_in_flight_batches_are_deduplicated_after_a_restart` in `log/tests/transactions.rs`). A transaction
+//! stays open until its marker, just as it does while the log is open. Deleting some or all of its records
+//! does not end it.
 
 use std::path::Path;
 
@@ -27,24 +28,24 @@ use crate::producer::{
 use crate::read::{Corruption, PartitionView, Segments};
 use crate::segment::{AbortedTransaction, WalkError};
 
-/// How far back batches are looked for; a producer whose last five batches lie further
-/// apart may repeat an old one unnoticed, as with Kafka, which looks back for none.
+/// How far back to search for a producer's batches. If its last five batches span more than this, a retry of
+/// an older one may go undetected. The same can happen in Kafka, which does not search at all.
 const RECALL_BYTES_MAX: u64 = 4 << 20;
-/// How much is walked forwards at once on the way back.
+/// The step size of the backward search. Each step is read forwards.
 const RECALL_STEP_BYTES: u32 = 256 << 10;
 
 pub(crate) struct Rebuilt {
     pub state: ProducerState,
     pub last_snapshot: Offset,
-    /// Snapshots behind it were not believed.
+    /// Snapshots above this offset were not trusted.
     pub trusted: Offset,
 }
 
-/// How often corruption in the way makes it begin anew, with the bad range left out, before a
-/// segment that has more of it is checked as a whole.
+/// How many times the rebuild restarts after quarantining a single corrupt range. After that, any segment
+/// with more corruption is verified in full.
 const NARROW_ROUNDS_MAX: usize = 16;
 
-/// The producer state at the view's end. Corrupt batches on the way are quarantined and left out.
+/// Rebuilds the producer state as of the end of `view`. Corrupt batches are quarantined and skipped.
 pub(crate) fn rebuild_producers(
     open: &OpenLog,
     view: &PartitionView,
@@ -61,10 +62,11 @@ pub(crate) fn rebuild_producers(
     }
 }
 
-/// Quarantines what is corrupt where `error` says so, or in all of that segment.
+/// Quarantines the corruption at the position given by `error`, or in that entire segment if
+/// `scan_whole_segment` is set.
 ///
 /// # Errors
-/// The same if nothing was found there that is not known.
+/// Returns `error` if no new corruption is found there.
 fn quarantine(
     view: &PartitionView,
     error: LogError,
@@ -91,7 +93,8 @@ fn quarantine(
     Ok(())
 }
 
-/// Where the batch with `offset` begins; if that cannot be read, where the last one before it ends.
+/// Returns the position of the batch that contains `offset`. If that batch is unreadable, returns the end of
+/// the last batch before it.
 pub(crate) fn readable_position(
     view: &PartitionView,
     dir: &Path,
@@ -107,11 +110,11 @@ pub(crate) fn readable_position(
             }
             Err(error) => error.into_log_error(dir),
             Ok(found) if found.offset <= offset || found.position == 0 => return Ok(found),
-            // Compaction left a gap, or the batch before it is not where it was written.
+            // Either compaction left a gap, or the preceding batch has a corrupt offset.
             Ok(found) => {
                 let path = files::segment_file(dir, found.segment_base, LOG);
                 let position = u64::from(found.position - 1);
-                let reason = "no batch has the offset".to_owned();
+                let reason = "no batch contains the offset".to_owned();
                 match quarantine(view, LogError::Corrupt { path, position, reason }, false, report) {
                     Err(LogError::Corrupt { .. }) => return Ok(found),
                     looked => looked?,
@@ -130,13 +133,14 @@ fn rebuild_once(
 ) -> Result<Rebuilt, LogError> {
     let (limits, segments) = view.load();
     let mut state = ProducerState::default();
-    // A snapshot behind the recovery point may have outlived what it stands for: the transaction
-    // index up to it.
+    // A snapshot above the recovery point may have survived a crash that lost the transaction index entries
+    // that it depends on.
     let durable = if open.was_clean { limits.end.offset } else { open.recovery_point.min(limits.end.offset) };
-    // All that the files have counts, also what lies below the log start: markers there end transactions.
+    // Use all data in the files, even below the log start offset, because markers there end transactions.
     let first_base = segments[0].base_offset();
-    // What lay between an older one and the first segment is gone: a producer that went on there would be refused for
-    // ever as out of order. An unknown one may go on anywhere.
+    // Ignore a snapshot older than the first segment, because the records in between are gone. A producer
+    // that wrote some of them would be rejected as out of order forever, whereas an unknown producer may
+    // continue at any sequence number.
     let found = newest_snapshot(open, durable, report)?.filter(|(offset, _)| *offset >= first_base);
     let mut from = first_base;
     let mut last_snapshot = Offset(-1);
@@ -147,7 +151,7 @@ fn rebuild_once(
             if is_expired(&entry, open.now.into(), open.config.producer_id_expiration_ms) {
                 continue;
             }
-            // It would stay until a clock that was ahead is right.
+            // If the clock was ahead, the entry would not expire until the real time catches up.
             entry.last_append = entry.last_append.min(open.now);
             let first = match entry.current_txn_first_offset {
                 Some(first) => Some(transaction_start(view, &open.dir, first, report)?),
@@ -159,7 +163,7 @@ fn rebuild_once(
             recall(&mut state, &segments, from)?;
         }
     }
-    // After a kill the transaction index may list markers that the log has lost.
+    // After an unclean shutdown, the transaction index may list markers that the log has lost.
     if from < limits.end.offset || !open.was_clean {
         replay(&mut state, &segments, from, open.now)?;
     }
@@ -167,7 +171,8 @@ fn rebuild_once(
     Ok(Rebuilt { state, last_snapshot, trusted: durable })
 }
 
-/// Where a transaction begins; if its head is deleted or cannot be read, the place before what is left.
+/// Returns the start position of a transaction. If its first records are deleted or unreadable, returns the
+/// position before the remaining ones.
 fn transaction_start(
     view: &PartitionView,
     dir: &Path,
@@ -199,8 +204,8 @@ fn newest_snapshot(
     Ok(None)
 }
 
-/// Applies every batch from `from` to the end, and lists the aborted transactions there anew. Nobody knows when they
-/// were appended: until `now`.
+/// Applies every batch from `from` to the log end, and rebuilds the aborted transactions in that range. The
+/// append times are unknown, so `now` is used as their upper bound.
 fn replay(state: &mut ProducerState, segments: &Segments, from: Offset, now: WallMs) -> Result<(), LogError> {
     for segment in &segments[segments.floor(from)..] {
         let path = segment.file().path();
@@ -224,7 +229,7 @@ fn replay(state: &mut ProducerState, segments: &Segments, from: Offset, now: Wal
     Ok(())
 }
 
-/// Reads headers backwards from `from` until every producer's batches are known.
+/// Reads headers backwards from `from` until the recent batches of every producer are known.
 fn recall(state: &mut ProducerState, segments: &Segments, from: Offset) -> Result<(), LogError> {
     let mut wanted: Vec<ProducerId> = state.iter().map(|(id, _)| id).collect();
     let mut left_bytes = RECALL_BYTES_MAX;

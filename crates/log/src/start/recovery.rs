@@ -1,18 +1,21 @@
-//! Which bytes of a log can be believed, and cutting what cannot.
+//! Log recovery: determines which bytes of a log are valid and truncates the rest.
 //!
-//! After a clean stop the last segment is only walked by its headers from its last index
-//! entry. Otherwise every segment from the recovery point on is checked: structure, rising
-//! offsets, leader epochs against the checkpoint, CRCs; closed segments below it are not
-//! opened. What is cut is told apart ([`crate::tail`]): zeros and torn writes go; a tail with
-//! valid batches behind an invalid one is kept aside. Index files are trusted up to the
-//! recovery point, where a batch header confirms their last entry, and written anew behind it.
+//! After a clean shutdown, only the headers of the last segment are read, starting at its last index entry.
+//! Otherwise, every segment from the recovery point onwards is verified: its structure, that offsets
+//! increase, that leader epochs match the checkpoint, and the CRCs. Closed segments below the recovery point
+//! are not opened.
 //!
-//! What lies behind the recovery point is written once more first ([`super::renew`]), and what the commit journal has and
-//! the segments have lost is put back on the way ([`crate::journal`]).
+//! A truncated tail is classified by [`crate::tail`]. Zeros and torn writes are discarded, while a tail with
+//! valid batches after an invalid one is saved to a separate file. Index files are trusted up to the recovery
+//! point if a batch header confirms their last entry, and are rebuilt after that point.
 //!
-//! **Invariants:** nothing below the recovery point is cut. What is corrupt there is stepped over and told; who reads
-//! it gets an error ([`crate::read`]). A batch with a wrong base offset, which no CRC covers, is blamed itself, not
-//! the good one behind it (`log/tests/wrong_offsets.rs`). What was set aside stays (`log/tests/quarantine.rs`,
+//! Data after the recovery point is first written again (see [`super::renew`]). During the scan, batches that
+//! the segments have lost are restored from the commit journal (see [`crate::journal`]).
+//!
+//! **Invariants:** nothing below the recovery point is truncated. Corruption there is skipped and reported,
+//! and reading it returns an error (see [`crate::read`]). The CRC does not cover the base offset, but a wrong
+//! base offset is still attributed to its own batch and not to the valid batch after it (see
+//! `log/tests/wrong_offsets.rs`). Data that was set aside is never removed (see `log/tests/quarantine.rs` and
 //! `sim/tests/every_step.rs`).
 
 use std::io;
@@ -37,47 +40,47 @@ use crate::segment::{
 use crate::tail;
 use klamm_protocol::ids::Offset;
 
-/// The largest index file: room for every batch of a segment.
+/// The maximum size of an index file, which is enough for an entry for every batch in a segment.
 const INDEX_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) struct Recovery<'a> {
     open: &'a OpenLog,
     epochs: &'a mut LeaderEpochs,
-    /// Epochs are compared only with a checkpoint that was there.
+    /// Whether a leader epoch checkpoint existed. Epochs are compared only if it did.
     has_epochs: bool,
-    /// Durable batches that agree with that checkpoint, less those that contradict it.
+    /// The number of durable batches that agree with the checkpoint, minus the number that contradict it.
     epochs_right: i64,
     report: &'a mut RecoveryReport,
 }
 
 pub(crate) struct Recovered {
-    /// All but the active one.
+    /// All segments except the active one.
     pub segments: Vec<Arc<Segment>>,
     pub active: ActiveSegment,
     pub end: LogPosition,
-    /// Segments wholly below a start that lies behind the end.
+    /// The segments that are entirely below the log start offset, if that offset is past the log end.
     pub below: Vec<Offset>,
 }
 
-/// How one segment is walked.
+/// The result of scanning one segment.
 struct Walked {
     active: ActiveSegment,
     next_offset: Offset,
     fault: Option<WalkError>,
-    /// Bytes in the file, believed or not.
+    /// The size of the file, including any invalid bytes.
     len: u64,
-    /// The index files hold what is in memory.
+    /// Whether the index files match the in-memory indexes.
     has_indexes: bool,
 }
 
-/// Where in the log a batch lies.
+/// The context of a batch within the log.
 #[derive(Clone, Copy)]
 struct Place {
-    /// Of its segment.
+    /// The base offset of the batch's segment.
     base: Offset,
-    /// Of the next segment.
+    /// The base offset of the next segment.
     next: Option<Offset>,
-    /// What the batch before it leaves.
+    /// The offset that follows the previous batch.
     expected: Offset,
 }
 
@@ -93,7 +96,8 @@ impl<'a> Recovery<'a> {
 
     pub(crate) fn run(mut self, mut bases: Vec<(Offset, u32)>) -> Result<Recovered, LogError> {
         let OpenLog { disk, dir, log_start, .. } = self.open;
-        // Segments that end at or below the start: an interrupted deletion, if the start is right.
+        // Segments that end at or below the log start offset are from an interrupted deletion, provided that
+        // the log start offset is correct.
         let below = bases.iter().skip(1).take_while(|(next, _)| next <= log_start).count();
         let mut below: Vec<Offset> = bases.drain(..below).map(|(base, _)| base).collect();
         let Some((last, _)) = bases.last().copied() else {
@@ -101,13 +105,14 @@ impl<'a> Recovery<'a> {
             let end = LogPosition { offset: *log_start, segment_base: *log_start, position: 0 };
             return Ok(Recovered { segments: Vec::new(), active, end, below });
         };
-        // Nothing was written to it: a roll that failed, or bytes that were lost.
+        // An empty segment results from a failed roll or from lost data.
         for (base, _) in bases.extract_if(1.., |(base, size)| *size == 0 && *base != last) {
             remove_segment(&**disk, dir, base)?;
             self.report.leftovers.push(files::segment_file(dir, base, LOG));
         }
-        // The segment that holds the byte before the recovery point, and all behind it, are to
-        // be checked: one that ends there may have been rolled since, its indexes never flushed.
+        // Verify the segment that contains the last byte before the recovery point, and all later ones. A
+        // segment that ends exactly at that point may have been rolled since without its indexes being
+        // flushed.
         let first_checked = if self.open.was_clean {
             last
         } else {
@@ -130,7 +135,7 @@ impl<'a> Recovery<'a> {
             let point = self.open.recovery_point;
             let is_as_left = point.0 == 0 || this.next_offset == point;
             if self.open.was_clean && is_last && (this.fault.is_some() || !is_as_left) {
-                // The marker promised too much: look at all of it.
+                // The clean shutdown marker was wrong, so verify the entire segment.
                 this = self.walk(base, true, next, expected)?;
             }
             expected = this.next_offset;
@@ -138,13 +143,14 @@ impl<'a> Recovery<'a> {
             if let Some(fault) = this.fault.take() {
                 let has_more = bases[index + 1..].iter().any(|(_, size)| *size > 0);
                 let was_room = self.cut(&this, &fault, has_more)?;
-                // A roll cuts the room off, but the next segment may be durable before that is.
+                // A roll trims the prefilled space, but the next segment can become durable before the trim
+                // does.
                 let is_continued = bases.get(index + 1).is_some_and(|(next, _)| *next == this.next_offset);
                 is_torn = !(was_room && is_continued);
             }
-            // Segments are written back in any order: one may have lost its tail, or the whole
-            // next one its name, with later ones still there; and a roll that failed may have left
-            // its file, with more in the segment before it.
+            // Segments are written back in any order. One may have lost its tail, or the next one may have
+            // lost its directory entry, while later ones survived. A failed roll may also have left its file
+            // while the previous segment kept growing.
             let point = self.open.recovery_point;
             let is_gap = bases.get(index + 1).is_some_and(|(next, _)| {
                 *next < this.next_offset && *next >= point
@@ -157,23 +163,25 @@ impl<'a> Recovery<'a> {
             }
             if is_torn || is_gap {
                 for (later, _) in &bases[index + 1..] {
-                    let reason = "it does not continue the segment before it".to_owned();
+                    let reason = "segment is not contiguous with the previous segment".to_owned();
                     set_segment_aside(self.open, *later, reason, self.report)?;
                 }
             }
             walked = Some(this);
             break;
         }
-        let mut walked = walked.expect("the last segment is always walked");
+        let mut walked = walked.expect("the last segment should always be scanned");
         let path = walked.active.segment.file().path().to_owned();
         let point = self.open.recovery_point;
         if walked.next_offset < point && walked.next_offset > *log_start {
             let position = u64::from(walked.active.size);
-            let reason =
-                format!("the log ends at {}, though {point} was reached durably", walked.next_offset);
+            let reason = format!(
+                "the log ends at {}, but it had been flushed up to offset {point}",
+                walked.next_offset
+            );
             self.report.corrupt.push(CorruptPlace { path: path.clone(), position, reason });
         }
-        // One batch may be wrong where others are not; a checkpoint is wrong for most of them.
+        // A corrupt batch is an isolated mismatch, whereas a corrupt checkpoint disagrees with most batches.
         if self.epochs_right < 0 {
             *self.epochs = LeaderEpochs::default();
             self.report.ignored.push(dir.join(LEADER_EPOCH_CHECKPOINT));
@@ -186,15 +194,15 @@ impl<'a> Recovery<'a> {
         }
         if !walked.has_indexes && !self.open.was_clean {
             walked.active.write_indexes(&**disk, dir).map_err(LogError::io("write the indexes in", dir))?;
-            // Durable, or the next start finds those of what was there before, and believes them.
+            // The indexes must be durable, or the next startup could find and trust the stale ones.
             files::sync_indexes(&**disk, dir, walked.active.shape.base_offset)?;
         }
-        // Nothing behind the recovery point: all of it is durable.
+        // If nothing is after the recovery point, everything is already durable.
         let is_recovered = walked.next_offset != point && !self.open.was_clean
             || segments.last().is_some_and(|s| s.base_offset() >= first_checked)
             || !self.report.truncations.is_empty();
         if is_recovered {
-            // What was only in the page cache becomes durable before anyone may read it.
+            // Data that was only in the page cache must be durable before it can be read.
             for segment in segments.iter().filter(|s| s.base_offset() >= first_checked) {
                 flush(segment)?;
             }
@@ -209,7 +217,7 @@ impl<'a> Recovery<'a> {
         Ok(Recovered { segments, active: walked.active, end, below })
     }
 
-    /// Walks a segment from where its index can be trusted.
+    /// Scans a segment, starting at its last trusted index entry.
     fn walk(
         &mut self,
         base: Offset,
@@ -220,14 +228,14 @@ impl<'a> Recovery<'a> {
         let OpenLog { disk, dir, config, .. } = self.open;
         let path = files::segment_file(dir, base, LOG);
         let file = disk.open(&path, OpenMode::Write).map_err(LogError::io("open", &path))?;
-        let mut len = file.len().map_err(LogError::io("look at", &path))?;
+        let mut len = file.len().map_err(LogError::io("stat", &path))?;
         let trust = if must_check { self.open.recovery_point } else { Offset(i64::MAX) };
         let (offsets, times, is_as_written) = self.trusted_indexes(base, &*file, len, trust)?;
         let start = offsets.last().map_or(0, |entry| entry.position);
         if must_check {
             let behind_point =
                 self.position_behind_point(&*file, start, len).map_err(LogError::io("read", &path))?;
-            renew(&*file, behind_point, len).map_err(LogError::io("write again", &path))?;
+            renew(&*file, behind_point, len).map_err(LogError::io("rewrite", &path))?;
         }
         let segment_file =
             SegmentFile::growing(Arc::clone(disk), path.clone(), Arc::clone(&file), size_of(len));
@@ -242,21 +250,22 @@ impl<'a> Recovery<'a> {
         }
         let mut next_offset = expected.max(base);
         let mut buffer = scan_buffer(len);
-        let mut walk = Walk::new(&*file, u64::from(start), len, &mut buffer);
+        let mut batches = Walk::new(&*file, u64::from(start), len, &mut buffer);
         let mut is_first = start > 0;
         let mut put_back_up_to = None;
         let fault = loop {
-            let checked = match walk.next() {
+            let checked = match batches.next() {
                 Ok(Some(entry)) => {
                     let expected = if is_first { entry.base_offset.max(base) } else { next_offset };
                     let may_skip = is_first || config.is_compacted;
                     is_first = false;
                     let at = Place { base, next, expected };
-                    self.check(&walk, &entry, &at, must_check, may_skip)
+                    self.check(&batches, &entry, &at, must_check, may_skip)
                         .map_err(|reason| WalkError::Invalid { position: u64::from(entry.position), reason })
                         .map(|()| Some(entry))
                 }
-                // The next segment begins where this one ends, or this one has lost something.
+                // The next segment must start where this one ends. If it starts later, this one has lost
+                // data.
                 Ok(None) if next.is_some_and(|next| next <= next_offset) => break None,
                 Ok(None) => Ok(None),
                 Err(WalkError::Io { source, .. }) => return Err(LogError::io("read", &path)(source)),
@@ -271,14 +280,14 @@ impl<'a> Recovery<'a> {
                     put_back_up_to = Some(next_offset);
                     self.report.put_back += count;
                     len = len.max(end);
-                    walk.look_again(active.size, len);
+                    batches.look_again(active.size, len);
                     continue;
                 }
             }
             let entry = match checked {
                 Ok(Some(entry)) => entry,
                 Ok(None) => break None,
-                // Durable bytes are never cut: on with the next batch that is good.
+                // Durable bytes are never truncated, so continue with the next valid batch.
                 Err(fault) if next_offset < self.open.recovery_point => {
                     let place = CorruptPlace::of(&path, &fault);
                     let at = place.position;
@@ -286,9 +295,9 @@ impl<'a> Recovery<'a> {
                     match tail::next_valid(&*file, at, len, next_offset).map_err(failed)? {
                         Some(good) => {
                             let at = Place { base, next, expected: next_offset };
-                            self.keep_from_readers(&walk, &active.segment, &place, &at, &good)?;
+                            self.keep_from_readers(&batches, &active.segment, &place, &at, &good)?;
                             next_offset = good.base_offset;
-                            walk.jump_to(good.position);
+                            batches.jump_to(good.position);
                             active.keep_up_to(good.position);
                         }
                         None if tail::is_room(&*file, at, len).map_err(LogError::io("read", &path))? => {
@@ -329,7 +338,8 @@ impl<'a> Recovery<'a> {
         Ok(Walked { active, next_offset, fault, len, has_indexes: is_as_written })
     }
 
-    /// Where the first batch begins that may not be durable; `start` is where one begins that is.
+    /// Returns the position of the first batch that may not be durable. `start` is the position of a durable
+    /// batch.
     fn position_behind_point(&self, file: &dyn DiskFile, start: u32, len: u64) -> io::Result<u32> {
         let mut buffer = [0; LOOKUP_BUFFER_BYTES];
         let mut walk = Walk::new(file, u64::from(start), len, &mut buffer);
@@ -343,7 +353,7 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// What no header can say of itself.
+    /// Performs the checks that cannot be made on a header in isolation.
     fn check(
         &self,
         walk: &Walk<'_>,
@@ -354,32 +364,38 @@ impl<'a> Recovery<'a> {
     ) -> Result<(), String> {
         let Place { base, expected, .. } = *at;
         if entry.base_offset < expected || entry.last_offset < entry.base_offset {
-            return Err(format!("offset {} where at least {expected} must follow", entry.base_offset));
+            return Err(format!("found offset {}, expected at least {expected}", entry.base_offset));
         }
         if entry.last_offset.0 - base.0 > i64::from(i32::MAX) {
-            return Err(format!("offset {} in the segment {base}", entry.last_offset));
+            return Err(format!(
+                "offset {} is out of range for the segment with base offset {base}",
+                entry.last_offset
+            ));
         }
         if !must_check {
             return Ok(());
         }
-        // The recovery point lies where a batch ended; compaction may have gone on beyond it since.
+        // The recovery point is on a batch boundary, unless compaction has since moved past it.
         let point = self.open.recovery_point;
         let is_compacted = self.open.config.is_compacted;
         if !is_compacted && entry.position > 0 && expected < point && point <= entry.base_offset {
-            return Err(format!("offset {} where {expected} must follow", entry.base_offset));
+            return Err(format!("found offset {}, expected {expected}", entry.base_offset));
         }
         if let Some(next) = self.contradicted(walk, entry, at).map_err(|error| error.to_string())? {
-            return Err(format!("offsets up to {} where the next batch has {next}", entry.last_offset));
+            return Err(format!(
+                "batch ends at offset {}, but the next batch starts at offset {next}",
+                entry.last_offset
+            ));
         }
         let is_behind_point = entry.base_offset >= self.open.recovery_point;
         if is_behind_point && !may_skip && entry.header.is_some() && entry.base_offset != expected {
-            return Err(format!("offset {} where {expected} must follow", entry.base_offset));
+            return Err(format!("found offset {}, expected {expected}", entry.base_offset));
         }
         if let Some(header) = entry.header.filter(|_| self.has_epochs && is_behind_point) {
             let known = self.epochs.epoch_for_offset(entry.base_offset);
             if known.is_some_and(|known| known != header.leader_epoch) {
                 return Err(format!(
-                    "leader epoch {} where the checkpoint has {known:?}",
+                    "batch has leader epoch {}, but the checkpoint has {known:?}",
                     header.leader_epoch
                 ));
             }
@@ -388,8 +404,10 @@ impl<'a> Recovery<'a> {
         if is_intact { Ok(()) } else { Err("a wrong CRC".to_owned()) }
     }
 
-    /// No CRC covers a base offset. A batch with a gap before it whose good successor, here or in
-    /// the `next` segment, has one of its offsets is not where it was written; that one's offset is told.
+    /// Detects a corrupt base offset, which the CRC does not cover.
+    ///
+    /// A batch has a corrupt offset if there is a gap before it and its offsets overlap those of a valid
+    /// successor, in this segment or in the `next` one. In that case, returns the successor's base offset.
     fn contradicted(&self, walk: &Walk<'_>, entry: &Entry, at: &Place) -> io::Result<Option<Offset>> {
         let Place { expected, next, .. } = *at;
         if entry.base_offset == expected {
@@ -409,9 +427,11 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// A reader sees of itself that a batch is broken, not which of two that overlap has the wrong
-    /// offset: that one is quarantined. Nothing else is, for a marker in there ends a transaction
-    /// all the same.
+    /// Quarantines a batch with a corrupt base offset.
+    ///
+    /// A reader can detect a damaged batch, but cannot determine which of two overlapping batches has the
+    /// wrong offset. No other corruption is quarantined here, because a marker in the damaged range must
+    /// still end its transaction.
     fn keep_from_readers(
         &self,
         walk: &Walk<'_>,
@@ -438,8 +458,10 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Cuts a segment at its first byte that cannot be believed. True if there was only room.
-    /// `has_more` says that segments behind it hold something: a write that broke off has nothing behind it.
+    /// Truncates a segment at its first invalid byte. Returns `true` if the tail was only prefilled space.
+    ///
+    /// `has_more` means that later segments contain data. The tail then cannot be a torn write, because
+    /// nothing follows a torn write.
     fn cut(&mut self, walked: &Walked, fault: &WalkError, has_more: bool) -> Result<bool, LogError> {
         let OpenLog { disk, dir, .. } = self.open;
         let file = walked.active.segment.file();
@@ -447,7 +469,7 @@ impl<'a> Recovery<'a> {
         let position = u64::from(walked.active.size);
         let reason = match fault {
             WalkError::Invalid { reason, .. } => reason.clone(),
-            WalkError::Torn { .. } | WalkError::Io { .. } => "a batch that does not end".to_owned(),
+            WalkError::Torn { .. } | WalkError::Io { .. } => "incomplete batch".to_owned(),
         };
         let tail = tail::examine(&*open, position, walked.len, walked.next_offset)
             .map_err(LogError::io("read", file.path()))?;
@@ -455,19 +477,19 @@ impl<'a> Recovery<'a> {
         let tail = match tail {
             tail::Kind::Zeros => Tail::Zeros,
             tail::Kind::NothingValid if !self.open.was_clean && !has_more => Tail::Torn(reason),
-            // A clean stop tears nothing.
+            // A clean shutdown leaves no torn writes.
             tail::Kind::NothingValid | tail::Kind::ValidBehind => {
                 let kept = files::kept_file(&**disk, dir, base, position)?;
                 if let Err(error) = tail::copy(&**disk, &*open, position, walked.len, &kept) {
-                    // Half a copy helps nobody, and the next try would leave another one.
+                    // A partial copy is useless, and each retry would leave another one.
                     let _ = disk.remove_file(&kept);
-                    return Err(LogError::io("keep a corrupt tail in", &kept)(error));
+                    return Err(LogError::io("save the corrupt tail to", &kept)(error));
                 }
                 disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
                 Tail::Corrupt { reason, kept }
             }
         };
-        open.set_len(position).map_err(LogError::io("cut", file.path()))?;
+        open.set_len(position).map_err(LogError::io("truncate", file.path()))?;
         let was_room = tail == Tail::Zeros;
         self.report.truncations.push(Truncation {
             path: file.path().to_owned(),
@@ -478,7 +500,7 @@ impl<'a> Recovery<'a> {
         Ok(was_room)
     }
 
-    /// Writes the indexes of a segment that does not grow; nobody will rebuild them.
+    /// Durably writes the indexes of a closed segment, because they will not be rebuilt later.
     fn finish(&self, active: &mut ActiveSegment) -> Result<(), LogError> {
         let OpenLog { disk, dir, .. } = self.open;
         active.finish(&**disk, dir).map_err(LogError::io("write the indexes in", dir))?;
@@ -495,7 +517,7 @@ impl<'a> Recovery<'a> {
         let path = files::segment_file(dir, base, INDEX);
         let has = |suffix| {
             let path = files::segment_file(dir, base, suffix);
-            disk.exists(&path).map_err(LogError::io("look at", &path))
+            disk.exists(&path).map_err(LogError::io("stat", &path))
         };
         if size == 0 || (has(INDEX)? && has(TIME_INDEX)?) {
             return Ok(());
@@ -504,7 +526,8 @@ impl<'a> Recovery<'a> {
         remove_if_there(&**disk, &files::segment_file(dir, base, TIME_INDEX))?;
         let mut walked = self.walk(base, false, next, base)?;
         if let Some(fault) = walked.fault {
-            // Without an index every search begins at the segment's start; it is slow and right.
+            // Without an index, every lookup starts at the beginning of the segment, which is slow but
+            // correct.
             let place = CorruptPlace::of(walked.active.segment.file().path(), &fault);
             self.report.corrupt.push(place);
             return Ok(());
@@ -514,8 +537,8 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// The index entries that can be believed below `trust`, and whether the files hold
-    /// exactly these.
+    /// Returns the index entries below `trusted_end` that can be trusted, and whether the index files contain
+    /// exactly those entries.
     fn trusted_indexes(
         &mut self,
         base: Offset,
@@ -533,12 +556,12 @@ impl<'a> Recovery<'a> {
             u64::from(entry.position) < len && base.0 + i64::from(entry.relative_offset) < trust.0
         });
         if trust != Offset(i64::MAX) {
-            // After a crash the time index may have lost more than the offset index has: it
-            // speaks only for what lies before its last entry.
+            // After a crash, the time index may have lost more entries than the offset index. It is valid
+            // only up to its last entry.
             let covered = times.last().map(|entry| entry.relative_offset);
             offsets.retain(|entry| covered.is_some_and(|covered| entry.relative_offset <= covered));
         }
-        // The walk begins at the last one that is left: that one has to be right.
+        // The scan starts at the last remaining entry, so that entry must be correct.
         let confirmed = offsets.last().is_none_or(|entry| {
             entry_at(file, entry.position, len)
                 .is_some_and(|found| found.last_offset.0 == base.0 + i64::from(entry.relative_offset))
@@ -549,7 +572,7 @@ impl<'a> Recovery<'a> {
         }
         let last = offsets.last().map(|entry| entry.relative_offset);
         times.retain(|entry| last.is_some_and(|last| entry.relative_offset <= last));
-        // A time index that is behind its offset index would hide timestamps.
+        // A time index that lags the offset index would hide timestamps.
         if times.is_empty() && !offsets.is_empty() {
             offsets.clear();
         }
@@ -566,7 +589,7 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Takes a segment that is no part of the log any more out of it; its batches are kept.
+/// Removes a segment from the log, but saves its batches under a different file name.
 pub(crate) fn set_segment_aside(
     open: &OpenLog,
     base: Offset,
@@ -576,7 +599,7 @@ pub(crate) fn set_segment_aside(
     let OpenLog { disk, dir, .. } = open;
     let path = files::segment_file(dir, base, LOG);
     let kept = files::kept_file(&**disk, dir, base, 0)?;
-    let removed_bytes = disk.metadata(&path).map_err(LogError::io("look at", &path))?.len_bytes;
+    let removed_bytes = disk.metadata(&path).map_err(LogError::io("stat", &path))?.len_bytes;
     disk.rename(&path, &kept).map_err(LogError::io("rename", &path))?;
     for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {
         remove_if_there(&**disk, &files::segment_file(dir, base, suffix))?;
@@ -590,7 +613,7 @@ pub(crate) fn set_segment_aside(
     Ok(())
 }
 
-/// A segment below the recovery point, which is not looked into.
+/// Creates a `Segment` for a file below the recovery point without reading it.
 fn closed_segment(disk: &Arc<dyn Disk>, dir: &Path, base: Offset, size: u32) -> Arc<Segment> {
     let file = SegmentFile::new(Arc::clone(disk), files::segment_file(dir, base, LOG));
     Arc::new(Segment::closed(disk, dir, Arc::new(file), base, size))
@@ -606,7 +629,7 @@ fn entry_at(file: &dyn ReadAt, position: u32, len: u64) -> Option<Entry> {
     Walk::new(file, u64::from(position), len, &mut buffer).next().ok().flatten()
 }
 
-/// A segment is never beyond 4 GiB: who lists them has looked.
+/// Converts a file length to a segment size. The 4 GiB limit was checked when the segments were listed.
 fn size_of(len: u64) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

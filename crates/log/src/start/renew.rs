@@ -1,38 +1,41 @@
-//! Writing again what lies behind the recovery point, after a stop that was not clean.
+//! Rewrites the data after the recovery point following an unclean shutdown.
 //!
-//! A flush that fails leaves its pages in memory as if the device had them, and no later flush writes them. The
-//! process that was told of it is gone, the next one reads them, and the next reboot loses them. So whatever may be
-//! among them goes to the device once more (docs/adr/0015-written-again.md).
+//! After a failed flush, the pages stay in the page cache marked as clean, and no later flush writes them.
+//! The process that received the error has exited, the next process reads the pages successfully, and the
+//! next reboot loses them. All data that may be affected is therefore written to the device again (see
+//! `docs/adr/0015-written-again.md`).
 //!
-//! To write the same bytes again is not enough: ext4 gives new blocks to a page when it is first written out, and shows
-//! them as zeros until that has succeeded; a page that stays in memory counts as having its blocks, and what is written
-//! there later never makes them visible (seen with Linux 6.18: the flush succeeds, a reboot finds zeros). A page that
-//! was dropped from memory first is written like any other.
+//! Simply writing the same bytes again is not enough. ext4 allocates blocks for a page at its first
+//! write-back, and presents them as zeros until that write has succeeded. A page that stays in the cache is
+//! assumed to have its blocks, so later writes to it never make them visible. (On Linux 6.18, the flush
+//! succeeds but the data reads as zeros after a reboot.) A page that is evicted from the cache first is
+//! written normally.
 //!
-//! **Invariants:** what a start finds behind the recovery point is on the device before it counts
-//! (`log/tests/failed_flush.rs`, `broker/src/simulation/failed_flushes.rs`); the device loses nothing meanwhile, so
-//! that the power may go at any step.
+//! **Invariants:** data found after the recovery point at startup is on the device before it is used (see
+//! `log/tests/failed_flush.rs` and `broker/src/simulation/failed_flushes.rs`). The rewrite never removes data
+//! from the device, so power may fail at any step.
 
 use std::io;
 
 use crate::disk::{DiskFile, read_full_at, write_all_at};
 use crate::tail::is_blank;
 
-/// What is read, dropped and written at once ends at a multiple of this. Memory is dropped by whole folios, which are at
-/// most half as large and lie at multiples of their size.
+/// Each window that is read, evicted and written ends at a multiple of this size. The kernel evicts whole
+/// folios, which are at most half this size and are aligned to their own size.
 const WINDOW_BYTES: u64 = 4 << 20;
-/// It begins at a multiple of this: no larger folio comes of our own writes, which are not longer.
+/// The first window starts at a multiple of this size. Our own writes are no longer than this, so they never
+/// create a larger folio.
 const FIRST_ALIGN_BYTES: u64 = 64 << 10;
 
-/// Writes everything of the file from `start` on again, and flushes it.
+/// Rewrites the file from `start` to its end, and flushes it.
 ///
 /// # Errors
-/// The device still refuses.
+/// Returns an error if the device is still failing.
 pub(crate) fn renew(file: &dyn DiskFile, start: u32, len_bytes: u64) -> io::Result<()> {
     let start = u64::from(start);
     let mut buffer = Vec::new();
     let mut is_renewed = false;
-    // What lies before the start in its folio is durable, and comes along.
+    // The bytes before `start` in the same folio are durable, but are rewritten with it.
     let mut next = if start < len_bytes { start - start % FIRST_ALIGN_BYTES } else { len_bytes };
     while next < len_bytes {
         let window = next;
@@ -43,13 +46,14 @@ pub(crate) fn renew(file: &dyn DiskFile, start: u32, len_bytes: u64) -> io::Resu
         }
         buffer.resize(size_bytes as usize, 0);
         let count = read_full_at(file, &mut buffer, window)?;
-        // Room that was filled beforehand.
+        // Skip prefilled space.
         let in_doubt = buffer[..count].get(start.saturating_sub(window) as usize..).unwrap_or_default();
         if is_blank(in_doubt, start >= window) {
             continue;
         }
         if !is_renewed {
-            // Only clean pages are dropped. An error here is the one that nobody was told of.
+            // Flush first, because only clean pages can be evicted. An error here is the earlier failure that
+            // was never reported.
             let _ = file.sync_data();
             is_renewed = true;
         }
