@@ -1,4 +1,4 @@
-//! Which directories are online, which take new partitions, and what the controller has to learn of it.
+//! Tracks which log directories are online or cordoned, and what must be reported to the controller.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,8 +13,8 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::{Dir, LogDirs};
 
 impl LogDirs {
-    /// Returns when a directory may have failed, or the controller has something else to learn, since it
-    /// last returned.
+    /// Waits until a directory may have failed or there is something else to report to the controller. A
+    /// change that happened since the last call returns immediately.
     pub async fn changed(&self) {
         self.watch.notified().await;
     }
@@ -24,39 +24,43 @@ impl LogDirs {
         self.dirs.iter().filter(|dir| !dir.state.is_offline()).map(|dir| dir.state.id).collect()
     }
 
-    /// The directories that have failed since the start.
+    /// The directories that have failed since startup.
     pub fn offline(&self) -> Vec<DirectoryId> {
         self.dirs.iter().filter(|dir| dir.state.is_offline()).map(|dir| dir.state.id).collect()
     }
 
-    /// Directories that failed and that the controller was not told of before.
+    /// Returns the failed directories that have not been reported to the controller yet, and marks them as
+    /// reported.
     pub fn newly_failed(&self) -> Vec<DirectoryId> {
         let is_news = |dir: &&Dir| dir.state.is_offline() && !dir.is_told.swap(true, Ordering::Relaxed);
         self.dirs.iter().filter(is_news).map(|dir| dir.state.id).collect()
     }
 
-    /// Why the broker cannot go on, if so.
+    /// Returns the reason why the broker cannot keep running, if there is one.
     pub fn lost(&self) -> Option<String> {
         if self.dirs.iter().all(|dir| dir.state.is_offline()) {
-            return Some("all log directories have failed: nothing is left to serve".to_owned());
+            return Some("all log directories have failed".to_owned());
         }
         let of_metadata = self.dirs.iter().find(|dir| dir.state.path == self.metadata.path)?;
         of_metadata.state.is_offline().then(|| {
-            format!("the log directory {} with the metadata log has failed", self.metadata.path.display())
+            format!(
+                "the log directory {}, which holds the metadata log, has failed",
+                self.metadata.path.display()
+            )
         })
     }
 
-    /// The metadata log could not be written.
+    /// Reports a failed write to the metadata log to the log directory that holds it.
     pub fn note_metadata_error(&self, error: &LogError) {
         if let Some(dir) = self.dirs.iter().find(|dir| dir.state.path == self.metadata.path) {
             dir.state.note(error);
         }
     }
 
-    /// Where partitions lie that the metadata has elsewhere; each is given once.
+    /// Takes the replica locations that differ from the cluster metadata. Each is returned only once.
     pub fn take_unrecorded(&self) -> Vec<ReplicaPlace> {
-        let mut places = std::mem::take(&mut *self.unrecorded.lock().expect("nothing panics in here"));
-        // Only the last place of a partition that has moved twice counts.
+        let mut places = std::mem::take(&mut *self.unrecorded.lock().expect("the lock is not poisoned"));
+        // If a partition moved more than once, keep only its latest location.
         let mut seen = BTreeSet::new();
         places.reverse();
         places.retain(|place| seen.insert((place.topic, place.partition)));
@@ -64,22 +68,24 @@ impl LogDirs {
         places
     }
 
-    /// Puts back places that the controller has not confirmed, unless their partitions have moved again since.
+    /// Requeues locations that the controller has not confirmed, unless their partitions have moved again
+    /// since.
     pub fn return_unrecorded(&self, mut places: Vec<ReplicaPlace>) {
-        let mut unrecorded = self.unrecorded.lock().expect("nothing panics in here");
+        let mut unrecorded = self.unrecorded.lock().expect("the lock is not poisoned");
         let key = |place: &ReplicaPlace| (place.topic, place.partition);
         let newer: BTreeSet<(TopicId, PartitionIndex)> = unrecorded.iter().map(key).collect_ordered();
         places.retain(|place| !newer.contains(&key(place)));
         unrecorded.append(&mut places);
     }
 
-    /// Tells the controller, soon, where a partition lies.
+    /// Queues a replica's location to be reported to the controller.
     pub(super) fn record_later(&self, place: ReplicaPlace) {
-        self.unrecorded.lock().expect("nothing panics in here").push(place);
+        self.unrecorded.lock().expect("the lock is not poisoned").push(place);
         self.watch.notify_one();
     }
 
-    /// Follows `cordoned.log.dirs`: paths as in `log.dirs`, or `*` for all.
+    /// Applies `cordoned.log.dirs`, which lists paths as they appear in `log.dirs`, or `*` for all
+    /// directories.
     pub fn follow_cordons(&self, layers: &ConfigLayers) {
         let cordoned = match layers.value("cordoned.log.dirs") {
             Some(ConfigValue::List(cordoned)) => cordoned,
@@ -92,7 +98,7 @@ impl LogDirs {
         self.watch.notify_one();
     }
 
-    /// The directories that take no new partitions.
+    /// The directories that accept no new partitions.
     pub fn cordoned(&self) -> Vec<DirectoryId> {
         let is_cordoned = |dir: &&Dir| dir.is_cordoned.load(Ordering::Relaxed);
         self.dirs.iter().filter(is_cordoned).map(|dir| dir.state.id).collect()

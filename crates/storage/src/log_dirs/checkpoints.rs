@@ -1,13 +1,17 @@
-//! The offset checkpoints of a directory: how far each log is durable, where it starts, how far
-//! it was compacted.
+//! A log directory's offset checkpoint files: recovery points, log start offsets, cleaner offsets and high
+//! watermarks.
 //!
-//! A file knows partitions by their topic's name, which a later topic may have. So a line is noted only while the
-//! directory's checkpoints are locked and the name is found to be the partition's; who takes the name away forgets the
-//! line afterwards, and who gives it to another partition writes that down first.
+//! The files identify partitions by topic name, and a later topic may reuse that name. An entry is therefore
+//! recorded only while the directory's checkpoints are locked and the name is confirmed to belong to the
+//! partition. Code that releases a name removes the entry afterwards. Code that gives the name to another
+//! partition persists that removal first.
 //!
-//! **Invariants:** an entry never speaks of an earlier topic of the same name; entries of
-//! partitions that are not open stay; no partition's files wait for a checkpoint to go; no entry on disk is past the end of
-//! a log that is being appended to, so a truncation lowers the entries first.
+//! **Invariants:**
+//! - An entry never refers to an earlier topic of the same name.
+//! - Entries of partitions that are not open are kept.
+//! - Deleting a partition's files never waits for a checkpoint write.
+//! - No entry on disk is past the end of a log that is being appended to, so a truncation lowers the entries
+//!   first.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -21,34 +25,36 @@ use crate::partition::registry::TopicIndex;
 
 type Key = (String, PartitionIndex);
 
-/// What a directory's checkpoint files should say. Entries of partitions that are not open stay.
+/// The intended contents of a directory's checkpoint files. Entries of partitions that are not open are kept.
 pub(super) struct Checkpoints {
     recovery_points: Checkpoint,
     log_starts: Checkpoint,
-    /// How far each compacted log was cleaned.
+    /// The offset up to which each compacted log has been cleaned.
     cleaned: Checkpoint,
-    /// Up to where each log counts that has replicas elsewhere (R26).
+    /// The high watermark of each log that has replicas on other brokers.
     high_watermarks: Checkpoint,
-    /// Not one recovery point was found: the file is damaged or lost, or nobody has written one yet.
+    /// True if no recovery point was found, because the file is corrupt, lost or has never been written.
     has_no_recovery_points: bool,
-    /// An entry was lowered, and the files may still have the higher value.
+    /// True if an entry was lowered and the files may still contain the higher value.
     has_unwritten_truncation: bool,
-    /// Rounds of the flusher that the files know of.
+    /// The flusher's round count at the time of the last checkpoint.
     rounds: u64,
 }
 
-/// One of the files.
+/// One checkpoint file.
 struct Checkpoint {
     offsets: OffsetCheckpoint,
-    /// True while the file may say something else.
+    /// True while the file on disk may differ from `offsets`.
     is_unwritten: bool,
 }
 
 impl Checkpoint {
-    /// One that could not be read says nothing, until it is written again.
+    /// Creates a checkpoint from the result of reading its file. An unreadable file is treated as empty until
+    /// it is rewritten, and `consequence` is logged.
     fn read(found: Result<OffsetCheckpoint, LogError>, without_it: &str) -> Self {
         match found {
-            // One that says nothing may not be there, and Kafka's tools look for it.
+            // An empty checkpoint may mean that the file is missing. Write it, because Kafka's tools expect
+            // it.
             Ok(offsets) => Self { is_unwritten: offsets.is_empty(), offsets },
             Err(error) => {
                 tracing::warn!(%error, "{without_it}");
@@ -69,7 +75,7 @@ impl Checkpoint {
         self.is_unwritten |= self.offsets.remove(key).is_some();
     }
 
-    /// Returns true if the entry was above `offset`.
+    /// Lowers the entry to `offset`. Returns true if it was higher.
     fn lower(&mut self, key: &Key, offset: Offset) -> bool {
         let is_above = self.get(key).is_some_and(|known| known > offset);
         if is_above {
@@ -92,25 +98,30 @@ impl Checkpoint {
 
 impl Checkpoints {
     pub(super) fn read(directory: &LogDirectory) -> Self {
-        let recovery_points =
-            Checkpoint::read(directory.recovery_points(), "recovering every log from its start");
+        let recovery_points = Checkpoint::read(
+            directory.recovery_points(),
+            "cannot read the recovery point checkpoint; recovering every log from its start",
+        );
         Self {
             has_no_recovery_points: recovery_points.offsets.is_empty(),
             recovery_points,
             log_starts: Checkpoint::read(
                 directory.log_starts(),
-                "deleted records whose segments are still there come back",
+                "cannot read the log start offset checkpoint; deleted records whose segments still \
+                 exist become readable again",
             ),
             cleaned: Checkpoint::read(
                 directory.cleaner_offsets(),
-                "compacted topics are taken as never compacted",
+                "cannot read the cleaner offset checkpoint; treating compacted topics as never \
+                 compacted",
             ),
             high_watermarks: Checkpoint {
-                // Without such logs there is no file.
+                // The file does not exist unless the directory has replicated logs.
                 is_unwritten: false,
                 ..Checkpoint::read(
                     directory.high_watermarks(),
-                    "the other replicas tell how far each log counts",
+                    "cannot read the high watermark checkpoint; high watermarks will be learned from \
+                     the other replicas",
                 )
             },
             has_unwritten_truncation: false,
@@ -118,7 +129,7 @@ impl Checkpoints {
         }
     }
 
-    /// Only a truncation moves a start back. A start of 0 needs no line.
+    /// Records a higher log start offset. Only a truncation lowers one, and an offset of 0 needs no entry.
     fn note_log_start(&mut self, key: Key, log_start: Offset) {
         if self.log_starts.get(&key).unwrap_or_default() < log_start {
             self.log_starts.note(key, log_start);
@@ -132,8 +143,9 @@ impl Checkpoints {
         self.high_watermarks.forget(key);
     }
 
-    /// Durably lowers a partition's entries to `end`. A stale recovery point would make the next start take a torn write
-    /// for corruption, a stale high watermark would commit records, and a stale log start would delete them.
+    /// Durably lowers a partition's entries to `end`. A stale recovery point would make the next startup
+    /// mistake a torn write for corruption, a stale high watermark would commit records, and a stale log
+    /// start offset would delete them.
     fn lower(&mut self, dir: &Dir, key: &Key, end: Offset) -> Result<(), LogError> {
         for checkpoint in
             [&mut self.recovery_points, &mut self.log_starts, &mut self.cleaned, &mut self.high_watermarks]
@@ -153,7 +165,7 @@ impl Checkpoints {
             || self.high_watermarks.is_unwritten
     }
 
-    /// Makes durable whatever the files do not say yet.
+    /// Durably writes every checkpoint that has changed.
     fn write(&mut self, directory: &LogDirectory) -> Result<(), LogError> {
         self.recovery_points.write(|offsets| directory.write_recovery_points(offsets))?;
         self.log_starts.write(|offsets| directory.write_log_starts(offsets))?;
@@ -165,10 +177,11 @@ impl Checkpoints {
 }
 
 impl LogDirs {
-    /// Writes down where these logs start, in the directories where that has changed. Tells of each
-    /// whether its start is durable now; a failure is logged.
+    /// Checkpoints the log start offsets of these partitions, in the directories where they have changed.
+    /// Returns for each partition whether its log start offset is now durable. Failures are logged.
     pub fn checkpoint_log_starts(&self, moved: &[Arc<Partition>]) -> Vec<bool> {
-        // Who is found nowhere was deleted, or came to another directory meanwhile and brought its start along.
+        // A partition that is not found in any directory was either deleted or moved concurrently, and a move
+        // checkpoints the log start offset itself.
         let mut is_durable = vec![true; moved.len()];
         for (place, dir) in self.dirs.iter().enumerate() {
             let mut checkpoints = dir.checkpoints();
@@ -181,18 +194,18 @@ impl LogDirs {
             if let Err(error) = dir.state.reserve.with_room(LogError::is_full, write) {
                 is_durable.iter_mut().zip(is_here).for_each(|(is_durable, is_here)| *is_durable &= !is_here);
                 dir.state.note(&error);
-                tracing::error!(%error, "cannot write down where logs start");
+                tracing::error!(%error, "cannot checkpoint log start offsets");
             }
         }
         is_durable
     }
 
-    /// Writes down how far each log is durable and where it starts, in the directories in which
-    /// something was flushed or forgotten since.
+    /// Checkpoints recovery points and log start offsets in the directories where something was flushed or
+    /// removed since the last call.
     pub(crate) fn checkpoint_flushed(&self, topics: &TopicIndex) -> Result<(), LogError> {
         let mut open = Vec::new();
         for (place, dir) in self.dirs.iter().enumerate().filter(|(_, dir)| !dir.state.is_offline()) {
-            // Looked at first: what is flushed meanwhile is the next time's.
+            // Read the count first, so that a concurrent flush is picked up by the next call.
             let rounds = dir.state.round_count();
             let mut checkpoints = dir.checkpoints();
             let has_flushed = std::mem::replace(&mut checkpoints.rounds, rounds) != rounds;
@@ -210,16 +223,17 @@ impl LogDirs {
         Ok(())
     }
 
-    /// Writes down how far a partition's log is durable, before segments below are replaced: a recovery that looked
-    /// into these again might put back from the commit journal what compaction has taken.
+    /// Checkpoints a partition's recovery point before the cleaner replaces segments below it. Otherwise
+    /// recovery could scan those segments again and restore records from the commit journal that compaction
+    /// has removed.
     pub(crate) fn checkpoint_before_cleaning(&self, partition: &Partition) -> Result<(), LogError> {
         let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
         checkpoints.recovery_points.note(key_of(partition), partition.view.limits().flushed.offset);
         checkpoints.recovery_points.write(|points| dir.directory.write_recovery_points(points))
     }
 
-    /// Runs `truncate`, which shortens `log` to at most `end`, after lowering the partition's entries. They stay locked
-    /// meanwhile, so that nobody records the old offsets again.
+    /// Runs `truncate`, which shortens `log` to at most `end`, after lowering the partition's entries. The
+    /// checkpoints stay locked throughout, so that no other thread records the old offsets again.
     pub(super) fn truncate_with_checkpoints(
         &self,
         partition: &Partition,
@@ -233,31 +247,32 @@ impl LogDirs {
         truncate(log)
     }
 
-    /// How far a partition's log was cleaned.
+    /// Returns the offset up to which a partition's log has been cleaned.
     pub(crate) fn cleaned_up_to(&self, partition: &Partition) -> Option<Offset> {
         self.checkpoints_of(partition)?.1.cleaned.get(&key_of(partition))
     }
 
-    /// Writes down how far a partition's log was cleaned.
+    /// Checkpoints the offset up to which a partition's log has been cleaned.
     pub(crate) fn note_cleaned(&self, partition: &Partition, end: Offset) -> Result<(), LogError> {
         let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
         checkpoints.cleaned.note(key_of(partition), end);
         checkpoints.cleaned.write(|cleaned| dir.directory.write_cleaner_offsets(cleaned))
     }
 
-    /// A partition's directory and what is known there, locked; `None` once it was deleted.
+    /// Returns a partition's directory and its locked checkpoints, or `None` if the partition was deleted.
     fn checkpoints_of(&self, partition: &Partition) -> Option<(&Dir, MutexGuard<'_, Checkpoints>)> {
         loop {
             let place = self.place_of(partition)?;
             let checkpoints = self.dirs[place].checkpoints();
-            // Asked again: it may have been deleted or moved before they were locked.
+            // Check again, because the partition may have been deleted or moved before the lock was acquired.
             if self.place_of(partition) == Some(place) {
                 return Some((&self.dirs[place], checkpoints));
             }
         }
     }
 
-    /// Records the offsets of the `open` partitions that are in this directory. With `is_final` their logs are closed.
+    /// Checkpoints the offsets of the `open` partitions that are in this directory. `is_final` means that
+    /// their logs are closed.
     pub(super) fn write_checkpoints(
         &self,
         place: usize,
@@ -266,10 +281,11 @@ impl LogDirs {
     ) -> Result<(), LogError> {
         let dir = &self.dirs[place];
         let mut checkpoints = dir.checkpoints();
-        // After a clean stop the file exists even if it is empty, as in Kafka.
+        // After a clean shutdown the file exists even if it is empty, as in Kafka.
         checkpoints.high_watermarks.is_unwritten |= is_final;
         for partition in open {
-            // `open` may be older than a deletion, even than a new topic of the name.
+            // Since `open` was collected, the topic may have been deleted, or even recreated with the same
+            // name.
             if self.place_of(partition) != Some(place) {
                 continue;
             }
@@ -290,10 +306,10 @@ impl LogDirs {
 
 impl Dir {
     fn checkpoints(&self) -> MutexGuard<'_, Checkpoints> {
-        self.checkpoints.lock().expect("nothing panics in here")
+        self.checkpoints.lock().expect("the lock is not poisoned")
     }
 
-    /// How far a partition's log is durable, and where it starts.
+    /// Returns a partition's checkpointed recovery point and log start offset.
     pub(super) fn known_offsets(&self, topic: &str, index: PartitionIndex) -> (Offset, Offset) {
         let key = (topic.to_owned(), index);
         let checkpoints = self.checkpoints();
@@ -301,19 +317,20 @@ impl Dir {
         (of(&checkpoints.recovery_points), of(&checkpoints.log_starts))
     }
 
-    /// Up to where a partition's log counted when that was last written down.
+    /// Returns a partition's last checkpointed high watermark.
     pub(super) fn known_high_watermark(&self, topic: &str, index: PartitionIndex) -> Offset {
         self.checkpoints().high_watermarks.get(&(topic.to_owned(), index)).unwrap_or_default()
     }
 
-    /// Nothing tells what compaction has taken from what a crash has: a log may have been compacted before its topic's
-    /// policy changed.
+    /// Returns true if there are no recovery points, so that gaps left by compaction cannot be distinguished
+    /// from data lost in a crash. This applies to every log, because one may have been compacted before its
+    /// topic's cleanup policy changed.
     pub(super) fn may_have_compacted(&self) -> bool {
         self.checkpoints().has_no_recovery_points
     }
 
-    /// Lowers a partition's entries to the `end` that opening its log has found. A crash in the middle of a truncation, or
-    /// the loss of the page cache, leaves entries that are past the end.
+    /// Lowers a partition's entries to `end`, the log end offset found when the log was opened. A crash
+    /// during a truncation, or the loss of the page cache, leaves entries that are past the end.
     pub(super) fn lower_offsets(
         &self,
         topic: &str,
@@ -337,13 +354,15 @@ impl Dir {
         checkpoints.write(&self.directory)
     }
 
-    /// A partition's files have left its name. The lines stay in the files until these are written the next time: a
-    /// full disk has no room for that, and is freed all the same.
+    /// Removes the entries of a partition whose directory was renamed away. They stay on disk until the next
+    /// checkpoint, because a full disk has no space for the write and the deletion must still be able to free
+    /// space.
     pub(super) fn forget_offsets(&self, topic: &str, index: PartitionIndex) {
         self.checkpoints().forget(&(topic.to_owned(), index));
     }
 
-    /// Before a new partition gets the name: what the files say of it is another's.
+    /// Durably removes the entries for a name before a new partition uses it, because they belong to an
+    /// earlier topic.
     pub(super) fn forget_offsets_durably(&self, topic: &str, index: PartitionIndex) -> Result<(), LogError> {
         let mut checkpoints = self.checkpoints();
         checkpoints.forget(&(topic.to_owned(), index));

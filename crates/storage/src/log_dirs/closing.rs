@@ -1,4 +1,4 @@
-//! The clean stop: every log closed, then what the next start goes by, then the marker that says so.
+//! Clean shutdown: closes every log, writes the checkpoints, and then writes the clean-shutdown marker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use klamm_protocol::ids::{BrokerEpoch, DirectoryId};
 use super::{LogDirs, io_error};
 use crate::partition::Partition;
 
-/// More logs than this in a directory are closed together.
+/// A directory with more logs than this closes them with a single file system sync.
 const SINGLY_CLOSED_MAX: usize = 16;
 
-/// What became of a partition's log; `None` if it was not there to be closed.
+/// The result of closing a partition's log, or `None` if the log was not available to be closed.
 type Closed = (Arc<Partition>, Option<Result<(), LogError>>);
 
 impl LogDirs {
-    /// Closes every log, and marks the stop of each directory as clean where all is well.
+    /// Closes every log, and writes the clean-shutdown marker in each directory that had no failure.
     pub fn close(
         &self,
         logs: Vec<(Arc<Partition>, Option<Box<Log>>)>,
@@ -30,9 +30,9 @@ impl LogDirs {
             match result {
                 Some(Ok(())) => closed.push(partition),
                 lost => {
-                    // Who was deleted meanwhile has no place any more.
+                    // A partition that was deleted in the meantime has no location.
                     let key = (partition.topic.clone(), partition.index);
-                    if let Some(place) = self.places.lock().expect("nothing panics in here").get(&key) {
+                    if let Some(place) = self.places.lock().expect("the lock is not poisoned").get(&key) {
                         self.dirs[place.dir].has_failed.store(true, Ordering::Relaxed);
                     }
                     failure = lost.and_then(Result::err).or(failure);
@@ -46,7 +46,7 @@ impl LogDirs {
                 failure.get_or_insert(LogError::Poisoned { path, reason });
                 continue;
             }
-            // One that is full keeps no other from a clean stop.
+            // A full directory must not prevent the others from shutting down cleanly.
             if let Err(error) = self.mark_clean(place, &closed, epoch) {
                 failure.get_or_insert(error);
             }
@@ -54,7 +54,8 @@ impl LogDirs {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Few logs are synced file by file, many with one sync of their file system: each log alone takes five.
+    /// Closes the logs. Closing a log on its own takes five syncs, so a directory with many logs syncs its
+    /// file system once instead.
     fn close_logs(&self, logs: Vec<(Arc<Partition>, Option<Box<Log>>)>) -> Vec<Closed> {
         let mut closed = Vec::with_capacity(logs.len());
         let mut by_dir: BTreeMap<DirectoryId, Vec<_>> = BTreeMap::new();
@@ -91,7 +92,7 @@ impl LogDirs {
         self.write_checkpoints(place, closed, true)?;
         if dir.has_failed.load(Ordering::Relaxed) {
             let path = dir.directory.path().to_owned();
-            let reason = "a log in it could not be opened or closed".to_owned();
+            let reason = "a log in this directory could not be opened or closed".to_owned();
             return Err(LogError::Poisoned { path, reason });
         }
         remove_journal(&*self.disk, dir.directory.path())?;

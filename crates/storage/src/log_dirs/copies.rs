@@ -1,6 +1,8 @@
-//! What a crash left in the directories' commit journals, until the logs have it.
+//! Holds the batches that a crash left in each directory's commit journal until they are restored to their
+//! logs.
 //!
-//! **Invariant:** a journal is kept, and no new one is made, as long as a log needs it that could not be opened.
+//! **Invariant:** an old journal is kept, and no new one is created, as long as a log that could not be
+//! opened needs it.
 
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
@@ -11,18 +13,18 @@ use klamm_protocol::ids::{PartitionIndex, TopicId};
 
 use super::{Dir, LogDirs};
 
-/// What the journal of one directory has of logs that were not opened yet.
+/// The batches in one directory's journal that belong to logs that have not been opened yet.
 #[derive(Default)]
 pub(super) struct Copies {
     tails: JournaledTails,
-    /// Of these, whose log could not be opened.
+    /// The partitions in `tails` whose log could not be opened.
     unopened: BTreeSet<(TopicId, PartitionIndex)>,
-    /// All partitions were opened, or tried.
+    /// True once an attempt has been made to open every partition.
     is_settled: bool,
 }
 
 impl Dir {
-    /// Before any log is opened.
+    /// Reads the journal after an unclean shutdown. Must be called before any log is opened.
     pub(super) fn find_copies(&self, disk: &dyn Disk) -> Result<(), LogError> {
         if !self.was_clean {
             self.copies().tails = read_journal(disk, self.directory.path())?;
@@ -34,7 +36,8 @@ impl Dir {
         self.copies().tails.get(&(topic, partition)).cloned().unwrap_or_default()
     }
 
-    /// The log has them durably, or could not be opened.
+    /// Records an attempt to open a log. If `is_open` is true, the log now holds its journaled batches
+    /// durably.
     pub(super) fn note_opened(
         &self,
         disk: &dyn Disk,
@@ -51,7 +54,7 @@ impl Dir {
         }
     }
 
-    /// Nobody needs the old journal: another may come.
+    /// Removes the old journal and allows a new one, if no log needs the old one any more.
     fn end_copies(&self, disk: &dyn Disk, copies: &Copies) {
         if !copies.tails.is_empty() || self.state.is_offline() {
             return;
@@ -63,12 +66,13 @@ impl Dir {
     }
 
     fn copies(&self) -> MutexGuard<'_, Copies> {
-        self.copies.lock().expect("nothing panics in here")
+        self.copies.lock().expect("the lock is not poisoned")
     }
 }
 
 impl LogDirs {
-    /// All partitions were opened, or tried: whose copies are left beside was deleted.
+    /// Finishes journal recovery after an attempt has been made to open every partition. Batches of logs that
+    /// failed to open are kept. Any others belong to deleted partitions and are dropped.
     pub fn settle_journals(&self) {
         for dir in &self.dirs {
             let mut copies = dir.copies();

@@ -1,31 +1,31 @@
-//! What DescribeLogDirs tells of the directories themselves.
+//! The per-directory information that DescribeLogDirs reports.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use super::LogDirs;
 
-/// One log directory.
+/// The description of one log directory.
 pub struct Described {
-    /// The log directory.
+    /// The directory's path.
     pub path: PathBuf,
-    /// `None` while it is offline.
+    /// The directory's file system, or `None` if the directory is offline.
     pub volume: Option<Volume>,
-    /// Takes no new partitions (KIP-1066).
+    /// True if the directory accepts no new partitions (KIP-1066).
     pub is_cordoned: bool,
 }
 
-/// The file system of a directory.
+/// The capacity of a directory's file system.
 pub struct Volume {
-    /// Its size.
+    /// The total size.
     pub total_bytes: u64,
-    /// What is free for this process.
+    /// The free space that is available to this process.
     pub usable_bytes: u64,
 }
 
 impl LogDirs {
-    /// Every log directory, in the order of `log.dirs`; those that could not be read at start last. Asks the
-    /// file systems, where it may block.
+    /// Describes every log directory in the order of `log.dirs`, except that directories that were unreadable
+    /// at startup come last. This queries the file systems and may block.
     pub fn describe(&self) -> Vec<Described> {
         let read = self.dirs.iter().map(|dir| {
             let path = dir.state.path.clone();

@@ -1,73 +1,77 @@
-//! Why a node does not start on its log directories.
+//! Log directory errors that prevent a node from starting.
 
 use std::path::PathBuf;
 
 use klamm_log::LogError;
 use klamm_protocol::ids::NodeId;
 
-/// Why the directories cannot be used.
+/// The reason why the log directories cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LogDirsError {
-    /// A directory or one of its files.
+    /// An operation on a directory or one of its files failed.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// Another node's data.
+    /// The directory holds another node's data.
     #[error(
-        "{} belongs to node.id={found}, this node has node.id={expected}; point log.dirs elsewhere, or set node.id={found}",
+        "{} belongs to node.id={found}, but this node has node.id={expected}; point log.dirs \
+         elsewhere, or set node.id={found}",
         path.display()
     )]
     OtherNode {
         /// The directory.
         path: PathBuf,
-        /// As it says.
+        /// The node id stored in the directory.
         found: NodeId,
-        /// As configured.
+        /// The configured node id.
         expected: NodeId,
     },
-    /// Two directories of two clusters.
+    /// Two directories belong to different clusters.
     #[error(
-        "{} belongs to cluster {found}, {} to cluster {expected}; use directories of one cluster",
+        "{} belongs to cluster {found}, but {} belongs to cluster {expected}; use only directories of \
+         one cluster",
         path.display(),
         first.display()
     )]
     OtherCluster {
         /// The directory.
         path: PathBuf,
-        /// As it says.
+        /// The cluster id stored in `path`.
         found: String,
-        /// The directory that decides.
+        /// The directory that determines the expected cluster id.
         first: PathBuf,
-        /// As that one says.
+        /// The cluster id stored in `first`.
         expected: String,
     },
-    /// Partitions, and no metadata log that knows them.
+    /// Partition directories exist, but the metadata log does not.
     #[error(
-        "{} is missing, but there is {}: metadata.log.dir, or without it the first of log.dirs, is another than before, or the metadata is lost",
+        "the metadata log {} is missing, but the partition {} exists; either metadata.log.dir (by \
+         default the first of log.dirs) has changed, or the metadata is lost",
         metadata.display(),
         orphan.display()
     )]
     NoMetadata {
-        /// Where the metadata log should be.
+        /// The expected path of the metadata log.
         metadata: PathBuf,
-        /// A partition's directory.
+        /// One of the partition directories.
         orphan: PathBuf,
     },
-    /// The same partition in two directories.
+    /// The same partition exists in two directories.
     #[error(
-        "{} and {} are the same partition: keep the one that is right (the younger, or the one whose disk did not \
-         fail), and move the other away",
+        "{} and {} are the same partition; keep the correct one (the newer one, or the one whose disk \
+         did not fail) and move the other away",
         first.display(),
         second.display()
     )]
     Duplicate {
-        /// One.
+        /// The first copy.
         first: PathBuf,
-        /// The other.
+        /// The second copy.
         second: PathBuf,
     },
-    /// Files that are not ours, and no `meta.properties`.
+    /// The directory contains unrelated files and no `meta.properties`.
     #[error(
-        "{} is not empty and has no meta.properties: it is no log directory; name an empty or new directory in log.dirs",
+        "{} is not a log directory: it is not empty and has no meta.properties; set log.dirs to an \
+         empty or new directory",
         path.display()
     )]
     Foreign {

@@ -1,12 +1,14 @@
-//! Moving partitions from one log directory to another (KIP-113).
+//! Moves partitions between log directories (KIP-113).
 //!
-//! A copy grows in a `-future` directory while the partition is written. When it has nearly caught up the log is
-//! closed, the rest is copied, and the copy takes the partition's name; then the old directory loses it. While both have
-//! it the old one counts, also at a start: a mark in the copy says so.
+//! The log is copied into a `-future` directory while the partition keeps accepting writes. When the copy has
+//! nearly caught up, the log is closed, the remainder is copied, and the copy is renamed to the partition's
+//! name. The source is then renamed for deletion. While both have the partition's name, a marker file in the
+//! copy makes the source authoritative, even across a restart.
 //!
-//! **Invariants:** at every moment one directory holds all that was acknowledged, and a start finds it; nothing is
-//! appended to a copy as long as the old directory might still count; a partition's files are not taken away by the end
-//! of a move and by a deletion at once.
+//! **Invariants:**
+//! - At every moment, one directory holds all acknowledged records, and startup finds that directory.
+//! - Nothing is appended to a copy while the source might still be authoritative.
+//! - The completion of a move and a deletion never remove a partition's files concurrently.
 
 use std::io;
 use std::path::Path;
@@ -21,21 +23,21 @@ use super::{LogDirs, Marked, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
 
-/// In a partition's directory: a copy of another one, which counts as long as it is there.
+/// A marker file in a partition directory that is a copy. The source is authoritative as long as it exists.
 const COPY_MARK: &str = "klamm-copy";
-/// In a partition's directory: it counts although the one that it came from may still be there, whose disk has failed.
-/// Holds how often that has happened; nothing is once.
+/// A marker file in a partition directory that is authoritative even though its source may still exist on a
+/// failed disk. The file contains the number of times this has happened; an empty file means once.
 const MOVED_MARK: &str = "klamm-moved-here";
 const MARK_BYTES_MAX: u64 = 20;
 
-/// A topic's name and a partition.
+/// A topic name and a partition index.
 pub type PartitionKey = (Arc<str>, PartitionIndex);
 
-/// A move that was asked for.
+/// A requested move of a partition to another log directory.
 pub struct Move {
     to: usize,
     is_cancelled: AtomicBool,
-    /// How much of it lies in the new directory.
+    /// The number of bytes copied to the target directory so far.
     pub copied_bytes: AtomicU64,
 }
 
@@ -44,46 +46,46 @@ impl Move {
         Arc::new(Self { to, is_cancelled: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) })
     }
 
-    /// Asked for no more.
+    /// Returns true if the move has been cancelled.
     pub fn is_cancelled(&self) -> bool {
         self.is_cancelled.load(Ordering::Relaxed)
     }
 }
 
-/// Why a move is not begun.
+/// The reason why a move request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveRefused {
-    /// Not one of `log.dirs`.
+    /// The path is not in `log.dirs`.
     NoSuchDirectory,
-    /// It takes no new partitions.
+    /// The directory accepts no new partitions.
     Cordoned,
     /// The directory is offline.
     Offline,
 }
 
-/// Of several directories with one partition the one with the greatest precedence counts.
+/// Ranks the copies of a partition that exists in several directories. The greatest one is authoritative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Precedence {
-    /// How many directories it was moved from that may still be there.
+    /// The number of directories that the partition was moved from and that may still hold it.
     left_behind: u32,
     is_original: bool,
 }
 
 impl Precedence {
-    /// It was on its way to take the other one's place.
+    /// Returns true for the target of an unfinished move.
     pub(super) fn is_copy(self) -> bool {
         !self.is_original
     }
 }
 
-/// A copy on its way: its directory's name, and where.
+/// The location of a copy in progress: its log directory and the name of its `-future` directory.
 pub struct Future {
     place: usize,
     name: String,
 }
 
 impl LogDirs {
-    /// The directory that a client means.
+    /// Resolves the path in a client's request to the index of the target log directory.
     pub fn move_target(&self, path: &str) -> Result<usize, MoveRefused> {
         let path = Path::new(path);
         let Some(to) = self.dirs.iter().position(|dir| dir.state.path == path) else {
@@ -100,10 +102,11 @@ impl LogDirs {
         }
     }
 
-    /// Asks for a move; takes an earlier one of the partition back. Nothing to do if it lies there.
+    /// Requests a move, cancelling any earlier move of the partition to another directory. No move is started
+    /// if the partition is already in the target directory.
     pub fn request_move(&self, partition: &Partition, to: usize) {
         let key = (partition.topic.clone(), partition.index);
-        let mut moves = self.moves.lock().expect("nothing panics in here");
+        let mut moves = self.moves.lock().expect("the lock is not poisoned");
         if moves.get(&key).is_some_and(|earlier| earlier.to == to) {
             return;
         }
@@ -116,45 +119,45 @@ impl LogDirs {
         }
     }
 
-    /// Returns when a move may have been asked for since it last returned.
+    /// Waits until a move may have been requested. A request made since the last call returns immediately.
     pub async fn move_requested(&self) {
         self.move_requested.notified().await;
     }
 
-    /// One of the moves that are asked for.
+    /// Returns one of the pending moves.
     pub fn next_move(&self) -> Option<(PartitionKey, Arc<Move>)> {
-        let moves = self.moves.lock().expect("nothing panics in here");
+        let moves = self.moves.lock().expect("the lock is not poisoned");
         moves.iter().next().map(|(key, wanted)| (key.clone(), wanted.clone()))
     }
 
-    /// The move is over, whatever became of it.
+    /// Removes a move that has ended, whether or not it succeeded.
     pub fn end_move(&self, key: &PartitionKey, ended: &Arc<Move>) {
-        let mut moves = self.moves.lock().expect("nothing panics in here");
+        let mut moves = self.moves.lock().expect("the lock is not poisoned");
         if moves.get(key).is_some_and(|one| Arc::ptr_eq(one, ended)) {
             moves.remove(key);
         }
     }
 
-    /// The partition was deleted, or all that is known of its name is another's.
+    /// Cancels the move of a partition that was deleted, or whose name now belongs to another topic.
     pub(super) fn cancel_move(&self, key: &PartitionKey) {
-        if let Some(ended) = self.moves.lock().expect("nothing panics in here").remove(key) {
+        if let Some(ended) = self.moves.lock().expect("the lock is not poisoned").remove(key) {
             ended.is_cancelled.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Where a partition is on its way to, and how much of it is there.
+    /// Returns the target directory of a partition's pending move, and the number of bytes copied so far.
     pub fn moving_to(&self, topic: &Arc<str>, index: PartitionIndex) -> Option<(&Path, u64)> {
         let wanted =
-            self.moves.lock().expect("nothing panics in here").get(&(topic.clone(), index)).cloned()?;
+            self.moves.lock().expect("the lock is not poisoned").get(&(topic.clone(), index)).cloned()?;
         Some((&self.dirs[wanted.to].state.path, wanted.copied_bytes.load(Ordering::Relaxed)))
     }
 
-    /// Where a move leads.
+    /// Returns the target directory of a move.
     pub fn target_of(&self, wanted: &Move) -> &Arc<DirState> {
         &self.dirs[wanted.to].state
     }
 
-    /// Begins the copy. `mark` tells its directory from those of other moves.
+    /// Starts the copy. `unique_id` distinguishes its directory from those of other moves.
     pub fn begin_copy(
         &self,
         partition: &Partition,
@@ -176,15 +179,17 @@ impl LogDirs {
         }
     }
 
-    /// Removes a copy that is not wanted any more.
+    /// Removes a copy that is no longer needed.
     pub fn drop_copy(&self, future: &Future) {
         if let Err(error) = self.dirs[future.place].directory.remove_partition(&future.name) {
-            tracing::warn!(%error, "cannot remove an unfinished copy; the next start tries again");
+            tracing::warn!(%error, "cannot remove an unfinished partition copy; the next startup will try again");
         }
     }
 
-    /// Closes the log, copies the rest, and gives the copy the partition's name. What is left of the old
-    /// directory is returned; nothing if the partition was deleted meanwhile. After an error it still lies where it was.
+    /// Closes the log, copies the remainder, and renames the copy to the partition's name.
+    ///
+    /// Returns the source directory, which is marked for deletion, or `None` if the partition was deleted in
+    /// the meantime. After an error, the partition is still in the source directory.
     pub fn complete_move(
         &self,
         partition: &Partition,
@@ -193,18 +198,20 @@ impl LogDirs {
         future: &Future,
         mark: Uuid,
     ) -> Result<Option<Marked>, LogError> {
-        let _turn = self.renaming.lock().expect("nothing panics in here");
+        let _turn = self.renaming.lock().expect("the lock is not poisoned");
         let Some(from) = self.place_of(partition) else {
             self.drop_copy(future);
             return Ok(None);
         };
-        let (source, target) = (&self.dirs[from], &self.dirs[future.place]);
+        let source = &self.dirs[from];
+        let target = &self.dirs[future.place];
         log.close()?;
         copy.finish(&partition.view)?;
         let live = PartitionDirectory::live_name(&partition.topic, partition.index);
-        let (old, new) = (source.directory.path().join(&live), target.directory.path().join(&live));
-        if self.disk.exists(&new).map_err(io_error("look at", &new))? {
-            // What is left of an earlier topic, or of a move that failed.
+        let old = source.directory.path().join(&live);
+        let new = target.directory.path().join(&live);
+        if self.disk.exists(&new).map_err(io_error("stat", &new))? {
+            // This is a leftover from an earlier topic or from a failed move.
             self.set_aside(target, &partition.topic, partition.index)?;
         }
         target.note_arrival(partition)?;
@@ -220,11 +227,12 @@ impl LogDirs {
             PartitionDirectory::marked_name(&partition.topic, partition.index, DirectoryKind::Delete, mark);
         let left = source.rename(&live, &name);
         if let Err(error) = &left {
-            if !error.is_disk_failure() && self.disk.exists(&old).map_err(io_error("look at", &old))? {
+            if !error.is_disk_failure() && self.disk.exists(&old).map_err(io_error("stat", &old))? {
                 self.take_back(future, &live);
                 return left.map(|()| None);
             }
-            // Nobody knows which name it will have once it can be read again: from here on the copy counts.
+            // The source's name is unknown until its disk is readable again, so the copy is authoritative
+            // from here on.
             source.state.fail(error);
             self.write_mark(&new, MOVED_MARK, &(left_behind + 1).to_string())?;
         }
@@ -238,7 +246,7 @@ impl LogDirs {
         Ok(left.is_ok().then_some(Marked { place: from, name }))
     }
 
-    /// The copy has the partition's name and shall not: it counts less than the old directory in any case.
+    /// Reverts the renaming of the copy. If that fails, the copy still has lower precedence than the source.
     fn take_back(&self, future: &Future, live: &str) {
         let target = &self.dirs[future.place];
         let is_named = self.disk.exists(&target.directory.path().join(live)).unwrap_or(false);
@@ -247,31 +255,32 @@ impl LogDirs {
             && let Err(error) = target.rename(live, &future.name)
         {
             target.state.note(&error);
-            tracing::warn!(%error, "an unfinished copy keeps the partition's name; the next start removes it");
+            tracing::warn!(%error, "cannot rename an unfinished partition copy back; the next startup will remove it");
         }
     }
 
     fn settle(&self, partition: &Partition, place: usize) {
-        let mut places = self.places.lock().expect("nothing panics in here");
+        let mut places = self.places.lock().expect("the lock is not poisoned");
         if let Some(known) = places.get_mut(&(partition.topic.clone(), partition.index)) {
             known.dir = place;
         }
     }
 
-    /// A closed partition that the applier shall open again, wherever it lies now.
+    /// Queues a closed partition for the metadata applier to reopen in its current directory.
     pub fn reopen(&self, topic: TopicId, index: PartitionIndex) {
-        self.to_reopen.lock().expect("nothing panics in here").push((topic, index));
+        self.to_reopen.lock().expect("the lock is not poisoned").push((topic, index));
     }
 
-    /// What is to be opened again; each is given once.
+    /// Takes the partitions that are queued for reopening. Each is returned only once.
     pub fn take_to_reopen(&self) -> Vec<(TopicId, PartitionIndex)> {
-        std::mem::take(&mut self.to_reopen.lock().expect("nothing panics in here"))
+        std::mem::take(&mut self.to_reopen.lock().expect("the lock is not poisoned"))
     }
 
-    /// What the marks in a partition's directory say.
+    /// Reads the precedence from the marker files in a partition's directory.
     pub(super) fn precedence(&self, dir: &Path) -> Result<Precedence, LogError> {
-        let (copy, moved) = (dir.join(COPY_MARK), dir.join(MOVED_MARK));
-        let is_original = !self.disk.exists(&copy).map_err(io_error("look at", &copy))?;
+        let copy = dir.join(COPY_MARK);
+        let moved = dir.join(MOVED_MARK);
+        let is_original = !self.disk.exists(&copy).map_err(io_error("stat", &copy))?;
         let left_behind = match self.disk.read_file(&moved, MARK_BYTES_MAX) {
             Ok(text) => String::from_utf8_lossy(&text).trim().parse().unwrap_or(1),
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
@@ -292,7 +301,7 @@ impl LogDirs {
         self.disk.write_file_atomically(&path, text.as_bytes()).map_err(io_error("write", &path))
     }
 
-    /// What it was copied from is gone.
+    /// Removes the copy marker once the source is gone.
     pub(super) fn remove_copy_mark(&self, dir: &Path) -> Result<(), LogError> {
         let path = dir.join(COPY_MARK);
         match self.disk.remove_file(&path) {
@@ -302,7 +311,8 @@ impl LogDirs {
         }
     }
 
-    /// True for an error about the files of a partition that was deleted: they went away, and no disk is to blame.
+    /// Returns true if the error concerns the files of a deleted partition. Such an error is not a disk
+    /// failure.
     pub fn is_of_deleted(&self, partition: &Partition, error: &LogError) -> bool {
         let of_files =
             partition.dir().path.join(PartitionDirectory::live_name(&partition.topic, partition.index));
@@ -310,7 +320,8 @@ impl LogDirs {
             && matches!(error, LogError::Io { path, .. } if path.starts_with(of_files))
     }
 
-    /// Takes the directory offline whose file an error is about.
+    /// Reports an error to the directory that contains the affected file, which goes offline on a disk
+    /// failure.
     pub fn note_error(&self, error: &LogError) {
         let (LogError::Io { path, .. } | LogError::Poisoned { path, .. }) = error else { return };
         if let Some(dir) = self.dirs.iter().find(|dir| path.starts_with(&dir.state.path)) {

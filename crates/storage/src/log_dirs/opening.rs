@@ -1,4 +1,4 @@
-//! Opening and creating partitions, several at once after a kill.
+//! Opens and creates partitions, in parallel to speed up recovery after a crash.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,9 +12,9 @@ use klamm_protocol::time::WallMs;
 use super::{Dir, LogDirs, io_error};
 use crate::partition::{FlushPolicy, Partition, Role};
 
-/// Partitions opened at once after a kill: recovery reads much and computes little.
+/// The number of partitions that are opened in parallel. Recovery after a crash is I/O-bound.
 const OPEN_THREADS_MAX: usize = 4;
-/// Fewer than this are opened on the calling thread.
+/// Fewer partitions than this are opened on the calling thread.
 const OPEN_PARALLEL_MIN: usize = 8;
 
 /// A partition to open or to create.
@@ -23,25 +23,25 @@ pub struct Wanted {
     pub topic: Arc<str>,
     /// The topic's id.
     pub topic_id: TopicId,
-    /// The partition's number.
+    /// The partition index.
     pub index: PartitionIndex,
-    /// What this node is to it.
+    /// This node's role for the partition.
     pub role: Role,
-    /// The directory that the metadata names.
+    /// The log directory that the cluster metadata assigns to this replica.
     pub directory: DirectoryId,
-    /// Nobody can have written to it yet.
+    /// True if nothing can have been written to the partition yet.
     pub is_new: bool,
-    /// What the topic's configuration demands of its log.
+    /// The log settings from the topic's configuration.
     pub config: LogConfig,
-    /// When its records count.
+    /// When the partition's records are flushed and may be acknowledged.
     pub flush_policy: FlushPolicy,
 }
 
-/// A partition that was asked for; `None` where its log cannot be opened.
+/// The result of opening a partition: `None` if its log could not be opened.
 pub(crate) type OpenedPartition = ((TopicId, PartitionIndex), Option<Arc<Partition>>);
 
 impl LogDirs {
-    /// Opens or creates partitions; `None` for one that fails, which is logged.
+    /// Opens or creates partitions. A failure is logged and yields `None` for that partition.
     pub fn open_all(
         &self,
         wanted: Vec<Wanted>,
@@ -54,11 +54,11 @@ impl LogDirs {
         let work = || {
             while let Some(one) = wanted.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let partition = self.open_one(one, now);
-                opened.lock().expect("nothing panics in here").push(((one.topic_id, one.index), partition));
+                opened.lock().expect("the lock is not poisoned").push(((one.topic_id, one.index), partition));
             }
         };
         run_parallel(&work, threads);
-        opened.into_inner().expect("nothing panics in here")
+        opened.into_inner().expect("the lock is not poisoned")
     }
 
     fn open_one(&self, wanted: &Wanted, now: WallMs) -> Option<Arc<Partition>> {
@@ -73,13 +73,13 @@ impl LogDirs {
         dir.note_opened(&*self.disk, wanted.topic_id, wanted.index, opened.is_ok());
         match opened {
             Ok(mut log) => {
-                // Before the first append of this epoch: (offset, epoch) pairs never repeat.
+                // Record the epoch before its first append, so that (offset, epoch) pairs never repeat.
                 if wanted.role.is_leader()
                     && let Err(error) = log.assign_leader_epoch(wanted.role.assignment.leader_epoch)
                 {
                     dir.has_failed.store(true, Ordering::Relaxed);
                     dir.state.note(&error);
-                    tracing::error!(topic = %wanted.topic, partition = %wanted.index, %error, "cannot lead a partition");
+                    tracing::error!(topic = %wanted.topic, partition = %wanted.index, %error, "cannot become leader of the partition");
                     return None;
                 }
                 Some(Partition::new(
@@ -106,25 +106,26 @@ impl LogDirs {
         }
     }
 
-    /// Gives what there was no room or no descriptor for to the applier again; false if there is nothing.
+    /// Queues the partitions that failed to open for lack of disk space or file descriptors for the metadata
+    /// applier to retry. Returns false if there are none.
     pub fn retry_unopened(&self) -> bool {
         let unopened = self.unopened().clone();
         unopened.iter().for_each(|(topic, index)| self.reopen(*topic, *index));
         !unopened.is_empty()
     }
 
-    /// It was deleted meanwhile.
+    /// Stops retrying a partition that has been deleted.
     pub fn forget_unopened(&self, topic: TopicId, index: PartitionIndex) {
         self.unopened().remove(&(topic, index));
     }
 
     fn unopened(&self) -> MutexGuard<'_, BTreeSet<(TopicId, PartitionIndex)>> {
-        self.unopened.lock().expect("nothing panics in here")
+        self.unopened.lock().expect("the lock is not poisoned")
     }
 
     fn open_log(&self, dir: &Dir, wanted: &Wanted, now: WallMs) -> Result<Log, LogError> {
         let path = dir.directory.partition_path(&wanted.topic, wanted.index);
-        let mut is_there = self.disk.exists(&path).map_err(io_error("look at", &path))?;
+        let mut is_there = self.disk.exists(&path).map_err(io_error("stat", &path))?;
         if is_there
             && partition_metadata::read_intact(&*self.disk, &path)?
                 .is_some_and(|found| found != wanted.topic_id)
@@ -146,7 +147,7 @@ impl LogDirs {
             },
             recovery_point,
             log_start,
-            // Only the others know how far it counts.
+            // With other replicas, the high watermark cannot be derived from the local log.
             high_watermark: (!wanted.role.is_alone())
                 .then(|| dir.known_high_watermark(&wanted.topic, wanted.index)),
             was_clean: dir.was_clean,
@@ -164,34 +165,38 @@ impl LogDirs {
     }
 }
 
-/// What leaves the files as they were: a full disk, too many open files.
+/// Returns true for errors that leave the files intact, such as a full disk or too many open files.
 fn may_pass(error: &LogError) -> bool {
     matches!(error, LogError::Io { .. }) && !error.is_disk_failure()
 }
 
-/// Tells what opening a log found.
+/// Logs what recovery found and repaired while opening a log.
 pub fn log_report(report: &RecoveryReport) {
     for path in report.leftovers.iter().chain(&report.bad_snapshots) {
-        // Every stop leaves files whose time had not come yet.
+        // Any shutdown can leave deleted files whose removal delay had not expired.
         if path.extension().is_some_and(|suffix| suffix == "deleted") {
             tracing::info!(path = %path.display(), "removed a deleted file");
         } else {
-            tracing::warn!(path = %path.display(), "tidied up what an earlier stop left");
+            tracing::warn!(path = %path.display(), "cleaned up a file left over from an earlier shutdown");
         }
     }
     if report.put_back > 0 {
-        tracing::info!(batches = report.put_back, "put back from the commit journal what a segment had lost");
+        tracing::info!(
+            batches = report.put_back,
+            "restored batches missing from a segment from the commit journal"
+        );
     }
     for path in &report.rebuilt_indexes {
-        tracing::warn!(path = %path.display(), "was missing or wrong: rebuilt");
+        tracing::warn!(path = %path.display(), "rebuilt a missing or corrupt index");
     }
     for path in &report.ignored {
-        tracing::warn!(path = %path.display(), "says what cannot be: left out of account");
+        tracing::warn!(path = %path.display(), "ignored a file with invalid contents");
     }
     for place in &report.corrupt {
         tracing::error!(
             path = %place.path.display(), position = place.position, reason = place.reason,
-            "corrupt below the recovery point: the bytes stay, reading them is answered with CORRUPT_MESSAGE"
+            "found corruption below the recovery point; the data is kept, and reading it returns \
+             CORRUPT_MESSAGE"
         );
     }
     for cut in &report.truncations {
@@ -199,13 +204,14 @@ pub fn log_report(report: &RecoveryReport) {
         match &cut.tail {
             Tail::Zeros => {}
             Tail::Torn(reason) => {
-                tracing::warn!(%path, position = cut.position, removed_bytes = cut.removed_bytes, reason, "cut a torn tail");
+                tracing::warn!(%path, position = cut.position, removed_bytes = cut.removed_bytes, reason, "truncated a torn write at the end of the log");
             }
             Tail::Corrupt { reason, kept } => {
                 tracing::error!(
                     %path, position = cut.position, removed_bytes = cut.removed_bytes, reason,
                     kept = %kept.display(),
-                    "corrupt: an invalid batch has valid ones behind it; the tail was set aside, not lost"
+                    "found a corrupt batch followed by valid batches; the log was truncated and its \
+                     tail saved to a separate file"
                 );
             }
         }

@@ -1,7 +1,7 @@
-//! In which directory a partition lies.
+//! Tracks which log directory holds each partition.
 //!
-//! **Invariants:** a partition lies in one directory; while some directory is offline, a partition that was not found
-//! may be there and is not made anew elsewhere.
+//! **Invariants:** a partition is in exactly one directory. While any directory is offline, a partition that
+//! was not found may be in it, so the partition is not recreated elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,28 +14,30 @@ use super::moves::Precedence;
 use super::{LogDirs, Wanted};
 use crate::partition::Partition;
 
-/// Where a partition lies, and whose it is; `None` while nobody has asked for it.
+/// The directory that holds a partition, and the topic that owns it. `topic_id` is `None` until the partition
+/// is first opened.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     pub(super) dir: usize,
     pub(super) topic_id: Option<TopicId>,
 }
 
-/// By topic name and partition.
+/// Locations by topic name and partition index.
 pub(super) type Places = BTreeMap<(Arc<str>, PartitionIndex), Place>;
 
 impl LogDirs {
-    /// The directory of a partition; `None` once it was deleted.
+    /// Returns the index of a partition's log directory, or `None` if the partition was deleted.
     pub(super) fn place_of(&self, partition: &Partition) -> Option<usize> {
-        let places = self.places.lock().expect("nothing panics in here");
+        let places = self.places.lock().expect("the lock is not poisoned");
         let found = places.get(&(partition.topic.clone(), partition.index))?;
         (found.topic_id == Some(partition.topic_id)).then_some(found.dir)
     }
 
-    /// Where a partition lies, or shall lie: as on disk, as the metadata says, or where there is least.
-    /// `None` if it may be in a directory that is offline.
+    /// Chooses a partition's directory: the one that already holds it, else the one assigned in the metadata,
+    /// else the one with the fewest partitions. Returns `None` if the partition may be in an offline
+    /// directory.
     pub(super) fn place(&self, wanted: &Wanted) -> Option<usize> {
-        let mut places = self.places.lock().expect("nothing panics in here");
+        let mut places = self.places.lock().expect("the lock is not poisoned");
         let key = (wanted.topic.clone(), wanted.index);
         let found = places.get(&key).copied();
         if let Some(place) = found
@@ -43,7 +45,8 @@ impl LogDirs {
         {
             tracing::error!(
                 topic = %wanted.topic, partition = %wanted.index, directory = %self.dirs[place.dir].state.path.display(),
-                "offline: only a copy was found, and what it was made of may be in a log directory that cannot be read"
+                "partition is offline: only the copy from an unfinished move was found, and the \
+                 original may be in an unreadable log directory"
             );
             places.remove(&key);
             return None;
@@ -54,7 +57,8 @@ impl LogDirs {
             None if !wanted.is_new && self.may_hide_partitions() => {
                 tracing::error!(
                     topic = %wanted.topic, partition = %wanted.index, directory = %wanted.directory.0,
-                    "offline: its log was not found, and a log directory cannot be read"
+                    "partition is offline: its log was not found and may be in an unreadable log \
+                     directory"
                 );
                 return None;
             }
@@ -65,7 +69,8 @@ impl LogDirs {
             self.dirs[dir].partition_count.fetch_add(1, Ordering::Relaxed);
         }
         let directory = self.dirs[dir].state.id;
-        // After a move back the metadata may look right while the report of the move away is still in flight.
+        // After a move back, the metadata may look correct while the report of the first move is still in
+        // flight.
         let is_reopened = found.is_some_and(|found| found.topic_id.is_some());
         if (directory != wanted.directory || is_reopened) && !self.dirs[dir].state.is_offline() {
             self.record_later(ReplicaPlace { topic: wanted.topic_id, partition: wanted.index, directory });
@@ -73,8 +78,8 @@ impl LogDirs {
         Some(dir)
     }
 
-    /// True for the copy of a move that failed, while its original, which was written since, may be hidden. Where a move
-    /// came to its end the metadata knows it.
+    /// Returns true for the copy from a failed move whose original may be in an unreadable directory and may
+    /// have received writes since. A completed move is recorded in the metadata.
     fn may_be_outdated(&self, found: Place, wanted: &Wanted) -> bool {
         let dir = &self.dirs[found.dir];
         let path = || dir.directory.partition_path(&wanted.topic, wanted.index);
@@ -84,9 +89,9 @@ impl LogDirs {
             && self.precedence(&path()).is_ok_and(Precedence::is_copy)
     }
 
-    /// True if no directory holds the partition, and none is offline that might.
+    /// Returns true if no directory holds the partition and no offline directory might hold it.
     pub fn is_missing(&self, topic: &Arc<str>, index: PartitionIndex) -> bool {
-        let places = self.places.lock().expect("nothing panics in here");
+        let places = self.places.lock().expect("the lock is not poisoned");
         !self.may_hide_partitions() && !places.contains_key(&(topic.clone(), index))
     }
 
@@ -94,8 +99,8 @@ impl LogDirs {
         !self.unusable.is_empty() || self.dirs.iter().any(|dir| dir.state.is_offline())
     }
 
-    /// Of the directories that take new partitions; of all that are online if none does, since the controller
-    /// knows of cordons and decided so.
+    /// Returns the online, uncordoned directory with the fewest partitions. If all are cordoned, any online
+    /// directory qualifies, because the controller knows about the cordons and assigned the replica anyway.
     fn least_loaded(&self) -> usize {
         let count = |dir: usize| self.dirs[dir].partition_count.load(Ordering::Relaxed);
         let online = || (0..self.dirs.len()).filter(|dir| !self.dirs[*dir].state.is_offline());

@@ -1,7 +1,7 @@
-//! The room that log directories keep for the day when their disk is full (docs/adr/0010-full-disk.md).
+//! The reserve files that log directories keep for when their disk is full (docs/adr/0010-full-disk.md).
 //!
-//! Who gives room back takes it from [`DirState::reserve`](crate::log_dir::DirState); a start and a stop have all of it, while
-//! nobody appends.
+//! Operations that free disk space draw on [`DirState::reserve`](crate::log_dir::DirState). Startup and
+//! shutdown may use the whole reserve, because nothing is appended then.
 
 use std::sync::Arc;
 
@@ -10,22 +10,22 @@ use klamm_log::Reserve;
 use super::LogDirs;
 
 impl LogDirs {
-    /// Where the metadata log finds room on a full disk.
+    /// Returns the reserve that the metadata log uses on a full disk.
     pub fn metadata_reserve(&self) -> Arc<Reserve> {
         self.metadata.reserve.clone()
     }
 
-    /// Gives up what full disks need for a start or a stop.
+    /// Releases the reserves on full disks, so that startup or shutdown has space to work with.
     pub fn open_reserves(&self) {
         self.reserves().for_each(Reserve::open);
     }
 
-    /// Fills the reserves again, as far as there is room.
+    /// Refills the reserves as far as disk space allows.
     pub fn fill_reserves(&self) {
         self.reserves().for_each(Reserve::fill);
     }
 
-    /// True if no reserve lacks anything.
+    /// Returns true if every reserve is at its full size.
     pub fn has_whole_reserves(&self) -> bool {
         self.reserves().all(Reserve::is_whole)
     }
