@@ -1,8 +1,8 @@
-//! Avro, JSON Schema and Protobuf as a schema registry and its clients need them: which schemas are the same, which
-//! reads what another wrote, and records to and from JSON.
+//! Avro, JSON Schema and Protobuf support for a schema registry and its clients: schema equivalence,
+//! compatibility checks, and conversion of records to and from JSON.
 //!
-//! Nothing here opens a file or fetches a URL: the caller resolves references and hands their texts in. Schemas and
-//! records are a stranger's, so time, memory and stack are bounded by [`limits`] whatever they say.
+//! This crate never opens a file or fetches a URL. The caller resolves references and passes in their texts.
+//! Schemas and records are untrusted, so [`limits`] bounds time, memory and stack use for any input.
 //!
 //! ```
 //! use klamm_schema::{Policy, Schema, SchemaType, Validation};
@@ -10,7 +10,7 @@
 //! let old = Schema::parse(SchemaType::Avro, r#"{"type": "int"}"#, &[], Validation::Strict)?;
 //! let new = Schema::parse(SchemaType::Avro, r#"["null", "long"]"#, &[], Validation::Strict)?;
 //! assert_eq!(old.canonical(), r#""int""#);
-//! assert!(new.reads(&old, Policy::Strict)?.is_empty());
+//! assert!(new.check_can_read(&old, Policy::Strict)?.is_empty());
 //! assert_eq!(new.decode(&new.encode("7", None)?)?, r#"{"long":7}"#);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

@@ -1,5 +1,7 @@
-//! Whether one Avro schema reads what another wrote: the specification's schema resolution, judged as by Java's
-//! `SchemaCompatibility`, whose names the rules have. Logical types do not matter.
+//! Checks whether a reader schema can read data written with a writer schema.
+//!
+//! The check follows the specification's schema resolution as Java's `SchemaCompatibility` implements it, and
+//! uses the same rule names. Logical types are ignored.
 
 use super::types::{Avro, Enum, Field, Kind, Record, Type, TypeIndex, split_name};
 use crate::comparison::{Comparison, Incompatibility, Policy, Walked};
@@ -17,7 +19,8 @@ impl<'a> Comparison<'a, Avro> {
     }
 
     fn compare(&mut self, reader_index: TypeIndex, writer_index: TypeIndex) -> Walked {
-        let (reader, writer) = (&self.reader.types[reader_index], &self.writer.types[writer_index]);
+        let reader = &self.reader.types[reader_index];
+        let writer = &self.writer.types[writer_index];
         match (&reader.kind, &writer.kind) {
             (_, Kind::Union(branches)) => {
                 branches.iter().try_for_each(|branch| self.types(reader_index, *branch))?
@@ -40,7 +43,7 @@ impl<'a> Comparison<'a, Avro> {
             (Kind::Fixed(read), Kind::Fixed(written)) if read != written => {
                 self.report(
                     "FIXED_SIZE_MISMATCH",
-                    format_args!("the reader has {read} bytes, the writer {written}"),
+                    format_args!("the reader's fixed size is {read} bytes, but the writer's is {written}"),
                 );
             }
             _ => {}
@@ -62,9 +65,9 @@ impl<'a> Comparison<'a, Avro> {
         }
         self.report(
             "MISSING_UNION_BRANCH",
-            format_args!("no branch of the reader's union reads `{}`", writer.label()),
+            format_args!("no branch of the reader's union can read `{}`", writer.label()),
         );
-        // What is wrong inside the branch that was meant is what people have to mend.
+        // Also report the problems inside the closest branch, because those are what the user has to fix.
         nearest.map_or(Ok(()), |branch| self.types(branch, writer_index))
     }
 
@@ -74,9 +77,8 @@ impl<'a> Comparison<'a, Avro> {
         let mut written = aliases.chain([&field.name]).filter_map(|name| writer.indexes.get(name));
         match (written.next(), written.next()) {
             (Some(index), None) => return self.types(field.type_index, writer.fields[*index].type_index),
-            (Some(_), Some(_)) => {
-                self.report("AMBIGUOUS_ALIAS", "name and aliases match several fields of the writer")
-            }
+            (Some(_), Some(_)) => self
+                .report("AMBIGUOUS_ALIAS", "the field's name and aliases match more than one writer field"),
             (None, _) if field.default.is_some() => {}
             (None, _) => self.report(
                 "READER_FIELD_MISSING_DEFAULT_VALUE",
@@ -96,7 +98,7 @@ impl<'a> Comparison<'a, Avro> {
         if !missing.is_empty() {
             self.report(
                 "MISSING_ENUM_SYMBOLS",
-                format_args!("the reader's enum has no default and lacks {missing:?}"),
+                format_args!("the reader's enum has no default and is missing the symbols {missing:?}"),
             );
         }
         Ok(())
@@ -113,7 +115,7 @@ impl<'a> Comparison<'a, Avro> {
     fn mismatch(&mut self, rule: &'static str, reader: &Type, writer: &Type) {
         self.report(
             rule,
-            format_args!("the reader's `{}` does not read the writer's `{}`", reader.label(), writer.label()),
+            format_args!("the reader's `{}` cannot read the writer's `{}`", reader.label(), writer.label()),
         );
     }
 }

@@ -1,6 +1,7 @@
-//! From Avro's binary encoding straight to the text of its JSON encoding.
+//! Decodes Avro's binary encoding directly into the text of its JSON encoding.
 //!
-//! Every value adds to the text, and the text is bounded: so is the work, also for values that take no bytes.
+//! Every value adds to the output, and the output size is limited. That also bounds the work, even for values
+//! that occupy no input bytes.
 
 use super::logical::{ESCAPED_POINT, Logical, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex};
@@ -110,7 +111,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    /// A time that is out of the calendar's range stays a number.
+    /// Writes an `int` or a `long`. A date or time outside the calendar's range is written as a number.
     fn integer(&mut self, expected: &Type) -> Result<(), Fault> {
         let number = self.input.integer(expected)?;
         let logical = (self.form == JsonForm::Readable).then(|| expected.logical()).flatten();

@@ -1,6 +1,6 @@
-//! From Avro's binary encoding straight to a serde type, guided by the writer's schema.
+//! Deserializes Avro's binary encoding directly into a serde type, guided by the writer schema.
 //!
-//! A logical type is offered as text, unless the target asks for a number or for bytes.
+//! A logical type is presented as text, unless the target type requests a number or bytes.
 
 use super::logical::Logical;
 use super::types::{Avro, Field, Kind, Type, TypeIndex, split_name};
@@ -25,15 +25,16 @@ impl Avro {
 struct Source<'a> {
     avro: &'a Avro,
     input: Reader<'a>,
-    /// Bounds the work on values that take no bytes.
+    /// Bounds the work spent on values that occupy no input bytes.
     budget: Budget,
 }
 
-/// One value. Of a union it is the branch that was written.
+/// The deserializer for one value. For a union, this is the value of the branch that was written.
 struct Value<'a, 's> {
     source: &'s mut Source<'a>,
     of: &'a Type,
-    /// The branches of its union. Empty if there is no union, or if an `Option` has stood for it.
+    /// The branches of the enclosing union. Empty if there is no union, or if it was deserialized as an
+    /// `Option`.
     branches: &'a [TypeIndex],
     depth: usize,
 }
@@ -43,9 +44,10 @@ impl<'a> Source<'a> {
         self.budget.spend(1)?;
         let mut branches: &[TypeIndex] = &[];
         if let Kind::Union(all) = &self.avro.types[index].kind {
-            (index, branches) = (*self.input.choice("branch", all)?, all);
+            index = *self.input.choice("branch", all)?;
+            branches = all;
         }
-        // The frames of a derived `Deserialize` are large, so this allows half the usual depth.
+        // A derived `Deserialize` has large stack frames, so only half the usual depth is allowed.
         Ok(Value {
             of: &self.avro.types[index],
             branches,
@@ -111,7 +113,7 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
             Kind::String => visitor.visit_str(&String::from_utf8_lossy(input.with_length()?)),
             Kind::Bytes | Kind::Fixed(_) => match self.of.logical() {
                 Some(logical) => visitor.visit_string(logical.print_bytes(self.content()?)?),
-                // As a sequence, which `serde_json::Value` and `Vec<u8>` accept too.
+                // Present bytes as a sequence, which `serde_json::Value` and `Vec<u8>` also accept.
                 None => self.deserialize_seq(visitor),
             },
             Kind::Enum(enumeration) => visitor.visit_str(input.choice("symbol", &enumeration.symbols)?),
@@ -133,7 +135,9 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
                 while de::MapAccess::next_entry::<IgnoredAny, IgnoredAny>(&mut fields)?.is_some() {}
                 Ok(result)
             }
-            Kind::Union(_) => unreachable!("a union is resolved to its branch, and contains no union"),
+            Kind::Union(_) => {
+                unreachable!("a union is resolved to one of its branches, and a branch is never a union")
+            }
         }
     }
 
@@ -171,7 +175,8 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
         visitor.visit_newtype_struct(self)
     }
 
-    /// A variant stands for the branch of a union that has its name, or else for a symbol or a string.
+    /// Selects the variant that is named after the union branch, or else after the enum symbol or string
+    /// value.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _: &str,
@@ -198,7 +203,7 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
 struct Items<'a, 's> {
     value: Value<'a, 's>,
     inner: TypeIndex,
-    /// In the current block.
+    /// The number of items left in the current block.
     left_count: u64,
     position: usize,
     has_ended: bool,
@@ -268,7 +273,7 @@ impl<'de> de::MapAccess<'de> for Fields<'_, '_> {
     }
 }
 
-/// The branch of a union, as the variant of an enum.
+/// A union branch, presented as an enum variant.
 struct Branch<'a, 's> {
     name: &'a str,
     value: Value<'a, 's>,

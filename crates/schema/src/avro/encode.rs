@@ -1,4 +1,4 @@
-//! From JSON to Avro's binary encoding. The defaults of a schema are checked by encoding them.
+//! Encodes JSON as Avro binary. Schema defaults are validated by encoding them.
 
 use super::logical::{Logical, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex, split_name};
@@ -11,8 +11,8 @@ use crate::logical::{self, JsonForm};
 use crate::wire::put_zigzag;
 
 impl Avro {
-    /// `input_bytes` is the size of the value as text, from which the limits are derived. `is_printed` says that it comes
-    /// from the decoder and not from a person.
+    /// Encodes `value`. The limits are derived from `input_bytes`, the size of the value as text.
+    /// `is_decoder_output` is true if the decoder produced the text, and false if a person typed it.
     pub(crate) fn encode(
         &self,
         value: &Json,
@@ -54,12 +54,15 @@ impl Avro {
     }
 }
 
+/// Where the value that is being encoded comes from.
 #[derive(Clone, Copy, PartialEq)]
 enum Origin {
     Record,
-    /// Never names the branch of a union, and may have members that are no fields.
+    /// A default value. It never names a union branch, and it may have members that are not fields of the
+    /// record.
     Default,
-    /// Java takes any string for an enum, bytes or a fixed type, so that producers come with such schemas.
+    /// A default value that is being validated. Any string is accepted for an enum, `bytes` or `fixed`,
+    /// because Java accepts it and producers therefore use such schemas.
     DefaultToCheck,
 }
 
@@ -96,7 +99,7 @@ impl Encoder<'_> {
         let misfit = || misfit(expected, value);
         match (&expected.kind, value) {
             (Kind::Null, Json::Null) => {}
-            // This is how serde's variant `Null` arrives.
+            // A serde unit variant named `Null` is serialized in this form.
             (Kind::Enum(_), Json::Object(object))
                 if object.len() == 1 && object.get("Null") == Some(&Json::Null) =>
             {
@@ -121,14 +124,14 @@ impl Encoder<'_> {
             },
             (Kind::Enum(enumeration), Json::String(symbol)) => match enumeration.indexes.get(symbol) {
                 Some(index) => self.count(*index),
-                None => return fail!("{} is none of {:?}", value.in_short(), enumeration.symbols),
+                None => return fail!("{} is not one of {:?}", value.in_short(), enumeration.symbols),
             },
             _ => return Err(misfit()),
         }
         Ok(())
     }
 
-    /// The content of a value of type `bytes` or `fixed`.
+    /// Returns the content of a `bytes` or `fixed` value.
     fn bytes(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<Vec<u8>, Fault> {
         let is_readable = self.form == JsonForm::Readable;
         match (expected.logical().filter(|_| origin == Origin::Record), value) {
@@ -220,9 +223,10 @@ impl Encoder<'_> {
         self.budget.spend(branches.len() / 8)?;
         let start = self.out.len();
         let named = if origin == Origin::Record { self.named_branch(branches, value) } else { None };
-        // In the readable form an optional value has no wrapper, so an object with one member is first taken as the value.
+        // In the readable form an optional value has no wrapper, so an object with one member is first tried
+        // as the value itself.
         let is_bare = self.form == JsonForm::Readable && self.avro.optional_branch(branches).is_some();
-        // A branch that takes the value as it is comes before one that would convert it.
+        // Branches that accept the value as it is are tried before branches that would convert it.
         let avro = self.avro;
         let bare = [false, true].into_iter().flat_map(|is_late| {
             let positions = (0..branches.len())
@@ -247,7 +251,8 @@ impl Encoder<'_> {
             }
             self.out.truncate(start);
         }
-        // Only one branch of an optional logical type can have been meant, and its message shows the right spelling.
+        // An optional logical type has only one candidate branch, and the error from that branch shows the
+        // expected format.
         if let Some(position) = self.avro.optional_branch(branches).filter(|_| named.is_none())
             && self.avro.types[branches[position]].logical().is_some()
         {
@@ -255,17 +260,18 @@ impl Encoder<'_> {
         }
         Err(nearest.filter(|fault| named.is_some() || fault.depth() > 0).unwrap_or_else(|| {
             let labels: Vec<&str> = branches.iter().map(|branch| self.avro.types[*branch].label()).collect();
-            Fault::new(format_args!("{} fits no branch of {labels:?}", value.in_short()))
+            Fault::new(format_args!("{} does not match any branch of the union {labels:?}", value.in_short()))
         }))
     }
 
-    /// The branch that `{"name": value}` names, in full or in short, and the value.
+    /// Returns the branch that `{"name": value}` selects by its full or short name, together with the inner
+    /// value.
     fn named_branch<'b>(&self, branches: &[TypeIndex], value: &'b Json) -> Option<(usize, &'b Json)> {
         let (name, inner) = value.as_object().filter(|object| object.len() == 1)?.iter().next()?;
         let labels = || branches.iter().map(|branch| self.avro.types[*branch].label());
         let in_full = labels().position(|label| label == name);
         let in_short = || labels().position(|label| split_name(label).1 == name);
-        // The variants of a Rust enum begin with a capital, and Avro's primitive types do not.
+        // Rust enum variants are capitalized, but Avro's primitive type names are not.
         let is_readable = self.form == JsonForm::Readable;
         let in_any_case =
             || labels().position(|label| is_readable && split_name(label).1.eq_ignore_ascii_case(name));
@@ -276,7 +282,7 @@ impl Encoder<'_> {
         put_zigzag(&mut self.out, count as i64);
     }
 
-    /// A count of zero is the end already.
+    /// Writes the terminating block. For an empty collection, the count of zero is already the terminator.
     fn end_blocks(&mut self, item_count: usize) {
         if item_count > 0 {
             self.count(0);
@@ -302,7 +308,7 @@ fn misfit(expected: &Type, value: &Json) -> Fault {
     Fault::new(format_args!("expected {}, found {}", expected.label(), value.in_short()))
 }
 
-/// In a record, a number that is too large is a mistake and not infinity.
+/// Parses a `float` or a `double`. In a record, a number that is too large is an error instead of infinity.
 fn float<Float: std::str::FromStr + Copy + Into<f64>>(
     expected: &Type,
     value: &Json,
@@ -320,9 +326,12 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
     number.ok_or_else(|| misfit(expected, value))
 }
 
-/// In the standard form a decimal is a string of bytes, but people type `"19.99"`. Such a string is taken as a number if
-/// its bytes cannot be a value of the type. If they can, a string with a decimal point is refused as ambiguous, and one of
-/// digits alone stays bytes, because ordinary values such as 0.49 are printed that way.
+/// Returns whether a string for a decimal should be parsed as a number instead of as raw bytes.
+///
+/// In the standard form a decimal is a string of bytes, but users type `"19.99"`. Such a string is parsed as
+/// a number if its bytes cannot be a value of the type. If they can, a string with a decimal point is
+/// rejected as ambiguous. A string of only digits is still treated as bytes, because ordinary values such as
+/// 0.49 are printed that way.
 fn is_meant_as_decimal(expected: &Type, text: &str, precision: u32) -> Result<bool, Fault> {
     let has_size = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
     let fits =
@@ -333,12 +342,13 @@ fn is_meant_as_decimal(expected: &Type, text: &str, precision: u32) -> Result<bo
         (false, _) => Ok(is_typed),
         (true, false) => Ok(false),
         (true, true) => Err(Fault::giving_up(format_args!(
-            "\"{text:.60}\" could be a number or the bytes of a decimal; for the number, leave out the quotes"
+            "\"{text:.60}\" could be a number or the bytes of a decimal; to write the number, omit \
+             the quotes"
         ))),
     }
 }
 
 fn latin1(text: &str) -> Result<Vec<u8>, Fault> {
     let bytes: Result<_, _> = text.chars().map(u8::try_from).collect();
-    bytes.map_err(|_| Fault::new("bytes are written as the characters U+0000 to U+00FF"))
+    bytes.map_err(|_| Fault::new("bytes must be written as the characters U+0000 to U+00FF"))
 }

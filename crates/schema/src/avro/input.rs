@@ -1,4 +1,4 @@
-//! The parts of Avro's binary encoding that every reader needs.
+//! Primitives of Avro's binary encoding, shared by the decoder and the deserializer.
 
 use super::types::{Kind, Type};
 use crate::error::{Fault, fail};
@@ -8,20 +8,20 @@ impl<'a> Reader<'a> {
     pub(super) fn boolean(&mut self) -> Result<bool, Fault> {
         match self.array()? {
             [byte @ (0 | 1)] => Ok(byte == 1),
-            [byte] => fail!("{byte} is no boolean"),
+            [byte] => fail!("{byte} is not a valid boolean"),
         }
     }
 
-    /// A value of type `int` or `long`.
+    /// Reads an `int` or a `long`.
     pub(super) fn integer(&mut self, of: &Type) -> Result<i64, Fault> {
         let number = self.zigzag()?;
         if matches!(of.kind, Kind::Int) && i32::try_from(number).is_err() {
-            return fail!("too large for an int");
+            return fail!("the value is too large for an int");
         }
         Ok(number)
     }
 
-    /// A value of type `fixed`, `bytes` or `string`.
+    /// Reads the content of a `fixed`, `bytes` or `string` value.
     pub(super) fn content(&mut self, of: &Type) -> Result<&'a [u8], Fault> {
         if let Kind::Fixed(size) = of.kind { self.take(size.into()) } else { self.with_length() }
     }
@@ -31,7 +31,7 @@ impl<'a> Reader<'a> {
         self.take(length)
     }
 
-    /// The number of items in the next block of an array or a map; zero at its end.
+    /// Reads the number of items in the next block of an array or a map. Zero marks the end.
     pub(super) fn block(&mut self) -> Result<u64, Fault> {
         let count = self.zigzag()?;
         if count < 0 {
@@ -40,11 +40,14 @@ impl<'a> Reader<'a> {
         Ok(count.unsigned_abs())
     }
 
-    /// The symbol of an enum, or the branch of a union.
+    /// Reads an index and returns the enum symbol or union branch that it selects.
     pub(super) fn choice<'b, T>(&mut self, what: &str, choices: &'b [T]) -> Result<&'b T, Fault> {
         let index = self.zigzag()?;
         let chosen = usize::try_from(index).ok().and_then(|index| choices.get(index));
-        chosen.map_or_else(|| fail!("there is no {what} {index} among {}", choices.len()), Ok)
+        chosen.map_or_else(
+            || fail!("{what} index {index} is out of range; the schema has {}", choices.len()),
+            Ok,
+        )
     }
 
     pub(super) fn expect_end(&self) -> Result<(), Fault> {

@@ -1,13 +1,16 @@
-//! Avro's logical types. The specification says to ignore a decimal whose precision is missing or below its scale, but
-//! Kafka Connect writes such types and means them, so they count here.
+//! Avro's logical types.
+//!
+//! The specification says to ignore a decimal whose precision is missing or less than its scale. Kafka
+//! Connect writes such types and intends them as decimals, so this module treats them as decimals too.
 
 use super::types::{Kind, Type};
 use crate::error::{Fault, fail};
 use crate::json::Json;
 use crate::logical::{self, PRECISION_MAX, Unit};
 
-/// Replaces the `.` when the raw bytes of a decimal happen to look like a number. People do not type this
-/// escape, so the encoder takes it as a sign that Klamm printed the record and that its strings are raw bytes.
+/// Replaces the `.` when the raw bytes of a decimal happen to look like a number. Users do not type this
+/// escape, so the encoder takes it as a sign that Klamm printed the record and that its strings are raw
+/// bytes.
 pub(crate) const ESCAPED_POINT: &str = "\\u002e";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -16,7 +19,7 @@ pub(super) enum Logical {
         precision: u32,
         scale: i32,
     },
-    /// On a fixed type of 16 bytes. A UUID on a string is text already.
+    /// A UUID stored as a `fixed` of 16 bytes. A UUID stored as a string needs no conversion.
     Uuid,
     Date,
     Time(Unit),
@@ -60,14 +63,14 @@ impl Type {
     }
 }
 
-/// Whether the text is digits with an optional sign and decimal point.
+/// Returns whether the text consists of digits with an optional sign and decimal point.
 pub(super) fn looks_like_number(text: &str) -> bool {
     let mut parts = text.strip_prefix('-').unwrap_or(text).splitn(2, '.');
     parts.all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 impl Logical {
-    /// The text of a date or a time, or `None` if it is out of range.
+    /// Formats a date or a time. Returns `None` if it is out of range.
     pub(super) fn print_number(self, number: i64) -> Option<String> {
         match self {
             Self::Date => logical::print_date(number),
@@ -77,7 +80,7 @@ impl Logical {
         }
     }
 
-    /// The text of a decimal or a UUID.
+    /// Formats a decimal or a UUID.
     pub(super) fn print_bytes(self, bytes: &[u8]) -> Result<String, Fault> {
         let text = match self {
             Self::Decimal { scale, .. } => logical::print_decimal(bytes, scale.into()),
@@ -86,7 +89,7 @@ impl Logical {
         text.map_or_else(|| fail!("a decimal of {} bytes is too long", bytes.len()), Ok)
     }
 
-    /// The stored number of a date or a time.
+    /// Parses a date or a time into the number that Avro stores.
     pub(super) fn parse_number(self, text: &str) -> Result<i64, Fault> {
         let (number, example) = match self {
             Self::Date => (logical::parse_date(text), "a date such as 2026-01-31"),
@@ -99,7 +102,7 @@ impl Logical {
                 logical::parse_timestamp(text, unit, false),
                 "a time with a zone, such as 2026-01-31T12:30:00Z",
             ),
-            Self::Decimal { .. } | Self::Uuid => unreachable!("these are stored as bytes"),
+            Self::Decimal { .. } | Self::Uuid => unreachable!("decimals and UUIDs are stored as bytes"),
         };
         number.map_or_else(|| fail!("expected {example}, found `{text:.60}`"), Ok)
     }

@@ -1,4 +1,4 @@
-//! Apache Avro. Where the specification leaves room, this does what Avro's Java library 1.12 does.
+//! Apache Avro. Where the specification is ambiguous, this module follows Avro's Java library 1.12.
 
 mod compatibility;
 mod decode;

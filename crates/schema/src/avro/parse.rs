@@ -1,4 +1,6 @@
-//! From JSON to the types of an Avro schema. A name may be used before it is defined, and defined again in the same way.
+//! Parses the JSON text of an Avro schema into types.
+//!
+//! A name may be used before it is defined, and may be defined again if the definitions match.
 
 use super::types::{
     Attributes, Avro, Enum, Field, Kind, Naming, Record, Type, TypeIndex, qualify, split_name,
@@ -9,7 +11,7 @@ use crate::limits::{Budget, check_name_size};
 use crate::source::{Dependency, Validation};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// No attributes, on whichever type they stand.
+/// Keys that are never treated as custom attributes, whichever type they appear on.
 const TYPE_KEYWORDS: &[&str] =
     &["type", "name", "namespace", "doc", "aliases", "fields", "symbols", "items", "values", "size"];
 const FIELD_KEYWORDS: &[&str] = &["name", "type", "doc", "default", "order", "aliases"];
@@ -41,7 +43,7 @@ impl Avro {
 struct Parser {
     avro: Avro,
     names: BTreeMap<String, TypeIndex>,
-    /// Names that were only used so far, each with the record and field where that was first.
+    /// Names that have been used but not yet defined, each with the record and field of its first use.
     undefined: BTreeMap<TypeIndex, Option<(TypeIndex, String)>>,
     current_field: Option<(TypeIndex, String)>,
     is_strict: bool,
@@ -120,7 +122,7 @@ impl Parser {
         let mut branches = Vec::new();
         for (position, value) in values.iter().enumerate() {
             if value.as_array().is_some() {
-                return fail!("a union directly in a union").below(position);
+                return fail!("a union cannot directly contain another union").below(position);
             }
             branches.push(self.any_type(value, namespace).below(position)?);
         }
@@ -148,7 +150,7 @@ impl Parser {
         if is_first {
             self.avro.types[index] = defined;
         } else if self.avro.outline(&defined) != self.avro.outline(&self.avro.types[index]) {
-            return fail!("`{}` is already defined in another way", defined.label());
+            return fail!("`{}` is already defined differently", defined.label());
         }
         Ok(index)
     }
@@ -216,7 +218,7 @@ impl Parser {
         let indexes = indexes("symbol", symbols.iter().copied()).below("symbols")?;
         let default = object.text("default");
         if let Some(default) = default.filter(|default| self.is_strict && !indexes.contains_key(*default)) {
-            return fail!("`{default}` is none of the symbols").below("default");
+            return fail!("`{default}` is not one of the symbols").below("default");
         }
         Ok(Enum {
             symbols: symbols.into_iter().map(str::to_owned).collect(),
@@ -225,12 +227,16 @@ impl Parser {
         })
     }
 
-    /// The specification allows ASCII only; Java takes the letters of every script, and schemas in use have them.
+    /// Validates a name. The specification allows only ASCII, but Java accepts letters of every script, and
+    /// real schemas use them.
     fn check_name(&self, name: &str) -> Result<(), Fault> {
         let is_valid = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
             && name.chars().all(|character| character.is_alphanumeric() || character == '_');
         if self.is_strict && !is_valid {
-            return fail!("`{name:.100}` is no name: it takes letters, digits and `_`, and no digit first");
+            return fail!(
+                "`{name:.100}` is not a valid name: use only letters, digits and `_`, and do not start \
+                 with a digit"
+            );
         }
         check_name_size(name)
     }
@@ -238,7 +244,7 @@ impl Parser {
     fn check_all_are_defined(&self) -> Result<(), Fault> {
         let Some((index, user)) = self.undefined.first_key_value() else { return Ok(()) };
         let failure = fail!(
-            "the type `{}` is defined neither here nor in a reference",
+            "the type `{}` is not defined in this schema or its references",
             self.avro.types[*index].label()
         );
         match user {
@@ -260,7 +266,7 @@ impl Parser {
     }
 }
 
-/// Java holds a number with a fraction as a double, and prints that.
+/// Normalizes a number with a fraction as Java does, which stores it as a double and prints that.
 fn double(text: &str) -> Option<Json> {
     json::parse(&java_float(text.trim().parse::<f64>().ok()?)).ok()
 }
@@ -299,7 +305,7 @@ fn indexes<'a>(what: &str, names: impl Iterator<Item = &'a str>) -> Result<BTree
     let mut indexes = BTreeMap::new();
     for (index, name) in names.enumerate() {
         if indexes.insert(name.to_owned(), index).is_some() {
-            return fail!("the {what} `{name}` is there twice");
+            return fail!("duplicate {what} `{name}`");
         }
     }
     Ok(indexes)

@@ -1,6 +1,7 @@
-//! An Avro schema as Java's `Schema.toString()` writes it: a named type is defined where it is first used.
+//! Prints an Avro schema as Java's `Schema.toString()` does: a named type is defined at its first use.
 //!
-//! Without recursion: with its references written out, a schema nests as deep as all of them together.
+//! The printer does not recurse, because a schema with its references inlined can nest as deeply as all of
+//! them combined.
 
 use super::types::{Attributes, Avro, Field, Kind, Naming, Type, qualify, split_name};
 use crate::json::{Quoted, push};
@@ -8,15 +9,15 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Form {
-    /// Types of dependencies by their names.
+    /// Refers to the types of dependencies by name.
     Canonical,
-    /// The same with attributes and aliases sorted.
+    /// Like `Canonical`, with attributes and aliases sorted.
     Normal,
-    /// Types of dependencies written out.
+    /// Inlines the types of dependencies.
     Resolved,
-    /// Written out and sorted.
+    /// Like `Resolved`, with attributes and aliases sorted.
     Structure,
-    /// Sorted, without documentation, and all inner named types by their names.
+    /// Sorts attributes and aliases, omits documentation, and refers to all inner named types by name.
     Outline,
 }
 
@@ -30,7 +31,7 @@ impl Avro {
         printer.finish()
     }
 
-    /// What two definitions of one name must share.
+    /// Prints the parts of a named type that must be equal in two definitions of the same name.
     pub(super) fn outline(&self, named: &Type) -> String {
         let mut printer = Printer::new(self, Form::Outline);
         printer.object(named, "");
@@ -43,13 +44,13 @@ struct Printer<'a> {
     form: Form,
     out: String,
     defined: BTreeSet<&'a str>,
-    /// What is written next comes last.
+    /// A stack of the pieces that remain to be written.
     pending: Vec<Piece<'a>>,
 }
 
 enum Piece<'a> {
     Text(&'static str),
-    /// With the namespace around it.
+    /// A type and its enclosing namespace.
     Type(&'a Type, &'a str),
     TypeEnd(&'a Type),
     Field(&'a Field, &'a str),
@@ -118,7 +119,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Gives the namespace of what is inside.
+    /// Writes the name, namespace and documentation, and returns the namespace for nested types.
     fn naming(&mut self, naming: &'a Naming, outer_namespace: &str) -> &'a str {
         let (namespace, name) = split_name(&naming.full_name);
         self.member("name", Quoted(name));
@@ -194,8 +195,10 @@ impl<'a> Printer<'a> {
     }
 }
 
-/// How `full_name` is written in `namespace`. One without a namespace gets a leading dot where it `is_hidden`, that
-/// is, would be read as another name; Java leaves the dot out and so changes the schema.
+/// Returns how `full_name` is written inside `namespace`.
+///
+/// A name without a namespace gets a leading dot if it `is_shadowed`, that is, if it would otherwise resolve
+/// to another type. Java omits the dot, which changes the meaning of the schema.
 fn relative(full_name: &str, namespace: &str, is_hidden: bool) -> String {
     let (own_namespace, name) = split_name(full_name);
     let is_keyword = Kind::primitive(name).is_some()

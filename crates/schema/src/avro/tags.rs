@@ -1,11 +1,12 @@
-//! The records and fields of an Avro schema that can have tags. A record is named with or without its namespace.
+//! Finds the records and fields of an Avro schema that can have tags. A record can be named with or without
+//! its namespace.
 
 use super::types::{qualify, split_name};
 use crate::error::Fault;
 use crate::json::Json;
 use crate::tags::{Entity, EntityKind, EntityVisitor, visit_attribute};
 
-/// Visits the entities of a canonical schema text, in which only references to other schemas are left as names.
+/// Visits the entities of a canonical schema, in which only types from other schemas are left as bare names.
 pub(crate) fn visit_entities(
     value: &mut Json,
     namespace: &str,
