@@ -1,9 +1,10 @@
-//! Members of one classic group in virtual time: they start, pause, die, leave, change their minds and lose their
-//! connections, while their coordinator crashes and loads what it wrote,
-//! or cannot write.
+//! A simulation of one classic group in virtual time. Members start, pause, die, leave, change their
+//! subscriptions and lose their connections, while the coordinator crashes and reloads or fails to write.
 //!
-//! What must hold: a generation has one leader's assignment, whoever asks and however often; members that are left in
-//! peace end up with it; nobody who waits is forgotten (the driver sees to it that nobody is answered twice).
+//! The test checks that:
+//! - every generation has exactly one leader's assignment, no matter which member requests it or how often;
+//! - once the faults stop, all members end up with that assignment;
+//! - every waiting request gets a response (the harness checks that none gets two).
 
 use std::collections::BTreeMap;
 
@@ -22,14 +23,14 @@ use proptest::prelude::*;
 const CLIENT_COUNT: usize = 6;
 const HEARTBEAT_INTERVAL_MS: u64 = 3_000;
 const TICK_MS: u64 = 500;
-/// Enough for a new member that died while it joined, and the rebalance after it.
+/// Long enough for a new member that died while joining to time out, and for the rebalance after that.
 const PEACE_MS: u64 = 500_000;
 
 #[derive(Clone, Debug)]
 enum Op {
     Start(usize),
     Kill(usize),
-    /// Dies and starts again before anybody notices.
+    /// The client dies and restarts before the coordinator notices.
     Restart(usize),
     Leave(usize),
     Pause(usize, u64),
@@ -39,7 +40,7 @@ enum Op {
     Crash {
         compacts: bool,
     },
-    /// The log does not take what is written next, so often.
+    /// The log rejects this many of the next appends.
     Refuse(u32),
     Advance(u64),
 }
@@ -61,10 +62,10 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What a client is at.
+/// A client's position in the group protocol.
 #[derive(Debug)]
 enum Phase {
-    /// It does not run.
+    /// The client is not running.
     Out,
     MustJoin,
     Joining(ReplyKey),
@@ -112,11 +113,11 @@ impl Client {
         self.generation = -1;
     }
 
-    /// What every client does about errors; true if it goes on.
+    /// Handles an error code as a real client would. Returns `true` if there was no error.
     fn heed(&mut self, error: i16) -> bool {
         match ErrorCode::from_code(error).unwrap() {
             ErrorCode::None => return true,
-            // It asks again, also if its coordinator cannot write.
+            // The client rejoins, which also covers a coordinator that cannot write.
             ErrorCode::RebalanceInProgress | ErrorCode::NotCoordinator => self.phase = Phase::MustJoin,
             ErrorCode::UnknownMemberId | ErrorCode::IllegalGeneration => self.start(),
             ErrorCode::FencedInstanceId => self.phase = Phase::Out,
@@ -129,7 +130,7 @@ impl Client {
 struct Simulation {
     world: World,
     clients: Vec<Client>,
-    /// Which assignment is a generation's.
+    /// The number of the assignment that each generation uses.
     assignments: BTreeMap<i32, String>,
     assignment_count: u32,
 }
@@ -138,7 +139,7 @@ impl Simulation {
     fn new() -> Self {
         let world = World::with_configs(&[
             ("group.initial.rebalance.delay.ms", "1000"),
-            // An empty group is not forgotten, or its generations begin anew.
+            // Keep an empty group from expiring, which would reset its generation.
             ("offsets.retention.check.interval.ms", "100000000"),
         ]);
         let clients = (0..CLIENT_COUNT).map(Client::new).collect();
@@ -172,7 +173,7 @@ impl Simulation {
         self.advance(0);
     }
 
-    /// Time passes in small steps, in which every client that is not paused acts.
+    /// Advances time in small steps. In each step, every client that is not paused acts.
     fn advance(&mut self, ms: u64) {
         let until = self.world.now.plus_ms(ms);
         loop {
@@ -188,7 +189,7 @@ impl Simulation {
         self.check_group();
     }
 
-    /// Lets a client do one thing; false if it has nothing to do.
+    /// Lets a client perform one action. Returns `false` if it has nothing to do.
     fn act(&mut self, index: usize) -> bool {
         let now = self.world.now.0;
         let client = &mut self.clients[index];
@@ -235,7 +236,7 @@ impl Simulation {
     fn join(&mut self, index: usize) {
         let client = &mut self.clients[index];
         let topics: &[&str] = if client.subscription == 0 { &["t"] } else { &["t", "u"] };
-        // All can `range`, not all like it best.
+        // All clients support `range`, but only some prefer it.
         let names = if index.is_multiple_of(3) { ["range", "sticky"] } else { ["sticky", "range"] };
         let request = JoinGroupRequest {
             member_id: text(&client.id),
@@ -257,7 +258,7 @@ impl Simulation {
         if !client.heed(response.error_code) {
             return;
         }
-        assert!(client.id.is_empty() || response.member_id == client.id, "an id stays");
+        assert!(client.id.is_empty() || response.member_id == client.id, "the member id must not change");
         client.id = response.member_id.as_str().to_owned();
         client.generation = response.generation_id;
         let leads = response.leader == response.member_id && !response.skip_assignment;
@@ -287,22 +288,24 @@ impl Simulation {
         }
         client.heartbeat_at = self.world.now.0 + HEARTBEAT_INTERVAL_MS;
         client.phase = Phase::Member { assignment: response.assignment.clone() };
-        let (generation, is_static) = (client.generation, client.instance_id.is_some());
+        let generation = client.generation;
+        let is_static = client.instance_id.is_some();
         let id = client.id.clone();
         let whose = self.check_assignment(generation, &response.assignment);
-        assert!(is_static || whose == id, "{id} got what is for {whose}");
+        assert!(is_static || whose == id, "{id} received the assignment for {whose}");
     }
 
-    /// All assignments of a generation come from one leader. Gives whom this one was meant for.
+    /// Checks that all assignments in a generation come from one leader. Returns the member that this
+    /// assignment was meant for.
     fn check_assignment(&mut self, generation: i32, assignment: &[u8]) -> String {
         let assignment = std::str::from_utf8(assignment).unwrap();
-        let (number, whose) = assignment.split_once(':').expect("a leader names everybody");
+        let (number, whose) = assignment.split_once(':').expect("the leader assigns to every member");
         let known = self.assignments.entry(generation).or_insert_with(|| number.to_owned());
         assert_eq!(known, number, "two assignments in generation {generation}");
         whose.to_owned()
     }
 
-    /// A static member keeps its place when it stops.
+    /// Stops a client. A static member stays in the group when it stops.
     fn leave(&mut self, index: usize) {
         let client = &mut self.clients[index];
         if !client.is_out() && client.instance_id.is_none() && !client.id.is_empty() {
@@ -317,7 +320,7 @@ impl Simulation {
         client.phase = Phase::Out;
     }
 
-    /// Whoever waited sees its connection close.
+    /// Crashes the coordinator. Clients with a pending request see their connection close.
     fn crash(&mut self, compacts: bool) {
         if compacts {
             self.world.compact();
@@ -345,11 +348,11 @@ impl Simulation {
         self.world.take_transcript();
     }
 
-    /// Nobody dies or changes any more: the group must find its peace.
+    /// Stops injecting faults and checks that the group converges.
     fn find_peace(&mut self) {
         self.world.refusals_left = 0;
         self.advance(PEACE_MS);
-        assert!(self.world.parked.is_empty(), "forgotten: {:?}", self.world.parked);
+        assert!(self.world.parked.is_empty(), "requests without a response: {:?}", self.world.parked);
         let described = self.world.describe();
         let running: Vec<&Client> = self.clients.iter().filter(|client| !client.is_out()).collect();
         assert_eq!(described.members.len(), running.len(), "{described:?} {running:?}");
@@ -368,7 +371,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn a_generation_has_one_assignment_and_every_group_finds_its_peace(
+    fn each_generation_has_one_assignment_and_the_group_converges(
         ops in proptest::collection::vec(op(), 1..60)
     ) {
         let mut simulation = Simulation::new();

@@ -1,4 +1,4 @@
-//! Offsets of classic groups: what they keep alive, how long they stay, and how they are deleted.
+//! The offsets of classic groups: how they keep a group alive, when they expire, and how they are deleted.
 
 use crate::classic_client::{consumer, prompt_world, text};
 use crate::world::World;
@@ -13,7 +13,7 @@ use klamm_protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
 };
 
-/// A group that nobody joins comes into being by a commit, and goes with its offsets.
+/// A group without members is created by an offset commit and removed together with its offsets.
 #[test]
 fn a_group_that_only_commits() {
     let mut world = prompt_world();
@@ -22,7 +22,7 @@ fn a_group_that_only_commits() {
     world.call(GroupCommand::ListGroups { states: Vec::new(), types: Vec::new() });
     world.crash();
     assert_eq!(world.state(), "Empty");
-    // Somebody joins it, and leaves: it is kept as a group of consumers from then on.
+    // After a member joins and leaves, the group keeps the `consumer` protocol type.
     let ids = world.stable(&["a"]);
     assert_eq!(world.commit("", -1, 8), ErrorCode::UnknownMemberId);
     world.leave(&[(&ids[0], None)]);
@@ -32,9 +32,9 @@ fn a_group_that_only_commits() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// Offsets of topics that members read stay; without members all grow old together.
+/// Offsets of subscribed topics do not expire. Once the group is empty, all offsets expire together.
 #[test]
-fn offsets_stay_while_somebody_reads_their_topic() {
+fn offsets_do_not_expire_while_their_topic_is_subscribed() {
     let mut world = World::with_configs(&[
         ("group.initial.rebalance.delay.ms", "0"),
         ("offsets.retention.minutes", "30"),
@@ -73,9 +73,9 @@ fn offsets_stay_while_somebody_reads_their_topic() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// A consumer group that has lost its last member becomes a classic one when a member of the old protocol comes.
+/// The retention of an offset that is committed to an empty group counts from that commit.
 #[test]
-fn what_is_committed_to_a_group_without_members_stays_as_long_as_any() {
+fn offsets_committed_to_an_empty_group_get_the_full_retention() {
     let day_ms = 24 * 3_600_000;
     let mut world = prompt_world();
     let ids = world.stable(&["a"]);
@@ -90,14 +90,14 @@ fn what_is_committed_to_a_group_without_members_stays_as_long_as_any() {
 }
 
 #[test]
-fn a_clock_that_is_set_forward_expires_no_offset() {
+fn setting_the_clock_forward_does_not_expire_offsets() {
     let day_ms = 24 * 3_600_000;
     let mut world = prompt_world();
     assert_eq!(world.commit("", -1, 7), ErrorCode::None);
     world.clock_ms = 30 * day_ms;
     world.advance(6 * day_ms as u64);
     assert_eq!(world.state(), "Empty");
-    // It is as old as it really is, and what was committed since no older either.
+    // Offsets age by elapsed time, including those that are committed after the clock change.
     assert_eq!(world.commit("", -1, 8), ErrorCode::None);
     world.advance(6 * day_ms as u64);
     assert_eq!(world.state(), "Empty");
@@ -106,7 +106,7 @@ fn a_clock_that_is_set_forward_expires_no_offset() {
 }
 
 #[test]
-fn an_offset_is_deleted_once_however_often_it_is_named() {
+fn duplicate_partitions_in_offset_delete_write_one_tombstone() {
     let mut world = prompt_world();
     assert_eq!(world.commit("", -1, 10), ErrorCode::None);
     let written = world.log.len();
@@ -114,7 +114,7 @@ fn an_offset_is_deleted_once_however_often_it_is_named() {
     let topics = vec![OffsetDeleteRequestTopic { name: text("t"), partitions }];
     let request = OffsetDeleteRequest { group_id: text("g"), topics };
     let GroupReply::OffsetDelete(answered) = world.call(GroupCommand::OffsetDelete(request)) else {
-        panic!("another answer")
+        panic!("expected an OffsetDelete response")
     };
     assert_eq!((answered.error_code, answered.topics[0].partitions.len()), (0, 1_000));
     assert_eq!(world.log.len(), written + 1);

@@ -1,6 +1,8 @@
-//! The coordinators' state machines by their public face: conversations, and worlds of drawn ones.
+//! Tests of the coordinator state machines through their public API, using transcripts and randomized
+//! simulations.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this directory are modules of one executable, so that it is linked once and its tests run in
+//! parallel.
 
 mod classic_client;
 mod consumer_client;

@@ -1,5 +1,5 @@
-//! What a transaction coordinator can be asked, each with the type of its answer: the [`TransactionCommand`] of that
-//! name.
+//! Typed requests to the transaction coordinator. Each function builds the [`TransactionCommand`] of the same
+//! name and pairs it with the type of its response.
 
 use std::sync::Arc;
 
@@ -15,22 +15,23 @@ use crate::contract;
 
 type Question<A> = contract::Question<TransactionCoordinator, A>;
 
-/// The producer that a client goes on with. `None`: take an id that nobody had, and ask again with it.
+/// The producer id and epoch that a client continues with. `None` means that the caller must allocate a new
+/// producer id and retry with it.
 pub type NextProducer = Option<Result<Producer, ErrorCode>>;
 
 questions! {
-    /// InitProducerId of a transactional producer.
+    /// Initializes a transactional producer (InitProducerId).
     init_producer_id(request: InitProducerId) -> NextProducer {
         TransactionCommand::InitProducerId(request);
         TransactionReply::InitProducerId(result) => Some(result),
         TransactionReply::NeedsProducerId => None
     }
-    /// Partitions join a transaction.
+    /// Adds partitions to a transaction.
     add_partitions(request: AddPartitions) -> Result<(), ErrorCode> {
         TransactionCommand::AddPartitions(request);
         TransactionReply::AddPartitions(result) => result
     }
-    /// Which partitions are not in a transaction.
+    /// Returns the partitions that are not in the transaction.
     verify_partitions(
         transactional_id: Arc<str>,
         producer: Producer,
@@ -39,33 +40,33 @@ questions! {
         TransactionCommand::VerifyPartitions { transactional_id, producer, partitions };
         TransactionReply::VerifyPartitions(missing) => missing
     }
-    /// EndTxn: with whom the client goes on.
+    /// Ends a transaction (EndTxn) and returns the producer that the client continues with.
     end_txn(request: EndTxn) -> NextProducer {
         TransactionCommand::EndTxn(request);
         TransactionReply::EndTxn(result) => Some(result),
         TransactionReply::NeedsProducerId => None
     }
-    /// The markers that are to be written; none if the transaction is complete.
+    /// Returns the markers to write, or `None` if the transaction is complete.
     markers(transactional_id: Arc<str>) -> Option<Markers> {
         TransactionCommand::Markers(transactional_id);
         TransactionReply::Markers(markers) => markers
     }
-    /// Tells that they are written.
+    /// Reports that the markers have been written.
     markers_written(transactional_id: Arc<str>, prepared_at: Offset) -> () {
         TransactionCommand::MarkersWritten { transactional_id, prepared_at };
         TransactionReply::Noted => ()
     }
-    /// Hands in the producer id that a timed out transaction needs to end.
+    /// Supplies the new producer id that is needed to abort a timed-out transaction.
     abort_timed_out(transactional_id: Arc<str>, producer: Producer, fresh: ProducerId) -> () {
         TransactionCommand::AbortTimedOut { transactional_id, producer, fresh };
         TransactionReply::Noted => ()
     }
-    /// One transactional id of DescribeTransactions.
+    /// Describes one transactional id (DescribeTransactions).
     describe(transactional_id: Arc<str>) -> Option<Transaction> {
         TransactionCommand::Describe(transactional_id);
-        TransactionReply::Described(found) => found
+        TransactionReply::Described(transaction) => transaction
     }
-    /// ListTransactions.
+    /// Lists the transactions that match `filter` (ListTransactions).
     list(filter: TransactionFilter) -> Vec<ListedTransaction> {
         TransactionCommand::List(filter);
         TransactionReply::Listed(listed) => listed

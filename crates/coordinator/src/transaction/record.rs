@@ -1,5 +1,5 @@
-//! The records of `__transaction_state`, as Kafka 4.3 writes and reads them: one kind, keyed by the
-//! transactional id; the last one of a key counts.
+//! The records of `__transaction_state`, in the format that Kafka 4.3 uses. There is one record type, keyed
+//! by transactional id, and the latest record for a key wins.
 
 use std::sync::Arc;
 
@@ -15,23 +15,23 @@ use crate::record::{Codec, RecordError};
 
 const KIND: i16 = TransactionLogKey::API_KEY;
 
-/// A transactional id with its transaction; without one it is forgotten.
+/// A transactional id and its transaction. A record without a transaction is a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionRecord {
     /// The key.
     pub transactional_id: Arc<str>,
     /// The value.
     pub transaction: Option<Transaction>,
-    /// Of the value: 0, or 1 once `transaction.version` is at least 1.
+    /// The version of the value: 0, or 1 if `transaction.version` is at least 1.
     pub version: i16,
 }
 
 impl TransactionRecord {
-    /// As the feature level of `transaction.version` has it.
+    /// Creates a record in the version for the given `transaction.version` level.
     #[must_use]
     pub fn new(transactional_id: Arc<str>, mut transaction: Option<Transaction>, level: i16) -> Self {
         let version = level.clamp(0, 1);
-        // Version 0 has no place for these: what is not written must not be remembered either.
+        // Version 0 cannot store these fields. Clear them, so that the in-memory state matches the log.
         if let Some(transaction) = transaction.as_mut().filter(|_| version == 0) {
             transaction.previous_producer_id = ProducerId::default();
             transaction.next_producer_id = ProducerId::default();
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn records_round_trip_and_version_0_leaves_out_what_it_cannot_say() {
+    fn records_round_trip_and_version_0_omits_unsupported_fields() {
         for state in TransactionState::ALL {
             for level in 0..=2 {
                 let record = TransactionRecord::new("id".into(), Some(transaction(state)), level);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_forgets_an_unknown_kind_is_passed_over_and_an_unknown_status_is_an_error() {
+    fn decode_accepts_tombstones_skips_unknown_types_and_rejects_unknown_statuses() {
         let forgotten = TransactionRecord::new("id".into(), None, 2);
         let (key, value) = forgotten.encode().unwrap();
         assert_eq!(value, None);

@@ -1,8 +1,8 @@
-//! What the broker's configuration says about transactions.
+//! The broker's transaction settings.
 
 use klamm_cluster::config::ConfigLayers;
 
-/// The values of one moment; durations in milliseconds.
+/// A snapshot of the transaction settings. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionSettings {
     /// `transaction.max.timeout.ms`.

@@ -1,7 +1,7 @@
-//! One transactional id as `__transaction_state` remembers it.
+//! The state of one transactional id, as stored in `__transaction_state`.
 //!
-//! What it deliberately does not hold: who waits, and the epoch before the last bump, which only a
-//! retried InitProducerId asks for (see [`super::TransactionCoordinator`]).
+//! This deliberately excludes the waiting requests and the epoch before the last bump, which only a retried
+//! InitProducerId needs (see [`super::TransactionCoordinator`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,38 +11,38 @@ use klamm_protocol::ordered::singleton;
 
 use super::TransactionCtx;
 
-/// From this feature level on the epoch is bumped with every transaction (KIP-890).
+/// The feature level from which the epoch is bumped with every transaction (KIP-890).
 pub const EPOCH_BUMP_LEVEL: i16 = 2;
-/// The last epoch that a client may use: one more is left to fence it.
+/// The highest epoch that a client may use. One more epoch is reserved for fencing the client.
 pub const PRODUCER_EPOCH_LAST: ProducerEpoch = ProducerEpoch(i16::MAX - 1);
 
 /// A producer id with its epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Producer {
-    /// -1 for none.
+    /// The producer id, or -1 for none.
     pub id: ProducerId,
-    /// -1 for none.
+    /// The producer epoch, or -1 for none.
     pub epoch: ProducerEpoch,
 }
 
-/// Partitions by topic.
+/// A set of partitions, grouped by topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partitions(BTreeMap<Arc<str>, BTreeSet<PartitionIndex>>);
 
 impl Partitions {
-    /// Whether there are none.
+    /// Returns `true` if the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this one is among them.
+    /// Returns `true` if the set contains the partition.
     #[must_use]
     pub fn contains(&self, topic: &str, partition: PartitionIndex) -> bool {
         self.0.get(topic).is_some_and(|of_topic| of_topic.contains(&partition))
     }
 
-    /// Whether all of `others` are among them.
+    /// Returns `true` if the set contains all of `others`.
     #[must_use]
     pub fn contains_all(&self, others: &Self) -> bool {
         others
@@ -51,7 +51,7 @@ impl Partitions {
             .all(|(topic, wanted)| self.0.get(topic).is_some_and(|of_topic| wanted.is_subset(of_topic)))
     }
 
-    /// Adds one.
+    /// Adds a partition.
     pub fn insert(&mut self, topic: &str, partition: PartitionIndex) {
         match self.0.get_mut(topic) {
             Some(of_topic) => {
@@ -70,36 +70,36 @@ impl Partitions {
         }
     }
 
-    /// By topic.
+    /// Iterates over the topics and their partitions.
     pub fn topics(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<PartitionIndex>)> {
         self.0.iter()
     }
 
-    /// One by one.
+    /// Iterates over the individual partitions.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, PartitionIndex)> {
         self.0.iter().flat_map(|(topic, of_topic)| of_topic.iter().map(move |partition| (topic, *partition)))
     }
 }
 
-/// Where a transaction stands; the number is what a record has.
+/// The state of a transaction. The discriminants are the values stored in records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TransactionState {
-    /// A producer has its id, and no transaction yet.
+    /// The producer has an id but has not started a transaction.
     Empty = 0,
-    /// Partitions were added.
+    /// Partitions have been added to the transaction.
     Ongoing = 1,
-    /// It will be committed: markers are on their way.
+    /// The transaction will commit, and its markers are being written.
     PrepareCommit = 2,
-    /// It will be aborted: markers are on their way.
+    /// The transaction will abort, and its markers are being written.
     PrepareAbort = 3,
-    /// Every partition has its marker.
+    /// Every partition has its commit marker.
     CompleteCommit = 4,
-    /// Every partition has its marker.
+    /// Every partition has its abort marker.
     CompleteAbort = 5,
 }
 
 impl TransactionState {
-    /// All there are.
+    /// All states.
     pub const ALL: [Self; 6] = [
         Self::Empty,
         Self::Ongoing,
@@ -109,13 +109,13 @@ impl TransactionState {
         Self::CompleteAbort,
     ];
 
-    /// The state with this number.
+    /// Returns the state with this numeric id.
     #[must_use]
     pub fn of_id(id: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|state| *state as i8 == id)
     }
 
-    /// As DescribeTransactions and ListTransactions name it.
+    /// Returns the name that DescribeTransactions and ListTransactions use.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -128,7 +128,7 @@ impl TransactionState {
         }
     }
 
-    /// Whether markers are on their way, and of which kind.
+    /// Returns the transaction's result if its markers are being written.
     #[must_use]
     pub fn prepared(self) -> Option<Ending> {
         match self {
@@ -138,7 +138,7 @@ impl TransactionState {
         }
     }
 
-    /// Whether the last transaction is over, and how.
+    /// Returns the result of the last transaction if it is complete.
     #[must_use]
     pub fn completed(self) -> Option<Ending> {
         match self {
@@ -148,19 +148,19 @@ impl TransactionState {
         }
     }
 
-    /// Whether the id may be forgotten once it is old.
+    /// Returns whether a transactional id in this state can expire.
     #[must_use]
     pub fn may_expire(self) -> bool {
         self == Self::Empty || self.completed().is_some()
     }
 }
 
-/// How a transaction ends.
+/// Whether a transaction commits or aborts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// What it wrote counts.
+    /// The transaction's writes take effect.
     Commit,
-    /// What it wrote never was.
+    /// The transaction's writes are discarded.
     Abort,
 }
 
@@ -180,37 +180,37 @@ impl Ending {
     }
 }
 
-/// A transactional id and its present or last transaction.
+/// The state of a transactional id and of its current or most recent transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// Who writes.
+    /// The current producer id and epoch.
     pub producer: Producer,
-    /// The producer id before the last change of anything.
+    /// The producer id before the most recent state change.
     pub previous_producer_id: ProducerId,
-    /// The producer id once this transaction is complete, if its epochs are used up.
+    /// The producer id to switch to when this transaction completes, if the epoch is exhausted.
     pub next_producer_id: ProducerId,
-    /// How long a transaction may take.
+    /// The transaction timeout.
     pub timeout_ms: i32,
-    /// Where it stands.
+    /// The state of the transaction.
     pub state: TransactionState,
-    /// Who gets a marker.
+    /// The partitions that will receive a marker.
     pub partitions: Partitions,
-    /// Wall clock, ms; -1 without a transaction.
+    /// When the transaction started, in wall-clock milliseconds, or -1 if there is no transaction.
     pub start_ms: i64,
-    /// Wall clock, ms.
+    /// When the state last changed, in wall-clock milliseconds.
     pub last_update_ms: i64,
-    /// The feature level that its client follows.
+    /// The `transaction.version` level that the client uses.
     pub client_version: i16,
 }
 
 impl Transaction {
-    /// True if no epoch is left that a client might use.
+    /// Returns `true` if no higher epoch is available to clients.
     #[must_use]
     pub fn is_epoch_exhausted(&self) -> bool {
         self.producer.epoch >= PRODUCER_EPOCH_LAST
     }
 
-    /// True for one that has run longer than it may.
+    /// Returns `true` if the transaction is ongoing and has exceeded its timeout.
     #[must_use]
     pub fn is_timed_out(&self, cx: &TransactionCtx<'_>) -> bool {
         self.state == TransactionState::Ongoing
@@ -223,11 +223,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_have_the_numbers_of_their_records() {
+    fn state_ids_match_the_record_format() {
         for (id, state) in (0..).zip(TransactionState::ALL) {
             assert_eq!(TransactionState::of_id(id), Some(state), "{}", state.name());
         }
-        // Dead and PrepareEpochFence are never written.
+        // Kafka's `Dead` and `PrepareEpochFence` states are never written.
         assert_eq!(TransactionState::of_id(6), None);
         assert_eq!(TransactionState::of_id(-1), None);
     }

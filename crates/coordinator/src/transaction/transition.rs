@@ -1,10 +1,10 @@
-//! What may become of a transaction: each request against what is remembered, as a pure function.
+//! Transaction state transitions, as pure functions of a request and the stored state.
 //!
-//! The refusals are Kafka's (KIP-98, KIP-360, KIP-890). What this module deliberately does not do:
-//! answer, write, wait.
+//! The errors are the same as Kafka's (KIP-98, KIP-360, KIP-890). This module deliberately does not reply,
+//! write records or wait.
 //!
-//! Invariants: an epoch that was bumped to end a transaction is no client's before the transaction is
-//! complete; a producer id whose epochs are used up gets a successor.
+//! Invariants: an epoch that was bumped to end a transaction cannot be used by any client until the
+//! transaction is complete, and a producer id whose epochs are exhausted is replaced with a new one.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
@@ -16,14 +16,14 @@ use super::{AddPartitions, EndTxn, InitProducerId};
 
 const NO_ID: ProducerId = ProducerId(-1);
 
-/// Why nothing changes.
+/// The reason why a request causes no transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoTransition {
-    /// It never will.
+    /// The request fails with this error.
     Error(ErrorCode),
-    /// Not before the markers of the transaction are written.
+    /// The request must wait until the transaction's markers are written.
     NotYet,
-    /// A producer id is needed that nobody had before.
+    /// The request needs a newly allocated producer id.
     NeedsProducerId,
 }
 
@@ -33,16 +33,16 @@ impl From<ErrorCode> for NoTransition {
     }
 }
 
-/// What InitProducerId leads to.
+/// The result of InitProducerId.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Initialization {
-    /// The producer may begin; beside it the epoch that a retry of the request would name.
+    /// The producer can start. The second field is the epoch that a retry of the request would carry.
     Ready(Transaction, Option<ProducerEpoch>),
-    /// An open transaction is aborted first.
+    /// An open transaction must be aborted first.
     AbortFirst,
 }
 
-/// A producer begins, or begins anew. `last_epoch` is the one before the last bump.
+/// Initializes or reinitializes a producer. `last_epoch` is the epoch before the last bump.
 pub(super) fn initialize(
     current: Option<&Transaction>,
     last_epoch: Option<ProducerEpoch>,
@@ -84,7 +84,8 @@ pub(super) fn initialize(
         }
         None => (bumped(now), None),
         Some(expected) if expected.epoch == now.epoch => (bumped(now), Some(now.epoch)),
-        // Its answer got lost: nobody else has begun since, or there would be no last epoch.
+        // This is a retry after a lost response. If another producer had started since, there would be no
+        // last epoch.
         Some(expected) if Some(expected.epoch) == last_epoch => (now, last_epoch),
         Some(_) => return Err(ErrorCode::ProducerFenced.into()),
     };
@@ -100,7 +101,8 @@ pub(super) fn initialize(
     Ok(Initialization::Ready(next, last))
 }
 
-/// While markers are on their way nothing else is looked at: the producer may have its next id already.
+/// Defers a request while markers are being written. This comes before other checks, because the producer may
+/// already be using its next id.
 fn refuse_while_prepared(current: &Transaction) -> Result<(), NoTransition> {
     match current.state.prepared() {
         Some(_) => Err(NoTransition::NotYet),
@@ -108,7 +110,7 @@ fn refuse_while_prepared(current: &Transaction) -> Result<(), NoTransition> {
     }
 }
 
-/// Whether the transaction is `producer`'s.
+/// Checks that `producer` owns the transaction.
 pub(super) fn check_producer(current: &Transaction, producer: Producer) -> Result<(), NoTransition> {
     if current.producer.id != producer.id {
         return Err(ErrorCode::InvalidProducerIdMapping.into());
@@ -119,7 +121,7 @@ pub(super) fn check_producer(current: &Transaction, producer: Producer) -> Resul
     Ok(())
 }
 
-/// The transaction with more partitions; `None` if it has them.
+/// Returns the transaction with the partitions added, or `None` if it already contains them.
 pub(super) fn add_partitions(
     current: &Transaction,
     request: &AddPartitions,
@@ -143,16 +145,16 @@ pub(super) fn add_partitions(
     Ok(Some(next))
 }
 
-/// What EndTxn leads to.
+/// The result of EndTxn.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// The transaction goes on to its markers.
+    /// The transaction is prepared, and its markers must be written next.
     Prepared(Transaction),
-    /// It was ended before, and the answer got lost.
+    /// The transaction has already ended, and the request is a retry after a lost response.
     WasEnded,
 }
 
-/// A client ends its transaction.
+/// Handles a client's request to end its transaction.
 pub(super) fn end(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<End, NoTransition> {
     if request.client_version < EPOCH_BUMP_LEVEL {
         end_of_version_1(current, request, now_ms)
@@ -172,7 +174,8 @@ fn end_of_version_1(current: &Transaction, request: &EndTxn, now_ms: i64) -> Res
     }
 }
 
-/// With an epoch for each transaction a retry is told from the next transaction's end by its epoch.
+/// In version 2 every transaction has its own epoch, which distinguishes a retry from the end of the next
+/// transaction.
 fn end_of_version_2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<End, NoTransition> {
     let EndTxn { producer, ending, client_version, fresh, .. } = *request;
     refuse_while_prepared(current)?;
@@ -180,7 +183,7 @@ fn end_of_version_2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Res
     let is_retry_over_overflow = current.previous_producer_id == producer.id
         && producer.epoch == PRODUCER_EPOCH_LAST
         && now.epoch == ProducerEpoch(0);
-    // Where the epoch was not bumped by an end, who has the one before was fenced by another producer.
+    // If the epoch was not bumped by EndTxn, a client with the previous epoch was fenced by another producer.
     let is_retry_over_bump =
         current.client_version >= EPOCH_BUMP_LEVEL && Some(now.epoch.0) == producer.epoch.0.checked_add(1);
     if now.id != producer.id && !is_retry_over_overflow {
@@ -199,7 +202,7 @@ fn end_of_version_2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Res
             Ok(End::Prepared(prepare(current, ending, client_version, fresh, now_ms)?))
         }
         state if is_retry && state.completed() == Some(ending) => Ok(End::WasEnded),
-        // A client that does not know whether anything of its transaction arrived aborts it.
+        // A client aborts if it does not know whether any part of its transaction reached the coordinator.
         _ if !is_retry && ending == Ending::Abort => {
             let mut next = prepare(current, ending, client_version, fresh, now_ms)?;
             next.start_ms = now_ms;
@@ -209,8 +212,8 @@ fn end_of_version_2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Res
     }
 }
 
-/// The coordinator itself aborts: after a timeout, or because another producer begins. The old
-/// producer is fenced by the epoch.
+/// Aborts the transaction on the coordinator's initiative, after a timeout or because another producer is
+/// starting. The epoch bump fences the old producer.
 pub(super) fn fence(
     current: &Transaction,
     level: i16,
@@ -247,7 +250,7 @@ fn prepare(
     })
 }
 
-/// Every partition has its marker.
+/// Completes the transaction after every partition has received its marker.
 pub(super) fn complete(current: &Transaction, ending: Ending, now_ms: i64) -> Transaction {
     let has_successor = current.client_version >= EPOCH_BUMP_LEVEL && current.next_producer_id != NO_ID;
     Transaction {
@@ -267,7 +270,7 @@ fn changed(current: &Transaction) -> Transaction {
     Transaction { previous_producer_id: current.producer.id, ..current.clone() }
 }
 
-/// One more, and never beyond the last one there is.
+/// Returns the producer with its epoch incremented, saturating at the maximum.
 fn bumped(producer: Producer) -> Producer {
     Producer { id: producer.id, epoch: ProducerEpoch(producer.epoch.0.saturating_add(1)) }
 }

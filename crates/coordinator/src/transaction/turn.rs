@@ -1,8 +1,8 @@
-//! One request's turn with one transactional id: the transition, its record, its answer, and what
-//! follows for those who waited.
+//! Handles one call for one transactional id: performs the transition, writes its record, replies, and
+//! resumes any waiting requests.
 //!
-//! Records are applied only when the turn is over, so a turn goes on with the transaction that it wrote
-//! last. What it deliberately does not decide: which transitions there are ([`super::transition`]).
+//! Records are only applied after the call returns, so the context tracks the transaction that it wrote last.
+//! The transitions themselves are defined in [`super::transition`].
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::contract::ReplyKey;
 pub(super) struct Turn<'a> {
     cx: &'a TransactionCtx<'a>,
     id: &'a Arc<str>,
-    /// As the turn has left it so far.
+    /// The transaction, including the changes made so far in this call.
     current: Option<Cow<'a, Transaction>>,
-    /// Where the record lies that was the last one when the turn began.
+    /// The offset of the id's latest record when the call started.
     at: Offset,
     soft: &'a mut Soft,
     out: &'a mut TransactionOutcome,
@@ -104,7 +104,7 @@ impl<'a> Turn<'a> {
             }
             Initialization::AbortFirst => {
                 self.fence(request.fresh)?;
-                // Without partitions it is over already.
+                // A transaction without partitions has already completed.
                 match self.current.as_deref().and_then(|current| current.state.prepared()) {
                     Some(_) => Err(NoTransition::NotYet),
                     None => self.init(request),
@@ -120,12 +120,12 @@ impl<'a> Turn<'a> {
         Ok(())
     }
 
-    /// Those that are not in the transaction.
+    /// Returns the partitions that are not in the transaction.
     fn verify(&self, producer: Producer, partitions: &Partitions) -> Result<Partitions, NoTransition> {
         let current = self.known()?;
         transition::check_producer(current, producer)?;
         if current.state.prepared().is_some() {
-            // Who writes outside its transaction does not get better by waiting.
+            // Fail immediately, because waiting would not make a write outside the transaction valid.
             return Err(ErrorCode::ConcurrentTransactions.into());
         }
         let mut missing = Partitions::default();
@@ -153,11 +153,12 @@ impl<'a> Turn<'a> {
                 successor
             }
         };
-        // Before the second version a client keeps what it has, and is told nothing.
+        // Before transaction version 2, the client keeps its epoch and the reply carries no producer.
         Ok(if bumps { successor } else { Producer::default() })
     }
 
-    /// Aborts what has run too long, as far as an epoch, or `fresh`, is there for it.
+    /// Aborts the transaction if it has timed out. If the epoch is exhausted and `new_producer_id` is `None`,
+    /// requests a producer id instead.
     pub(super) fn abort_timed_out(&mut self, fresh: Option<ProducerId>) {
         let Some(current) = self.current.as_deref().filter(|current| current.is_timed_out(self.cx)) else {
             return;
@@ -187,7 +188,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Asks for the markers of a prepared transaction; without partitions it is complete.
+    /// Requests the markers for a prepared transaction, or completes it if it has no partitions.
     pub(super) fn go_on_to_markers(&mut self) {
         let Some(markers) = self.markers() else { return };
         match markers.partitions.is_empty() {
@@ -233,7 +234,7 @@ impl<'a> Turn<'a> {
 
     fn write(&mut self, next: Transaction) {
         let record = TransactionRecord::new(self.id.clone(), Some(next), level(self.cx));
-        // As it is remembered, which may be less than what was decided.
+        // Continue with the transaction as stored, since the record version may have dropped some fields.
         self.current = record.transaction.clone().map(Cow::Owned);
         self.out.write(record);
     }

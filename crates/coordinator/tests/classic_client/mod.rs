@@ -1,4 +1,4 @@
-//! What a client of the classic protocol sends, in few words.
+//! Helpers that send the requests of a classic protocol client.
 
 use bytes::Bytes;
 use klamm_coordinator::contract::ReplyKey;
@@ -25,13 +25,14 @@ pub fn text(text: &str) -> WireStr {
     WireStr::from(text.to_owned())
 }
 
-/// What a consumer of these topics tells the others.
+/// Returns the encoded subscription of a consumer of these topics.
 pub fn subscription(topics: &[&str]) -> Bytes {
     let topics = topics.iter().map(|topic| text(topic)).collect();
     encode_versioned(&ConsumerProtocolSubscription { topics, ..Default::default() }, 1).unwrap()
 }
 
-/// A consumer of topic `t` that can `range`; group `g`, no member id yet.
+/// Returns a join request for group `g` without a member id, subscribed to topic `t` with the `range`
+/// assignor.
 pub fn consumer() -> JoinGroupRequest {
     JoinGroupRequest {
         group_id: text("g"),
@@ -51,12 +52,12 @@ pub fn protocols(listed: &[(&str, Bytes)]) -> Vec<JoinGroupRequestProtocol> {
     listed.iter().map(protocol).collect()
 }
 
-/// The same consumer, with its id.
+/// Returns the same request as [`consumer`], with a member id.
 pub fn member(id: &str) -> JoinGroupRequest {
     JoinGroupRequest { member_id: text(id), ..consumer() }
 }
 
-/// A new process of a static consumer.
+/// Returns the join request of a newly started static member.
 pub fn instance(instance_id: &str) -> JoinGroupRequest {
     JoinGroupRequest { group_instance_id: Some(text(instance_id)), ..consumer() }
 }
@@ -70,7 +71,7 @@ impl World {
         self.ask(GroupCommand::JoinGroup { request, version, client: client(client_id) })
     }
 
-    /// Asks for a member id.
+    /// Obtains a member id from the coordinator.
     pub fn new_id(&mut self, client_id: &str) -> String {
         let key = self.join(client_id, consumer());
         let response = self.joined(key);
@@ -81,11 +82,11 @@ impl World {
     pub fn joined(&mut self, key: ReplyKey) -> JoinGroupResponse {
         match self.take_reply(key) {
             Some(GroupReply::JoinGroup(response)) => response,
-            other => panic!("not joined: {other:?}"),
+            other => panic!("expected a JoinGroup response, got {other:?}"),
         }
     }
 
-    /// What each member gets is said by the leader alone.
+    /// Sends SyncGroup. Only the leader provides assignments.
     pub fn sync(&mut self, id: &str, generation_id: i32, assignments: &[(&str, &'static str)]) -> ReplyKey {
         let assignments = assignments.iter().map(|(id, assignment)| SyncGroupRequestAssignment {
             member_id: text(id),
@@ -105,7 +106,7 @@ impl World {
     pub fn synced(&mut self, key: ReplyKey) -> SyncGroupResponse {
         match self.take_reply(key) {
             Some(GroupReply::SyncGroup(response)) => response,
-            other => panic!("not synced: {other:?}"),
+            other => panic!("expected a SyncGroup response, got {other:?}"),
         }
     }
 
@@ -122,7 +123,7 @@ impl World {
         }
     }
 
-    /// Members by their ids and instance ids.
+    /// Sends LeaveGroup for members given as `(member id, instance id)`.
     pub fn leave(&mut self, members: &[(&str, Option<&str>)]) -> LeaveGroupResponse {
         let members = members.iter().map(|(id, instance_id)| MemberIdentity {
             member_id: text(id),
@@ -137,12 +138,12 @@ impl World {
         }
     }
 
-    /// Commits an offset of `t-0`.
+    /// Commits an offset for `t-0`.
     pub fn commit(&mut self, id: &str, generation: i32, offset: i64) -> ErrorCode {
         self.commit_of(id, generation, (TopicId::default(), 0), offset)
     }
 
-    /// Commits an offset of a partition of `t`, whose id may be left out.
+    /// Commits an offset for a partition of `t`. The topic id may be the default.
     pub fn commit_of(
         &mut self,
         id: &str,
@@ -185,8 +186,8 @@ impl World {
         self.describe().group_state.as_str().to_owned()
     }
 
-    /// A group of consumers that is stable in its first generation; the first one leads. Needs a world without an
-    /// initial delay.
+    /// Creates a consumer group that is stable in its first generation, with the first member as its leader.
+    /// The initial rebalance delay must be disabled.
     pub fn stable(&mut self, client_ids: &[&str]) -> Vec<String> {
         let ids: Vec<String> = client_ids.iter().map(|id| self.new_id(id)).collect();
         let keys: Vec<ReplyKey> =
@@ -194,7 +195,7 @@ impl World {
         self.advance(0);
         let leader =
             ids.iter().zip(keys).find_map(|(id, key)| (self.joined(key).leader == **id).then(|| id.clone()));
-        let leader = leader.expect("somebody leads");
+        let leader = leader.expect("the group has a leader");
         let keys: Vec<ReplyKey> = ids.iter().map(|id| self.sync_as(id, 1, &leader, &ids)).collect();
         for key in keys {
             assert_eq!(self.synced(key).error_code, 0);
@@ -202,7 +203,7 @@ impl World {
         ids
     }
 
-    /// Asks for the assignment; whoever leads gives every member its own id.
+    /// Sends SyncGroup. If `id` is the leader, it gives every member its own member id as the assignment.
     pub fn sync_as(&mut self, id: &str, generation_id: i32, leader: &str, members: &[String]) -> ReplyKey {
         let all: &[String] = if id == leader { members } else { &[] };
         let assignments = all.iter().map(|id| SyncGroupRequestAssignment {
@@ -219,7 +220,7 @@ impl World {
     }
 }
 
-/// A world whose groups do not wait for more first members.
+/// Returns a world with the initial rebalance delay disabled.
 pub fn prompt_world() -> World {
     World::with_configs(&[("group.initial.rebalance.delay.ms", "0")])
 }
