@@ -1,12 +1,14 @@
-//! Estimates the memory that answering a request takes, before the request is decoded.
+//! Estimates the memory needed to handle a request, before the request is decoded.
 //!
-//! A response usually has one entry for each array element of its request, and an entry may repeat the names above it: the
-//! error of a partition names its topic. So a request of a few KiB can ask for gigabytes. The estimate follows the message's
-//! schema and charges for exactly that, so it covers every API and version without knowing any of them.
+//! A response usually has one entry for each array element of its request, and an entry may repeat the names
+//! of the structures that enclose it. For example, a partition's error message names its topic. A request of
+//! a few KiB can therefore produce a response of gigabytes. The estimate follows the message's schema and
+//! charges for this amplification, so it covers every API and version without code for each one.
 //!
-//! It does not cover what a response reports of the server's own state, such as all partitions of a topic.
+//! The estimate does not cover the server state that a response reports, such as all partitions of a topic.
 //!
-//! **Invariants:** nothing is allocated; every request that [`Decoder`] accepts has an estimate or exceeds the limit.
+//! **Invariants:** the estimator allocates nothing. Every request that [`Decoder`] accepts either has an
+//! estimate or exceeds the limit.
 
 use bytes::Bytes;
 
@@ -17,15 +19,17 @@ use crate::wire::{DecodeError, Decoder, Source, Structure, Value, WireStr};
 
 /// The charge for one array element: its decoded form, its entry in the response, and an error message of ordinary length.
 pub const ITEM_COST_BYTES: usize = 512;
-/// A created topic is answered with all its configuration values.
+/// The response for a created topic includes all of the topic's configuration values.
 const CREATED_TOPIC_COST_BYTES: usize = 8 * 1024;
 /// A string is copied into a command, into a message and into the encoded response.
 const STRING_COPIES: usize = 3;
 
-/// The estimate in bytes for the request whose body is the rest of `body`. The request's own bytes are not included.
+/// Returns the estimate in bytes for the request whose body is the unread part of `body`. The estimate does
+/// not include the request's own bytes.
 ///
 /// # Errors
-/// [`DecodeError::BudgetExceeded`] as soon as the estimate passes `bytes_max`; other errors if the body is malformed.
+/// Returns [`DecodeError::BudgetExceeded`] as soon as the estimate exceeds `bytes_max`, and other errors if
+/// the body is malformed.
 pub fn request_cost(
     api: ApiKey,
     version: i16,
@@ -53,7 +57,7 @@ struct Estimator<'a> {
     bytes_max: usize,
     /// The length of the strings in the structures that enclose the current position.
     names_bytes: usize,
-    /// Added for each element of the first array.
+    /// An extra charge for each element of the first array.
     surcharge_bytes: usize,
 }
 
@@ -73,7 +77,7 @@ impl<'a> Estimator<'a> {
     }
 
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        Ok(self.take(N)?.try_into().expect("N bytes were taken"))
+        Ok(self.take(N)?.try_into().expect("`take` returns exactly N bytes"))
     }
 
     fn uvarint(&mut self) -> Result<usize, DecodeError> {
@@ -88,7 +92,7 @@ impl<'a> Estimator<'a> {
         Err(DecodeError::InvalidVarint)
     }
 
-    /// The length of an array or a byte string. Null counts as empty.
+    /// Reads the length of an array or a byte string. Null counts as empty.
     fn length(&mut self, flexible: bool) -> Result<usize, DecodeError> {
         match flexible {
             true => Ok(self.uvarint()?.saturating_sub(1)),

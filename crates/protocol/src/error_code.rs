@@ -1,14 +1,14 @@
-//! Kafka's error codes, all of 4.4.0.
+//! All error codes of Kafka 4.4.0.
 //!
-//! What a code means to a client is Kafka's own documentation. Which error of ours
-//! becomes which code is decided in one match per API, not here.
+//! Kafka's documentation describes what each code means to a client. This module does not map Klamm's errors
+//! to codes; each API does that in a single `match`.
 
 macro_rules! error_codes {
     ($($(#[$attribute:meta])* $variant:ident = $code:literal, $name:literal;)*) => {
-        /// An error code of a response.
+        /// An error code in a response.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i16)]
-        #[allow(missing_docs)] // the names are Kafka's and say it
+        #[allow(missing_docs)] // The variants use Kafka's names, which are self-explanatory.
         pub enum ErrorCode {
             $(
                 $(#[$attribute])*
@@ -17,10 +17,10 @@ macro_rules! error_codes {
         }
 
         impl ErrorCode {
-            /// Every code, in the order of their numbers.
+            /// All error codes, in numeric order.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// The code with that number.
+            /// Returns the error code with the given number, if there is one.
             #[must_use]
             pub const fn from_code(code: i16) -> Option<Self> {
                 match code {
@@ -29,7 +29,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// Kafka's name, as its tools and logs show it.
+            /// Returns Kafka's name for the code, as shown by its tools and logs.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -183,13 +183,14 @@ error_codes! {
 }
 
 impl ErrorCode {
-    /// That of an answer; a number that is none of these stands for an error all the same.
+    /// Converts the error code field of a response. An unknown number is still an error and becomes
+    /// `UnknownServerError`.
     #[must_use]
     pub fn of(code: i16) -> Self {
         Self::from_code(code).unwrap_or(Self::UnknownServerError)
     }
 
-    /// The error of an answer, if it has one.
+    /// Converts the error code field of a response to a `Result`, which is `Ok` only for `NONE`.
     pub fn check(code: i16) -> Result<(), Self> {
         match Self::of(code) {
             Self::None => Ok(()),
@@ -197,13 +198,14 @@ impl ErrorCode {
         }
     }
 
-    /// The number on the wire.
+    /// Returns the number that is sent on the wire.
     #[must_use]
     pub const fn code(self) -> i16 {
         self as i16
     }
 
-    /// PRODUCER_FENCED as INVALID_PRODUCER_EPOCH, for clients that know no better (KIP-588).
+    /// Replaces `PRODUCER_FENCED` with `INVALID_PRODUCER_EPOCH` if `is_old_client` is true, because clients
+    /// that predate KIP-588 do not know the former.
     #[must_use]
     pub const fn or_before_fencing(self, is_before: bool) -> Self {
         match self {
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_codes_are_without_a_gap() {
+    fn codes_are_contiguous() {
         let first = ErrorCode::ALL[0].code();
         assert_eq!(first, -1);
         for (error, code) in ErrorCode::ALL.iter().zip(first..) {
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_kafkas() {
+    fn names_match_kafka() {
         assert_eq!(ErrorCode::None.to_string(), "NONE");
         assert_eq!(ErrorCode::OffsetOutOfRange.name(), "OFFSET_OUT_OF_RANGE");
         assert_eq!(ErrorCode::default(), ErrorCode::None);

@@ -1,9 +1,8 @@
-//! Kafka's wire protocol: ids, time types, error codes, messages, record batches; and the properties format that
-//! brokers and clients are set up in.
+//! Kafka's wire protocol: ids, time types, error codes, messages and record batches. The crate also parses
+//! the Java properties format, which configures brokers and clients.
 //!
-//! Bytes stay bytes: decoding slices the buffer it was given, and records are
-//! never copied on their way through. What this crate deliberately does not do:
-//! I/O, clocks, threads.
+//! Decoding slices the input buffer, so records are never copied as they pass through. The crate deliberately
+//! does no I/O, reads no clocks and starts no threads.
 
 pub mod api_key;
 pub mod cost;

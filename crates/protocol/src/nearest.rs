@@ -1,8 +1,10 @@
-//! The known key that somebody probably meant.
+//! Suggests the known key that a mistyped name was probably meant to be.
 
-/// The closest of `known` to `name`, if it is close enough to be a slip: edits of letters, and swapped neighbours.
+/// Returns the key in `known` that is closest to `name`, if it is close enough for `name` to be a typo. An
+/// edit is an inserted, deleted or replaced character, or a swap of two adjacent characters.
 pub fn nearest_key<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // Longer keys are mistyped in more places; past a quarter it is another key.
+    // Longer keys can contain more typos, but a name that differs in more than a quarter of its characters is
+    // a different key.
     let most = (name.len() / 4).clamp(1, 6);
     known
         .map(|key| (distance(name.as_bytes(), key.as_bytes(), most), key))
@@ -11,7 +13,8 @@ pub fn nearest_key<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Opti
         .map(|(_, key)| key)
 }
 
-/// The optimal string alignment distance; anything above `most` may come out as `most + 1`.
+/// Returns the optimal string alignment distance. Any distance above `distance_max` may be reported as
+/// `distance_max + 1`.
 fn distance(a: &[u8], b: &[u8], most: usize) -> usize {
     if a.len().abs_diff(b.len()) > most {
         return most + 1;
@@ -37,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_what_was_meant() {
+    fn suggests_the_nearest_key_for_a_typo() {
         let known = ["auto.create.topics.enable", "listeners", "log.dir", "node.id", "num.partitions"];
         let nearest = |name: &str| nearest_key(name, known.into_iter());
         assert_eq!(nearest("log.dir "), Some("log.dir"));

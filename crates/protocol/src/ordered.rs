@@ -36,7 +36,7 @@ pub trait TryCollectOrdered<T, E>: Iterator<Item = Result<T, E>> + Sized {
 
 impl<T, E, I: Iterator<Item = Result<T, E>>> TryCollectOrdered<T, E> for I {}
 
-/// A map with one entry or a set with one item. Converting an array would compile a sort, too.
+/// Creates a map with one entry or a set with one item. Converting from an array would also compile a sort.
 pub fn singleton<C: Default + Extend<T>, T>(item: T) -> C {
     std::iter::once(item).collect_ordered()
 }
@@ -51,7 +51,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_result_equals_that_of_collect(pairs: Vec<(u8, u16)>) {
+        fn result_matches_collect(pairs: Vec<(u8, u16)>) {
             let expected: BTreeMap<u8, u16> = pairs.iter().copied().collect();
             prop_assert_eq!(expected, pairs.iter().copied().collect_ordered());
 

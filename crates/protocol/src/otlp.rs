@@ -1,29 +1,31 @@
-//! OpenTelemetry's `MetricsData`, as clients push it (KIP-714): the numbers of its gauges and sums.
+//! Reads the gauge and sum values from OpenTelemetry's `MetricsData`, which clients push to the broker
+//! (KIP-714).
 //!
-//! Deliberately absent: attributes, and histograms, which no Kafka client sends.
+//! The parser deliberately ignores attributes. It also ignores histograms, which no Kafka client sends.
 //!
-//! **Invariant:** nothing is allocated, and the depth is fixed.
+//! **Invariant:** parsing allocates nothing, and its nesting depth is fixed.
 
 /// One data point.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Point<'a> {
-    /// Of its metric, such as `org.apache.kafka.producer.record.send.total`.
+    /// The name of the point's metric, such as `org.apache.kafka.producer.record.send.total`.
     pub name: &'a str,
-    /// It counts what has happened since the last push; else it says how things stand.
+    /// True if the value is the change since the last push, and false if it is the current value.
     pub is_delta: bool,
-    /// Finite.
+    /// The value, which is always finite.
     pub value: f64,
 }
 
-/// Bytes that are no such message.
+/// The error for bytes that are not a valid `MetricsData` message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no OTLP metrics")]
+#[error("malformed OTLP metrics")]
 pub struct Malformed;
 
-/// Gives each point to `take`, in order.
+/// Calls `visit` with each data point, in order.
 ///
 /// # Errors
-/// [`Malformed`]; points before the fault were given.
+/// Returns [`Malformed`] if `data` is invalid. `visit` has already been called for the points before the
+/// invalid bytes.
 pub fn read<'a>(data: &'a [u8], mut take: impl FnMut(Point<'a>)) -> Result<(), Malformed> {
     const RESOURCE_METRICS: u64 = 1;
     const SCOPE_METRICS: u64 = 2;
@@ -51,7 +53,8 @@ fn read_metric<'a>(metric: &'a [u8], take: &mut impl FnMut(Point<'a>)) -> Result
     })
 }
 
-/// Java reports the average of nothing as NaN.
+/// Returns the value of a data point, or `None` if it has no finite value. Java reports the average of no
+/// samples as NaN.
 fn number(point: &[u8]) -> Result<Option<f64>, Malformed> {
     const AS_DOUBLE: u64 = 4;
     const AS_INT: u64 = 6;
@@ -72,7 +75,7 @@ enum Field<'a> {
     Fixed32,
 }
 
-/// The messages or texts under one field number.
+/// Calls `visit` with each nested message or string that has the given field number.
 fn each<'a>(
     message: &'a [u8],
     wanted: u64,
@@ -120,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gauges_and_sums_are_read_in_any_order_of_fields_and_no_cut_passes() {
+    fn gauges_and_sums_are_read_in_any_field_order_and_truncated_input_is_rejected() {
         let under = |number: u8, parts: &[&[u8]]| {
             [&[number << 3 | 2, parts.concat().len() as u8], &parts.concat()[..]].concat()
         };
@@ -130,7 +133,8 @@ mod tests {
             2,
             &[&under(7, &[&under(1, &[&[0x31], &7_i64.to_le_bytes()]), &[0x10, 1]]), &under(1, &[b"s"])],
         );
-        let (data, mut points) = (under(1, &[&under(2, &[&gauge, &sum])]), Vec::new());
+        let data = under(1, &[&under(2, &[&gauge, &sum])]);
+        let mut points = Vec::new();
         read(&data, |point| points.push((point.name, point.is_delta, point.value))).unwrap();
         assert_eq!(points, [("g", false, 1.5), ("s", true, 7.0)]);
         assert!((1..data.len()).all(|end| read(&data[..end], drop).is_err()));

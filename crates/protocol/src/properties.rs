@@ -1,13 +1,16 @@
-//! Java's properties format, with the line each entry stands on.
+//! A parser for Java's properties format that records the line number of each entry.
 //!
-//! Reads what `java.util.Properties` reads: `=`, `:` or blanks between key and value, `#` and `!` comments, backslash
-//! continuation and escapes, `\uXXXX`. Blanks at the end of a value stay, as in Java. Text is what editors make of it:
-//! UTF-8, else Latin-1, as Java has it; UTF-16 by its mark.
+//! It accepts what `java.util.Properties` accepts: `=`, `:` or whitespace between key and value, `#` and `!`
+//! comments, backslash continuations and escapes, and `\uXXXX`. Trailing whitespace in a value is kept, as in
+//! Java.
+//!
+//! Files may use any encoding that editors commonly save. They are decoded as UTF-8, with Latin-1 as the
+//! fallback as in Java, or as UTF-16 if they start with its byte order mark.
 
 /// One entry of a properties file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Property {
-    /// The line where the entry starts, from 1.
+    /// The line on which the entry starts, counted from 1.
     pub line: usize,
     /// The key, unescaped.
     pub key: String,
@@ -15,15 +18,16 @@ pub struct Property {
     pub value: String,
 }
 
-/// A `\u` that four hexadecimal digits do not follow.
+/// The error for a `\u` that is not followed by four hexadecimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: \\u must be followed by four hexadecimal digits")]
 pub struct MalformedEscape {
-    /// The line where the entry starts, from 1.
+    /// The line on which the entry starts, counted from 1.
     pub line: usize,
 }
 
-/// The text of a file as people save it: by its byte order mark, else as UTF-8, else as Latin-1, which any bytes are.
+/// Decodes the contents of a text file. A byte order mark selects the encoding. Otherwise the bytes are
+/// decoded as UTF-8 or, if that fails, as Latin-1, which accepts any bytes.
 #[must_use]
 pub fn decode_text(bytes: &[u8]) -> String {
     let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -41,7 +45,7 @@ pub fn decode_text(bytes: &[u8]) -> String {
     }
 }
 
-/// The entries of a properties text, in order; a key may come twice.
+/// Parses the entries of a properties file, in order. A key may appear more than once.
 pub fn parse_properties(text: &str) -> Result<Vec<Property>, MalformedEscape> {
     let mut properties = Vec::new();
     let mut lines = natural_lines(text).enumerate();
@@ -54,7 +58,7 @@ pub fn parse_properties(text: &str) -> Result<Vec<Property>, MalformedEscape> {
         let mut logical = first.to_owned();
         while ends_in_continuation(&logical) {
             logical.pop();
-            // Nothing but a backslash continues nothing: the next line may be a comment.
+            // A line that holds only a backslash does not continue, so the next line may be a comment.
             if logical.is_empty() {
                 break;
             }
@@ -73,7 +77,7 @@ pub fn parse_properties(text: &str) -> Result<Vec<Property>, MalformedEscape> {
 
 const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
 
-/// Lines end in LF, CR or both.
+/// Splits `text` into lines that end in LF, CR or CRLF.
 fn natural_lines(text: &str) -> impl Iterator<Item = &str> {
     let mut rest = Some(text);
     std::iter::from_fn(move || {
@@ -105,7 +109,8 @@ fn split(line: &str) -> (&str, &str) {
     (key, rest.trim_start_matches(BLANKS))
 }
 
-/// `None` where a `\u` is malformed. Surrogates that pair up make one character; others become U+FFFD.
+/// Resolves escapes, or returns `None` if a `\u` escape is malformed. A surrogate pair becomes one character,
+/// and an unpaired surrogate becomes U+FFFD.
 fn unescape(text: &str) -> Option<String> {
     let mut units: Vec<u16> = Vec::with_capacity(text.len());
     let mut chars = text.chars();
@@ -141,12 +146,12 @@ mod tests {
     use super::*;
 
     fn pairs(text: &str) -> Vec<(usize, String, String)> {
-        let properties = parse_properties(text).expect("well-formed");
+        let properties = parse_properties(text).expect("the text should be well-formed");
         properties.into_iter().map(|property| (property.line, property.key, property.value)).collect()
     }
 
     fn pair(text: &str) -> (String, String) {
-        let (_, key, value) = pairs(text).into_iter().next().expect("an entry");
+        let (_, key, value) = pairs(text).into_iter().next().expect("the text should have an entry");
         (key, value)
     }
 
@@ -164,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_it_was_saved() {
+    fn files_are_decoded_in_the_encoding_they_were_saved_in() {
         let text = "# Gerät\nlog.dirs=/dätä\n";
         let utf_16 = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
             mark.into_iter().chain(text.encode_utf16().flat_map(bytes)).collect()
@@ -193,7 +198,7 @@ mod tests {
         assert_eq!(parse_properties("x=1\ny=\\u12g4"), Err(MalformedEscape { line: 2 }));
     }
 
-    /// Escapes everything that could mean something, so that any text survives.
+    /// Escapes every character that could have a special meaning, so that any text round-trips.
     fn escape(text: &str) -> String {
         let special = |c: char| !c.is_alphanumeric() && c.is_ascii() && !c.is_ascii_control();
         text.chars()
@@ -220,7 +225,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_comes_back(entries in proptest::collection::vec((".+", any::<String>()), 0..8)) {
+        fn escaped_entries_round_trip(entries in proptest::collection::vec((".+", any::<String>()), 0..8)) {
             let mut text = String::new();
             for (key, value) in &entries {
                 text.push_str(&format!("{}={}\n", escape(key), escape(value)));

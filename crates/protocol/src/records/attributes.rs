@@ -5,20 +5,21 @@ use super::codec::Codec;
 /// What a record's timestamp means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum TimestampType {
-    /// The producer's time, one per record.
+    /// Each record has its own timestamp, set by the producer.
     #[default]
     CreateTime,
-    /// The broker's time at the append, one per batch: its max timestamp.
+    /// All records have the broker's time at the append, which is stored as the batch's max timestamp.
     LogAppendTime,
 }
 
-/// A codec number that no codec has.
+/// The error for a compression type number that does not belong to any codec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("compression type {0} does not exist")]
+#[error("unknown compression type {0}")]
 pub struct UnknownCodec(pub u8);
 
-/// Attributes of a batch: bits 0-2 codec, 3 timestamp type, 4 transactional, 5 control,
-/// 6 delete horizon. The other bits are unused and kept as they came.
+/// The attributes of a batch. Bits 0-2 are the codec, bit 3 is the timestamp type, bit 4 the transactional
+/// flag, bit 5 the control flag and bit 6 the delete horizon flag. The other bits are unused and are
+/// preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Attributes(pub i16);
 
@@ -29,64 +30,65 @@ impl Attributes {
     const CONTROL: i16 = 0x20;
     const DELETE_HORIZON: i16 = 0x40;
 
-    /// How the records are compressed.
+    /// Returns the codec that compresses the records.
     ///
     /// # Errors
-    /// [`UnknownCodec`] for the numbers 5, 6 and 7.
+    /// Returns [`UnknownCodec`] for the numbers 5, 6 and 7.
     pub fn compression(self) -> Result<Codec, UnknownCodec> {
         let id = (self.0 & Self::CODEC) as u8;
         Codec::from_id(id).ok_or(UnknownCodec(id))
     }
 
-    /// What the records' timestamps mean.
+    /// Returns the type of the records' timestamps.
     #[must_use]
     pub fn timestamp_type(self) -> TimestampType {
         if self.has(Self::LOG_APPEND_TIME) { TimestampType::LogAppendTime } else { TimestampType::CreateTime }
     }
 
-    /// True for a batch that belongs to a transaction (KIP-98).
+    /// Returns true if the batch belongs to a transaction (KIP-98).
     #[must_use]
     pub fn is_transactional(self) -> bool {
         self.has(Self::TRANSACTIONAL)
     }
 
-    /// True for a batch of control records: transaction markers and the quorum's own.
+    /// Returns true if the batch holds control records, which are transaction markers or the Raft quorum's
+    /// own records.
     #[must_use]
     pub fn is_control(self) -> bool {
         self.has(Self::CONTROL)
     }
 
-    /// True where the base timestamp holds a delete horizon instead (KIP-534).
+    /// Returns true if the base timestamp field holds a delete horizon (KIP-534).
     #[must_use]
     pub fn has_delete_horizon(self) -> bool {
         self.has(Self::DELETE_HORIZON)
     }
 
-    /// With the codec replaced.
+    /// Returns the attributes with the codec replaced.
     #[must_use]
     pub fn with_compression(self, codec: Codec) -> Self {
         Self(self.0 & !Self::CODEC | i16::from(codec.id()))
     }
 
-    /// With the timestamp type replaced.
+    /// Returns the attributes with the timestamp type replaced.
     #[must_use]
     pub fn with_timestamp_type(self, timestamp_type: TimestampType) -> Self {
         self.with(Self::LOG_APPEND_TIME, timestamp_type == TimestampType::LogAppendTime)
     }
 
-    /// With the transactional bit set or cleared.
+    /// Returns the attributes with the transactional bit set or cleared.
     #[must_use]
     pub fn with_transactional(self, on: bool) -> Self {
         self.with(Self::TRANSACTIONAL, on)
     }
 
-    /// With the control bit set or cleared.
+    /// Returns the attributes with the control bit set or cleared.
     #[must_use]
     pub fn with_control(self, on: bool) -> Self {
         self.with(Self::CONTROL, on)
     }
 
-    /// With the delete horizon bit set or cleared.
+    /// Returns the attributes with the delete horizon bit set or cleared.
     #[must_use]
     pub fn with_delete_horizon(self, on: bool) -> Self {
         self.with(Self::DELETE_HORIZON, on)
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bit_is_its_own() {
+    fn attribute_bits_are_independent() {
         let all = Attributes::default()
             .with_compression(Codec::Zstd)
             .with_timestamp_type(TimestampType::LogAppendTime)

@@ -1,6 +1,7 @@
-//! Builds a batch from records: for coordinators, markers, the cleaner, clients and tests.
+//! Builds a batch from records. Coordinators, transaction markers, the log cleaner, clients and tests use it.
 //!
-//! Its input is ours, so sizes past the format's limits are assertions, not errors.
+//! The input comes from Klamm itself, so a size beyond the format's limits causes a panic instead of an
+//! error.
 
 use bytes::Bytes;
 
@@ -11,7 +12,7 @@ use super::scratch::Scratch;
 use super::varint;
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
-/// A header of a record: key and nullable value.
+/// A record header, which is a key and a nullable value.
 pub type HeaderRef<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// Collects records and writes them as one batch of magic 2.
@@ -34,7 +35,7 @@ pub struct BatchBuilder {
     next_offset_delta: i32,
     log_append_time: Option<i64>,
     last_offset_delta: Option<i32>,
-    /// The header's place, then the records, not yet compressed.
+    /// Space reserved for the batch header, followed by the uncompressed records.
     buffer: Vec<u8>,
 }
 
@@ -45,7 +46,7 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch at offset 0: uncompressed, CreateTime, no producer.
+    /// Creates an empty, uncompressed batch at offset 0, with `CreateTime` timestamps and no producer.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -74,35 +75,36 @@ impl BatchBuilder {
         }
     }
 
-    /// Offset of the first record.
+    /// Sets the offset of the first record.
     #[must_use]
     pub fn base_offset(mut self, offset: Offset) -> Self {
         self.header.base_offset = offset;
         self
     }
 
-    /// Epoch of the leader that writes it.
+    /// Sets the epoch of the leader that writes the batch.
     #[must_use]
     pub fn leader_epoch(mut self, epoch: LeaderEpoch) -> Self {
         self.header.leader_epoch = epoch;
         self
     }
 
-    /// Compresses the records at the codec's own default level.
+    /// Sets the compression codec. Unless a level is set, the codec's default level applies.
     #[must_use]
     pub fn codec(mut self, codec: Codec) -> Self {
         self.codec = codec;
         self
     }
 
-    /// The level for [`BatchBuilder::codec`], as Kafka's `compression.<codec>.level` counts it.
+    /// Sets the compression level for [`BatchBuilder::codec`], on the scale of Kafka's
+    /// `compression.<codec>.level`.
     #[must_use]
     pub fn level(mut self, level: i32) -> Self {
         self.level = Some(level);
         self
     }
 
-    /// An idempotent producer's id, epoch and the first record's sequence number (KIP-98).
+    /// Sets an idempotent producer's id and epoch, and the sequence number of the first record (KIP-98).
     #[must_use]
     pub fn producer(mut self, id: ProducerId, epoch: ProducerEpoch, base_sequence: i32) -> Self {
         self.header.producer_id = id;
@@ -118,14 +120,14 @@ impl BatchBuilder {
         self
     }
 
-    /// Marks the batch as one of control records.
+    /// Marks the batch as a control batch.
     #[must_use]
     pub fn control(mut self) -> Self {
         self.header.attributes = self.header.attributes.with_control(true);
         self
     }
 
-    /// LogAppendTime: readers see `append_time_ms` for every record.
+    /// Selects `LogAppendTime`, so that readers see `append_time_ms` as the timestamp of every record.
     #[must_use]
     pub fn log_append_time(mut self, append_time_ms: i64) -> Self {
         self.header.attributes = self.header.attributes.with_timestamp_type(TimestampType::LogAppendTime);
@@ -133,24 +135,26 @@ impl BatchBuilder {
         self
     }
 
-    /// Stores a delete horizon in the base timestamp (KIP-534). Before the first record.
+    /// Stores a delete horizon in the base timestamp (KIP-534). This must be called before the first record
+    /// is added.
     #[must_use]
     pub fn delete_horizon(mut self, horizon_ms: i64) -> Self {
-        assert!(self.is_empty(), "timestamps already count from another base");
+        assert!(self.is_empty(), "the delete horizon must be set before the first record is added");
         self.header.attributes = self.header.attributes.with_delete_horizon(true);
         self.header.base_timestamp = horizon_ms;
         self.has_base_timestamp = true;
         self
     }
 
-    /// Keeps the offsets up to `base offset + delta` in the batch, records or not, as the cleaner must.
+    /// Makes the batch cover the offsets up to `base offset + delta`, whether or not they have records. The
+    /// log cleaner needs this.
     #[must_use]
     pub fn last_offset_delta(mut self, delta: i32) -> Self {
         self.last_offset_delta = Some(delta);
         self
     }
 
-    /// Adds a record behind the last one.
+    /// Adds a record at the offset after the last one.
     pub fn push(
         &mut self,
         timestamp: i64,
@@ -161,7 +165,7 @@ impl BatchBuilder {
         self.push_at(self.next_offset_delta, timestamp, key, value, headers);
     }
 
-    /// Adds a record at an offset counted from the base offset; offsets may leave gaps.
+    /// Adds a record at an offset relative to the base offset. Offsets may have gaps.
     pub fn push_at(
         &mut self,
         offset_delta: i32,
@@ -182,25 +186,25 @@ impl BatchBuilder {
         self.next_offset_delta = offset_delta + 1;
     }
 
-    /// Records so far.
+    /// Returns the number of records added so far.
     #[must_use]
     pub fn record_count(&self) -> usize {
         self.header.record_count as usize
     }
 
-    /// True before the first record.
+    /// Returns true if no record has been added.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.header.record_count == 0
     }
 
-    /// Bytes the batch would take uncompressed.
+    /// Returns the uncompressed size of the batch in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Bytes that one more record would add, a few too many at most.
+    /// Returns a close upper bound on the number of bytes that one more record would add.
     #[must_use]
     pub fn record_bytes_max(key: Option<&[u8]>, value: Option<&[u8]>, headers: &[HeaderRef<'_>]) -> usize {
         let nullable = |field: Option<&[u8]>| 5 + field.map_or(0, <[u8]>::len);
@@ -208,20 +212,23 @@ impl BatchBuilder {
         5 + 1 + varint::VARINT_BYTES_MAX + 5 + nullable(key) + nullable(value) + 5 + headers
     }
 
-    /// The whole batch.
+    /// Returns the encoded batch.
     #[must_use]
     pub fn build(self) -> Bytes {
         self.build_with(&mut Scratch::new())
     }
 
-    /// The whole batch; compresses through the contexts of `scratch`.
+    /// Returns the encoded batch, reusing the compression contexts in `scratch`.
     #[must_use]
     pub fn build_with(mut self, scratch: &mut Scratch) -> Bytes {
         if let Some(append_time_ms) = self.log_append_time {
             self.header.max_timestamp = append_time_ms;
         }
         if let Some(delta) = self.last_offset_delta {
-            assert!(delta >= self.header.last_offset_delta, "a record lies behind the last offset");
+            assert!(
+                delta >= self.header.last_offset_delta,
+                "a record's offset exceeds the batch's last offset"
+            );
             self.header.last_offset_delta = delta;
         }
         if self.codec == Codec::None || self.is_empty() {
@@ -233,7 +240,8 @@ impl BatchBuilder {
         seal(self.header.attributes.with_compression(self.codec), self.header, out)
     }
 
-    /// The marker that ends a transaction in a partition (KIP-98): a control batch of one record.
+    /// Creates the marker that ends a transaction in a partition (KIP-98), which is a control batch with one
+    /// record.
     #[must_use]
     pub fn end_transaction_marker(
         is_commit: bool,
@@ -243,7 +251,8 @@ impl BatchBuilder {
         timestamp: i64,
     ) -> Self {
         let mut builder = Self::new().producer(id, epoch, NO_SEQUENCE).transactional().control();
-        // Key: version 0, type 0 abort or 1 commit. Value: version 0, the coordinator's epoch.
+        // The key is version 0 and the marker type (0 for abort, 1 for commit). The value is version 0 and
+        // the coordinator epoch.
         let key = [0, 0, 0, u8::from(is_commit)];
         let mut value = [0; 6];
         value[2..].copy_from_slice(&coordinator_epoch.to_be_bytes());
@@ -252,17 +261,19 @@ impl BatchBuilder {
     }
 }
 
-/// Writes the header in front of the records in `batch`, with size and CRC.
+/// Writes the header, including the size and CRC, into the space reserved before the records in `batch`.
 pub(super) fn seal(attributes: Attributes, header: BatchHeader, mut batch: Vec<u8>) -> Bytes {
-    let batch_bytes = i32::try_from(batch.len()).expect("a batch of ours is below 2 GiB") as u32;
+    let batch_bytes =
+        i32::try_from(batch.len()).expect("a batch that Klamm builds is smaller than 2 GiB") as u32;
     let mut header = BatchHeader { attributes, batch_bytes, ..header };
-    let (head, body) = batch.split_first_chunk_mut().expect("the header's place was left free");
+    let (head, body) = batch.split_first_chunk_mut().expect("the buffer starts with space for the header");
     header.crc = header.crc_of(body);
     header.write_to(head);
     Bytes::from(batch)
 }
 
-/// Appends one record to those of a batch, for a producer, which has buffers and headers of its own.
+/// Appends one encoded record to `out`. This is for producers, which manage their own buffers and batch
+/// headers.
 pub fn write_record(
     out: &mut Vec<u8>,
     timestamp_delta: i64,
@@ -294,7 +305,7 @@ pub fn write_record(
 }
 
 fn length(len: usize) -> i32 {
-    i32::try_from(len).expect("a record of ours is below 2 GiB")
+    i32::try_from(len).expect("a record that Klamm builds is smaller than 2 GiB")
 }
 
 fn nullable_size(field: Option<&[u8]>) -> usize {
@@ -317,7 +328,7 @@ mod tests {
     use crate::records::{RecordIter, check_crc};
 
     #[test]
-    fn the_cleaner_can_keep_offsets_without_records() {
+    fn an_empty_batch_can_cover_an_offset_range() {
         let batch = BatchBuilder::new().base_offset(Offset(5)).last_offset_delta(3).build();
         let header = BatchHeader::parse(&batch).unwrap();
         assert_eq!((header.last_offset(), header.record_count), (Offset(8), 0));
@@ -326,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delete_horizon_keeps_the_records_times() {
+    fn a_delete_horizon_preserves_record_timestamps() {
         let mut builder = BatchBuilder::new().delete_horizon(1_000);
         builder.push_at(2, 400, Some(b"k"), None, &[]);
         let batch = builder.build();
@@ -338,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_is_a_control_batch_of_its_producer() {
+    fn a_transaction_marker_is_a_control_batch_with_the_producer_id() {
         let batch =
             BatchBuilder::end_transaction_marker(true, 7, ProducerId(9), ProducerEpoch(1), 50).build();
         let header = BatchHeader::parse(&batch).unwrap();
@@ -350,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn under_log_append_time_all_records_have_the_batchs_time() {
+    fn with_log_append_time_all_records_have_the_batch_timestamp() {
         let mut builder = BatchBuilder::new().log_append_time(99);
         builder.push(5, None, Some(b"a"), &[]);
         builder.push(6, None, Some(b"b"), &[]);

@@ -1,11 +1,13 @@
-//! Record batches, magic 2: headers, records, compression, and the checks of a produce.
+//! Record batches with magic 2: headers, records, compression and produce validation.
 //!
-//! Batches stay the bytes they came as: parsing slices, validation reads in place, and
-//! only what Kafka's leader must change is rebuilt. Deliberately absent: converting the
-//! formats before Kafka 0.11 (magic 0 and 1), which [`scan_batches`] only tells apart.
+//! Batches keep the bytes that they arrived in. Parsing slices the input, validation reads it in place, and a
+//! batch is rebuilt only where a Kafka leader must change it. The module deliberately does not convert the
+//! formats that predate Kafka 0.11 (magic 0 and 1); [`scan_batches`] only recognizes them.
 //!
-//! Invariants: no bytes of a peer or a disk panic here or size an allocation; decompression
-//! stops at the caller's cap; a batch that [`validate_produce`] returns decodes everywhere.
+//! Invariants:
+//! - Bytes from the network or the disk never cause a panic and never size an allocation.
+//! - Decompression stops at the caller's limit.
+//! - Every reader can decode a batch that [`validate_produce`] returns.
 
 mod attributes;
 mod builder;

@@ -1,8 +1,8 @@
-//! The five codecs: capped streaming decompression, and compression by level.
+//! Streaming decompression with a size limit, and compression at a given level, for the five codecs.
 //!
-//! A decompressor appends to a window in pieces of tens of kilobytes, so memory follows
-//! what is read, not what a stream claims. Every container is checked to its end: bytes
-//! behind it are an error, checksums of the container are verified where it has them.
+//! A decompressor appends to a window in chunks of tens of kilobytes, so memory use depends on the data
+//! actually read and not on the size that a stream declares. Every container is checked to its end. Trailing
+//! bytes are an error, and checksums are verified if the container has them.
 
 mod gzip;
 mod hint;
@@ -19,15 +19,15 @@ use bytes::Bytes;
 pub use self::hint::decompressed_bytes_hint;
 use super::scratch::{Scratch, Window};
 
-/// How the records of a batch are compressed; the numbers are those of the attributes.
+/// The compression codec of a batch. The discriminants are the numbers used in the batch attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum Codec {
-    /// Not at all.
+    /// No compression.
     #[default]
     None = 0,
     /// Deflate in a gzip member.
     Gzip = 1,
-    /// Snappy, in snappy-java's (xerial's) framing; raw snappy is read too.
+    /// Snappy in the snappy-java (xerial) framing. Raw snappy is also accepted when reading.
     Snappy = 2,
     /// LZ4 frames with independent blocks.
     Lz4 = 3,
@@ -36,22 +36,22 @@ pub enum Codec {
 }
 
 impl Codec {
-    /// All codecs, in the order of their numbers.
+    /// All codecs, in numeric order.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
-    /// The number in the attributes.
+    /// Returns the codec's number in the batch attributes.
     #[must_use]
     pub fn id(self) -> u8 {
         self as u8
     }
 
-    /// The codec of a number in the attributes.
+    /// Returns the codec for a number from the batch attributes.
     #[must_use]
     pub fn from_id(id: u8) -> Option<Self> {
         Self::ALL.get(usize::from(id)).copied()
     }
 
-    /// The name in configurations: `none`, `gzip`, `snappy`, `lz4`, `zstd`.
+    /// Returns the name used in configuration: `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -63,13 +63,13 @@ impl Codec {
         }
     }
 
-    /// Whether this build has the codec. LZ4 and zstd are cargo features.
+    /// Returns whether this build includes the codec. LZ4 and zstd are Cargo features.
     #[must_use]
     pub fn is_available(self) -> bool {
         (self != Self::Lz4 || cfg!(feature = "lz4")) && (self != Self::Zstd || cfg!(feature = "zstd"))
     }
 
-    /// The level Kafka uses when none is configured (KIP-390); 0 for codecs without levels.
+    /// Returns the level that Kafka uses when none is configured (KIP-390), or 0 for codecs without levels.
     #[must_use]
     pub fn level_default(self) -> i32 {
         match self {
@@ -81,31 +81,32 @@ impl Codec {
     }
 }
 
-/// Why compressed bytes could not be read.
+/// An error from decompressing a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// More comes out than the caller allows.
-    #[error("more than {bytes_max} bytes come out")]
+    /// The decompressed data exceeds the caller's limit.
+    #[error("the decompressed data exceeds {bytes_max} bytes")]
     TooLarge {
-        /// The caller's cap.
+        /// The caller's limit.
         bytes_max: usize,
     },
     /// The compressed bytes end too early.
-    #[error("the {0} stream is cut")]
+    #[error("the {0} stream is truncated")]
     Truncated(&'static str),
-    /// The compressed bytes are not what the codec writes.
-    #[error("no valid {0} stream: {1}")]
+    /// The compressed bytes are not valid for the codec.
+    #[error("invalid {0} stream: {1}")]
     Corrupt(&'static str, &'static str),
-    /// The build leaves the codec out.
-    #[error("the batch is compressed with {0}, and this build leaves out the `{0}` feature")]
+    /// This build does not include the codec.
+    #[error("the batch is compressed with {0}, but this build does not include the `{0}` feature")]
     Unavailable(&'static str),
 }
 
-/// The uncompressed form of `payload`, the bytes behind a batch's header: a slice where
-/// the codec is `None`, else at most `bytes_max` new bytes.
+/// Decompresses `payload`, the bytes after a batch's header. For [`Codec::None`] the result shares the input
+/// buffer. Otherwise it is a new buffer of at most `bytes_max` bytes.
 ///
 /// # Errors
-/// [`CodecError`]; memory stays within `bytes_max` and one block of the codec.
+/// Returns a [`CodecError`] if the payload is invalid or too large. Memory use stays within `bytes_max` plus
+/// one block of the codec.
 pub fn decompress(
     codec: Codec,
     payload: &Bytes,
@@ -121,7 +122,7 @@ pub fn decompress(
     result
 }
 
-/// Leaves all of `payload`, decompressed, in the scratch window.
+/// Decompresses all of `payload` into the scratch window.
 pub(super) fn decompress_into_window(
     codec: Codec,
     payload: &[u8],
@@ -134,11 +135,11 @@ pub(super) fn decompress_into_window(
     Ok(())
 }
 
-/// Appends the compressed form of `payload` to `out`. `level` is counted as Kafka's
-/// `compression.<codec>.level` and clamped to what the codec has.
+/// Appends the compressed form of `payload` to `out`. `level` uses the scale of Kafka's
+/// `compression.<codec>.level` and is clamped to the codec's range.
 ///
 /// # Panics
-/// If the codec is not [available](Codec::is_available).
+/// Panics if the codec is not [available](Codec::is_available).
 pub fn compress(codec: Codec, level: i32, payload: &[u8], out: &mut Vec<u8>, scratch: &mut Scratch) {
     match codec {
         Codec::None => out.extend_from_slice(payload),
@@ -149,11 +150,11 @@ pub fn compress(codec: Codec, level: i32, payload: &[u8], out: &mut Vec<u8>, scr
         #[cfg(feature = "zstd")]
         Codec::Zstd => zstd::compress(level, payload, out, &mut scratch.contexts.zstd_compress),
         #[cfg(not(all(feature = "lz4", feature = "zstd")))]
-        absent => panic!("this build has no {} codec", absent.name()),
+        absent => panic!("this build does not include the {} codec", absent.name()),
     }
 }
 
-/// What codecs keep from batch to batch; each is made at its first use.
+/// Codec state that is reused across batches. Each context is created on first use.
 #[derive(Default)]
 pub(super) struct Contexts {
     inflate: Option<flate2::Decompress>,
@@ -172,7 +173,7 @@ impl Contexts {
     }
 }
 
-/// A compressed payload being read, with the cap on what comes out.
+/// A streaming decompressor for one payload, with a limit on its output.
 pub(super) struct Stream<'a> {
     kind: Kind<'a>,
     bytes_out: u64,
@@ -209,7 +210,7 @@ impl<'a> Stream<'a> {
         Ok(Self { kind, bytes_out: 0, bytes_max })
     }
 
-    /// Appends the next piece to `window`; false at the end of a complete stream.
+    /// Appends the next decompressed chunk to `window`. Returns false at the end of a complete stream.
     pub(super) fn fill(&mut self, window: &mut Window) -> Result<bool, CodecError> {
         let room = self.bytes_max - self.bytes_out as usize;
         let filled = match &mut self.kind {
@@ -230,7 +231,7 @@ impl<'a> Stream<'a> {
         Ok(filled > 0)
     }
 
-    /// Bytes that have come out so far.
+    /// Returns the number of bytes decompressed so far.
     pub(super) fn bytes_out(&self) -> u64 {
         self.bytes_out
     }
