@@ -1,9 +1,11 @@
-//! What lies behind the last batch that can be believed.
+//! Classifies the bytes that follow the last valid batch in a segment.
 //!
-//! A torn write leaves a prefix of batches, prefilled room leaves its mark and zeros; both may be cut.
-//! A valid batch behind an invalid one is neither: that is corruption, and somebody may
-//! want the bytes. The search tries every byte, because a broken length hides where the
-//! next batch begins; a false find only keeps a tail that could have been cut.
+//! A torn write leaves a prefix of its batches, and prefilled space leaves an end mark followed by zeros.
+//! Both can be truncated safely. A valid batch after an invalid one indicates corruption instead, and an
+//! operator may need those bytes.
+//!
+//! The search tries every byte position, because a corrupt length field hides the start of the next batch. A
+//! false positive only saves a tail that could have been discarded.
 
 use std::io;
 use std::path::Path;
@@ -16,22 +18,22 @@ use crate::prefill::END_MARK;
 use crate::segment::{Entry, is_intact};
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// Offsets of batches behind the fault lie within so many of what was expected there.
+/// The maximum distance from the expected offset at which a batch after the fault is considered valid.
 const OFFSETS_AHEAD_MAX: i64 = 1 << 31;
 
-/// What lies behind the last batch that can be believed.
+/// The classification of the bytes after the last valid batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Room that was filled beforehand.
+    /// Prefilled space.
     Zeros,
-    /// A write that broke off.
+    /// An incomplete write.
     NothingValid,
-    /// Corruption.
+    /// Corruption: a valid batch follows the invalid bytes.
     ValidBehind,
 }
 
-/// Looks through the bytes from `position` to `len`, where a batch with an offset of at
-/// least `expected` should begin but does not.
+/// Classifies the bytes from `position` to `len`. A batch with an offset of at least `expected` should start
+/// at `position`, but does not.
 pub fn examine(file: &dyn ReadAt, position: u64, len: u64, expected: Offset) -> io::Result<Kind> {
     let (is_zero, found) = look_through(file, position, len, expected)?;
     Ok(match found {
@@ -41,7 +43,7 @@ pub fn examine(file: &dyn ReadAt, position: u64, len: u64, expected: Offset) -> 
     })
 }
 
-/// True if there is nothing but room that was filled beforehand from `position` to `len`.
+/// Returns whether the bytes from `position` to `len` are all prefilled space.
 pub(crate) fn is_room(file: &dyn ReadAt, position: u64, len: u64) -> io::Result<bool> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut at = position;
@@ -56,13 +58,14 @@ pub(crate) fn is_room(file: &dyn ReadAt, position: u64, len: u64) -> io::Result<
     Ok(true)
 }
 
-/// Zeros, where the room begins with its mark or without: earlier releases wrote none.
+/// Returns whether `bytes` are all zeros, ignoring an end mark at the start of the prefilled space. The mark
+/// is optional because older releases did not write it.
 pub(crate) fn is_blank(bytes: &[u8], is_beginning: bool) -> bool {
     let marked = bytes.strip_prefix(&END_MARK).filter(|_| is_beginning);
     marked.unwrap_or(bytes).iter().all(|byte| *byte == 0)
 }
 
-/// The first valid batch behind `position`, with an offset of at least `expected`.
+/// Returns the first valid batch after `position` whose offset is at least `expected`.
 pub(crate) fn next_valid(
     file: &dyn ReadAt,
     position: u64,
@@ -72,7 +75,7 @@ pub(crate) fn next_valid(
     Ok(look_through(file, position, len, expected)?.1)
 }
 
-/// Whether all up to the valid batch that was found is zero, and that batch.
+/// Searches for a valid batch. Returns whether all bytes scanned were blank, and the batch if there is one.
 fn look_through(
     file: &dyn ReadAt,
     position: u64,
@@ -91,7 +94,7 @@ fn look_through(
         is_zero &= is_blank(bytes, at == position);
         if !is_zero {
             for start in 0..bytes.len().min(CHUNK_BYTES) {
-                // The bad batch itself begins at `position`.
+                // Skip `position` itself, where the invalid batch starts.
                 if at + start as u64 > position
                     && begins_batch(&bytes[start..])
                     && let Some(entry) = valid_at(file, at + start as u64, len, expected)?
@@ -105,7 +108,7 @@ fn look_through(
     Ok((is_zero, None))
 }
 
-/// Copies the bytes from `position` to `len` into a file of their own, durably.
+/// Durably copies the bytes from `position` to `len` into a new file.
 pub(crate) fn copy(disk: &dyn Disk, file: &dyn ReadAt, position: u64, len: u64, to: &Path) -> io::Result<()> {
     let target = disk.open(to, OpenMode::CreateNew)?;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -122,8 +125,8 @@ pub(crate) fn copy(disk: &dyn Disk, file: &dyn ReadAt, position: u64, len: u64, 
     target.sync_all()
 }
 
-/// A cheap look that nearly all positions fail: magic 2, and offset and length that begin
-/// with zeros as those of every batch below 2^48 offsets and 16 MiB^2 do.
+/// A cheap filter that rejects almost all positions. It requires magic 2, a base offset below 2^48 and a
+/// non-negative length.
 fn begins_batch(bytes: &[u8]) -> bool {
     bytes.len() >= BATCH_HEADER_BYTES
         && bytes[16] == 2
@@ -132,7 +135,7 @@ fn begins_batch(bytes: &[u8]) -> bool {
         && bytes[8] & 0x80 == 0
 }
 
-/// The batch that begins at a position, if one does.
+/// Returns the valid batch that starts at `position`, if there is one.
 pub(crate) fn valid_at(
     file: &dyn ReadAt,
     position: u64,

@@ -1,6 +1,6 @@
-//! What a log wants done now and then beside appends: files closed, a cheap recovery prepared.
+//! Periodic maintenance of a log: closing idle files and preparing for a fast recovery.
 //!
-//! Deliberately absent: when; klamm-storage's tasks know.
+//! The tasks in `klamm-storage` decide when this runs.
 
 use klamm_protocol::ids::Offset;
 
@@ -9,13 +9,15 @@ use crate::files::remove_if_there;
 use crate::log::Log;
 use crate::producer::snapshot_path;
 
-/// How much may be appended before the producers are written down again: recovery walks so much
-/// by its headers, in about a millisecond.
+/// The number of bytes that may be appended before another producer snapshot is taken. Recovery scans the
+/// headers of this much data in about a millisecond.
 const SNAPSHOT_BYTES: u64 = 4 << 20;
 
 impl Log {
-    /// Closes the files that nobody used since the last call. A segment with bytes that are
-    /// not durable keeps its file: a later descriptor may not see that its write-back failed.
+    /// Closes the files that have not been used since the last call.
+    ///
+    /// A segment with unflushed data stays open, because a descriptor opened later might not report a failed
+    /// write-back.
     pub fn close_idle_files(&self) {
         let (limits, segments) = self.view.load();
         let is_durable = limits.flushed.offset == limits.end.offset && !self.is_poisoned();
@@ -24,12 +26,15 @@ impl Log {
         }
     }
 
-    /// Lets a recovery that begins at the flushed end find its way there: writes the index entries
-    /// up to the end, and the producers where the last snapshot lies far behind. Call it before
-    /// the flush whose target becomes the recovery point; costs nothing where nothing was appended.
+    /// Prepares the log so that recovery can start at the flushed end.
+    ///
+    /// Writes the index entries up to the log end, and takes a producer snapshot if much has been appended
+    /// since the last one. Call this before the flush whose target becomes the recovery point. It costs
+    /// nothing if nothing was appended.
     ///
     /// # Errors
-    /// [`LogError`] if the disk refuses. The log is none the worse, its recovery is.
+    /// Returns a [`LogError`] if a disk operation fails. The log remains usable, but its recovery takes
+    /// longer.
     pub fn prepare_recovery_point(&mut self) -> Result<(), LogError> {
         self.refuse_if_poisoned()?;
         if self.active.has_many_unwritten(1) {
@@ -43,14 +48,14 @@ impl Log {
         let previous = self.last_snapshot;
         self.take_snapshot(end.offset, false)?;
         self.snapshot_position = (end.segment_base, end.position);
-        // Of use only at a segment's base, once there is a newer one.
+        // Once there is a newer snapshot, an older one is useful only at a segment's base offset.
         if previous != self.last_snapshot && !self.is_segment_base(previous) {
             remove_if_there(&*self.disk, &snapshot_path(&self.dir, previous))?;
         }
         Ok(())
     }
 
-    /// Where in the active segment the last snapshot was taken.
+    /// Returns the position in the active segment at which the last snapshot was taken.
     fn last_snapshot_position(&self) -> u64 {
         let (base, position) = self.snapshot_position;
         if base == self.active.shape.base_offset { u64::from(position) } else { 0 }

@@ -1,7 +1,8 @@
-//! What a log is asked and told about transactions before their first batch comes (KIP-890).
+//! Verification of a transaction before its first batch is appended (KIP-890).
 //!
-//! Begin, ask the coordinator, confirm or refuse, append: each step in the log's turn. What it
-//! deliberately does not do: ask; who appends knows where the coordinator is.
+//! The sequence is: begin the verification, query the transaction coordinator, confirm or reject the
+//! verification, and append. Each step on the log runs with exclusive access to it. The caller sends the
+//! request to the coordinator, because the log does not know where the coordinator is.
 
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::time::WallMs;
@@ -11,17 +12,18 @@ use crate::log::Log;
 use crate::producer::{ProducerEntry, TransactionClaim, Verification, VerificationTicket};
 
 impl Log {
-    /// Whether the coordinator must be asked before a batch is appended: `None` if the batch goes on with a
-    /// transaction that is open.
+    /// Starts a verification and returns its ticket if the coordinator must be queried before the batch is
+    /// appended. Returns `None` if the batch continues an open transaction.
     ///
     /// # Errors
-    /// [`AppendError::InvalidProducerEpoch`] for a producer that was replaced.
+    /// Returns [`AppendError::InvalidProducerEpoch`] if the producer has been fenced.
     pub fn begin_verification(
         &mut self,
         claim: &TransactionClaim,
         now: WallMs,
     ) -> Result<Option<VerificationTicket>, AppendError> {
-        let (id, epoch) = (claim.producer_id, claim.producer_epoch);
+        let id = claim.producer_id;
+        let epoch = claim.producer_epoch;
         let known = self.producers.get(id);
         known.map_or(Ok(()), |entry| refuse_stale(entry, id, epoch))?;
         if known.is_some_and(|entry| entry.has_open_transaction(epoch)) {
@@ -30,28 +32,32 @@ impl Log {
         Ok(Some(self.verifications.begin(claim, now.0)))
     }
 
-    /// The coordinator knows the transaction: its first batch may come, unless a marker came first.
+    /// Records that the coordinator confirmed the transaction. Its first batch can then be appended, unless a
+    /// marker arrives first.
     pub fn confirm_verification(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
         self.verifications.confirm(id, epoch, ticket);
     }
 
-    /// The coordinator knows of no such transaction. Not for an answer that may be another one soon: until
-    /// then no later batch may overtake this one.
+    /// Records that the coordinator does not know the transaction.
+    ///
+    /// Do not call this for a retriable response, because later batches must not overtake this one until the
+    /// result is final.
     pub fn refuse_verification(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
         self.verifications.refuse(id, epoch, ticket);
     }
 
-    /// What an append of a coordinator's records in a producer's transaction would be told now.
+    /// Checks whether a coordinator could currently append records in this producer's transaction.
     ///
     /// # Errors
-    /// [`AppendError::InvalidProducerEpoch`], [`AppendError::InvalidTxnState`].
+    /// Returns [`AppendError::InvalidProducerEpoch`] or [`AppendError::InvalidTxnState`] if the append would
+    /// be rejected.
     pub fn check_transaction(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<(), AppendError> {
         let unknown = ProducerEntry::default();
         let entry = self.producers.get(id).unwrap_or(&unknown);
         self.check_begun(entry, id, epoch, self.verifications.get(id, epoch))
     }
 
-    /// A batch of a transaction goes on with one that is open, or begins one that the coordinator knows.
+    /// Checks that a transactional batch either continues an open transaction or starts a verified one.
     pub(crate) fn check_begun(
         &self,
         entry: &ProducerEntry,

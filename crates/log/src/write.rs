@@ -1,10 +1,12 @@
-//! Doing an append that was planned: one vectored write for all batches of a segment.
+//! Performs a planned append, with one vectored write for all batches that go to the same segment.
 //!
-//! Order: write, indexes, producer state, end. On a failed write nothing is published and
-//! the tail is cut back; if that fails too, the log refuses to go on. A group that rolls
-//! in its middle is one write on each side; what the first side placed stays placed. Zeros
-//! that make later flushes quicker ([`crate::prefill`]) are no part of it: that they are
-//! missing fails nothing.
+//! The order is: write the batches, update the indexes, update the producer state, and publish the log end.
+//! If the write fails, nothing is published and the file is truncated to its previous size. If that also
+//! fails, the log is poisoned.
+//!
+//! A group of batches with a roll in the middle needs one write on each side of the roll, and the first write
+//! stays in effect if the second fails. Prefilling with zeros to speed up later flushes (see
+//! [`crate::prefill`]) is a separate write, and its failure does not fail the append.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use crate::prefill::{END_MARK, Prefill};
 use crate::segment::{AbortedTransaction, Entry};
 
 impl Log {
-    /// Appends what was planned. One answer for each batch, in order.
+    /// Performs the append described by `plan`, and returns one result per batch, in order.
     pub fn write(&mut self, plan: Plan) -> Vec<Result<BatchPlaced, AppendError>> {
         if plan.version != self.version || plan.end != self.view.limits().end.offset {
             let stale = || Err(AppendError::StalePlan(self.name.clone()));
@@ -46,7 +48,7 @@ impl Log {
             .map(|step| match (step, &failure) {
                 (Step::Append(batch), Some(error)) if batch.placed.base_offset >= end => Err(error.clone()),
                 (Step::Append(batch), _) => Ok(batch.placed),
-                // A duplicate of a batch of this group that did not make it.
+                // This is a duplicate of a batch in the same group whose write failed.
                 (Step::Done(Ok(placed)), Some(error)) if placed.base_offset >= end => Err(error.clone()),
                 (Step::Done(result), _) => result,
             })
@@ -62,7 +64,8 @@ impl Log {
         self.note_epochs(run)?;
         let segment = &self.active.segment;
         if run.iter().any(|batch| batch.marker.is_some_and(|marker| !marker.is_commit)) {
-            // Read before anything is in the log that the list must have.
+            // Load the transaction index first, so that a read error cannot occur after the abort marker is
+            // written.
             segment
                 .transactions
                 .entries()
@@ -87,7 +90,9 @@ impl Log {
                     self.view.note_cut();
                 }
                 Err(repair) => {
-                    self.poison(format!("a failed write ({error}) whose tail could not be cut ({repair})"));
+                    self.poison(format!(
+                        "a failed write ({error}) whose partial data could not be truncated ({repair})"
+                    ));
                 }
             }
             return Err(LogError::io("append to", file.path())(error));
@@ -97,7 +102,8 @@ impl Log {
         Ok(())
     }
 
-    /// Zeros behind batches that end at `size`, where they make later flushes quicker. The next flush carries them.
+    /// Prefills the file with zeros after the batches that end at `size`, if that speeds up later flushes.
+    /// The next flush includes the zeros.
     fn make_room(&mut self, file: &dyn DiskFile, size: u32) {
         if !self.config.is_prefilled {
             return;
@@ -117,14 +123,14 @@ impl Log {
             slices.push(IoSlice::new(&ZEROS[..len]));
             left -= len;
         }
-        // The batches are in the file. A disk without room for the zeros may have some for the
-        // next batch; one that fails will say so there.
+        // Ignore errors, because the batches are already written. A disk without space for the zeros may
+        // still have space for the next batch, and a failing disk will fail that write too.
         if write_all_vectored_at(file, &mut slices, u64::from(size)).is_ok() {
             self.active.prefill.is_made();
         }
     }
 
-    /// An epoch's first batch: the checkpoint knows it before the log has it.
+    /// Records new leader epochs in the checkpoint before their first batches are written to the log.
     fn note_epochs(&mut self, run: &[&PlannedBatch]) -> Result<(), LogError> {
         let latest = self.epochs.latest().map_or(-1, |entry| entry.leader_epoch.0);
         let mut is_changed = self.has_unstored_epochs;

@@ -1,4 +1,5 @@
-//! A transaction index that is damaged or lost: no reader of committed records sees what was aborted.
+//! Tests that a damaged or missing transaction index never exposes aborted records to `read_committed`
+//! readers.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
@@ -10,13 +11,14 @@ fn config() -> LogConfig {
     LogConfig { segment_bytes: 700, index_interval_bytes: 100, ..small_config() }
 }
 
-/// Transactions of two producers, one of which spans segments, and where the segments begin.
+/// Creates a log with the transactions of two producers, some of which span segments. Returns the disk and
+/// the segments' base offsets.
 fn filled() -> (MemoryDisk, Vec<i64>) {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     let mut sequences = [0; 2];
     for n in 0..40i64 {
-        // The second one ends seldom: its transactions span segments.
+        // The second producer rarely ends its transactions, so they span segments.
         let producer = usize::from(n % 3 == 0);
         let id = ProducerId(1 + producer as i64);
         let ends = if producer == 1 { n % 15 == 12 } else { n % 4 == 1 };
@@ -40,10 +42,11 @@ fn filled() -> (MemoryDisk, Vec<i64>) {
 
 type Damage = fn(&mut Vec<u8>);
 
-/// Producer, first offset and marker's offset, as a reader from `from` is told.
+/// The aborted transactions returned for one read, each as producer ID, first offset and marker offset.
 type Listed = Vec<(i64, i64, i64)>;
 
-/// What readers of a small region at each offset are told, and how many lists had to be made anew.
+/// Returns the aborted transactions for a small read at each offset, and the number of indexes that had to be
+/// rebuilt.
 fn listed(log: &Log) -> (Vec<Listed>, usize) {
     let view = log.view();
     let end = view.limits().end;
@@ -70,7 +73,7 @@ fn open(disk: &MemoryDisk, was_clean: bool, point: i64) -> Log {
 }
 
 #[test]
-fn a_damaged_or_lost_index_hides_no_abort() {
+fn damaged_or_missing_index_hides_no_aborted_transaction() {
     let (origin, bases) = filled();
     let end = 40;
     let (right, repaired) = listed(&open(&origin.fork(), true, end));
@@ -78,8 +81,8 @@ fn a_damaged_or_lost_index_hides_no_abort() {
     assert!(right.iter().any(|told| !told.is_empty()), "{right:?}");
     let damages: [(&str, Damage); 5] = [
         ("empty", Vec::clear),
-        ("cut", |bytes| bytes.truncate(bytes.len().saturating_sub(20))),
-        ("cut by an entry", |bytes| bytes.truncate(bytes.len().saturating_sub(34))),
+        ("truncated", |bytes| bytes.truncate(bytes.len().saturating_sub(20))),
+        ("truncated by one entry", |bytes| bytes.truncate(bytes.len().saturating_sub(34))),
         ("garbage", |bytes| bytes.fill(0xa5)),
         ("zeros", |bytes| bytes.fill(0)),
     ];
@@ -92,7 +95,7 @@ fn a_damaged_or_lost_index_hides_no_abort() {
         for (what, damage) in
             damages.iter().map(|(what, damage)| (*what, Some(*damage))).chain([("lost", None)])
         {
-            // A clean stop, and a kill with everything below the recovery point.
+            // Test a clean shutdown, and a kill with all data below the recovery point.
             for was_clean in [true, false] {
                 let disk = origin.fork();
                 match damage {
@@ -104,7 +107,7 @@ fn a_damaged_or_lost_index_hides_no_abort() {
                 let (told, repaired) = listed(&log);
                 assert_eq!(told, right, "{what} {}", path.display());
                 assert_eq!(repaired, 1, "{what} {}", path.display());
-                // It is written down with the next stop.
+                // The next shutdown persists the rebuilt index.
                 log.close().unwrap();
                 let (told, repaired) = listed(&open(&disk, true, end));
                 assert_eq!((told, repaired), (right.clone(), 0), "{what} {}", path.display());
@@ -115,7 +118,7 @@ fn a_damaged_or_lost_index_hides_no_abort() {
 }
 
 #[test]
-fn all_of_them_lost_with_all_snapshots() {
+fn aborted_transactions_are_rebuilt_when_all_indexes_and_snapshots_are_missing() {
     let (disk, bases) = filled();
     let (right, _) = listed(&open(&disk.fork(), true, 40));
     for base in bases {

@@ -1,4 +1,4 @@
-//! Appending, reading and reopening on both disks: what a user of the crate sees first.
+//! Basic tests of appending, reading and reopening, on both the in-memory disk and the real disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ fn exercise(disk: Arc<dyn Disk>, dir: &Path) {
         let view = log.view();
         let limits = view.limits();
         assert_eq!(limits.end.offset, Offset(60));
-        assert!(view.load().1.len() > 2, "segments roll");
+        assert!(view.load().1.len() > 2, "the log should have rolled several segments");
         for from in 0..60 {
             let region = view.read(Offset(from), limits.high_watermark, 1, true).unwrap().unwrap();
             let bytes = region.read().unwrap();
@@ -81,7 +81,7 @@ fn exercise(disk: Arc<dyn Disk>, dir: &Path) {
 }
 
 #[test]
-fn on_memory() {
+fn append_read_and_reopen_on_memory_disk() {
     exercise(Arc::new(MemoryDisk::new()), Path::new("/logs/t-0"));
 }
 

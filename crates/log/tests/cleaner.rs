@@ -1,5 +1,6 @@
-//! A cleaning leaves what the plain rules leave: the last record of each key, tombstones and
-//! markers until their horizon, living producers' last sequences, nothing aborted.
+//! Tests that compaction retains the same records as a simple model of Kafka's rules: the latest record for
+//! each key, tombstones and markers until their delete horizon, the last sequence of each active producer,
+//! and no aborted records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ fn key(n: u8) -> Vec<u8> {
     vec![b'k', n]
 }
 
-/// One appended batch, and what the model must know of it.
+/// An appended batch and the model's information about it.
 #[derive(Clone, Debug)]
 struct Appended {
     header: BatchHeader,
@@ -32,7 +33,7 @@ struct Appended {
     marker_is_commit: Option<bool>,
 }
 
-/// The log, and the list of everything that was appended.
+/// The log under test and a model of everything that was appended to it.
 struct World {
     disk: MemoryDisk,
     log: Option<Log>,
@@ -40,9 +41,10 @@ struct World {
     sequences: BTreeMap<i64, i32>,
     open: BTreeSet<i64>,
     checkpoint: Option<i64>,
-    /// Set when a batch with a tombstone, or a marker without records, was first cleaned.
+    /// Delete horizons by base offset. One is set when a batch with a tombstone, or the marker of an empty
+    /// transaction, is first cleaned.
     horizons: BTreeMap<i64, i64>,
-    /// Offsets that a cleaning of the model has taken.
+    /// The offsets that the model's compaction has removed.
     gone: BTreeSet<i64>,
     gone_batches: BTreeSet<i64>,
     now_ms: i64,
@@ -113,7 +115,7 @@ impl World {
                     let sequence = self.sequences.entry(id).or_default();
                     builder = builder.producer(ProducerId(id), ProducerEpoch(0), *sequence);
                     *sequence += records.len() as i32;
-                    // Within a transaction there is nothing else.
+                    // A producer with an open transaction can write only transactional batches.
                     if *is_transactional || self.open.contains(&id) {
                         builder = builder.transactional();
                         self.open.insert(id);
@@ -130,7 +132,8 @@ impl World {
                 if !self.open.remove(&id) {
                     return;
                 }
-                let (id, epoch) = (ProducerId(id), ProducerEpoch(0));
+                let id = ProducerId(id);
+                let epoch = ProducerEpoch(0);
                 let marker = BatchBuilder::end_transaction_marker(*is_commit, 0, id, epoch, 1000).build();
                 if !is_commit {
                     let mine = |a: &&mut Appended| a.header.producer_id == id;
@@ -170,10 +173,10 @@ impl World {
         self.checkpoint = Some(end);
     }
 
-    /// Kafka's rules, over the list of what was appended. `end` is how far the map went.
+    /// Applies Kafka's compaction rules to the model. `end` is the offset up to which the key map was built.
     fn clean_model(&mut self, first_dirty: i64, end: i64, first_uncleanable: i64) {
         let segments = self.log.as_ref().unwrap().view().load().1;
-        // Whole segments are filtered, up to the one that the map ended in.
+        // Entire segments are filtered, up to and including the one in which the key map ended.
         let behind = segments.iter().map(|s| s.base_offset().0).find(|base| *base >= end);
         let filtered_below = behind.unwrap_or(first_uncleanable).min(first_uncleanable);
         let mut last: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
@@ -249,7 +252,7 @@ impl World {
         assert_eq!(records.iter().collect::<Vec<_>>(), expected);
         let there: Vec<&Appended> =
             self.appended.iter().filter(|a| !self.gone_batches.contains(&a.header.base_offset.0)).collect();
-        assert_eq!(headers.len(), there.len(), "batches");
+        assert_eq!(headers.len(), there.len(), "batch count");
         for (header, appended) in headers.iter().zip(there) {
             let before = &appended.header;
             assert_eq!(header.base_offset, before.base_offset);
@@ -265,7 +268,7 @@ impl World {
             }
             let is_whole = appended.records.iter().all(|r| !self.gone.contains(&r.offset));
             if is_whole && horizon.is_none() {
-                assert_eq!(header.crc, before.crc, "untouched bytes stay");
+                assert_eq!(header.crc, before.crc, "an unmodified batch should keep its bytes");
             }
         }
         let names = self.disk.list_dir(&dir()).unwrap();
@@ -273,7 +276,7 @@ impl World {
         assert!(!names.iter().any(|entry| is_leftover(&entry.name)), "{names:?}");
     }
 
-    /// Any offset that was ever written leads to the first batch at or behind it.
+    /// Checks that a read at any offset returns the first batch that contains or follows it.
     fn check_lookups(&self) {
         let log = self.log.as_ref().unwrap();
         let view = log.view();
@@ -290,21 +293,21 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     #[test]
-    fn a_cleaning_leaves_what_the_rules_leave(ops in proptest::collection::vec(op(), 1..70)) {
-        let mut world = World::new();
+    fn compaction_matches_the_model(ops in proptest::collection::vec(op(), 1..70)) {
+        let mut fixture = World::new();
         for op in &ops {
-            world.apply(op);
-            world.check();
+            fixture.apply(op);
+            fixture.check();
         }
-        let producers = world.log().producers().clone();
-        world.check_lookups();
-        world.apply(&Op::Reopen);
-        world.check();
-        world.check_lookups();
+        let producers = fixture.log().producers().clone();
+        fixture.check_lookups();
+        fixture.apply(&Op::Reopen);
+        fixture.check();
+        fixture.check_lookups();
         let ids = |state: &klamm_log::ProducerState| {
             state.iter().map(|(id, e)| (id, e.producer_epoch, e.last_sequence())).collect::<Vec<_>>()
         };
-        prop_assert_eq!(ids(world.log().producers()), ids(&producers));
+        prop_assert_eq!(ids(fixture.log().producers()), ids(&producers));
     }
 }
 
@@ -323,11 +326,11 @@ fn filled(disk: &MemoryDisk) -> Log {
 }
 
 #[test]
-fn segments_are_joined_and_readers_of_the_old_ones_go_on() {
+fn segments_are_merged_and_existing_readers_are_unaffected() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     let view = log.view();
-    // Never said again: the first segment keeps it.
+    // This key is never overwritten, so the first segment retains it.
     keyed(&mut log, b"once", Some(b"v"));
     for n in 0..60 {
         keyed(&mut log, &key(n % 7), Some(&[n; 60]));
@@ -336,27 +339,31 @@ fn segments_are_joined_and_readers_of_the_old_ones_go_on() {
     let limits = view.limits();
     let region = view.read(Offset(0), limits.end, 1 << 20, true).unwrap().unwrap();
     let bytes = region.read().unwrap();
-    // A reader's limit from before may lie in a segment that is gone.
+    // A read limit obtained before the cleaning may point into a segment that no longer exists.
     let old = view.position_of(Offset(4)).unwrap();
     assert_eq!(old.segment_base.0, 0);
     let (end, stats) = clean(&mut log, None, settings(5000, 100)).unwrap();
     assert_eq!(end, view.load().1.active().base_offset().0);
     assert_eq!(stats.key_count, 8);
     assert!(stats.written_bytes < stats.read_bytes && stats.kept_records == 8, "{stats:?}");
-    assert_eq!(region.read().unwrap(), bytes, "an open file is still there");
+    assert_eq!(region.read().unwrap(), bytes, "an open file should remain readable");
     assert!(view.read(Offset(0), old, 1 << 20, true).unwrap().unwrap().read().is_ok());
     assert_eq!(committed_view(&log).len(), 8);
-    // Nothing is dirty any more; what was made small is joined when it is cleaned again.
+    // Nothing is dirty. The next cleaning merges the segments that the first one shrank.
     let ratio = range(&log, Some(end), 5000).dirty_ratio();
     assert!(ratio < f64::EPSILON, "{ratio}");
     let (_, stats) = clean(&mut log, Some(end), settings(5000, 100)).unwrap();
     assert_eq!(stats.written_bytes, stats.read_bytes);
-    assert!(view.load().1.len() < before / 2, "of {before} segments {} are left", view.load().1.len());
+    assert!(
+        view.load().1.len() < before / 2,
+        "started with {before} segments, but {} remain",
+        view.load().1.len()
+    );
     assert_eq!(committed_view(&log).len(), 8);
 }
 
 #[test]
-fn a_log_that_changed_meanwhile_is_left_alone() {
+fn swap_is_skipped_if_the_log_changed_during_cleaning() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk);
     let cleanable = range(&log, None, 5000);
@@ -365,7 +372,7 @@ fn a_log_that_changed_meanwhile_is_left_alone() {
         match cleaning.step().unwrap() {
             klamm_log::cleaner::Step::Swap(group) => break group,
             klamm_log::cleaner::Step::Working { .. } => {}
-            _ => panic!("there is a group"),
+            _ => panic!("expected a group of segments to swap"),
         }
     };
     drop(log.advance_log_start(Offset(30)).unwrap());
@@ -377,14 +384,14 @@ fn a_log_that_changed_meanwhile_is_left_alone() {
 }
 
 #[test]
-fn a_cleaning_whose_segments_go_with_their_files_is_abandoned_and_not_a_failure() {
+fn deleting_segments_during_cleaning_invalidates_it_without_an_error() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk);
     log.flush().unwrap();
     let cleanable = range(&log, None, 5000);
     let mut cleaning = log.begin_cleaning(cleanable, settings(5000, 100)).unwrap();
     cleaning.step().unwrap();
-    // Files that nobody uses are closed, and opened by their names again.
+    // Close the idle files, so that they must be reopened by name.
     (0..3).for_each(|_| log.close_idle_files());
     let removal = log.advance_log_start(Offset(30)).unwrap();
     removal.mark(true).unwrap();
@@ -400,7 +407,7 @@ fn a_cleaning_whose_segments_go_with_their_files_is_abandoned_and_not_a_failure(
 }
 
 #[test]
-fn corrupt_bytes_end_a_cleaning_and_are_not_written_again() {
+fn corruption_fails_the_cleaning_without_poisoning_the_log() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk);
     log.flush().unwrap();
@@ -413,12 +420,12 @@ fn corrupt_bytes_end_a_cleaning_and_are_not_written_again() {
 }
 
 #[test]
-fn entries_of_older_formats_stay_as_they_are() {
+fn entries_in_older_formats_are_retained_unchanged() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk);
     log.flush().unwrap();
     drop(log);
-    // Magic 1, offset 0, key "k\0", value "old": in the place of the first batch.
+    // Replace the first batch with a magic 1 entry: offset 0, key "k\0", value "old".
     let mut entry = vec![0; 8];
     let body_bytes = 4 + 1 + 1 + 8 + 4 + 2 + 4 + 3;
     entry.extend(i32::to_be_bytes(body_bytes));
@@ -442,15 +449,16 @@ fn entries_of_older_formats_stay_as_they_are() {
     let (mut log, _) = Log::open(open_with(&disk, config())).unwrap();
     clean(&mut log, None, settings(5000, 100)).unwrap();
     let bytes = disk.read_file(&file(0, ".log"), 1 << 20).unwrap();
-    assert_eq!(bytes, entry, "all else in the segment is said again later");
+    assert_eq!(bytes, entry, "all other records in the segment are superseded");
 }
 
 #[test]
-fn a_lost_transaction_index_makes_no_aborted_record_the_last_of_its_key() {
+fn missing_transaction_index_does_not_let_aborted_records_supersede_committed_ones() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     keyed(&mut log, b"a", Some(b"committed"));
-    let (id, epoch) = (ProducerId(3), ProducerEpoch(0));
+    let id = ProducerId(3);
+    let epoch = ProducerEpoch(0);
     let mut data = BatchBuilder::new().producer(id, epoch, 0).transactional();
     data.push(1, Some(b"a"), Some(b"aborted"), &[]);
     append(&mut log, &[trusted_batch(data.build()).unwrap()]).remove(0).unwrap();
@@ -473,7 +481,7 @@ fn a_lost_transaction_index_makes_no_aborted_record_the_last_of_its_key() {
 }
 
 #[test]
-fn records_without_a_timestamp_are_as_young_as_their_file() {
+fn records_without_a_timestamp_use_the_file_modification_time() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = OpenLog {
         disk: Arc::new(RealDisk),

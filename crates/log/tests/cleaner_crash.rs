@@ -1,5 +1,5 @@
-//! The power goes at every step of a cleaning and of the recovery behind it: a reader of the
-//! last values never sees the difference.
+//! Cuts the power at every step of a cleaning and of the following recovery, and checks that the latest value
+//! of each key never changes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,12 +15,13 @@ fn config() -> LogConfig {
     LogConfig { is_compacted: true, segment_bytes: 900, index_interval_bytes: 100, ..small_config() }
 }
 
-/// Updates, tombstones, an aborted and a committed transaction, several segments.
+/// Creates a log of several segments with updates, tombstones, and aborted and committed transactions.
 fn filled() -> MemoryDisk {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     disk.sync_dir(Path::new("/")).unwrap();
-    let (id, epoch) = (ProducerId(3), ProducerEpoch(0));
+    let id = ProducerId(3);
+    let epoch = ProducerEpoch(0);
     for n in 0..42u8 {
         let mut builder = BatchBuilder::new();
         if n % 10 >= 8 {
@@ -59,16 +60,16 @@ struct Expected {
 }
 
 fn check(log: &Log, expected: &Expected, what: &str) {
-    assert_eq!(log.view().limits().end.offset.0, expected.end, "{what}: the end");
-    assert_eq!(committed_view(log), expected.state, "{what}: the last values");
+    assert_eq!(log.view().limits().end.offset.0, expected.end, "{what}: log end offset");
+    assert_eq!(committed_view(log), expected.state, "{what}: latest values");
     let sequence = log.producers().get(ProducerId(3)).unwrap().last_sequence();
-    assert_eq!(sequence, expected.last_sequence, "{what}: the producer");
+    assert_eq!(sequence, expected.last_sequence, "{what}: producer sequence");
     let (_, records) = read_all(log);
     let was_there = |record: &Read| expected.before.iter().any(|other| other == record);
-    assert!(records.iter().all(was_there), "{what}: nothing is new");
-    assert!(records.is_sorted_by(|a, b| a.offset < b.offset), "{what}: nothing twice");
+    assert!(records.iter().all(was_there), "{what}: found a record that was never written");
+    assert!(records.is_sorted_by(|a, b| a.offset < b.offset), "{what}: found a duplicate record");
     let is_left = |record: &Read| records.iter().any(|other| other == record);
-    assert!(expected.after.iter().all(is_left), "{what}: what must stay is there");
+    assert!(expected.after.iter().all(is_left), "{what}: a record that must be retained is missing");
 }
 
 fn clean_all(log: &mut Log, now_ms: i64) -> Result<(), klamm_log::LogError> {
@@ -76,13 +77,15 @@ fn clean_all(log: &mut Log, now_ms: i64) -> Result<(), klamm_log::LogError> {
 }
 
 #[test]
-fn a_power_cut_at_any_step_of_a_cleaning_changes_nothing_that_a_reader_sees() {
+fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
     let disk = filled();
     let mut log = open(&disk, true);
-    let (before, sequence) = (read_all(&log).1, log.producers().get(ProducerId(3)).unwrap().last_sequence());
-    let (state, end) = (committed_view(&log), log.view().limits().end.offset.0);
+    let before = read_all(&log).1;
+    let sequence = log.producers().get(ProducerId(3)).unwrap().last_sequence();
+    let state = committed_view(&log);
+    let end = log.view().limits().end.offset.0;
     let first = disk.steps_done();
-    // The second cleaning joins segments, the third removes tombstones and markers.
+    // The second cleaning merges segments, and the third removes tombstones and markers.
     for now_ms in [2000, 2050, 3000] {
         clean_all(&mut log, now_ms).unwrap();
     }
@@ -92,7 +95,7 @@ fn a_power_cut_at_any_step_of_a_cleaning_changes_nothing_that_a_reader_sees() {
     let segments = log.view().load().1.len();
     assert!(segments < 4, "{segments}");
     let expected = Expected { state, before, after, end, last_sequence: sequence };
-    check(&log, &expected, "without a cut");
+    check(&log, &expected, "without a power cut");
     let origin = filled();
     for step in 0..steps {
         let disk = origin.fork();
@@ -106,7 +109,7 @@ fn a_power_cut_at_any_step_of_a_cleaning_changes_nothing_that_a_reader_sees() {
             let what = format!("step {step}, seed {seed}");
             let mut found = disk.after_power_cut(seed);
             if draw % 2 == 1 {
-                // Recovery is cut too, at one of its steps.
+                // Cut the power again during one of the recovery steps.
                 found.cut_power_after(step % 11);
                 drop(Log::open(OpenLog { was_clean: false, ..open_with(&found, config()) }));
                 found = found.after_power_cut(seed);
@@ -125,7 +128,7 @@ fn a_power_cut_at_any_step_of_a_cleaning_changes_nothing_that_a_reader_sees() {
 }
 
 #[test]
-fn a_failed_swap_ends_the_log_and_a_failed_rewrite_does_not() {
+fn failed_swap_poisons_the_log_but_failed_rewrite_does_not() {
     let origin = filled();
     let disk = origin.fork();
     let mut log = open(&disk, true);
@@ -143,8 +146,8 @@ fn a_failed_swap_ends_the_log_and_a_failed_rewrite_does_not() {
 }
 
 #[test]
-fn a_recovery_point_that_lies_in_a_gap_makes_nothing_corrupt() {
-    // Without index entries everything is walked from a segment's beginning.
+fn recovery_point_in_a_compaction_gap_is_not_reported_as_corruption() {
+    // Without index entries, every scan starts at the beginning of the segment.
     let config = || LogConfig { index_interval_bytes: 1 << 20, ..config() };
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
@@ -156,7 +159,7 @@ fn a_recovery_point_that_lies_in_a_gap_makes_nothing_corrupt() {
     clean_all(&mut log, 2000).unwrap();
     let end = log.view().limits().end;
     let offsets: Vec<i64> = read_all(&log).1.iter().map(|record| record.offset).collect();
-    assert_eq!(offsets[..2], [0, 5], "there is a gap in the first segment: {offsets:?}");
+    assert_eq!(offsets[..2], [0, 5], "the first segment should have a gap: {offsets:?}");
     drop(log);
     for point in 0..=end.offset.0 {
         let recovery_point = Offset(point);

@@ -1,4 +1,4 @@
-//! A log that is copied while it is written.
+//! Tests of copying a log while it is being written.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use klamm_log::disk::{DiskOperation, MemoryDisk};
 use klamm_protocol::ids::{TopicId, Uuid};
 
 #[test]
-fn what_was_copied_while_the_log_was_written_is_not_left_for_the_end_to_flush() {
+fn copied_data_is_flushed_during_the_copy() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     append(&mut log, &[plain(&[1, 2, 3])]);
@@ -20,5 +20,5 @@ fn what_was_copied_while_the_log_was_written_is_not_left_for_the_end_to_flush() 
     let active = DiskOperation::Sync(to.join("00000000000000000000.log"));
     assert!(disk.take_journal().contains(&active));
     copy.step(&log.view(), u64::MAX).unwrap();
-    assert!(!disk.take_journal().contains(&active), "nothing is new");
+    assert!(!disk.take_journal().contains(&active), "there is no new data to flush");
 }

@@ -1,6 +1,8 @@
-//! The log by its public face: what it keeps, what it serves, and what a crash, a full or a broken disk leaves of it.
+//! Tests of the log's public API: what it stores, what it serves, and what survives a crash, a full disk or a
+//! failing disk.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this directory are modules of one test executable, so they are linked once and their tests
+//! run in parallel.
 
 mod support;
 
