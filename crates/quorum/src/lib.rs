@@ -1,7 +1,7 @@
-//! KRaft, the protocol by which a quorum of controllers keeps the metadata log; pure: no I/O, clock, threads or
-//! randomness.
+//! KRaft, the protocol by which a quorum of controllers replicates the metadata log. This crate has no I/O,
+//! clock, threads or source of randomness.
 //!
-//! An [`observer`] follows, as brokers do; a [`member`] also votes and leads, as controllers do.
+//! An [`observer`] only follows the log, as brokers do. A [`member`] also votes and leads, as controllers do.
 
 pub mod log_facts;
 pub mod member;

@@ -1,67 +1,70 @@
-//! What the metadata log of this node holds, as far as the protocol asks: kept in memory by who has the files.
+//! An in-memory summary of this node's metadata log, with everything that the protocol needs to know about
+//! it. The owner of the log files keeps it up to date.
 
 use klamm_cluster::metadata_log::checkpoint::CheckpointId;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_replication::copying::common_end;
 
-/// Ends, epochs, snapshot and voters of a metadata log.
+/// The end offsets, epochs, snapshot and voters of a metadata log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogFacts {
-    /// The newest snapshot; what lies below its end may be gone.
+    /// The latest snapshot. Records below its end offset may have been deleted.
     pub snapshot: Option<CheckpointId>,
-    /// What the log begins behind: a snapshot's end, and the epoch of the record before it. `None` if it begins at 0.
+    /// Where the log starts: a snapshot's end offset and the epoch of the record before it. `None` if the log
+    /// starts at offset 0.
     pub start: Option<CheckpointId>,
-    /// Where each epoch of the log begins, rising.
+    /// The start offset of each epoch in the log, in ascending order.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
-    /// Behind the last record.
+    /// The log end offset.
     pub end: Offset,
-    /// Behind the last record that survives a power cut.
+    /// The offset after the last record that would survive a power loss.
     pub durable_end: Offset,
-    /// The latest voters, committed or not (Q27); empty for who only observes.
+    /// The latest voter set, whether or not it is committed. Empty on an observer.
     pub voters: Voters,
-    /// Who voted before them, for as long as that change may not be committed.
+    /// The previous voter set, kept for as long as the latest change may be uncommitted.
     pub earlier_voters: Vec<Voter>,
 }
 
-/// Who votes, by the latest record that says so.
+/// The voter set according to the latest voters record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// All of them. Those of a static quorum have no directory.
+    /// All voters. The voters of a static quorum have no directory id.
     pub all: Vec<Voter>,
-    /// Behind the record that names them; `None` if neither log nor snapshot has one, but what formatting left, or
-    /// configuration.
+    /// The offset after the record that lists these voters. `None` if neither the log nor a snapshot has such
+    /// a record, so that the voters come from formatting or from the configuration.
     pub end: Option<Offset>,
-    /// They stand in the log and can change (`kraft.version` 1).
+    /// Whether the voters are stored in the log and can change (`kraft.version` 1).
     pub is_dynamic: bool,
 }
 
-/// How a copy goes on that ends at an offset, with a last record of some epoch (Q15).
+/// How a follower continues, given its log end offset and the epoch of its last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Continuation {
-    /// With the records from there on.
+    /// It fetches the records from its log end offset on.
     Records,
-    /// With this snapshot.
+    /// It fetches this snapshot.
     Snapshot(CheckpointId),
-    /// It goes back: here this epoch ends at this offset.
+    /// Its log has diverged and must be truncated. In this log, the given epoch ends at the given offset.
     Diverging(LeaderEpoch, Offset),
 }
 
 impl LogFacts {
-    /// The epoch of the last record; 0 if there never was one.
+    /// The epoch of the last record, or 0 if there has never been a record.
     #[must_use]
     pub fn last_epoch(&self) -> LeaderEpoch {
         let of_log = self.epochs.last().map(|(epoch, _)| *epoch);
         of_log.or(self.snapshot.map(|snapshot| snapshot.epoch)).unwrap_or(LeaderEpoch(0))
     }
 
-    /// Where to cut this log, of which its leader says that `epoch` ends at `end` there (Q17).
+    /// Returns the offset to truncate this log to when the leader reports that `epoch` ends at `end` in the
+    /// leader's log.
     #[must_use]
     pub fn common_end(&self, epoch: LeaderEpoch, end: Offset) -> Offset {
         common_end(&self.epochs, self.end, (epoch, end))
     }
 
-    /// How a copy of this log goes on that ends at `end` with a record of `epoch`.
+    /// Decides how a follower continues whose log ends at `end` with a record of `epoch`.
     #[must_use]
     pub fn continuation(&self, end: Offset, epoch: LeaderEpoch) -> Continuation {
         if let Some(snapshot) = self.snapshot {
@@ -82,7 +85,7 @@ impl LogFacts {
         }
     }
 
-    /// The largest epoch up to `epoch`, and where it ends.
+    /// Returns the largest epoch that is at most `epoch`, and its end offset.
     fn end_of(&self, epoch: LeaderEpoch) -> (LeaderEpoch, Offset) {
         let above = self.epochs.partition_point(|(known, _)| *known <= epoch);
         let end = self.epochs.get(above).map_or(self.end, |(_, start)| *start);
@@ -102,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn q15_a_copy_goes_on_with_records_a_snapshot_or_goes_back() {
+    fn follower_continues_with_records_a_snapshot_or_truncation() {
         use Continuation::{Diverging, Records, Snapshot};
         let epochs = vec![(LeaderEpoch(2), Offset(10)), (LeaderEpoch(4), Offset(20))];
         let mut log = LogFacts { epochs, end: Offset(25), ..LogFacts::default() };
@@ -115,15 +118,19 @@ mod tests {
         assert_eq!(
             goes_on(&log, 22, 3),
             Diverging(LeaderEpoch(2), Offset(20)),
-            "an epoch that is unknown here"
+            "an epoch that this log does not have"
         );
 
         (log.snapshot, log.start) = (Some(id(22, 4)), Some(id(10, 1)));
         assert_eq!(goes_on(&log, 0, 0), Snapshot(id(22, 4)));
         assert_eq!(goes_on(&log, 9, 1), Snapshot(id(22, 4)));
         assert_eq!(goes_on(&log, 10, 1), Records);
-        assert_eq!(goes_on(&log, 10, 2), Snapshot(id(22, 4)), "at the start with another epoch");
-        assert_eq!(goes_on(&log, 12, 0), Snapshot(id(22, 4)), "an epoch older than all that is here");
+        assert_eq!(
+            goes_on(&log, 10, 2),
+            Snapshot(id(22, 4)),
+            "at the log start offset, with a different epoch"
+        );
+        assert_eq!(goes_on(&log, 12, 0), Snapshot(id(22, 4)), "an epoch older than any in this log");
         assert_eq!(goes_on(&log, 25, 4), Records);
     }
 }

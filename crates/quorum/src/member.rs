@@ -1,17 +1,22 @@
-//! A controller in its quorum: it votes, follows and leads.
+//! The state machine of a controller in the quorum, which votes, follows and leads.
 //!
-//! [`Member::handle`] takes one event with the log as it is, and says what to do: all of it in order, and before the next
-//! event. While it follows, an [`Observer`] decides what to ask for and what an answer means. Rules by number are those of
-//! the tests that name them.
+//! [`Member::handle`] takes one event and the current state of the log, and returns actions. The caller must
+//! perform all of them, in order, before it passes the next event. While the member follows, an [`Observer`]
+//! decides what to fetch and interprets the responses.
 //!
-//! Deliberately absent: connections, files, the meaning of records, and what a leader writes beside control records.
+//! This module does not deal with connections, files, the meaning of records, or anything that a leader
+//! writes other than control records.
 //!
 //! **Invariants:**
-//! - [`Action::Persist`] comes first: no message, answer or record of an epoch is there before it (Q6).
-//! - One vote an epoch, and no epoch is led twice, whatever a restart forgot.
-//! - A candidate with an empty log needs the consent of every voter. Empty disks never outvote the last copy of the log.
-//! - A disk that was empty votes for nobody who has records, and stands only while it has none, until it has followed a
-//!   leader up to what is committed: a voter's lost disk costs no committed record, though its id alone counts.
+//! - [`Action::Persist`] comes first. No request, response or record of an epoch exists before that epoch is
+//!   persisted.
+//! - A member votes once per epoch and never leads an epoch twice, even across restarts.
+//! - A candidate with an empty log needs the consent of every voter, so empty disks never outvote the last
+//!   copy of the log.
+//! - A member that started with an empty disk is restricted until it has followed a leader up to the high
+//!   watermark. It does not vote for a candidate that has records, and it stands for election only while it
+//!   has none itself. The loss of a voter's disk therefore loses no committed record, even where voters are
+//!   identified by node id alone.
 
 mod candidacy;
 mod events;
@@ -35,75 +40,78 @@ pub use events::{
 use leading::Leading;
 use messages::{BeginEpoch, EndEpoch, Reply};
 
-/// Behind an EndQuorumEpoch the second successor waits this long, the next one twice as long, and so on.
+/// How long the second preferred successor waits after an EndQuorumEpoch request. Each later successor waits
+/// twice as long as the one before it.
 const SUCCESSION_MS: u64 = 100;
 
-/// Where the leader's process is gone, its followers ask for votes within this part of an election timeout.
+/// When the leader refuses connections, its followers start an election within the election timeout divided
+/// by this.
 const GONE_SPREAD: u64 = 5;
 
-/// What this node does in the quorum.
+/// This node's role in the quorum.
 #[derive(Clone, Debug)]
 enum Role {
-    /// Follows, or looks for whom to follow.
+    /// Follows the leader, or is looking for one.
     Following,
-    /// Asks for votes.
+    /// Requests votes or pre-votes.
     Polling(Poll),
-    /// Leads.
+    /// Leads the current epoch.
     Leading(Leading),
-    /// Led this epoch.
+    /// Led the current epoch and has resigned.
     Resigned,
 }
 
-/// What a role does next.
+/// The result of advancing a role.
 enum Next {
-    /// There is another role, or more to do.
+    /// The role has changed, or there is more to do.
     Again,
-    /// Nothing before this time.
+    /// There is nothing to do before this time.
     At(MonoMs),
 }
 
-/// The moment of an event.
+/// The time and the state of the log at which an event is handled.
 #[derive(Clone, Copy)]
 struct At<'a> {
     now: MonoMs,
     log: &'a LogFacts,
 }
 
-/// A controller's part in the quorum.
+/// The KRaft state machine of one controller.
 #[derive(Clone, Debug)]
 pub struct Member {
     settings: MemberSettings,
-    /// Knows the latest epoch, who else leads it, and what is committed.
+    /// Tracks the latest epoch, its leader if that is another node, and the committed offset.
     observer: Observer,
     role: Role,
-    /// In which epoch it has this role, if it is not following.
+    /// The epoch in which this node took its role. Not meaningful for a follower.
     role_epoch: LeaderEpoch,
     voted: Option<(LeaderEpoch, ReplicaKey)>,
     persisted: Election,
-    /// When it asks for votes, gives up on them, or stops being a resigned leader.
+    /// When this node next starts an election, gives up on the current one, or leaves the resigned role.
     election_at: MonoMs,
     deadline: MonoMs,
     has_joined: bool,
     is_stopping: bool,
-    /// Nobody else has led since.
+    /// Whether this node was the most recent leader.
     has_led_last: bool,
-    /// The log is about to change: it is not asked about before.
+    /// Whether a change to the log is pending. No fetch is sent until it has been applied.
     is_changing: bool,
-    /// The question under way while it follows, and whether the leader has it.
+    /// The fetch that is in flight while this node follows, and whether it was sent to the leader.
     fetching: Option<(QuestionId, bool)>,
     questions: u64,
-    /// For each voter, how many of its possible addresses have been tried since it last answered a vote request there.
+    /// For each voter, how many of its possible addresses have been tried since it last responded to a vote
+    /// request.
     addresses_tried: BTreeMap<NodeId, usize>,
-    /// The node that this one has last allowed to bootstrap a quorum, and when.
+    /// The node that this node last allowed to bootstrap a quorum, and when.
     founder: Option<(NodeId, MonoMs)>,
-    /// True if the log recorded another address for this node when it started.
+    /// Whether the log recorded a different address for this node at startup.
     has_moved: bool,
     random: u64,
     actions: Vec<Action>,
 }
 
 impl Member {
-    /// A controller that starts. `seed` is any number.
+    /// Creates the state machine of a controller that is starting. `seed` can be any number.
     #[must_use]
     pub fn new(settings: MemberSettings, start: Start, log: &LogFacts, now: MonoMs, seed: u64) -> Self {
         let Start { election, committed, has_joined } = start;
@@ -144,13 +152,15 @@ impl Member {
         this
     }
 
-    /// What `event` leads to, with the log as it is. After a change of the log it is to be woken.
+    /// Handles `event`, given the current state of the log, and returns the actions to perform. The caller
+    /// must pass [`Event::Woken`] after each change to the log.
     pub fn handle(&mut self, now: MonoMs, log: &LogFacts, event: Event) -> Vec<Action> {
         let at = At { now, log };
         let committed_before = self.committed();
         self.is_changing = false;
         self.observer.log_changed(log.end);
-        // Before anybody is heard: others may have elected while this process stood still.
+        // Check this before handling the event, because the others may have elected a new leader while this
+        // process was paused.
         if self.leads_until(log).is_some_and(|until| now >= until) {
             self.resign(at);
         }
@@ -192,54 +202,55 @@ impl Member {
             assert_eq!(election.voted, before.voted, "a second vote in epoch {}", election.epoch);
         }
         if self.leads().is_some() {
-            assert_eq!(self.role_epoch, election.epoch, "this node leads an epoch that is over");
+            assert_eq!(self.role_epoch, election.epoch, "this node leads an epoch that has ended");
             assert_eq!(election.voted, Some(self.key()), "this node leads without its own vote");
         }
     }
 
-    /// When it wants to be woken, whatever else happens.
+    /// The time at which the caller must pass [`Event::Woken`], whether or not anything else happens.
     #[must_use]
     pub fn deadline(&self) -> MonoMs {
         self.deadline
     }
 
-    /// Everything below it is committed, and in the log.
+    /// The offset below which all records are committed and present in the local log.
     #[must_use]
     pub fn committed(&self) -> Offset {
         self.observer.committed()
     }
 
-    /// The latest epoch, and who leads it. A leader that resigned is not named.
+    /// The latest epoch and its leader. A leader that has resigned is not reported.
     #[must_use]
     pub fn leader(&self) -> (LeaderEpoch, Option<NodeId>) {
         let (epoch, leader) = self.observer.leader();
         (epoch, if self.leads().is_some() { Some(self.key().node) } else { leader })
     }
 
-    /// To be told when what a [`Action::Change`] asked for could not be done: somebody else may have better bytes.
+    /// Reports that an [`Action::ChangeLog`] could not be applied. Another node may be able to send valid
+    /// data.
     pub fn log_refused(&mut self, now: MonoMs) {
         self.observer.log_refused(now);
     }
 
-    /// True from the end of this node's epoch until somebody else leads.
+    /// Whether this node's leadership has ended and no other node has become leader since.
     #[must_use]
     pub fn has_resigned(&self) -> bool {
         self.has_led_last && self.observer.leader().1.is_none()
     }
 
-    /// The epoch that this node leads.
+    /// The epoch that this node leads, if it is the leader.
     #[must_use]
     pub fn leads(&self) -> Option<LeaderEpoch> {
         matches!(self.role, Role::Leading(_)).then_some(self.role_epoch)
     }
 
-    /// How it follows while it does not lead.
+    /// The observer through which this node follows the log while it is not the leader.
     #[must_use]
     pub fn observer(&self) -> &Observer {
         &self.observer
     }
 
-    /// This node, as a voter.
+    /// This node's identity as a voter.
     #[must_use]
     pub fn key(&self) -> ReplicaKey {
         let ObserverSettings { node, directory, .. } = self.settings.observer;
@@ -260,12 +271,12 @@ impl Member {
         Election { epoch, leader: if has_led { Some(self.key().node) } else { leader }, voted: self.vote() }
     }
 
-    /// Who leads, and where that controller listens, for others. A leader that resigned is not named.
+    /// The leader and its address, to be reported to other nodes. A leader that has resigned is not reported.
     #[must_use]
     pub fn told(&self, log: &LogFacts) -> Told {
         let (epoch, leader) = self.leader();
         let address = leader.and_then(|leader| self.address_of(leader, log));
-        // A node of Kafka's stops for a leader that it cannot reach (Q21).
+        // A Kafka node shuts down if it is given a leader without an address.
         let leader = leader.filter(|_| address.is_some());
         Told { epoch, leader: leader.unwrap_or(NodeId(-1)), address }
     }
@@ -282,21 +293,21 @@ impl Member {
         let known = self.observer.leader().1.filter(|leader| *leader == node);
         known.and(self.observer.leader_address().cloned()).or_else(|| {
             let recorded = address(&log.voters.all.iter().find(|voter| voter.node == node)?.endpoints)?;
-            // A node that has moved was restored elsewhere, probably with the others. The original cluster may still
-            // run at the recorded addresses, and must not be disturbed.
+            // A node whose address has changed was restored elsewhere, probably together with the others. The
+            // original cluster may still be running at the recorded addresses, and must not be disturbed.
             let is_listed = self.settings.observer.bootstrap_servers.contains(&recorded);
             (is_listed || !self.has_moved).then_some(recorded)
         })
     }
 
-    /// True if the log records another address for this node than it has now.
+    /// Whether the address that the log records for this node differs from its current address.
     fn is_recorded_elsewhere(&self, log: &LogFacts) -> bool {
         let own = log.voters.all.iter().find(|voter| self.key().is(voter));
         log.voters.is_dynamic
             && own.is_some_and(|own| own.endpoints.first() != self.settings.endpoints.first())
     }
 
-    /// The name of the listener by which controllers reach each other.
+    /// The name of the listener that controllers use to reach each other.
     fn listener(&self) -> &str {
         self.settings.endpoints.first().map_or("", |(name, ..)| name)
     }
@@ -312,7 +323,8 @@ impl Member {
         now.plus_ms(timeout + self.draw() % (timeout + 1))
     }
 
-    /// A voter that is not about to stop. Who is being removed may be the only one that can be elected, by its log.
+    /// Whether this node may stand for election: it is a voter and is not stopping. A voter that is being
+    /// removed may stand too, because it may be the only one whose log is complete enough to win.
     fn may_stand(&self, at: At<'_>) -> bool {
         let earlier = at.log.earlier_voters.iter().filter(|_| !self.are_voters_committed(at));
         let own = at.log.voters.all.iter().chain(earlier).find(|voter| voter.node == self.key().node);
@@ -321,7 +333,8 @@ impl Member {
             && own.is_some_and(|own| at.log.end == Offset(0) || self.has_its_past(at, own.directory))
     }
 
-    /// Whether this disk has all that the voter of `directory` has had: it has joined, or was made a voter by itself.
+    /// Whether this disk has everything that the voter with `directory` has ever stored. That holds if it has
+    /// joined the quorum, or if the voter set names this very directory and the log is not empty.
     fn has_its_past(&self, at: At<'_>, directory: DirectoryId) -> bool {
         self.has_joined || directory == self.key().directory && at.log.end > Offset(0)
     }
@@ -330,7 +343,7 @@ impl Member {
         matches!(&log.voters.all[..], [voter] if self.key().is(voter))
     }
 
-    /// Does what is due.
+    /// Does all the work that is due, and sets the next deadline.
     fn go_on(&mut self, at: At<'_>) {
         loop {
             if self.role_epoch < self.epoch() && !matches!(self.role, Role::Following) {
@@ -345,7 +358,7 @@ impl Member {
                         self.deadline = at.now.plus_ms(self.settings.election_timeout_ms);
                         return;
                     }
-                    // Nobody leads an epoch twice (Q7).
+                    // A node must never lead the same epoch twice.
                     self.observer.begin_epoch();
                     Next::Again
                 }
@@ -378,7 +391,7 @@ impl Member {
         Next::At(next)
     }
 
-    /// Takes up the latest epoch as one of those who do not lead it.
+    /// Becomes a follower in the latest epoch.
     fn follow(&mut self, at: At<'_>) {
         if let Role::Leading(leading) = std::mem::replace(&mut self.role, Role::Following) {
             self.dismiss(at, leading);
@@ -390,7 +403,8 @@ impl Member {
         };
     }
 
-    /// Learns who leads, unless that is this node itself.
+    /// Updates the epoch and leader from another node's hint. A hint that names this node counts as naming no
+    /// leader.
     fn learn(&mut self, at: At<'_>, told: Told) -> Result<(), Unfit> {
         let Told { epoch, leader, address } = told;
         let own = self.key().node;
@@ -400,7 +414,7 @@ impl Member {
         }
         let leader = if leader == own { NodeId(-1) } else { leader };
         if self.observer.learn(at.now, Told { epoch, leader, address })? {
-            // What was asked before is answered for an epoch that is over.
+            // The response to an earlier fetch would belong to an epoch that has ended.
             self.fetching = None;
             if leader.0 >= 0 {
                 self.follow(at);
@@ -439,7 +453,8 @@ impl Member {
         } else {
             let reply = match response {
                 Ok(Response::Reply(reply)) => Some(reply),
-                // A late answer to what an earlier role asked says nothing that is not said again (Q13).
+                // A late response to a fetch from an earlier role can be ignored, because a later response
+                // repeats its contents.
                 Ok(Response::Follow(_)) => return,
                 Err(_) => None,
             };
@@ -448,12 +463,13 @@ impl Member {
                 ErrorCode::InconsistentClusterId => {
                     Err(Unfit::OtherCluster(self.settings.observer.cluster_id.clone()))
                 }
-                // Of a dynamic quorum that is a new disk, which will take the place of the old one.
+                // In a dynamic quorum this error comes from a node with a new disk, which will replace the
+                // old one.
                 ErrorCode::InvalidVoterKey if !at.log.voters.is_dynamic => Err(Unfit::OtherVoter),
                 _ => self.learn(at, reply.leader),
             })
         };
-        // Others may remember what a lost disk led.
+        // Other nodes may still remember this node as the leader from before it lost its disk.
         let is_remembered = matches!(taken, Err(Unfit::NamesThisNode(_))) && !self.has_joined;
         if let Err(unfit) = taken
             && !is_remembered
@@ -462,8 +478,8 @@ impl Member {
         }
     }
 
-    /// The leader's process is gone: no need to wait until it has been silent for long. A pre-vote finds out whether the
-    /// others miss it, too.
+    /// Handles a leader whose process is gone. There is no need to wait for the fetch timeout, because a
+    /// pre-vote checks whether the other voters have lost the leader too.
     fn miss_leader(&mut self, at: At<'_>) {
         self.observer.leader_goes();
         let spread = self.settings.election_timeout_ms / GONE_SPREAD;
@@ -498,7 +514,8 @@ impl Member {
         if self.is_meant(voter) { ErrorCode::None } else { ErrorCode::InvalidVoterKey }
     }
 
-    /// The leader goes: whom it names first stands for election at once, the others later (Q4).
+    /// Handles the leader's resignation. The first preferred successor stands for election immediately, and
+    /// the others after a backoff.
     fn end_epoch(&mut self, at: At<'_>, end: &EndEpoch) -> ErrorCode {
         let EndEpoch { leader, epoch, successors } = end;
         if *epoch < self.epoch() {
@@ -522,7 +539,7 @@ impl Member {
         ErrorCode::None
     }
 
-    /// True unless a request is for another voter.
+    /// Returns `true` unless the request is addressed to another voter.
     fn is_meant(&self, voter: Option<ReplicaKey>) -> bool {
         voter.is_none_or(|voter| self.key().is_meant(voter.node, voter.directory))
     }

@@ -1,4 +1,4 @@
-//! Elections: who asks for votes, and who gets this node's.
+//! Elections: requesting votes as a candidate, and deciding whether to grant this node's vote.
 
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
@@ -10,19 +10,20 @@ use super::{At, Member, Next, QuestionId, ReplicaKey, Request, Role};
 use crate::log_facts::LogFacts;
 use crate::observer::{Address, Told};
 
-/// How long a node that was allowed to bootstrap a quorum keeps that right without asking again. It asks several times a
-/// second until it has bootstrapped the quorum.
+/// How long a node that was allowed to bootstrap a quorum keeps that permission without renewing it. The node
+/// repeats its request several times a second until it has bootstrapped the quorum.
 const FOUNDER_MS_MAX: u64 = 30_000;
 
-/// A question for votes.
+/// The state of an election in which this node is a candidate.
 #[derive(Clone, Debug)]
 pub(super) struct Poll {
-    /// Whether others would vote for this node, before an epoch is spent on it (KIP-996).
+    /// Whether this is a pre-vote, which checks that the node could win before it starts a new epoch
+    /// (KIP-996).
     is_pre: bool,
     ballots: Vec<Ballot>,
 }
 
-/// What another voter says.
+/// The vote of one other voter.
 #[derive(Clone, Debug)]
 struct Ballot {
     voter: Voter,
@@ -31,9 +32,9 @@ struct Ballot {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Said {
-    /// It is asked at this time.
+    /// The vote request is to be sent at this time.
     Nothing(MonoMs),
-    /// It is asked.
+    /// The vote request is in flight.
     NothingYet(QuestionId),
     Yes,
     No,
@@ -44,20 +45,20 @@ impl Poll {
         self.ballots.iter().filter(|ballot| ballot.answer == answer).count()
     }
 
-    /// Who said yes, beside the one who asks.
+    /// The voters that granted their vote, not including the candidate.
     pub(super) fn granting(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.ballots.iter().filter(|ballot| ballot.answer == Said::Yes).map(|ballot| ballot.voter.node)
     }
 }
 
 impl Member {
-    /// Asks for votes: in a new epoch, unless it is asked whether there would be any.
+    /// Starts an election in a new epoch, or a pre-vote in the current epoch.
     pub(super) fn poll(&mut self, at: At<'_>, is_pre: bool) {
         if !is_pre {
             self.observer.begin_epoch();
             self.voted = Some((self.epoch(), self.key()));
         }
-        // Who has waited in vain misses it too, whoever asks next.
+        // This node has given up on the leader, so it will also grant the pre-votes of other candidates.
         self.observer.leader_goes();
         let others = at.log.voters.all.iter().filter(|voter| !self.key().is(voter));
         let ballots = others.map(|voter| Ballot { voter: voter.clone(), answer: Said::Nothing(at.now) });
@@ -67,14 +68,15 @@ impl Member {
         self.election_at = self.election_timeout(at.now);
     }
 
-    /// Goes on with a poll (Q2, Q3).
+    /// Advances the election: acts on its outcome or timeout, or sends the vote requests that are due.
     pub(super) fn polling(&mut self, at: At<'_>) -> Next {
         let Role::Polling(poll) = &self.role else { return Next::Again };
         let is_pre = poll.is_pre;
         let others = poll.ballots.len();
         let voters = at.log.voters.all.len();
         let majority = voters / 2 + 1 - usize::from(others < voters);
-        // A majority of empty disks may be what is left of a cluster, whose last copy of the log is with a voter that is down.
+        // A majority with empty disks may be the remains of a cluster whose last copy of the log is on a
+        // voter that is down.
         let needed = if is_pre && at.log.end == Offset(0) { others } else { majority };
         if poll.count(Said::Yes) >= needed {
             if is_pre {
@@ -124,8 +126,9 @@ impl Member {
         Next::At(next)
     }
 
-    /// Where to ask for a voter's vote. The voters of a dynamic quorum may have moved since the log recorded their
-    /// addresses, so the bootstrap servers are tried in turn. A node rejects a request that is meant for another voter.
+    /// Returns the address for the next vote request to `voter`. The voters of a dynamic quorum may have
+    /// moved since the log recorded their addresses, so the bootstrap servers are tried in turn. That is safe
+    /// because a node rejects a request that is addressed to another voter.
     fn address_to_try(&self, voter: NodeId, log: &LogFacts) -> Option<Address> {
         let recorded = self.address_of(voter, log);
         if !log.voters.is_dynamic {
@@ -142,7 +145,7 @@ impl Member {
         Some(addresses[tried.checked_rem(addresses.len())?].clone())
     }
 
-    /// Counts the response to a vote request. A voter that did not respond is asked again.
+    /// Counts the response to a vote request. If the voter did not respond, the request is retried.
     pub(super) fn count_vote(&mut self, at: At<'_>, question: QuestionId, reply: Option<&Reply>) {
         let Role::Polling(poll) = &mut self.role else { return };
         let Some(ballot) = poll.ballots.iter_mut().find(|ballot| ballot.answer == Said::NothingYet(question))
@@ -160,7 +163,7 @@ impl Member {
         self.addresses_tried.entry(ballot.voter.node).and_modify(|tried| *tried = tried.saturating_sub(1));
     }
 
-    /// Answers a question for a vote (Q8 to Q11).
+    /// Handles a vote request. Returns the error code and whether the vote is granted.
     pub(super) fn judge_vote(&mut self, at: At<'_>, vote: &Vote) -> (ErrorCode, bool) {
         let is_possible =
             if vote.is_pre { vote.last_epoch <= vote.epoch } else { vote.last_epoch < vote.epoch };
@@ -170,7 +173,7 @@ impl Member {
         if vote.epoch < self.epoch() {
             return (ErrorCode::FencedLeaderEpoch, false);
         }
-        // Nobody leads the epoch as far as this says.
+        // A vote request carries an epoch but names no leader.
         if self.learn(at, Told { epoch: vote.epoch, leader: NodeId(-1), address: None }).is_err() {
             return (ErrorCode::InvalidRequest, false);
         }
@@ -184,7 +187,9 @@ impl Member {
         let is_granted = is_as_long(vote, at.log)
             && (self.has_its_past(at, meant) || vote.end == Offset(0))
             && if vote.is_pre { self.would_vote() } else { self.may_vote_for(vote.candidate) };
-        // A founder names no voter. Nodes whose lists of controllers differ might each take themselves for the first.
+        // A node that wants to bootstrap a quorum addresses no particular voter. Only one such node is
+        // allowed at a time, because nodes with different controller lists might each consider themselves the
+        // first.
         let is_founding = is_granted && vote.is_pre && vote.voter.is_none() && vote.end == Offset(0);
         if is_founding {
             let is_taken = |(founder, since): (NodeId, MonoMs)| {
@@ -197,13 +202,13 @@ impl Member {
         }
         if is_granted && !vote.is_pre && self.vote().is_none() {
             self.voted = Some((self.epoch(), vote.candidate));
-            // A poll of its own, for an epoch that somebody else may win, would only disturb.
+            // Standing for election in an epoch that another candidate may win would only disrupt it.
             self.follow(at);
         }
         (ErrorCode::None, is_granted)
     }
 
-    /// A pre-vote: whether this node misses a leader, too (Q10).
+    /// Whether to grant a pre-vote, which this node does only if it has no live leader either.
     fn would_vote(&self) -> bool {
         match self.role {
             Role::Leading(_) => false,
@@ -222,7 +227,7 @@ impl Member {
     }
 }
 
-/// Whether the asker's log has all that this one has (Q9).
+/// Whether the candidate's log is at least as up to date as this node's.
 fn is_as_long(vote: &Vote, log: &LogFacts) -> bool {
     (vote.last_epoch, vote.end) >= (log.last_epoch(), log.end)
 }

@@ -1,4 +1,4 @@
-//! What happens to a controller, and what it has others do.
+//! The inputs and outputs of a controller's state machine: settings, events and actions.
 
 use klamm_cluster::controller::ApiError;
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
@@ -9,12 +9,13 @@ use klamm_protocol::messages::fetch_snapshot::FetchSnapshotResponse;
 use super::messages::{BeginEpoch, EndEpoch, Reply, Vote};
 use crate::observer::{Address, Answer, Change, ObserverSettings, Question, Unfit};
 
-/// A controller, and how patient it is.
+/// A controller's identity and timeouts.
 #[derive(Clone, Debug)]
 pub struct MemberSettings {
-    /// How it follows.
+    /// The settings for following the leader.
     pub observer: ObserverSettings,
-    /// Where controllers reach this node: name, host and port of its controller listeners, the one they use first.
+    /// The name, host and port of each of this node's controller listeners. Other controllers use the first
+    /// one.
     pub endpoints: Vec<(String, String, u16)>,
     /// `controller.quorum.election.timeout.ms`.
     pub election_timeout_ms: u64,
@@ -22,17 +23,19 @@ pub struct MemberSettings {
     pub election_backoff_ms_max: u64,
 }
 
-/// A node and the directory of its metadata log: who votes. The same node with an empty disk is another voter (Q26).
+/// A voter's identity: its node id and the id of its metadata log directory. The same node with an empty disk
+/// is a different voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaKey {
-    /// The node.
+    /// The node id.
     pub node: NodeId,
-    /// The directory; unassigned for a voter of a static quorum, whose id alone counts.
+    /// The directory id. It is unassigned for a voter of a static quorum, which is identified by node id
+    /// alone.
     pub directory: DirectoryId,
 }
 
 impl ReplicaKey {
-    /// True if `voter` is meant.
+    /// Whether this key identifies `voter`.
     #[must_use]
     pub fn is(&self, voter: &Voter) -> bool {
         self.is_meant(voter.node, voter.directory)
@@ -43,128 +46,133 @@ impl ReplicaKey {
     }
 }
 
-/// What must survive a restart.
+/// The election state that must survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Election {
     /// The latest epoch.
     pub epoch: LeaderEpoch,
-    /// Who leads it, or has.
+    /// The node that leads or led that epoch.
     pub leader: Option<NodeId>,
-    /// For whom this node voted in it.
+    /// The candidate that this node voted for in that epoch.
     pub voted: Option<ReplicaKey>,
 }
 
-/// With what a controller starts.
+/// The state that a controller starts with.
 #[derive(Clone, Copy, Debug)]
 pub struct Start {
-    /// As it was last persisted.
+    /// The election state that was last persisted.
     pub election: Election,
-    /// Everything below it is committed.
+    /// The offset below which all records are committed.
     pub committed: Offset,
-    /// False for a disk that was empty, until [`Action::Joined`]: another may have been lost, with votes and records on it.
+    /// `false` for a disk that started empty, until [`Action::Joined`]. Such a disk may replace a lost one
+    /// that held votes and records.
     pub has_joined: bool,
 }
 
-/// What happened.
+/// An input to the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// Time went by, or the log changed.
+    /// Time has passed, or the log has changed.
     Woken,
-    /// Another node asks.
+    /// Another node sent a request.
     Asked(AskerId, Request),
-    /// What came of a question.
+    /// A request from this node received a response or failed.
     Answered(QuestionId, Result<Response, Lost>),
-    /// Somebody wants other voters.
+    /// A caller requests a change to the voter set.
     ChangeVoters(AskerId, VoterChange),
-    /// This node cannot lead.
+    /// This node is unable to lead and must resign.
     Resign,
-    /// The node stops: it leads nothing from here on, and stands for no election.
+    /// The node is stopping. It resigns and does not stand for election again.
     Stop,
 }
 
-/// A change of who votes (KIP-853).
+/// A change to the voter set (KIP-853).
 #[derive(Clone, Debug, PartialEq)]
 pub enum VoterChange {
-    /// One more.
+    /// Adds a voter.
     Add {
-        /// Who.
+        /// The voter to add.
         voter: Voter,
-        /// The answer waits until the change is committed.
+        /// Whether the response waits until the change is committed.
         waits: bool,
     },
-    /// One fewer.
+    /// Removes a voter.
     Remove(ReplicaKey),
-    /// A voter tells the leader of an epoch its directory, and where it listens.
+    /// A voter reports its directory id and endpoints to the leader of the given epoch.
     Update(Voter, LeaderEpoch),
-    /// The voters of a static quorum stand in its log from here on (`kraft.version` 1).
+    /// Makes a static quorum dynamic by writing its voters to the log (`kraft.version` 1).
     Upgrade {
-        /// Only say what would happen.
+        /// Whether to only check the upgrade without performing it.
         validate_only: bool,
     },
 }
 
-/// Why a question has no answer.
+/// Why a request received no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lost {
-    /// The connection failed, or it took too long.
+    /// The connection failed or the request timed out.
     Silent,
-    /// Nobody listens there: the process is gone.
+    /// The connection was refused, which means that the process is gone.
     Refused,
 }
 
-/// Who waits for an answer.
+/// Identifies a caller that is waiting for a response from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AskerId(pub u64);
 
-/// A question of this node's.
+/// Identifies a request that this node sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QuestionId(pub u64);
 
-/// What nodes of a quorum ask each other.
+/// A request between the nodes of a quorum.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// For a vote.
+    /// Requests a vote.
     Vote(Vote),
-    /// To follow.
+    /// Announces a new leader to follow.
     BeginEpoch(BeginEpoch),
-    /// To elect somebody else.
+    /// Announces the leader's resignation, so that another node is elected.
     EndEpoch(EndEpoch),
-    /// For records or a snapshot.
+    /// Fetches records or a snapshot.
     Follow(Question),
 }
 
-/// What they answer.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// To all but [`Request::Follow`].
+    /// The response to any request other than [`Request::Follow`].
     Reply(Reply),
-    /// To [`Request::Follow`].
+    /// The response to [`Request::Follow`].
     Follow(Answer),
 }
 
-/// What to do.
+/// An action that the caller must perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Write this durably.
+    /// Store the election state durably.
     Persist(Election),
-    /// Write durably that this disk has joined the quorum: it has all that a lost one may have had.
+    /// Record durably that this disk has joined the quorum, meaning that it has everything that a lost disk
+    /// may have held.
     Joined,
-    /// Change the log, durably.
+    /// Change the log durably.
     Change(Change),
-    /// This node leads the epoch: write these records in it, in one batch, and then what it decides.
+    /// This node has become leader of the epoch. Write these records in one batch, before anything else that
+    /// it writes as leader.
     Lead(LeaderEpoch, Vec<ControlRecord>),
-    /// Write these records in the epoch that this node leads, in one batch.
+    /// Write these records in one batch, in the epoch that this node leads.
     Write(LeaderEpoch, Vec<ControlRecord>),
-    /// Tell what came of a change of the voters.
+    /// Respond to a request to change the voter set.
     AnswerChange(AskerId, Result<(), ApiError>),
-    /// Ask another node.
+    /// Send a request to another node.
     Ask(QuestionId, Address, Request),
-    /// Answer another node.
+    /// Respond to another node.
     Answer(AskerId, Response),
-    /// Answer with the records from an offset on, as many as fit in some bytes and one batch at least.
+    /// Respond with the records from the given offset on, up to the given number of bytes but with at least
+    /// one batch.
     AnswerRecords(AskerId, FetchResponse, Offset, i32),
-    /// Answer with the part of a snapshot that this response names, in some bytes at most.
+    /// Respond with the snapshot chunk that the response identifies, up to the given number of bytes.
     AnswerSnapshot(AskerId, FetchSnapshotResponse, i32),
-    /// An answer that no controller would send: tell whose.
+    /// Report the node that responded to this request with something that no controller of this cluster would
+    /// send.
     Tell(QuestionId, Unfit),
 }

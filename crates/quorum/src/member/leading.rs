@@ -1,4 +1,4 @@
-//! What a leader knows of its followers: how far their logs are, what is committed, and whom it has yet to answer.
+//! The leader role: tracks the progress of followers, advances the high watermark, and holds delayed fetches.
 
 use std::collections::BTreeMap;
 
@@ -14,58 +14,59 @@ use super::{Action, AskerId, At, Member, Next, ReplicaKey, Request, Response, Ro
 use crate::log_facts::{Continuation, LogFacts};
 use crate::observer::Answer;
 
-/// Replicas that are no voters are forgotten after this long without a word.
+/// How long the leader remembers an observer that has stopped fetching.
 const OBSERVER_MS_MAX: u64 = 300_000;
 
-/// A leader's epoch.
+/// The leader's state for one epoch.
 #[derive(Clone, Debug)]
 pub(super) struct Leading {
-    /// Where the epoch begins in the log.
+    /// The offset at which the epoch starts.
     start: Offset,
     since: MonoMs,
     knows_watermark: bool,
     replicas: BTreeMap<ReplicaKey, Replica>,
-    /// When each voter was last told of this epoch.
+    /// When each voter was last sent a BeginQuorumEpoch request.
     told: BTreeMap<NodeId, MonoMs>,
     waiting: Vec<Waiting>,
-    /// Who waits until the latest voters are committed.
+    /// The caller that is waiting for the latest voter set to be committed.
     pub(super) changer: Option<AskerId>,
-    /// What the voters of a static quorum have told of themselves.
+    /// The directory ids and endpoints that the voters of a static quorum have reported.
     pub(super) announced: BTreeMap<NodeId, Voter>,
 }
 
-/// How far another node's copy of the log is.
+/// The replication progress of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
-    /// Behind its last record; `None` while it takes a snapshot.
+    /// The replica's log end offset, or `None` while it fetches a snapshot.
     pub end: Option<Offset>,
-    /// When it last asked.
+    /// When the replica last fetched.
     pub asked_at: MonoMs,
-    /// When it last had everything that there was; `None` if never.
+    /// When the replica was last caught up with the leader, or `None` if it never was.
     pub caught_up_at: Option<MonoMs>,
-    /// Where this log ended when it last asked.
+    /// The leader's log end offset at the time of the last fetch.
     leaders_end: Offset,
 }
 
-/// A fetch to which there is nothing to tell yet.
+/// A fetch that is waiting for new records or a new high watermark.
 #[derive(Clone, Debug)]
 struct Waiting {
     asker: AskerId,
     from: Offset,
     bytes_max: i32,
-    /// As the follower knows it.
+    /// The high watermark that the follower knows.
     watermark: Offset,
     until: MonoMs,
 }
 
 impl Member {
-    /// The replicas that ask this leader, and how far they are.
+    /// The replicas that fetch from this leader, and their progress.
     pub fn replicas(&self) -> impl Iterator<Item = (ReplicaKey, Replica)> + '_ {
         let Role::Leading(leading) = &self.role else { return None.into_iter().flatten() };
         Some(leading.replicas.iter().map(|(key, replica)| (*key, *replica))).into_iter().flatten()
     }
 
-    /// What is committed, as far as this leader knows in its epoch: none before it has committed something itself (Q19).
+    /// The high watermark of this leader's epoch. It is `None` until the leader has committed a record of its
+    /// own epoch.
     #[must_use]
     pub fn watermark(&self) -> Option<Offset> {
         match &self.role {
@@ -74,7 +75,7 @@ impl Member {
         }
     }
 
-    /// The election is won (Q20).
+    /// Becomes the leader after winning an election.
     pub(super) fn lead(&mut self, at: At<'_>) {
         let own = self.key();
         assert!(at.log.last_epoch() < self.epoch(), "epoch {} would be led twice", self.epoch());
@@ -84,7 +85,7 @@ impl Member {
         }
         let voters = &at.log.voters;
         let granted = voters.all.iter().filter(|voter| granting_voters.contains(&voter.node)).count();
-        assert!(2 * granted > voters.all.len(), "{granting_voters:?} are no majority of {:?}", voters.all);
+        assert!(2 * granted > voters.all.len(), "{granting_voters:?} are not a majority of {:?}", voters.all);
         let leader_change = LeaderChange {
             leader: own.node,
             voters: voters.all.iter().map(|voter| voter.node).collect(),
@@ -119,7 +120,8 @@ impl Member {
         self.actions.push(Action::Lead(self.role_epoch, records));
     }
 
-    /// Leads no longer than it is told to, or a majority asks for records (Q4).
+    /// Resigns and notifies the other voters. A leader resigns on request, or when a majority has stopped
+    /// fetching from it.
     pub(super) fn resign(&mut self, at: At<'_>) {
         if !matches!(self.role, Role::Leading(_)) {
             return;
@@ -133,7 +135,8 @@ impl Member {
         let successors: Vec<ReplicaKey> = others.iter().map(key).collect();
         for voter in others {
             if let Some(address) = self.address_of(voter.node, at.log) {
-                let (leader, epoch) = (self.key().node, self.role_epoch);
+                let leader = self.key().node;
+                let epoch = self.role_epoch;
                 let end = EndEpoch { leader, epoch, successors: successors.clone() };
                 self.ask(address, Request::EndEpoch(end));
             }
@@ -141,7 +144,7 @@ impl Member {
         self.dismiss(at, leading);
     }
 
-    /// Who waits for records is told that there is another leader, or none.
+    /// Fails all waiting fetches and any pending voter change, because this node is no longer the leader.
     pub(super) fn dismiss(&mut self, at: At<'_>, leading: Leading) {
         let fetched = Fetched { error: ErrorCode::NotLeaderOrFollower, watermark: None, instead: None };
         self.actions
@@ -152,7 +155,8 @@ impl Member {
         }
     }
 
-    /// Commits what a majority has, answers who has waited long enough, and sees whether anybody follows.
+    /// Commits what a majority has stored, completes the delayed fetches that are due, and checks that the
+    /// voters still follow.
     pub(super) fn leading(&mut self, at: At<'_>) -> Next {
         let own = self.key();
         let Role::Leading(leading) = &mut self.role else { return Next::Again };
@@ -171,7 +175,7 @@ impl Member {
             self.actions.extend(leading.changer.take().map(|asker| Action::AnswerChange(asker, Ok(()))));
         }
         let next = self.answer_waiting(at);
-        // Who has removed itself leads until that is committed (Q29).
+        // A leader that has removed itself from the voter set keeps leading until that change is committed.
         if is_settled && !at.log.voters.all.iter().any(|voter| own.is(voter)) {
             self.resign(at);
             return Next::Again;
@@ -180,14 +184,15 @@ impl Member {
         Next::At(self.leads_until(at.log).map_or(next, |until| next.min(until)))
     }
 
-    /// When this leader resigns unless a majority asks again.
+    /// The time at which this leader resigns unless a majority fetches again.
     pub(super) fn leads_until(&self, log: &LogFacts) -> Option<MonoMs> {
         let Role::Leading(leading) = &self.role else { return None };
         let heard_at = leading.last_majority(self.key(), &log.voters.all)?;
         Some(heard_at.plus_ms(self.settings.observer.fetch_timeout_ms * 3 / 2))
     }
 
-    /// Tells of this epoch whoever does not ask in it (Q14).
+    /// Sends BeginQuorumEpoch to each voter that is not fetching in this epoch. Returns when the next request
+    /// is due.
     fn tell_voters(&mut self, at: At<'_>) -> MonoMs {
         let interval_ms = self.settings.observer.fetch_timeout_ms / 2;
         let mut next = MonoMs(u64::MAX);
@@ -217,7 +222,7 @@ impl Member {
         next
     }
 
-    /// Why a question for the leader in `epoch` is not answered as such (Q12).
+    /// The error for a request to the leader of `epoch`, or `ErrorCode::None` if this node can serve it.
     pub(super) fn refusal(&self, epoch: LeaderEpoch) -> ErrorCode {
         if epoch < self.epoch() {
             ErrorCode::FencedLeaderEpoch
@@ -232,7 +237,7 @@ impl Member {
         }
     }
 
-    /// Answers a fetch, or lets it wait (Q15, Q16).
+    /// Responds to a fetch, or delays it until there is something to send.
     pub(super) fn serve_fetch(&mut self, at: At<'_>, asker: AskerId, request: &FetchRequest) {
         let cluster_id = &self.settings.observer.cluster_id;
         let partition = match messages::fetch_partition(request, cluster_id) {
@@ -246,7 +251,8 @@ impl Member {
         if error != ErrorCode::None {
             return self.answer_fetch(at, asker, error, None);
         }
-        let (from, last_epoch) = (Offset(partition.fetch_offset), LeaderEpoch(partition.last_fetched_epoch));
+        let from = Offset(partition.fetch_offset);
+        let last_epoch = LeaderEpoch(partition.last_fetched_epoch);
         let continuation = at.log.continuation(from, last_epoch);
         let is_copy = continuation == Continuation::Records;
         self.note_replica(at, messages::fetching_node(request), partition, is_copy.then_some(from));
@@ -286,7 +292,8 @@ impl Member {
         leading
             .replicas
             .insert(key, Replica { end, asked_at: at.now, caught_up_at, leaders_end: at.log.end });
-        // A voter of a static quorum has one disk: what an earlier one had counts no more.
+        // A voter of a static quorum has only one disk, so the progress of its earlier disks no longer
+        // counts.
         if let Some(voter) = at.log.voters.all.iter().find(|voter| key.is(voter)) {
             leading.replicas.retain(|other, _| *other == key || !other.is(voter));
         }
@@ -296,7 +303,8 @@ impl Member {
             .retain(|key, replica| at.now.since_ms(replica.asked_at) < OBSERVER_MS_MAX || is_voter(key));
     }
 
-    /// Answers those to whom there is something to tell, and who have waited long enough.
+    /// Completes the delayed fetches that have something new to receive or have timed out. Returns the next
+    /// timeout.
     fn answer_waiting(&mut self, at: At<'_>) -> MonoMs {
         let watermark = self.watermark();
         let Role::Leading(leading) = &mut self.role else { return MonoMs(u64::MAX) };
@@ -316,7 +324,7 @@ impl Member {
         next.unwrap_or(MonoMs(u64::MAX))
     }
 
-    /// Answers with a part of a snapshot (Q23); that counts as contact, too.
+    /// Responds with a snapshot chunk. The request also counts as contact with the follower.
     pub(super) fn serve_snapshot(&mut self, at: At<'_>, asker: AskerId, request: &FetchSnapshotRequest) {
         let told = self.told(at.log);
         let cluster_id = &self.settings.observer.cluster_id;
@@ -353,16 +361,18 @@ impl Leading {
         self.replica_of(voter).and_then(|replica| replica.end).unwrap_or(Offset(0))
     }
 
-    /// The end that a majority of the voters has durably (Q19).
+    /// The highest end offset that a majority of the voters has stored durably.
     fn agreed_end(&self, own: ReplicaKey, at: At<'_>) -> Offset {
         let end_of = |voter: &Voter| if own.is(voter) { at.log.durable_end } else { self.end_of(voter) };
         let mut ends: Vec<Offset> = at.log.voters.all.iter().map(end_of).collect();
         ends.sort_unstable();
-        // Of three the second, of four the second, of five the third: as many and more than half have it.
+        // The lower median is the highest offset that more than half have reached: the second of three or
+        // four, the third of five.
         ends.get(ends.len().saturating_sub(1) / 2).copied().unwrap_or(Offset(0))
     }
 
-    /// Since when no majority has asked, with this leader if it votes; `None` if it is one by itself.
+    /// The latest time by which a majority had fetched, counting this leader if it is a voter. `None` if the
+    /// leader alone is a majority.
     fn last_majority(&self, own: ReplicaKey, voters: &[Voter]) -> Option<MonoMs> {
         let asked_at = |voter: &Voter| self.replica_of(voter).map_or(self.since, |replica| replica.asked_at);
         let mut heard: Vec<MonoMs> = voters.iter().filter(|voter| !own.is(voter)).map(asked_at).collect();
