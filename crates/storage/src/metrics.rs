@@ -1,4 +1,4 @@
-//! What storage counts: deletions and compaction.
+//! Storage metrics for segment deletion and compaction.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,14 +13,15 @@ use prometheus_client::registry::Registry;
 pub struct StorageMetrics {
     pub(crate) deleted_segments: Counter,
     pub(crate) deleted_bytes: Counter,
-    /// Of compaction.
+    /// The log cleaner's metrics.
     pub cleaner: CleanerMetrics,
 }
 
 impl StorageMetrics {
-    /// Has `registry` tell them.
+    /// Creates the metrics and registers them with `registry`.
     pub fn register(registry: &mut Registry) -> Self {
-        let (deleted_segments, deleted_bytes) = (Counter::default(), Counter::default());
+        let deleted_segments = Counter::default();
+        let deleted_bytes = Counter::default();
         registry.register(
             "deleted_segments",
             "Segments deleted by retention and DeleteRecords",
@@ -31,7 +32,7 @@ impl StorageMetrics {
     }
 }
 
-/// What compaction does.
+/// Metrics of the log cleaner.
 #[derive(Debug, Default)]
 pub struct CleanerMetrics {
     pub(crate) max_dirty_percent: Gauge,
@@ -43,7 +44,7 @@ pub struct CleanerMetrics {
     cleanings: Counter,
     read_bytes: Counter,
     removed_bytes: Counter,
-    /// On the monotonic clock.
+    /// The time of the cleaner's last run, on the monotonic clock.
     last_run_ms: AtomicU64,
 }
 
@@ -52,42 +53,42 @@ impl CleanerMetrics {
         let metrics = Self::default();
         let all = registry.sub_registry_with_prefix("cleaner");
         let mut gauge = |name: &str, help: &str, gauge: &Gauge| all.register(name, help, gauge.clone());
-        gauge("max_dirty_percent", "Largest dirty share of a compacted log", &metrics.max_dirty_percent);
+        gauge("max_dirty_percent", "Highest dirty ratio of any compacted log", &metrics.max_dirty_percent);
         gauge(
             "max_compaction_delay_ms",
-            "By how much max.compaction.lag.ms is exceeded at most",
+            "Longest time by which a log exceeds max.compaction.lag.ms",
             &metrics.max_compaction_delay_ms,
         );
         gauge(
             "uncleanable_partitions",
-            "Partitions whose compaction failed; see the log",
+            "Partitions whose compaction failed; see the broker log",
             &metrics.uncleanable_partitions,
         );
-        gauge("recopy_percent", "What stayed of the bytes of the last compaction", &metrics.recopy_percent);
+        gauge("recopy_percent", "Share of bytes retained by the last compaction", &metrics.recopy_percent);
         gauge(
             "map_utilization_percent",
-            "How full the key map of the last compaction was",
+            "Utilization of the key map in the last compaction",
             &metrics.map_utilization_percent,
         );
         gauge(
             "since_last_run_ms",
-            "Time since a log to compact was last looked for",
+            "Time since the cleaner last checked for a log to compact",
             &metrics.ms_since_last_run,
         );
         let mut counter =
             |name: &str, help: &str, counter: &Counter| all.register(name, help, counter.clone());
-        counter("cleanings", "Compactions of a log that ended well", &metrics.cleanings);
-        counter("cleaned_bytes", "Bytes of segments that were compacted", &metrics.read_bytes);
+        counter("cleanings", "Log compactions that completed successfully", &metrics.cleanings);
+        counter("cleaned_bytes", "Bytes of segments read by compaction", &metrics.read_bytes);
         counter("removed_bytes", "Bytes that compaction removed", &metrics.removed_bytes);
         metrics
     }
 
-    /// A log to compact is being looked for.
+    /// Records that the cleaner is checking for a log to compact.
     pub(crate) fn note_run(&self, now: MonoMs) {
         self.last_run_ms.store(now.0, Ordering::Relaxed);
     }
 
-    /// A compaction has ended.
+    /// Records a completed compaction.
     pub(crate) fn note_cleaning(&self, stats: &CleanStats) {
         self.cleanings.inc();
         self.read_bytes.inc_by(stats.read_bytes);
@@ -97,7 +98,7 @@ impl CleanerMetrics {
         self.map_utilization_percent.set((stats.map_utilization * 100.0) as i64);
     }
 
-    /// Before the metrics are read.
+    /// Updates the time since the cleaner's last run. Call this before the metrics are read.
     pub fn set_time(&self, now: MonoMs) {
         let since = now.since_ms(MonoMs(self.last_run_ms.load(Ordering::Relaxed)));
         self.ms_since_last_run.set(i64::try_from(since).unwrap_or(i64::MAX));

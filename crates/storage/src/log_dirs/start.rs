@@ -1,9 +1,11 @@
-//! What a start does with the directories before anything is served: lock, read, check, find.
+//! Startup of the log directories: locks, reads and validates them, and finds their partitions.
 //!
-//! **Invariants:** no small file but `meta.properties` is needed to find what was acknowledged
-//! (`broker/src/simulation/damaged_files.rs`); [`LogDirs::open`] writes nothing but the lock files;
-//! [`LogDirs::begin`] is called once the metadata log was read too, and removes the clean-shutdown markers before
-//! anything of a partition changes.
+//! **Invariants:**
+//! - `meta.properties` is the only auxiliary file that is needed to recover acknowledged records (see
+//!   `broker/src/simulation/damaged_files.rs`).
+//! - [`LogDirs::open`] writes nothing except the lock files.
+//! - [`LogDirs::begin`] is called after the metadata log has been read. It removes the clean-shutdown markers
+//!   before any partition is modified.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -30,8 +32,8 @@ use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirFlusher;
 
 impl LogDirs {
-    /// Locks and reads the directories, and that of the metadata log if it is none of them. `draw`
-    /// gives ids to what is new.
+    /// Locks and reads the log directories, and the metadata log directory if it is not one of them.
+    /// `new_uuid` generates the ids of a new cluster and of new directories.
     pub fn open(
         disk: Arc<dyn Disk>,
         paths: &[PathBuf],
@@ -50,7 +52,8 @@ impl LogDirs {
             Ok(Some(cluster_id)) => {
                 if let Some(wanted) = wanted.filter(|wanted| *wanted != cluster_id) {
                     tracing::warn!(
-                        "CLUSTER_ID is {wanted}, but the data directory belongs to cluster {cluster_id}, which goes on"
+                        "CLUSTER_ID is {wanted}, but the data directory belongs to cluster \
+                         {cluster_id}; keeping the stored cluster id"
                     );
                 }
                 cluster_id
@@ -61,7 +64,7 @@ impl LogDirs {
                 return Err(error);
             }
         };
-        // A stop is clean only if every directory says so.
+        // The previous shutdown counts as clean only if every directory has a clean-shutdown marker.
         let mut previous_epochs = Vec::new();
         let mut dirs = Vec::with_capacity(opened.len());
         let watch = Arc::<Notify>::default();
@@ -83,13 +86,14 @@ impl LogDirs {
             };
             let reserve = Arc::new(Reserve::find(disk.clone(), &path));
             if is_own && path == metadata_path {
-                // Kafka leaves no marker here: all of the log is checked.
+                // Kafka writes no clean-shutdown marker here, so the whole log is always checked.
                 metadata = Some(MetadataDir { path, id, was_clean: false, reserve, own: Some(directory) });
                 continue;
             }
             let clean = directory.clean_shutdown()?;
             if path == metadata_path {
-                let (was_clean, reserve) = (clean.is_some(), reserve.clone());
+                let was_clean = clean.is_some();
+                let reserve = reserve.clone();
                 metadata = Some(MetadataDir { path, id, was_clean, reserve, own: None });
             }
             previous_epochs.push(clean.map(|clean| clean.broker_epoch));
@@ -112,7 +116,7 @@ impl LogDirs {
                 directory,
             });
         }
-        let metadata = metadata.expect("it is one of the directories or was opened with them");
+        let metadata = metadata.expect("the metadata directory is a log directory or was opened with them");
         let previous_epoch = previous_epochs.iter().copied().min().flatten();
         Ok(Self {
             disk,
@@ -134,7 +138,8 @@ impl LogDirs {
         })
     }
 
-    /// Makes new directories this node's, durably; once is enough.
+    /// Durably writes `meta.properties` in new directories, which binds them to this node. One call is
+    /// enough.
     pub fn write_properties(&self) -> Result<(), LogDirsError> {
         let write = |(path, properties): &(PathBuf, MetaProperties)| {
             meta_properties::write(&*self.disk, path, properties)
@@ -142,8 +147,8 @@ impl LogDirs {
         Ok(self.unwritten.iter().try_for_each(write)?)
     }
 
-    /// Writes what is new, removes the clean-shutdown markers and finds the partitions: from here on the
-    /// directories are in use. `owner_of` is what the metadata says of a topic's name.
+    /// Starts using the directories: writes `meta.properties` in new ones, removes the clean-shutdown markers
+    /// and finds the partitions. `owner_of` returns the topic id that the metadata has for a topic name.
     pub fn begin(&self, owner_of: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
         self.write_properties()?;
         let mut found = Found::default();
@@ -158,17 +163,18 @@ impl LogDirs {
                 done => done?,
             }
         }
-        // A move that a stop or a kill interrupted begins anew.
+        // Restart the moves that a shutdown or crash interrupted.
         let unfinished = found.futures.into_iter().filter(|(key, _)| found.places.contains_key(key));
-        *self.moves.lock().expect("nothing panics in here") =
+        *self.moves.lock().expect("the lock is not poisoned") =
             unfinished.map(|(key, to)| (key, Move::to(to))).collect_ordered();
-        *self.places.lock().expect("nothing panics in here") = found.places;
-        // Logs that are opened next may need the room.
+        *self.places.lock().expect("the lock is not poisoned") = found.places;
+        // Remove deleted partitions from nearly full disks now, because the logs opened next may need the
+        // space.
         let short_of_room = self.short_of_room();
         let (in_the_way, marked): (Vec<_>, Vec<_>) =
             found.marked.into_iter().partition(|one| short_of_room.contains(&one.place));
         in_the_way.iter().try_for_each(|one| self.remove_marked(one))?;
-        *self.marked.lock().expect("nothing panics in here") = marked;
+        *self.marked.lock().expect("the lock is not poisoned") = marked;
         Ok(())
     }
 
@@ -213,14 +219,14 @@ impl LogDirs {
         if live_count > 0 && !dir.was_clean {
             tracing::warn!(
                 directory = %dir.state.path.display(), partitions = live_count,
-                "the last stop was not clean: every log is checked from its recovery point on"
+                "the previous shutdown was not clean; recovering every log from its recovery point"
             );
         }
         Ok(())
     }
 
-    /// One name in two directories: an earlier topic's files on a disk that was away, a move that did not come to its
-    /// end, or a mistake that only a person can undo.
+    /// Resolves a partition name that exists in two directories. The cause is either an earlier topic's files
+    /// on a disk that was unavailable, an unfinished move, or a mistake that only an operator can fix.
     fn choose(
         &self,
         first: usize,
@@ -241,18 +247,18 @@ impl LogDirs {
         let (kept, gone, is_unfinished) = match found.0.cmp(&found.1) {
             Ordering::Greater => (first, second, found.1.is_copy()),
             Ordering::Less => (second, first, found.0.is_copy()),
-            // A creation that failed has left a directory and no more.
+            // A failed creation can leave a directory without segments.
             Ordering::Equal if self.has_no_segment(&path(second))? => (first, second, false),
             Ordering::Equal if self.has_no_segment(&path(first))? => (second, first, false),
             Ordering::Equal => {
                 return Err(LogDirsError::Duplicate { first: path(first), second: path(second) });
             }
         };
-        tracing::warn!(path = %path(gone).display(), kept = %path(kept).display(), "a move has left this behind");
+        tracing::warn!(path = %path(gone).display(), kept = %path(kept).display(), "discarding a partition directory left over from a move");
         let dir = &self.dirs[gone];
         match topics {
             (Some(TopicId(id)), Some(_)) => {
-                // Renamed first: a part of it must not be found under this name.
+                // Rename first, so that a partly removed directory is never found under the partition's name.
                 let marked = PartitionDirectory::marked_name(topic, *partition, DirectoryKind::Delete, id);
                 dir.rename(name, &marked)?;
                 dir.forget_offsets(topic, *partition);
@@ -268,32 +274,33 @@ impl LogDirs {
         Ok(!entries.iter().any(|entry| entry.name.ends_with(".log")))
     }
 
-    /// Whose a partition's directory says it is.
+    /// Returns the topic id that is stored in a partition's directory.
     fn topic_in(&self, dir: &Dir, name: &str) -> Result<Option<TopicId>, LogError> {
         partition_metadata::read_intact(&*self.disk, &dir.directory.path().join(name))
     }
 }
 
-/// Of two directories of one partition.
+/// The choice between two directories that hold the same partition.
 struct Chosen {
     kept: usize,
-    /// Where a move to the other one has not come to its end.
+    /// The target directory of the unfinished move, if that caused the duplicate.
     unfinished: Option<usize>,
 }
 
-/// What [`LogDirs::begin`] finds.
+/// The results of the directory scan in [`LogDirs::begin`].
 #[derive(Default)]
 struct Found {
     places: Places,
-    /// Unfinished copies, and in which directory.
+    /// The unfinished moves, with the index of their target directory.
     futures: BTreeMap<PartitionKey, usize>,
-    /// Deleted ones.
+    /// The partition directories that are marked for deletion.
     marked: Vec<Marked>,
 }
 
 type Opened = (LogDirectory, Option<MetaProperties>);
 
-/// One that cannot be read is offline from the start, as in Kafka, unless nothing works without it.
+/// Locks every directory. As in Kafka, an unreadable one is offline from the start, unless the node cannot
+/// run without it.
 fn lock_all(
     disk: &Arc<dyn Disk>,
     paths: &[PathBuf],
@@ -309,7 +316,8 @@ fn lock_all(
             Err(LogDirsError::Log(error @ LogError::Io { .. })) if path != metadata_path => {
                 tracing::error!(
                     directory = %path.display(), %error,
-                    "this log directory cannot be read and is offline; the others go on. Look at the disk, then restart"
+                    "cannot read this log directory, so it is offline and the others stay in use; \
+                     check the disk, then restart"
                 );
                 unusable.push(path.to_owned());
                 failure.get_or_insert(error);
@@ -317,7 +325,7 @@ fn lock_all(
             Err(error) => return Err(error),
         }
     }
-    // A metadata log directory of its own takes no partitions.
+    // A separate metadata log directory holds no partitions, so at least one log directory must be usable.
     match failure {
         Some(error) if unusable.len() == paths.len() => Err(error.into()),
         _ => Ok(()),
@@ -326,7 +334,7 @@ fn lock_all(
 
 fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<Opened, LogDirsError> {
     let is_new = is_absent_or_empty(&**disk, path)?;
-    // Looked at before the lock file is made: a foreign directory stays as it was.
+    // Check before creating the lock file, so that an unrelated directory is left untouched.
     if !is_new && !disk.exists(&path.join("meta.properties")).map_err(io_error("read", path))? {
         return Err(LogDirsError::Foreign { path: path.to_owned() });
     }
@@ -340,7 +348,7 @@ fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<Opened, LogDirsError> {
     }
 }
 
-/// The cluster that all directories belong to; `None` if all are new.
+/// Returns the id of the cluster that all directories belong to, or `None` if all of them are new.
 fn cluster_of(
     disk: &dyn Disk,
     opened: &[Opened],
@@ -365,7 +373,8 @@ fn cluster_of(
     Ok(decided.map(|(_, id)| id))
 }
 
-/// Without the metadata log nobody knows whose the partitions are: a new cluster must not begin on them.
+/// Fails if partitions exist but the metadata log does not. Their topics would be unknown, and a new cluster
+/// must not be bootstrapped on top of them.
 fn refuse_lost_metadata<'a>(
     disk: &dyn Disk,
     metadata_path: &Path,
@@ -389,8 +398,8 @@ fn refuse_lost_metadata<'a>(
 
 fn is_absent_or_empty(disk: &dyn Disk, path: &Path) -> Result<bool, LogDirsError> {
     match disk.list_dir(path) {
-        // `lost+found` comes with a file system of its own; the others with an earlier start that
-        // failed or was killed.
+        // `lost+found` exists at the root of a file system. The other names are left by an earlier startup
+        // that failed or was killed.
         Ok(entries) => {
             let is_nothing = |name: &str| matches!(name, "lost+found" | ".lock" | "meta.properties.tmp");
             Ok(entries.iter().all(|entry| is_nothing(&entry.name)))

@@ -1,4 +1,5 @@
-//! Partitions that nobody owns: set aside when found at start, marked and removed when deleted.
+//! Partitions that no topic owns. Strays found at startup are set aside. Deleted partitions are first marked
+//! by renaming and removed later.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -12,10 +13,10 @@ use super::places::Place;
 use super::{Dir, LogDirs, io_error};
 use crate::partition::registry::Topic;
 
-/// With less room on its disk a deleted partition goes at once.
+/// If a disk has less free space than this, deleted partitions are removed without delay.
 const ROOM_BYTES_MIN: u64 = 256 << 20;
 
-/// A partition's directory that waits for its removal.
+/// A partition directory that is marked for deletion and waiting to be removed.
 #[derive(Debug)]
 pub struct Marked {
     pub(super) place: usize,
@@ -23,19 +24,19 @@ pub struct Marked {
 }
 
 impl Marked {
-    /// Which log directory it lies in.
+    /// The index of the log directory that contains it.
     pub fn place(&self) -> usize {
         self.place
     }
 }
 
 impl LogDirs {
-    /// Renames what lies here and no topic has asked for: a topic's deletion that a kill
-    /// interrupted. It is kept, as in Kafka, since nobody can say that it is not missed.
+    /// Renames the partition directories that no topic has claimed, which result from a crash during a topic
+    /// deletion. As in Kafka, their data is kept, because it might still be needed.
     pub fn set_strays_aside(&self) {
         let is_stray = |place: &Place| place.topic_id.is_none() && !self.dirs[place.dir].state.is_offline();
         let strays: Vec<_> = {
-            let mut places = self.places.lock().expect("nothing panics in here");
+            let mut places = self.places.lock().expect("the lock is not poisoned");
             places.extract_if(.., |_, place| is_stray(place)).collect()
         };
         for (key, place) in strays {
@@ -45,7 +46,8 @@ impl LogDirs {
         }
     }
 
-    /// The topic id makes the new name unique, or else a number.
+    /// Renames a partition directory to a `-stray` name that contains its topic id. The id is incremented
+    /// until the name is unique.
     pub(super) fn set_aside(&self, dir: &Dir, topic: &str, index: PartitionIndex) -> Result<(), LogError> {
         let path = dir.directory.partition_path(topic, index);
         let TopicId(mut id) = partition_metadata::read_intact(&*self.disk, &path)?.unwrap_or_default();
@@ -53,19 +55,19 @@ impl LogDirs {
         let marked = loop {
             let name = PartitionDirectory::marked_name(topic, index, DirectoryKind::Stray, id);
             let path = dir.directory.path().join(&name);
-            if !self.disk.exists(&path).map_err(io_error("look at", &path))? {
+            if !self.disk.exists(&path).map_err(io_error("stat", &path))? {
                 break name;
             }
             id = Uuid(id.0.wrapping_add(1));
         };
-        tracing::warn!(path = %path.display(), %marked, "no topic of the metadata owns this partition: set aside");
+        tracing::warn!(path = %path.display(), %marked, "no topic in the metadata owns this partition; renaming it as a stray");
         dir.rename(&live, &marked)?;
         dir.forget_offsets(topic, index);
         Ok(())
     }
 
-    /// Takes a partition's directory out of use by renaming it, which a full disk has room for. What is left is
-    /// [`LogDirs::remove_marked`]'s, or the next start's if that does not come to it.
+    /// Takes a partition's directory out of use by renaming it, which works even on a full disk. The files
+    /// are removed by [`LogDirs::remove_marked`], or by the next startup if that is never called.
     pub fn mark_deleted(
         &self,
         topic: &Topic,
@@ -76,12 +78,12 @@ impl LogDirs {
         drop(log);
         let key = (topic.name.clone(), index);
         self.cancel_move(&key);
-        let _turn = self.renaming.lock().expect("nothing panics in here");
-        let place = self.places.lock().expect("nothing panics in here").remove(&key);
+        let _turn = self.renaming.lock().expect("the lock is not poisoned");
+        let place = self.places.lock().expect("the lock is not poisoned").remove(&key);
         let Some(place) = place.map(|place| place.dir) else { return Ok(None) };
         let dir = &self.dirs[place];
         dir.partition_count.fetch_sub(1, Ordering::Relaxed);
-        // The files of an offline directory are a stray's should it ever be read again.
+        // If an offline directory is ever read again, these files are treated as a stray.
         if dir.state.is_offline() || !self.is_of(dir, topic, index)? {
             return Ok(None);
         }
@@ -92,23 +94,25 @@ impl LogDirs {
         Ok(Some(Marked { place, name }))
     }
 
-    /// True if a partition's directory is the topic's. What could not be opened may be missing, or an earlier topic's.
+    /// Returns true if a partition's directory belongs to `topic`. If the partition could not be opened, its
+    /// directory may be missing or belong to an earlier topic.
     fn is_of(&self, dir: &Dir, topic: &Topic, index: PartitionIndex) -> Result<bool, LogError> {
         if topic.replica(index).is_ok() {
             return Ok(true);
         }
         let path = dir.directory.partition_path(&topic.name, index);
-        let is_there = self.disk.exists(&path).map_err(io_error("look at", &path))?;
+        let is_there = self.disk.exists(&path).map_err(io_error("stat", &path))?;
         Ok(is_there
             && partition_metadata::read_intact(&*self.disk, &path)?.is_none_or(|found| found == topic.id))
     }
 
-    /// What an earlier process had marked.
+    /// Takes the directories that an earlier process marked for deletion.
     pub fn take_marked(&self) -> Vec<Marked> {
-        std::mem::take(&mut *self.marked.lock().expect("nothing panics in here"))
+        std::mem::take(&mut *self.marked.lock().expect("the lock is not poisoned"))
     }
 
-    /// The places of the directories where files that nobody needs stand in somebody's way.
+    /// Returns the indexes of the log directories that are so low on disk space that deletions should not
+    /// wait.
     pub fn short_of_room(&self) -> BTreeSet<usize> {
         let has_no_room = |dir: &Dir| {
             self.disk.available_bytes(dir.directory.path()).is_ok_and(|free| free < ROOM_BYTES_MIN)
@@ -116,7 +120,7 @@ impl LogDirs {
         (0..self.dirs.len()).filter(|place| has_no_room(&self.dirs[*place])).collect_ordered()
     }
 
-    /// Removes the files of a partition that was marked.
+    /// Removes the files of a partition that was marked for deletion.
     pub fn remove_marked(&self, marked: &Marked) -> Result<(), LogError> {
         self.dirs[marked.place].directory.remove_partition(&marked.name)
     }

@@ -1,6 +1,6 @@
-//! Truncates a follower's log, together with what its directory's checkpoints say about it.
+//! Truncates a follower's log and lowers its checkpoint entries to match.
 //!
-//! **Invariant:** the checkpoints are lowered durably before the log is truncated, so whatever a crash leaves, no
+//! **Invariant:** the checkpoints are lowered durably before the log is truncated, so that after a crash no
 //! checkpoint describes records that are gone.
 
 use std::sync::Arc;

@@ -1,11 +1,12 @@
-//! Answers to producers that wait until what they wrote counts.
+//! Producer acknowledgements that wait until their batches are committed or flushed.
 //!
-//! Who appended parks its answer and looks again; who flushed publishes first and then takes out what is due, so that
-//! no answer stays behind (`storage/src/partition/stress.rs`:
-//! `no_answer_that_waits_for_a_flush_is_lost_under_contention`). What it deliberately does not know: how or when a
-//! flush happens.
+//! The appender parks an acknowledgement and then checks the limits again. The flusher publishes the limits
+//! and then releases the acknowledgements that are due. This ordering ensures that none is missed, which
+//! `storage/src/partition/stress.rs` tests under contention. This module deliberately does not know how or
+//! when a flush happens.
 //!
-//! **Invariant:** every parked answer leaves exactly once: due, or with an error.
+//! **Invariant:** every parked acknowledgement is completed exactly once, either when it is due or with an
+//! error.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,15 +19,16 @@ use super::{AppendFailure, AppendResult, Ticket};
 use crate::partition::waker::Completion;
 use crate::partition::waker::ProduceWaker;
 
-/// Who appends: a connection, or a coordinator. Gets the answers that come later, from any thread.
+/// The initiator of an append, either a connection or a coordinator. It receives delayed results, from any
+/// thread.
 pub trait AppendOwner: Send + Sync {
-    /// Leaves an answer; [`AppendOwner::wake`] follows.
+    /// Delivers a result. A call to [`AppendOwner::wake`] follows.
     fn leave(&self, completion: Completion);
-    /// Answers were left.
+    /// Signals that results have been delivered.
     fn wake(&self);
-    /// So many record bytes wait behind an appender.
+    /// Records that `bytes` of records are queued for the thread that holds the log.
     fn add_queued(&self, bytes: usize);
-    /// They are written; a wake follows.
+    /// Records that queued bytes have been written. A call to [`AppendOwner::wake`] follows.
     fn subtract_queued(&self, bytes: usize);
 }
 
@@ -48,19 +50,19 @@ impl AppendOwner for ProduceWaker {
     }
 }
 
-/// How far a log counts, and how far it is on the device.
+/// A log's high watermark and the offset up to which it is durable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reached {
     pub(crate) watermark: Offset,
     pub(crate) durable: Offset,
 }
 
-/// What a batch must have behind it before its answer leaves.
+/// The conditions that a batch must meet before it is acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Until {
-    /// acks=all: the watermark.
+    /// The high watermark must pass the batch (`acks=all`).
     pub(crate) watermark: bool,
-    /// A flush, whatever the watermark says.
+    /// The batch must be flushed, regardless of the high watermark.
     pub(crate) flush: bool,
 }
 
@@ -71,7 +73,7 @@ impl Until {
     }
 }
 
-/// An answer that waits.
+/// An acknowledgement that is waiting for its condition.
 pub(crate) struct ParkedAck {
     pub(crate) owner: Arc<dyn AppendOwner>,
     pub(crate) ticket: Ticket,
@@ -85,25 +87,25 @@ impl ParkedAck {
     }
 }
 
-/// The answers that wait on one partition.
+/// The acknowledgements that are waiting on one partition.
 #[derive(Default)]
 pub(crate) struct ParkedAcks {
     queue: Mutex<VecDeque<ParkedAck>>,
 }
 
 impl ParkedAcks {
-    /// Whoever parks looks at the limits once more afterwards.
+    /// Parks an acknowledgement. The caller must check the limits again afterwards.
     pub(crate) fn park(&self, ack: ParkedAck) {
         self.locked().push_back(ack);
     }
 
-    /// Answers whoever is due. Always by way of the lock: who publishes and then looks for answers, and who parks and
-    /// then looks at the limits, must not miss each other.
+    /// Completes the acknowledgements that are due. This always takes the lock, so that a thread that
+    /// publishes and then releases cannot miss a thread that parks and then checks the limits.
     pub(crate) fn release(&self, reached: Reached) {
         let mut due = Vec::new();
         {
             let mut queue = self.locked();
-            // In the order of offsets but for duplicates, which refer to earlier batches.
+            // The queue is in offset order, except for duplicates, which refer to earlier batches.
             while queue.front().is_some_and(|ack| ack.is_due(reached)) {
                 due.extend(queue.pop_front());
             }
@@ -116,7 +118,7 @@ impl ParkedAcks {
         answer(due, |ack| Ok(ack.placed));
     }
 
-    /// Answers whoever has waited too long.
+    /// Fails the acknowledgements whose deadline has passed.
     pub(crate) fn time_out(&self, now: MonoMs) {
         let late = {
             let mut queue = self.locked();
@@ -127,18 +129,18 @@ impl ParkedAcks {
         answer(late, |_| Err(AppendFailure::TimedOut));
     }
 
-    /// Answers everything with a failure.
+    /// Completes every acknowledgement with the given failure.
     pub fn fail(&self, result: &AppendResult) {
         let all: Vec<ParkedAck> = self.locked().drain(..).collect();
         answer(all, |_| result.clone());
     }
 
     fn locked(&self) -> MutexGuard<'_, VecDeque<ParkedAck>> {
-        self.queue.lock().expect("nothing panics in here")
+        self.queue.lock().expect("the lock is not poisoned")
     }
 }
 
-/// A connection's answers lie together: one wake for all of them.
+/// Delivers the results. A connection's acknowledgements are adjacent, so it is woken once for all of them.
 fn answer(acks: Vec<ParkedAck>, result: impl Fn(&ParkedAck) -> AppendResult) {
     let mut rest = acks.into_iter().peekable();
     while let Some(ack) = rest.next() {
@@ -180,8 +182,9 @@ mod tests {
     }
 
     #[test]
-    fn answers_leave_once_they_are_durable_duplicates_too() {
-        let (acks, waker) = (ParkedAcks::default(), Arc::<ProduceWaker>::default());
+    fn acks_are_released_once_durable_including_duplicates() {
+        let acks = ParkedAcks::default();
+        let waker = Arc::<ProduceWaker>::default();
         for (slot, last_offset, is_duplicate) in [(1, 9, false), (2, 19, false), (3, 4, true), (4, 9, true)] {
             acks.park(ack(&waker, slot, last_offset, is_duplicate));
         }
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_waits_for_the_watermark_and_for_the_flush_that_it_needs() {
+    fn an_ack_waits_for_the_high_watermark_and_flush_that_it_requires() {
         let waker = Arc::<ProduceWaker>::default();
         let placed = ack(&waker, 1, 9, false).placed;
         let is_due = |watermark, flush, reached: (i64, i64)| {
@@ -210,8 +213,9 @@ mod tests {
     }
 
     #[test]
-    fn who_has_waited_too_long_is_told_so() {
-        let (acks, waker) = (ParkedAcks::default(), Arc::<ProduceWaker>::default());
+    fn acks_past_their_deadline_time_out() {
+        let acks = ParkedAcks::default();
+        let waker = Arc::<ProduceWaker>::default();
         for (slot, deadline) in [(1, 10), (2, 30), (3, 20)] {
             let mut ack = ack(&waker, slot, 0, false);
             ack.ticket.deadline = MonoMs(deadline);
@@ -224,8 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_answers_everything() {
-        let (acks, waker) = (ParkedAcks::default(), Arc::<ProduceWaker>::default());
+    fn a_failure_completes_every_parked_ack() {
+        let acks = ParkedAcks::default();
+        let waker = Arc::<ProduceWaker>::default();
         acks.park(ack(&waker, 1, 0, false));
         acks.park(ack(&waker, 2, 1, false));
         acks.fail(&Err(AppendFailure::Closed));

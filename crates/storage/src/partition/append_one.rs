@@ -1,6 +1,6 @@
-//! One batch, for a task that waits until it is written, or until it counts.
+//! Appends a single batch for a task that waits until the batch is written or committed.
 //!
-//! What it deliberately does not do: keep an order among several, which the caller keeps by waiting.
+//! This module deliberately does not order batches. A caller keeps its batches in order by awaiting each one.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,8 +15,8 @@ use crate::partition::waker::Completion;
 use klamm_host::Host;
 
 impl Partition {
-    /// Appends `batch` and waits until it is written; until it is committed if `waits_for_commit`. The other replicas
-    /// have until `deadline` for that.
+    /// Appends `batch` and waits until it is written, or until it is committed if `waits_for_commit` is true.
+    /// Waiting for the other replicas times out at `deadline`.
     pub async fn append_one<H: Host>(
         self: &Arc<Self>,
         host: &H,
@@ -31,7 +31,8 @@ impl Partition {
         if let Append::Done(mut results) = self.append(host, group, &owner) {
             match results.pop().flatten() {
                 Some(result) => return result,
-                // By the directory's flusher: who writes to several partitions at once shares its rounds.
+                // Use the directory's flusher, so that concurrent writes to several partitions share its
+                // rounds.
                 None => self.commit_soon(host),
             }
         }
@@ -39,14 +40,14 @@ impl Partition {
     }
 }
 
-/// Tells a task that waits for one batch, and then whoever else must hear of it.
+/// An [`AppendOwner`] that sends one batch's result to a waiting task, and then to an optional second owner.
 pub struct Waiting {
     sender: Mutex<Option<oneshot::Sender<AppendResult>>>,
     next: Option<Arc<dyn AppendOwner>>,
 }
 
 impl Waiting {
-    /// An owner that hands the answer on, to `next` too, and where it arrives.
+    /// Creates an owner and the receiver for its result. The result is also forwarded to `next`.
     pub fn begin(
         next: Option<Arc<dyn AppendOwner>>,
     ) -> (Arc<dyn AppendOwner>, oneshot::Receiver<AppendResult>) {
@@ -57,9 +58,9 @@ impl Waiting {
 
 impl AppendOwner for Waiting {
     fn leave(&self, completion: Completion) {
-        let sender = self.sender.lock().expect("nothing panics in here").take();
+        let sender = self.sender.lock().expect("the lock is not poisoned").take();
         if let Some(sender) = sender {
-            // Whoever waited may have gone.
+            // The receiver may have been dropped.
             let _ = sender.send(completion.result.clone());
         }
         if let Some(next) = &self.next {
@@ -73,7 +74,8 @@ impl AppendOwner for Waiting {
         }
     }
 
-    // One batch at a time: its owner waits, and has claimed the memory of what came over the network.
+    // No accounting is needed: the task waits for one batch at a time, and has already reserved the memory
+    // for data that came from the network.
     fn add_queued(&self, _bytes: usize) {}
 
     fn subtract_queued(&self, _bytes: usize) {}

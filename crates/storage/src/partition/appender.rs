@@ -1,9 +1,10 @@
-//! What the appender does: the rounds of whoever has the log, and the write itself.
+//! The work of the thread that holds the log: draining the queue in rounds, and writing the batches.
 //!
-//! All batches between two jobs go into one write, unless a client's and a coordinator's meet:
-//! those are checked differently. What it deliberately does not do: decide who has the log.
+//! All batches between two jobs go into one write, except that client and coordinator batches are written
+//! separately because they are validated differently. This module deliberately does not decide which thread
+//! holds the log.
 //!
-//! **Invariant:** an error is told to those whose batches it hit, and to nobody else.
+//! **Invariant:** an error is reported only to the owners of the batches that it affected.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use super::{AppendFailure, AppendResult, PanicGuard, Partition, Ticket, Work};
 use crate::partition::waker::Completion;
 use klamm_host::Host;
 
-/// Rounds an appender does for others before a task of its own takes over.
+/// The number of rounds of queued work that an appender does before it hands the log to a dedicated task.
 const ROUNDS_MAX: usize = 4;
 
-/// What goes into one write.
+/// The batches that are collected for one write.
 struct Gathered {
     batches: Vec<ValidatedBatch>,
     owners: Vec<(Arc<dyn AppendOwner>, Ticket)>,
@@ -33,7 +34,7 @@ impl Gathered {
 }
 
 impl Partition {
-    /// Does what came meanwhile, then frees the log.
+    /// Processes the work that was queued in the meantime, then releases the log.
     pub(super) fn hand_over<H: Host>(self: &Arc<Self>, host: &H, mut log: Box<Log>) {
         let _guard = PanicGuard(self);
         for _ in 0..ROUNDS_MAX {
@@ -41,7 +42,8 @@ impl Partition {
             log = back;
             self.do_round(host, &mut log, round);
         }
-        // Others keep coming faster than this thread writes: it goes back to its own connection, or to other partitions.
+        // Work arrives faster than this thread can write it. Hand the log off, so that the thread can return
+        // to its own connection or to other partitions.
         if self.is_slow(host) {
             return self.hand_over_aside(host, log);
         }
@@ -53,13 +55,14 @@ impl Partition {
         });
     }
 
-    /// As [`Partition::hand_over`], on a thread that may block.
+    /// Like [`Partition::drain_and_release`], but on a thread that may block.
     pub(super) fn hand_over_aside<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
-        let (partition, of_job) = (self.clone(), host.clone());
+        let partition = self.clone();
+        let of_job = host.clone();
         self.dir.load().aside(host, move || partition.hand_over(&of_job, log));
     }
 
-    /// All batches between two jobs go into one write.
+    /// Processes one round of queued work, combining all batches between two jobs into one write.
     fn do_round<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, round: VecDeque<Work>) {
         let mut gathered = Gathered::new();
         for work in round {
@@ -98,7 +101,7 @@ impl Partition {
             if let Some(result) = result {
                 owner.leave(Completion { slot: ticket.slot, place: ticket.place, result });
             }
-            // A connection's batches lie together: one wake for all of them.
+            // A connection's batches are adjacent, so it is woken once for all of them.
             if rest.peek().is_none_or(|(((next, _), _), _)| !Arc::ptr_eq(next, &owner)) {
                 owner.wake();
             }
@@ -108,7 +111,8 @@ impl Partition {
         }
     }
 
-    /// What [`Partition::append`] would have against a batch now; `None` if nothing.
+    /// Returns the error that [`Partition::append`] would currently give for a batch, or `None` if it would
+    /// be accepted.
     pub async fn refusal<H: Host>(
         self: &Arc<Self>,
         host: &H,
@@ -127,7 +131,8 @@ impl Partition {
         AppendContext { now: host.wall(), leader_epoch: self.leader_epoch(), origin }
     }
 
-    /// Plan, one vectored write, publish the end, wake waiters: in this order.
+    /// Plans the append, does one vectored write, publishes the log end offset and wakes waiters, in that
+    /// order.
     pub(super) fn write<H: Host>(
         self: &Arc<Self>,
         host: &H,
@@ -157,26 +162,26 @@ impl Partition {
         if placed_bytes > 0 {
             self.appended(host, placed_bytes);
             if self.complaints.is_over(|| host.mono()) {
-                tracing::warn!(topic = %self.topic, partition = %self.index, "appends again");
+                tracing::warn!(topic = %self.topic, partition = %self.index, "appends are succeeding again");
             }
         }
-        // Behind it there may be batches that were refused for what they say.
+        // Search all results, because other batches may have been rejected for their contents.
         let storage_error = results.iter().find_map(|result| match result {
             Err(AppendFailure::Refused(AppendError::Storage(error))) => Some(error),
             _ => None,
         });
         if let Some(error) = storage_error {
             match log.is_poisoned() {
-                // Whatever the write said: its tail could not be cut.
+                // The failed write could not be truncated, so the directory fails whatever the error was.
                 true => self.dir.load().fail(error),
                 false => self.dir.load().note(error),
             }
             if self.complaints.refused(host.mono()) {
                 let advice = if error.is_full() {
-                    "delete topics or records, lower their retention, or move partitions to another log \
-                     directory: that works on a full disk"
+                    "delete topics or records, lower their retention, or move partitions to another \
+                     log directory; all of these work on a full disk"
                 } else {
-                    "look at the disk"
+                    "check the disk"
                 };
                 let effect = if self.is_led() {
                     "producers get KAFKA_STORAGE_ERROR"

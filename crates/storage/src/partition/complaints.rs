@@ -1,26 +1,26 @@
-//! When whoever a disk refuses something says so, and when he says that this is over.
+//! Rate-limits the log messages about disk errors and about recovery from them.
 //!
-//! It does not log: it only tells its caller that a line is due.
+//! This module does not log. It only tells its caller when a message is due.
 //!
-//! **Invariant:** a line about being over comes only after a complaint, and not before another complaint would
-//! have been due: a full disk now and then takes a small batch.
+//! **Invariant:** recovery is reported only after an error was reported, and not before the next error
+//! message would have been due, because a full disk occasionally accepts a small batch.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use klamm_protocol::time::MonoMs;
 
-/// A full disk refuses every append of every producer that tries again: one line in this time is enough.
+/// The minimum time between error messages. A full disk rejects every retry of every producer.
 const INTERVAL_MS: u64 = 10_000;
 
-/// What was said about a disk.
+/// Tracks when an error was last logged for a disk.
 #[derive(Debug, Default)]
 pub struct Complaints {
-    /// When the next complaint is due; 0 while there is nothing to complain about.
+    /// When the next error message is due, or 0 if there is no ongoing error.
     next_ms: AtomicU64,
 }
 
 impl Complaints {
-    /// An append was refused: is a line due?
+    /// Records a failed append, and returns true if the error should be logged.
     pub fn refused(&self, now: MonoMs) -> bool {
         let is_due = now.0 >= self.next_ms.load(Ordering::Relaxed);
         if is_due {
@@ -29,7 +29,8 @@ impl Complaints {
         is_due
     }
 
-    /// An append was done: is a line due that says so? The clock is asked only after a complaint.
+    /// Records a successful append, and returns true if the recovery should be logged. `now` is called only
+    /// after an error.
     pub fn is_over(&self, now: impl FnOnce() -> MonoMs) -> bool {
         let next_ms = self.next_ms.load(Ordering::Relaxed);
         let is_over = next_ms != 0 && now().0 >= next_ms;
@@ -45,15 +46,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complains_now_and_then_and_says_once_when_it_is_over() {
+    fn errors_are_rate_limited_and_recovery_is_logged_once() {
         let complaints = Complaints::default();
-        assert!(!complaints.is_over(|| unreachable!("nothing was refused: no append asks the clock")));
+        assert!(!complaints.is_over(|| unreachable!("the clock is read only after an error")));
         assert!(complaints.refused(MonoMs(5)));
-        assert!(!complaints.refused(MonoMs(6)), "once is enough");
-        assert!(!complaints.is_over(|| MonoMs(7)), "a small batch found room: not over yet");
+        assert!(!complaints.refused(MonoMs(6)), "the second error is suppressed");
+        assert!(!complaints.is_over(|| MonoMs(7)), "one small batch that fits is not a recovery");
         assert!(complaints.refused(MonoMs(10_005)));
         assert!(complaints.is_over(|| MonoMs(20_005)));
-        assert!(!complaints.is_over(|| MonoMs(40_000)), "it was said");
-        assert!(complaints.refused(MonoMs(40_001)), "a new cause, a new line");
+        assert!(!complaints.is_over(|| MonoMs(40_000)), "the recovery was already logged");
+        assert!(complaints.refused(MonoMs(40_001)), "a new error is logged immediately");
     }
 }

@@ -1,4 +1,4 @@
-//! A follower's side of a partition: its log becomes the leader's, batch by batch as they came.
+//! The follower side of a partition, which appends the leader's batches unchanged.
 
 use std::sync::Arc;
 
@@ -11,30 +11,33 @@ use super::role::Others;
 use super::{AppendFailure, Partition};
 use klamm_host::Host;
 
-/// What a leader has sent: whole batches, and what it says of its log.
+/// The data fetched from a leader: complete batches and the leader's offsets.
 #[derive(Clone, Debug)]
 pub struct Copied {
     /// The leader's epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Where the own log ended when this was asked for.
+    /// The local log end offset at the time of the fetch request.
     pub from: Offset,
     /// The batches.
     pub batches: Bytes,
-    /// Its watermark.
+    /// The leader's high watermark.
     pub high_watermark: Offset,
-    /// Where its log begins.
+    /// The leader's log start offset.
     pub log_start: Offset,
 }
 
 impl Partition {
-    /// Appends what the leader has sent and follows its limits (R19). What left the log's view comes back, for its files to go.
-    /// Nothing happens if the leader or the log's end is another one by now (R15).
+    /// Appends the leader's batches and adopts its high watermark and log start offset. Returns the segments
+    /// that were removed from the view, whose files the caller must delete.
+    ///
+    /// Does nothing if the leader epoch or the log end offset has changed since the fetch request.
     pub async fn copy<H: Host>(
         self: &Arc<Self>,
         host: &H,
         copied: Copied,
     ) -> Result<Option<Removal>, AppendFailure> {
-        let (partition, of_job) = (self.clone(), host.clone());
+        let partition = self.clone();
+        let of_job = host.clone();
         let done = self.with_log_offloaded(host, move |log| partition.copy_now(&of_job, log, &copied));
         done.await.unwrap_or(Err(AppendFailure::Closed))
     }

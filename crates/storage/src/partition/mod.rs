@@ -1,13 +1,16 @@
-//! A partition that this node has: its log, the published view, who waits for what.
+//! A partition replica on this node: its log, the view that readers see, and the requests that wait on it.
 //!
-//! The log has one writer: whoever has taken it ([`Turn`]). The first producer
-//! becomes the appender on its own thread; who comes meanwhile leaves its work
-//! and goes away. Nobody waits for a partition on a network worker.
+//! The log has a single writer, the thread that currently holds it (see [`Turn`]). A producer that finds the
+//! log free appends on its own thread. Producers that arrive in the meantime queue their work and return, so
+//! a network worker never blocks on a partition.
 //!
-//! **Invariants:** at most one thread has the [`Log`]; work is done in the order it
-//! came; the end is published before waiters are woken; a closed partition answers
-//! everything with an error and never writes again; its role changes in the log's turn, so that nothing is
-//! appended for clients unless it is led here.
+//! **Invariants:**
+//! - At most one thread holds the [`Log`].
+//! - Work is done in arrival order.
+//! - The log end offset is published before waiters are woken.
+//! - A closed partition fails every operation and never writes again.
+//! - The role changes only while the log is held, so client batches are appended only while this node is the
+//!   leader.
 
 pub mod acks;
 pub mod append_one;
@@ -49,57 +52,57 @@ use waiters::Waiters;
 use waker::Completion;
 use watermark::Watermark;
 
-/// What became of one batch.
+/// The result of appending one batch.
 pub type AppendResult = Result<BatchPlaced, AppendFailure>;
 
-/// Why a batch is not in the log.
+/// The reason why an append failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AppendFailure {
-    /// The partition is closed, or led elsewhere.
-    #[error("the partition is not led here")]
+    /// The partition is closed, or this node is not its leader.
+    #[error("this node is not the leader of the partition")]
     Closed,
-    /// It is, but the other replicas do not have it in time: nobody knows whether it will count.
-    #[error("the other replicas have not followed in time")]
+    /// The batch is in the log but was not replicated in time. It may or may not be committed later.
+    #[error("timed out waiting for the batch to be replicated")]
     TimedOut,
-    /// The log refused it, or its disk failed.
+    /// The log rejected the batch, or its disk failed.
     #[error(transparent)]
     Refused(#[from] AppendError),
 }
 
-/// Where a batch's answer belongs: the slot and the place in its response.
+/// Identifies where a batch's result belongs: which request, and which entry of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    /// The request's place among its connection's.
+    /// The request's slot among the in-flight requests of its connection.
     pub slot: u64,
-    /// Indexes of topic and partition in the response.
+    /// The indexes of the topic and the partition in the response.
     pub place: (u32, u32),
-    /// acks=all: answered once the batch counts, not once it is written.
+    /// True for `acks=all`: the batch is acknowledged when it is committed rather than when it is written.
     pub waits_for_commit: bool,
-    /// Until when that may take.
+    /// When waiting for the commit times out.
     pub deadline: MonoMs,
 }
 
 impl Ticket {
-    /// For an answer that waits as long as it takes.
+    /// The deadline of an append that never times out.
     pub const NO_DEADLINE: MonoMs = MonoMs(u64::MAX);
 }
 
-/// Batches of one connection for one partition, in order.
+/// The batches that one connection sent to one partition, in order.
 pub struct AppendGroup {
-    /// Each appended or refused by itself.
+    /// The batches. Each is appended or rejected independently.
     pub batches: Vec<ValidatedBatch>,
-    /// Whose answers they are, one a batch.
+    /// One ticket for each batch.
     pub tickets: Vec<Ticket>,
-    /// Who sent them.
+    /// The source of the batches.
     pub origin: AppendOrigin,
 }
 
-/// What [`Partition::append`] did.
+/// The outcome of [`Partition::append`].
 pub enum Append {
-    /// The batches are in the log, or were refused one by one; `None` for one that waits for
-    /// a flush: the waker gets a completion for it.
+    /// Each batch was appended or rejected. An entry is `None` if its batch is waiting for a flush, in which
+    /// case the owner receives a completion later.
     Done(Vec<Option<AppendResult>>),
-    /// Another thread is appending; the waker gets a completion for each ticket.
+    /// Another thread is appending. The owner receives a completion for each ticket later.
     Queued,
 }
 
@@ -111,13 +114,14 @@ enum Work {
 }
 
 impl Work {
-    /// A group for whoever has the log. Its owner counts what waits: made only where it is left.
+    /// Wraps a group for the thread that holds the log. This adds to the owner's queued bytes, so call it
+    /// only when the work is actually queued.
     fn append(group: AppendGroup, owner: &Arc<dyn AppendOwner>) -> Self {
         owner.add_queued(group.batches.iter().map(|batch| batch.bytes.len()).sum());
         Self::Append { group, owner: owner.clone() }
     }
 
-    /// Nobody has the log any more.
+    /// Fails the work because the log is closed.
     fn refuse(self) {
         match self {
             Self::Job(job) => job(None),
@@ -136,57 +140,58 @@ fn closed(group: &AppendGroup) -> Vec<Option<AppendResult>> {
     group.tickets.iter().map(|_| Some(Err(AppendFailure::Closed))).collect()
 }
 
-/// Held by who works with the log. Should that panic, the log is gone: nobody may wait for it.
+/// A guard that is held while working with the log. A panic loses the log, so the guard closes the partition
+/// to keep other work from waiting forever.
 struct PanicGuard<'a>(&'a Partition);
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Partition { topic, index, .. } = self.0;
-            tracing::error!(%topic, partition = %index, "an append panicked: the partition is closed");
+            tracing::error!(%topic, partition = %index, "an append panicked; closing the partition");
             self.0.refuse_all();
         }
     }
 }
 
-/// One partition that this node has.
+/// A partition replica hosted on this node.
 pub struct Partition {
     /// The topic's name.
     pub topic: Arc<str>,
     /// The topic's id.
     pub topic_id: TopicId,
-    /// The partition's number.
+    /// The partition index.
     pub index: PartitionIndex,
-    /// What readers see.
+    /// The view of the log that readers use.
     pub view: Arc<PartitionView>,
-    /// Fetches that wait for more.
+    /// The fetches that are waiting for more data.
     pub waiters: Waiters,
     pub(crate) is_dirty: IsDirty,
     flush_policy: AtomicFlushPolicy,
-    /// Appended since the last flush began.
+    /// The bytes appended since the last flush began.
     unflushed_bytes: AtomicU64,
-    /// Replicas that wait for more, whether it is committed or not.
+    /// The follower fetches that are waiting for more data, whether committed or not.
     pub replica_waiters: Waiters,
     watermark: Watermark,
     leader_epoch: AtomicI32,
-    /// The last epoch in which this node led.
+    /// The last epoch in which this node was the leader.
     last_led_epoch: AtomicI32,
-    /// The first of the consecutive epochs, up to that one, in which this node led.
+    /// The first epoch of the unbroken run, ending at `last_led_epoch`, in which this node was the leader.
     first_led_epoch: AtomicI32,
     is_led: AtomicBool,
-    /// There is no other replica: what follows needs no look at `others`.
+    /// True if there is no other replica, so that callers need not lock `replication`.
     is_alone: AtomicBool,
     others: Mutex<Others>,
     log: Turn<Box<Log>, Work>,
-    /// The log directory; another one after a move.
+    /// The log directory, which changes when the partition is moved.
     dir: ArcSwap<DirState>,
     complaints: Complaints,
-    /// The end of the log when a recovery of it was last prepared.
+    /// The log end offset at the time when the log was last prepared for recovery.
     prepared_end: AtomicI64,
 }
 
 impl Partition {
-    /// A partition over its opened log.
+    /// Creates a partition from its opened log.
     pub fn new(
         topic: Arc<str>,
         topic_id: TopicId,
@@ -226,12 +231,12 @@ impl Partition {
         Arc::new(partition)
     }
 
-    /// The log directory that it lies in.
+    /// The log directory that holds the partition.
     pub fn dir(&self) -> Arc<DirState> {
         self.dir.load_full()
     }
 
-    /// True if something was appended since it last said so.
+    /// Returns true if the log end offset has changed since the previous call.
     pub(crate) fn has_grown_since_prepared(&self) -> bool {
         let end = self.view.limits().end.offset.0;
         self.prepared_end.swap(end, Ordering::Relaxed) != end
@@ -248,8 +253,8 @@ impl Partition {
         !dir.is_offline() && !dir.is_full()
     }
 
-    /// Appends `group` here if nobody else is appending, or leaves it to who is. On a slow directory that is a thread
-    /// that may block.
+    /// Appends `group` on this thread if the log is free, and otherwise queues it for the thread that holds
+    /// the log. If the directory is slow, the append is moved to a thread that may block.
     pub fn append<H: Host>(
         self: &Arc<Self>,
         host: &H,
@@ -266,7 +271,7 @@ impl Partition {
         }
     }
 
-    /// As [`Partition::append`], for who has seen to it that it may block.
+    /// Like [`Partition::append`], for a caller that is already on a thread that may block.
     pub fn append_here<H: Host>(
         self: &Arc<Self>,
         host: &H,
@@ -293,7 +298,8 @@ impl Partition {
         }
     }
 
-    /// As [`Partition::append`], once nobody else is appending: what becomes of the write is known then.
+    /// Like [`Partition::append`], but waits until the log is free, so that the result of the write is known
+    /// on return.
     pub async fn append_in_turn<H: Host>(
         self: &Arc<Self>,
         host: &H,
@@ -320,12 +326,12 @@ impl Partition {
         self.park(&group.tickets, results, owner)
     }
 
-    /// True while an append might hold up whoever makes it.
+    /// Returns true while an append might block the calling thread.
     pub fn is_slow<H: Host>(&self, host: &H) -> bool {
         self.dir.load().is_slow(host)
     }
 
-    /// The log, once nobody else has it; `None` once the partition is closed.
+    /// Waits until the log is free and takes it. Returns `None` if the partition is closed.
     async fn take_log<H: Host>(self: &Arc<Self>, host: &H) -> Option<Box<Log>> {
         loop {
             match self.log.take() {
@@ -333,13 +339,14 @@ impl Partition {
                 Found::Taken(_) => {}
                 Found::Closed => return None,
             }
-            // When this job has run, the log is about to be free.
+            // Once this empty job has run, the log is about to become free.
             self.with_log(host, |_| ()).await?;
             tokio::task::yield_now().await;
         }
     }
 
-    /// Runs `job` with the log, in its turn, and gives its result. `None` once the partition is closed.
+    /// Runs `job` with the log, in order with other queued work, and returns its result. Returns `None` if
+    /// the partition is closed.
     pub async fn with_log<H: Host, T: Send + 'static>(
         self: &Arc<Self>,
         host: &H,
@@ -355,8 +362,8 @@ impl Partition {
         receiver.await.ok().flatten()
     }
 
-    /// Runs `job` with the log, in its turn, and does not wait for it; not at all once the partition
-    /// is closed.
+    /// Submits `job` to run with the log, in order with other queued work, without waiting for it. The job
+    /// does not run if the partition is closed.
     pub(crate) fn in_turn<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce(&mut Log) + Send + 'static) {
         let job = |log: Option<&mut Log>| {
             if let Some(log) = log {
@@ -366,14 +373,16 @@ impl Partition {
         self.enqueue(host, Box::new(job));
     }
 
-    /// As [`Partition::with_log`], for a job that touches the disk: begun where it may block.
+    /// Like [`Partition::with_log`], for a job that accesses the disk. The job is submitted from a thread
+    /// that may block.
     pub async fn with_log_offloaded<H: Host, T: Send + 'static>(
         self: &Arc<Self>,
         host: &H,
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
     ) -> Option<T> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let (partition, of_job) = (self.clone(), host.clone());
+        let partition = self.clone();
+        let of_job = host.clone();
         let job: Job = Box::new(move |log| {
             let _ = sender.send(log.map(job));
         });
@@ -381,8 +390,8 @@ impl Partition {
         receiver.await.ok().flatten()
     }
 
-    /// As [`Partition::with_log`], for a job that waits for the disk: it runs where it may block in
-    /// any case, and what comes meanwhile waits in the queue, not on a thread.
+    /// Like [`Partition::with_log`], for a job that waits for the disk. The job always runs on a thread that
+    /// may block, and work that arrives in the meantime waits in the queue without occupying a thread.
     pub async fn with_log_aside<H: Host, T: Send + 'static>(
         self: &Arc<Self>,
         host: &H,
@@ -402,14 +411,14 @@ impl Partition {
         Some(result)
     }
 
-    /// Takes the log away for good; `None` if it was taken before. What still waits is refused.
+    /// Closes the partition and returns its log, or `None` if it was already closed. Pending work fails.
     pub async fn close<H: Host>(self: &Arc<Self>, host: &H) -> Option<Box<Log>> {
         let log = self.take_log(host).await?;
         self.refuse_all();
         Some(log)
     }
 
-    /// Nobody will have the log any more.
+    /// Marks the log as closed, and fails all queued work and pending acknowledgements.
     fn refuse_all(&self) {
         let left = self.log.close();
         self.fail_acks();
@@ -431,18 +440,18 @@ impl Partition {
         }
     }
 
-    /// A job may have moved the log's start or end: readers look again.
+    /// Wakes readers, because a job may have changed the log's start or end offset.
     fn after_job(&self) {
         self.raise_watermark();
         self.waiters.changed();
     }
 
-    /// True once the partition answers nothing any more.
+    /// Returns true once the partition is closed.
     pub fn is_closed(&self) -> bool {
         self.log.is_closed()
     }
 
-    /// The log, as if another thread were at work with it.
+    /// Takes the log, to simulate another thread holding it.
     #[cfg(any(test, feature = "sim"))]
     pub fn take_free_log(&self) -> Box<Log> {
         match self.log.take() {
@@ -451,7 +460,7 @@ impl Partition {
         }
     }
 
-    /// Ends what [`Partition::take_free_log`] began.
+    /// Returns the log that [`Partition::take_free_log`] took.
     #[cfg(any(test, feature = "sim"))]
     pub fn give_log_back<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
         self.hand_over(host, log);
