@@ -1,4 +1,4 @@
-//! What a crash or a bad disk leaves: torn tails, zeros, flipped bits, failing writes.
+//! Tests of recovery from crashes and disk faults: torn tails, zeros, flipped bits and failed writes.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn config() -> LogConfig {
 }
 
 #[test]
-fn a_kill_at_every_byte_of_the_tail_keeps_every_whole_batch() {
+fn kill_at_any_byte_of_the_tail_keeps_every_complete_batch() {
     let disk = MemoryDisk::new();
     let (log, model) = filled(&disk, 12);
     let size = log.view().limits().end.position;
@@ -52,7 +52,7 @@ fn a_kill_at_every_byte_of_the_tail_keeps_every_whole_batch() {
 }
 
 #[test]
-fn a_flipped_bit_behind_the_recovery_point_is_never_served() {
+fn flipped_bit_after_the_recovery_point_is_never_served() {
     let disk = MemoryDisk::new();
     let (log, model) = filled(&disk, 6);
     let size = log.view().limits().end.position as usize;
@@ -71,7 +71,7 @@ fn a_flipped_bit_behind_the_recovery_point_is_never_served() {
             (Tail::Corrupt { kept, .. }, 4) => {
                 let bytes = disk.read_file(kept, 1 << 20).unwrap();
                 assert_eq!(bytes.len() as u64, truncation.removed_bytes);
-                assert!(check_crc(&bytes[batch_bytes..]), "the valid batch is kept");
+                assert!(check_crc(&bytes[batch_bytes..]), "the valid batch should be saved");
             }
             (Tail::Torn(_), 5) => {}
             other => panic!("bit {bit}: {other:?}"),
@@ -80,7 +80,7 @@ fn a_flipped_bit_behind_the_recovery_point_is_never_served() {
 }
 
 #[test]
-fn a_tail_of_zeros_is_cut_without_a_word_of_corruption() {
+fn zero_tail_is_truncated_and_not_reported_as_corruption() {
     let disk = MemoryDisk::new();
     let (log, model) = filled(&disk, 5);
     drop(log);
@@ -148,7 +148,7 @@ fn a_failed_write_publishes_nothing_and_the_next_one_succeeds() {
 }
 
 #[test]
-fn a_file_that_a_failed_roll_left_hides_nothing_behind_it() {
+fn file_left_by_a_failed_roll_does_not_hide_later_records() {
     for (is_compacted, is_flushed) in [(false, false), (false, true), (true, false), (true, true)] {
         let config = LogConfig { is_compacted, segment_ms: 10, ..config() };
         let disk = MemoryDisk::new();
@@ -156,7 +156,7 @@ fn a_file_that_a_failed_roll_left_hides_nothing_behind_it() {
         disk.sync_dir(Path::new("/")).unwrap();
         append(&mut log, &[plain(&[1])])[0].as_ref().unwrap();
         log.flush().unwrap();
-        // The first roll writes a producer snapshot before, the second one finds it there.
+        // The first roll writes a producer snapshot beforehand, and the second one finds it already there.
         for calls in [1, 0] {
             disk.inject_after(calls, Fault::SetLen(ErrorKind::Other));
             assert!(log.roll_if_due(WallMs(1_000_000)).is_err());
@@ -175,7 +175,7 @@ fn a_file_that_a_failed_roll_left_hides_nothing_behind_it() {
             let (log, _) = reopen_unclean(&disk.after_power_cut(seed), config.clone(), point);
             let view = log.view();
             let end = view.limits().end;
-            assert!(end.offset >= point, "seed {seed}: what was flushed is there");
+            assert!(end.offset >= point, "seed {seed}: flushed records should survive");
             for offset in 0..end.offset.0 {
                 let region = view.read(Offset(offset), end, 1, true).unwrap();
                 assert_eq!(region.unwrap().base_offset, Offset(offset), "seed {seed}");
@@ -185,7 +185,7 @@ fn a_file_that_a_failed_roll_left_hides_nothing_behind_it() {
 }
 
 #[test]
-fn a_log_whose_tail_cannot_be_cut_refuses_to_go_on() {
+fn log_is_poisoned_if_a_failed_write_cannot_be_truncated() {
     let disk = MemoryDisk::new();
     let (mut log, model) = filled(&disk, 3);
     disk.inject(Fault::Write(ErrorKind::Other));
@@ -201,7 +201,7 @@ fn a_log_whose_tail_cannot_be_cut_refuses_to_go_on() {
 }
 
 #[test]
-fn a_group_is_one_write_and_a_failed_flush_ends_the_log() {
+fn batch_group_is_one_write_and_a_failed_flush_poisons_the_log() {
     let disk = MemoryDisk::new();
     let (mut log, _) = filled(&disk, 1);
     let _ = disk.take_journal();
@@ -252,7 +252,7 @@ fn last_stable(log: &Log) -> i64 {
 }
 
 #[test]
-fn open_and_aborted_transactions_survive_a_stop_and_a_kill() {
+fn open_and_aborted_transactions_survive_clean_and_unclean_shutdown() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     append(&mut log, &[plain(&[1])]);
@@ -260,7 +260,7 @@ fn open_and_aborted_transactions_survive_a_stop_and_a_kill() {
     transactional(&mut log, 2, 0);
     assert_eq!(last_stable(&log), 1);
     mark(&mut log, 1, false);
-    assert_eq!(last_stable(&log), 2, "the other one is open");
+    assert_eq!(last_stable(&log), 2, "the other transaction is still open");
     for n in 0..20 {
         append(&mut log, &[plain(&[n])]);
     }
@@ -300,13 +300,13 @@ fn open_and_aborted_transactions_survive_a_stop_and_a_kill() {
 }
 
 #[test]
-fn a_power_cut_behind_a_flush_keeps_what_was_aborted() {
+fn aborted_transactions_survive_a_power_cut_after_a_flush() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     disk.sync_dir(Path::new("/")).unwrap();
     transactional(&mut log, 1, 0);
     mark(&mut log, 1, false);
-    // The last append rolls and writes a snapshot where the flushed part ends.
+    // The last append rolls the segment and writes a snapshot at the end of the flushed data.
     while log.view().load().1.len() == 1 {
         log.flush().unwrap();
         append(&mut log, &[plain(&[1])])[0].as_ref().unwrap();
@@ -314,7 +314,7 @@ fn a_power_cut_behind_a_flush_keeps_what_was_aborted() {
     let point = log.recovery_point();
     for seed in 0..64 {
         let cut = disk.after_power_cut(seed);
-        // The second start may trust what the first one left.
+        // The second startup may trust the files that the first one wrote.
         for seed in 0..4 {
             let (log, _) = reopen_unclean(&cut, small_config(), point);
             let view = log.view();
@@ -325,17 +325,18 @@ fn a_power_cut_behind_a_flush_keeps_what_was_aborted() {
             let cut = cut.after_power_cut(seed);
             let (log, _) = reopen_unclean(&cut, small_config(), end.offset);
             let listed = log.view().aborted_transactions(Offset(0), &region, end).unwrap();
-            assert_eq!(listed.len(), 1, "seed {seed}, after a second cut");
+            assert_eq!(listed.len(), 1, "seed {seed}, after a second power cut");
         }
     }
 }
 
 #[test]
-fn a_flush_beside_truncations_publishes_nothing_that_was_cut() {
+fn flush_concurrent_with_truncation_never_publishes_truncated_offsets() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     append(&mut log, &[plain(&[1])])[0].as_ref().unwrap();
-    let (view, is_over) = (log.view(), AtomicBool::new(false));
+    let view = log.view();
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
@@ -356,7 +357,7 @@ fn a_flush_beside_truncations_publishes_nothing_that_was_cut() {
 }
 
 #[test]
-fn a_torn_snapshot_is_passed_over() {
+fn corrupt_snapshot_is_skipped() {
     let disk = MemoryDisk::new();
     let (log, model) = filled(&disk, 9);
     log.close().unwrap();
@@ -367,13 +368,13 @@ fn a_torn_snapshot_is_passed_over() {
 }
 
 #[test]
-fn producers_are_forgotten_by_when_they_wrote_not_by_what() {
+fn producers_expire_by_append_time_not_record_timestamp() {
     let disk = MemoryDisk::new();
     let (log, _) = filled(&disk, 2);
     let expiration_ms = log.config().producer_id_expiration_ms;
     let append_old = |log: &mut Log| append(log, &[idempotent(3, 0, 0, &[1])]).remove(0).unwrap();
     let at = |ms| OpenLog { now: WallMs(ms), ..open_with(&disk, config()) };
-    // Written down by a stop, and read from the batches behind a kill.
+    // The state comes from the snapshot after a clean shutdown, and from the batches after a kill.
     log.close().unwrap();
     let (mut log, _) = Log::open(at(NOW.0 + expiration_ms - 1)).unwrap();
     let first = append_old(&mut log);
@@ -383,7 +384,7 @@ fn producers_are_forgotten_by_when_they_wrote_not_by_what() {
     let repeated = BatchPlaced { is_duplicate: true, bytes: 0, log_append_time_ms: 1, ..first };
     assert_eq!(append_old(&mut log), repeated);
     assert_eq!(log.expire_producers(WallMs(NOW.0 + 3 * expiration_ms - 1)), 0);
-    // Somebody sets the clock forward.
+    // Simulate the wall clock being set forward.
     let clocks = Clocks { wall: WallMs(i64::MAX), unset_wall: WallMs(NOW.0 + 2 * expiration_ms) };
     assert_eq!(log.expire_producers(clocks), 0);
     assert_eq!(log.expire_producers(WallMs(NOW.0 + 3 * expiration_ms)), 1);
@@ -391,7 +392,7 @@ fn producers_are_forgotten_by_when_they_wrote_not_by_what() {
 }
 
 #[test]
-fn sequences_wrap_behind_their_largest_number() {
+fn sequence_numbers_wrap_after_the_maximum() {
     let disk = MemoryDisk::new();
     let (mut log, _) = filled(&disk, 0);
     let first = idempotent(9, 0, i32::MAX - 1, &[1, 1]);
@@ -403,7 +404,7 @@ fn sequences_wrap_behind_their_largest_number() {
 }
 
 #[test]
-fn a_snapshot_of_batches_that_a_power_cut_took_is_never_believed() {
+fn snapshot_of_batches_lost_in_a_power_cut_is_never_trusted() {
     let disk = MemoryDisk::new();
     let config = LogConfig { is_compacted: true, segment_bytes: 600, ..small_config() };
     let mut log = create(&disk, config.clone());
@@ -413,14 +414,18 @@ fn a_snapshot_of_batches_that_a_power_cut_took_is_never_believed() {
     let bases: Vec<Offset> = log.view().load().1.iter().map(|segment| segment.base_offset()).collect();
     let [_, second, .., last] = bases[..] else { panic!("{bases:?}") };
     drop(log);
-    // The names reached the device, the bytes from the second segment on did not.
+    // The directory entries are durable, but the data from the second segment onwards is not.
     for base in &bases[1..] {
         disk.tamper(&file(base.0, ".log"), Vec::clear).unwrap();
     }
-    // The next start has a recovery point behind the hole.
+    // The later startups have a recovery point after the hole.
     for recovery_point in [second, last, last] {
         let (log, _) = reopen_unclean(&disk, config.clone(), recovery_point);
-        assert_eq!(log.view().limits().end.offset, last, "where offsets may be missing, a hole is one");
+        assert_eq!(
+            log.view().limits().end.offset,
+            last,
+            "a compacted log should treat the hole as an offset gap"
+        );
         let known = log.producers().get(ProducerId(7)).unwrap().last_sequence();
         assert_eq!(i64::from(known) + 1, second.0, "recovery point {recovery_point}");
     }

@@ -1,16 +1,16 @@
-//! Every kind of file in a partition's directory, damaged in every way: the log opens, serves
-//! what was written, and says what it met.
+//! Damages each kind of file in a partition directory in several ways, and checks that the log opens, serves
+//! what was written, and reports what it found.
 //!
 //! | file | missing | empty | truncated | garbage | stale |
 //! |---|---|---|---|---|---|
-//! | `.index`, `.timeindex` of a closed segment | rebuilt | walked | a proposal | a proposal | a proposal |
-//! | `.index`, `.timeindex` of the active segment | rebuilt | rebuilt | continued | rebuilt | continued |
-//! | `.snapshot` | an older one | passed over | passed over | passed over | passed over or replayed |
-//! | `leader-epoch-checkpoint` | as none | as none | ignored | ignored | as it is, or ignored |
-//! | `.txnindex` | as none | as none | up to the cut | up to the garbage | rebuilt behind the snapshot |
+//! | `.index`, `.timeindex` of a closed segment | rebuilt | segment is scanned | only a hint | only a hint | only a hint |
+//! | `.index`, `.timeindex` of the active segment | rebuilt | rebuilt | extended | rebuilt | extended |
+//! | `.snapshot` | an older one is used | skipped | skipped | skipped | skipped or replayed |
+//! | `leader-epoch-checkpoint` | no epochs | no epochs | ignored | ignored | used as is, or ignored |
+//! | `.txnindex` | no entries | no entries | used up to the truncation | used up to the garbage | rebuilt after the snapshot |
 //!
-//! The directory's own files (recovery points, log starts, the clean stop's mark) are the
-//! broker's tests'.
+//! The broker's tests cover the files of the log directory itself: recovery points, log start offsets and the
+//! clean shutdown marker.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
@@ -23,8 +23,8 @@ fn config() -> LogConfig {
     LogConfig { index_interval_bytes: 300, ..small_config() }
 }
 
-/// Idempotent batches in several segments; closed or killed. The stale state of each file is that
-/// of half the batches.
+/// A log with idempotent batches in several segments, after a clean shutdown or a kill. `earlier` holds the
+/// stale version of each file, from before the last batches were appended.
 struct Stored {
     disk: MemoryDisk,
     earlier: MemoryDisk,
@@ -91,7 +91,8 @@ fn reopened(stored: &Stored, disk: &MemoryDisk, is_killed: bool) -> (Log, Recove
     Log::open(open).unwrap()
 }
 
-/// Whatever is damaged but the batches, all of them are served, and by their timestamps too.
+/// Checks that every batch is served, by offset and by timestamp. This must hold whichever other file is
+/// damaged.
 fn check(what: &str, log: &Log, stored: &Stored, report: &RecoveryReport) {
     println!("{what}: {report:?}");
     assert_eq!((&report.truncations[..], &report.corrupt[..]), (&[][..], &[][..]), "{what}");
@@ -108,7 +109,7 @@ fn check(what: &str, log: &Log, stored: &Stored, report: &RecoveryReport) {
     assert_eq!(found, [], "{what}");
 }
 
-/// Damages one file in every way after either kind of stop.
+/// Damages one file in every way, after both a clean shutdown and a kill.
 fn every_damage(
     name: impl Fn(&Stored) -> std::path::PathBuf,
     is_told: impl Fn(&RecoveryReport, &str) -> bool,
@@ -133,7 +134,11 @@ fn every_damage(
             second.model.append(&idempotent(7, 0, next as i32, &[99]), &[99]).unwrap();
             let (log, report) = reopened(&second, &disk, false);
             check_reads(&log, &second.model, 300);
-            assert_eq!(report.rebuilt_indexes, [] as [std::path::PathBuf; 0], "healed: {what}");
+            assert_eq!(
+                report.rebuilt_indexes,
+                [] as [std::path::PathBuf; 0],
+                "indexes should not need another rebuild: {what}"
+            );
         }
     }
 }
@@ -148,7 +153,7 @@ fn stored_like(stored: &Stored) -> Stored {
 }
 
 #[test]
-fn a_closed_segments_offset_index() {
+fn tolerates_damaged_offset_index_of_a_closed_segment() {
     every_damage(
         |s| file(s.bases[1], ".index"),
         |report, how| (how == "missing") != report.rebuilt_indexes.is_empty(),
@@ -156,7 +161,7 @@ fn a_closed_segments_offset_index() {
 }
 
 #[test]
-fn a_closed_segments_time_index() {
+fn tolerates_damaged_time_index_of_a_closed_segment() {
     every_damage(
         |s| file(s.bases[1], ".timeindex"),
         |report, how| (how == "missing") != report.rebuilt_indexes.is_empty(),
@@ -164,14 +169,14 @@ fn a_closed_segments_time_index() {
 }
 
 #[test]
-fn the_active_segments_indexes() {
+fn tolerates_damaged_indexes_of_the_active_segment() {
     for suffix in [".index", ".timeindex"] {
         every_damage(|s| file(*s.bases.last().unwrap(), suffix), |_, _| true);
     }
 }
 
 #[test]
-fn the_newest_producer_snapshot() {
+fn tolerates_damaged_newest_producer_snapshot() {
     let newest = |s: &Stored| {
         let names = s.disk.list_dir(&dir()).unwrap();
         dir().join(&names.iter().rfind(|entry| entry.name.ends_with(".snapshot")).unwrap().name)
@@ -182,7 +187,7 @@ fn the_newest_producer_snapshot() {
 }
 
 #[test]
-fn the_leader_epochs() {
+fn tolerates_damaged_leader_epoch_checkpoint() {
     every_damage(
         |_| dir().join("leader-epoch-checkpoint"),
         |report, how| (["truncated", "garbage"].contains(&how)) != report.ignored.is_empty(),
@@ -190,7 +195,7 @@ fn the_leader_epochs() {
 }
 
 #[test]
-fn epochs_that_contradict_the_batches_are_left_out_of_account() {
+fn leader_epoch_checkpoint_that_contradicts_the_batches_is_ignored() {
     let stored = stored(false);
     let disk = stored.disk.fork();
     disk.write_file_atomically(&dir().join("leader-epoch-checkpoint"), b"0\n2\n0 0\n5 3\n").unwrap();
@@ -200,7 +205,7 @@ fn epochs_that_contradict_the_batches_are_left_out_of_account() {
 }
 
 #[test]
-fn index_files_that_a_killed_kafka_preallocated() {
+fn tolerates_preallocated_index_files_from_a_killed_kafka() {
     for is_killed in [false, true] {
         let stored = stored(is_killed);
         for base in &stored.bases {
@@ -214,13 +219,13 @@ fn index_files_that_a_killed_kafka_preallocated() {
         let last = *stored.bases.last().unwrap();
         log.close().unwrap();
         let len = stored.disk.metadata(&file(last, ".index")).unwrap().len_bytes;
-        assert!(len < 1000, "cut to what is an index: {len}");
+        assert!(len < 1000, "the index should be trimmed to its entries: {len}");
     }
 }
 
 #[test]
-fn a_corrupt_batch_at_the_end_of_a_cleanly_stopped_log_is_not_cut() {
-    // Its length, so that nothing behind can be found by walking; then its base offset.
+fn corrupt_batch_at_the_end_of_a_cleanly_closed_log_is_not_truncated() {
+    // Corrupt the length, so that a header scan cannot find later batches, and then the base offset.
     for byte in [10, 6] {
         for back in [1, 2] {
             let stored = stored(false);
@@ -270,7 +275,7 @@ fn a_corrupt_batch_at_the_end_of_a_cleanly_stopped_log_is_not_cut() {
 }
 
 #[test]
-fn a_log_that_lost_its_durable_end_says_so() {
+fn loss_of_flushed_records_is_reported() {
     let stored = stored(true);
     let last = *stored.bases.last().unwrap();
     let batch_bytes = stored.model.batches[0].bytes.len();
@@ -284,20 +289,20 @@ fn a_log_that_lost_its_durable_end_says_so() {
         let (log, report) = reopened(&stored, &disk, true);
         assert_eq!(log.view().limits().end.offset.0, stored.model.end - 2);
         let [place] = &report.corrupt[..] else { panic!("{report:?}") };
-        assert!(place.reason.contains("durably"), "{place:?}");
+        assert!(place.reason.contains("had been flushed"), "{place:?}");
         assert!(report.truncations.iter().all(|cut| cut.tail == Tail::Zeros), "{report:?}");
     }
 }
 
 #[test]
-fn a_batch_with_an_offset_behind_the_end_leads_no_limit_there() {
+fn corrupt_offset_past_the_log_end_does_not_move_the_high_watermark() {
     let stored = stored(false);
     let disk = stored.disk.fork();
     disk.tamper(&file(0, ".log"), |bytes| bytes[..8].copy_from_slice(&(1i64 << 40).to_be_bytes())).unwrap();
     for high_watermark in (0..stored.model.end).map(Offset) {
         let open = OpenLog { high_watermark: Some(high_watermark), ..open_with(&disk.fork(), config()) };
         let (log, report) = Log::open(open).unwrap();
-        // The first batch alone is not where it was.
+        // Only the first batch has a wrong offset.
         let expected = if high_watermark == Offset(0) { Offset(0) } else { high_watermark };
         assert_eq!(log.view().limits().high_watermark.offset, expected, "{report:?}");
     }

@@ -1,4 +1,4 @@
-//! A flush fails, the process ends, another one starts: the page cache shows what the device never got.
+//! Tests of restarting after a failed flush, when the page cache holds data that never reached the device.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -14,7 +14,7 @@ fn config() -> LogConfig {
     LogConfig { segment_bytes: 64 << 20, ..small_config() }
 }
 
-/// One durable record, and its offset's successor as the recovery point.
+/// Creates a log with one durable record, so its recovery point is offset 1.
 fn begun(disk: &MemoryDisk) -> Log {
     let mut log = create(disk, config());
     append(&mut log, &[plain(&[1])]);
@@ -29,16 +29,20 @@ fn end_of(log: &Log) -> i64 {
 }
 
 #[test]
-fn what_a_start_finds_behind_a_failed_flush_survives_the_next_reboot() {
+fn data_recovered_after_a_failed_flush_survives_the_next_reboot() {
     let disk = MemoryDisk::new();
     let mut log = begun(&disk);
-    // Several pages, a record each.
+    // Fill several pages with batches of one record each.
     append(&mut log, &(2..100).map(|timestamp| plain(&[timestamp])).collect::<Vec<_>>());
     disk.inject(Fault::Sync(ErrorKind::Other));
     assert!(log.flush().is_err());
     drop(log);
     let (mut log, report) = reopen_unclean(&disk, config(), Offset(1));
-    assert_eq!((end_of(&log), report.truncations.len()), (99, 0), "the page cache has them");
+    assert_eq!(
+        (end_of(&log), report.truncations.len()),
+        (99, 0),
+        "the records should still be in the page cache"
+    );
     append(&mut log, &[plain(&[100])]);
     log.flush().unwrap();
     for seed in 0..20 {
@@ -48,7 +52,7 @@ fn what_a_start_finds_behind_a_failed_flush_survives_the_next_reboot() {
 }
 
 #[test]
-fn a_lost_write_that_nobody_was_told_of_fails_no_start() {
+fn unreported_write_back_failure_does_not_fail_startup() {
     let disk = MemoryDisk::new();
     let mut log = begun(&disk);
     append(&mut log, &[plain(&[2])]);
@@ -60,7 +64,7 @@ fn a_lost_write_that_nobody_was_told_of_fails_no_start() {
 }
 
 #[test]
-fn what_is_durable_is_not_written_again() {
+fn durable_data_is_not_rewritten() {
     let disk = MemoryDisk::new();
     let mut log = begun(&disk);
     let batches: Vec<_> = (0..2_000).map(|timestamp| plain(&[timestamp])).collect();
@@ -83,9 +87,9 @@ fn what_is_durable_is_not_written_again() {
     assert!(u64::from(durable.position) - first < 64 << 10, "{first} of {durable:?}");
 }
 
-/// Each handle is told of a lost write once.
+/// A write-back failure is reported once to each file handle.
 #[test]
-fn who_empties_a_half_of_the_journal_and_who_writes_a_round_both_hear_of_a_lost_write() {
+fn journal_clear_and_journal_write_both_report_a_write_back_failure() {
     let disk = MemoryDisk::new();
     let mut log = begun(&disk);
     let journal = CommitJournal::create(&disk, Path::new("/logs"), 4_096).unwrap();

@@ -1,4 +1,4 @@
-//! Logs that end on a full disk.
+//! Tests of closing a log on a full disk.
 
 use std::path::Path;
 
@@ -6,9 +6,9 @@ use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
 use klamm_log::{Log, LogConfig};
 
-/// A move copies such a log and opens the copy as one that was stopped cleanly.
+/// A replica move copies such a log and opens the copy as if it had been shut down cleanly.
 #[test]
-fn whatever_a_close_had_no_room_for_the_next_open_does_without() {
+fn log_opens_without_the_files_that_did_not_fit_at_close() {
     let config = LogConfig { segment_bytes: 6_000, ..small_config() };
     let mut without = 0;
     for slack_bytes in 0..300 {
@@ -17,7 +17,7 @@ fn whatever_a_close_had_no_room_for_the_next_open_does_without() {
         disk.sync_dir(Path::new("/")).unwrap();
         let mut model = Model::default();
         for n in 0..40 {
-            // The last ones are older than what the indexes end with.
+            // The last timestamps are older than the last index entries.
             let timestamps = [n % 37, n % 37 + 1];
             let batch = idempotent(7, 0, (n * 2) as i32, &timestamps);
             append(&mut log, std::slice::from_ref(&batch))[0].as_ref().unwrap();
@@ -41,7 +41,7 @@ fn whatever_a_close_had_no_room_for_the_next_open_does_without() {
 }
 
 #[test]
-fn a_small_file_that_finds_no_room_is_as_it_was_and_leaves_nothing_beside_it() {
+fn atomic_write_on_a_full_disk_keeps_the_old_file_and_leaves_no_temporary_file() {
     let disk = MemoryDisk::new();
     let path = Path::new("/checkpoint");
     disk.write_file_atomically(path, b"old").unwrap();

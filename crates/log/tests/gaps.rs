@@ -1,4 +1,5 @@
-//! A follower's log: it takes what its leader has, gaps of compaction too; it ends where it is cut, and goes on there.
+//! Tests of a follower's log. It accepts whatever its leader has, including compaction gaps, and after a
+//! truncation it continues at the truncation offset.
 
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{AppendOrigin, Log, LogConfig};
@@ -7,8 +8,9 @@ use klamm_protocol::ids::Offset;
 use crate::support::*;
 
 #[test]
-fn r22_a_log_that_is_cut_in_a_gap_goes_on_there() {
-    let (of_one_batch, of_all) = (200, 1 << 20);
+fn log_truncated_inside_a_gap_continues_at_that_offset() {
+    let of_one_batch = 200;
+    let of_all = 1 << 20;
     for segment_bytes in [of_one_batch, of_all] {
         for cut in [5, 10, 15, 20, 25] {
             let config = LogConfig { is_compacted: true, segment_bytes, ..small_config() };
@@ -38,11 +40,12 @@ fn r22_a_log_that_is_cut_in_a_gap_goes_on_there() {
 }
 
 #[test]
-fn r18_r21_a_copy_takes_a_batch_of_any_size_and_begins_anew_without_a_past() {
+fn follower_accepts_oversized_batches_and_full_truncation_clears_epochs() {
     let mut log = create(&MemoryDisk::new(), LogConfig { segment_bytes: 200, ..small_config() });
     append(&mut log, &[plain(&[1])]);
     let mut large = plain(&[1, 2, 3]);
-    (large.header.base_offset, large.header.leader_epoch) = (Offset(1), EPOCH);
+    large.header.base_offset = Offset(1);
+    large.header.leader_epoch = EPOCH;
     let plan = log.plan(&context(AppendOrigin::Replication), &[large]);
     log.write(plan)[0].as_ref().unwrap();
     assert_eq!(log.view().limits().end.segment_base, Offset(1));

@@ -1,4 +1,4 @@
-//! Copies in the commit journal: what the segments have lost comes back from them, and nothing else does.
+//! Tests that recovery restores from the commit journal exactly the batches that the segments have lost.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -26,7 +26,7 @@ fn config() -> LogConfig {
     LogConfig { segment_bytes: 1 << 20, ..small_config() }
 }
 
-/// A log with something flushed, and a journal beside it.
+/// Creates a log with one flushed record, and a journal in its log directory.
 fn begun(disk: &MemoryDisk) -> (Log, CommitJournal) {
     let mut log = create(disk, config());
     append(&mut log, &[plain(&[1])]);
@@ -35,7 +35,7 @@ fn begun(disk: &MemoryDisk) -> (Log, CommitJournal) {
     (log, CommitJournal::create(disk, logs(), HALF_BYTES).unwrap())
 }
 
-/// True if a copy was enough and there was room for it.
+/// Commits through the journal. Returns `false` if the log needs a real flush or the journal is full.
 fn commit(log: &mut Log, journal: &CommitJournal) -> bool {
     let job = log.begin_flush().unwrap();
     let mut round = JournalRound::new();
@@ -50,7 +50,7 @@ fn copies(disk: &MemoryDisk) -> JournaledBatches {
     read_journal(disk, logs()).unwrap().remove(&(TOPIC, PARTITION)).unwrap_or_default()
 }
 
-/// Where the log ends after a start, and how many batches were put back.
+/// Recovers the log, and returns its end offset and the number of batches restored from the journal.
 fn end_after_start(disk: &MemoryDisk, recovery_point: Offset) -> (i64, u64) {
     let journaled = copies(disk);
     let open = OpenLog { was_clean: false, recovery_point, journaled, ..open_with(disk, config()) };
@@ -60,7 +60,7 @@ fn end_after_start(disk: &MemoryDisk, recovery_point: Offset) -> (i64, u64) {
 }
 
 #[test]
-fn what_was_copied_survives_whatever_the_segment_loses() {
+fn journaled_batches_survive_any_loss_in_the_segment() {
     let disk = MemoryDisk::new();
     let (mut log, journal) = begun(&disk);
     for timestamp in 2..12 {
@@ -69,7 +69,7 @@ fn what_was_copied_survives_whatever_the_segment_loses() {
     }
     let limits = log.view().limits();
     assert_eq!((limits.flushed.offset, limits.durable.offset), (Offset(1), Offset(21)));
-    // Nobody promised these.
+    // These two are never committed, so they may be lost.
     append(&mut log, &[plain(&[12]), plain(&[13])]);
     let mut put_back = 0;
     for seed in 0..200 {
@@ -77,23 +77,23 @@ fn what_was_copied_survives_whatever_the_segment_loses() {
         assert!((21..=23).contains(&end), "seed {seed}: the log ends at {end}");
         put_back += count;
     }
-    assert!(put_back > 200, "the cuts took hardly anything: {put_back}");
+    assert!(put_back > 200, "the power cuts lost too few batches to test recovery: {put_back}");
 }
 
 #[test]
-fn a_start_that_needs_no_copies_leaves_them_alone() {
+fn recovery_restores_nothing_if_the_segment_is_complete() {
     let disk = MemoryDisk::new();
     let (mut log, journal) = begun(&disk);
     append(&mut log, &[plain(&[2])]);
     assert!(commit(&mut log, &journal));
     append(&mut log, &[plain(&[3])]);
     drop(log);
-    assert_eq!(end_after_start(&disk, Offset(1)), (3, 0), "a kill loses nothing");
+    assert_eq!(end_after_start(&disk, Offset(1)), (3, 0), "a kill should lose no data");
 }
 
-/// The page cache goes on showing what the device never got, and takes it for written.
+/// After a failed flush, the page cache still serves the unwritten data and treats it as clean.
 #[test]
-fn a_copy_outlives_the_failed_flush_of_its_segment_and_a_restart_behind_it() {
+fn journaled_batches_survive_a_failed_segment_flush_and_a_restart() {
     let disk = MemoryDisk::new();
     let (mut log, journal) = begun(&disk);
     append(&mut log, &[plain(&[2]), plain(&[3])]);
@@ -109,7 +109,7 @@ fn a_copy_outlives_the_failed_flush_of_its_segment_and_a_restart_behind_it() {
 }
 
 #[test]
-fn a_half_takes_no_more_than_it_holds_and_counts_for_nothing_once_emptied() {
+fn journal_half_has_a_fixed_capacity_and_is_ignored_once_cleared() {
     let disk = MemoryDisk::new();
     let (mut log, journal) = begun(&disk);
     let mut count = 0;
@@ -122,14 +122,14 @@ fn a_half_takes_no_more_than_it_holds_and_counts_for_nothing_once_emptied() {
     }
     assert!(journal.is_nearly_full() && count > 10, "{count}");
     let full = journal.turn();
-    assert!(commit(&mut log, &journal), "the other half is empty");
+    assert!(commit(&mut log, &journal), "the other half should be empty");
     log.flush().unwrap();
     let of_both = read_journal(&disk, logs()).unwrap();
     assert_eq!(of_both.len(), 1);
     journal.empty(full).unwrap();
     journal.empty(journal.turn()).unwrap();
     assert!(read_journal(&disk, logs()).unwrap().is_empty());
-    // The next use of a half does not bring the rest of the last one back.
+    // Reusing a half must not revive the remains of its previous contents.
     append(&mut log, &[plain(&[3])]);
     assert!(commit(&mut log, &journal));
     let limits = log.view().limits();
@@ -141,38 +141,38 @@ fn a_half_takes_no_more_than_it_holds_and_counts_for_nothing_once_emptied() {
 }
 
 #[test]
-fn a_copy_is_not_enough_for_a_new_segment_and_behind_a_failed_write() {
+fn journal_cannot_replace_a_flush_after_a_roll_or_a_failed_write() {
     let disk = MemoryDisk::new();
     let (mut log, journal) = begun(&disk);
     append(&mut log, &[plain(&[2])]);
     assert!(commit(&mut log, &journal));
-    // Of the next two batches the disk takes one, which is cut off again but may be on the device.
+    // Only one of the next two batches fits. It is truncated again, but may already be on the device.
     let two = [plain(&[3]), plain(&[4])];
     disk.set_capacity_bytes(Some(disk.used_bytes() + two[0].bytes.len() as u64 + 20));
     assert!(append(&mut log, &two).iter().all(Result::is_err));
     disk.set_capacity_bytes(None);
     append(&mut log, &[plain(&[5, 5, 5])]);
-    assert!(!commit(&mut log, &journal), "the other batch may be found instead");
+    assert!(!commit(&mut log, &journal), "recovery could find the truncated batch instead");
     log.flush().unwrap();
     append(&mut log, &[plain(&[6])]);
     assert!(commit(&mut log, &journal));
     assert!(log.roll_if_due(klamm_protocol::time::WallMs(i64::MAX)).unwrap());
     append(&mut log, &[plain(&[7])]);
-    assert!(!commit(&mut log, &journal), "nobody has flushed the new name");
+    assert!(!commit(&mut log, &journal), "the new segment's directory entry has not been flushed");
     log.flush().unwrap();
     append(&mut log, &[plain(&[8])]);
     assert!(commit(&mut log, &journal));
 }
 
 #[test]
-fn copies_of_an_earlier_leader_do_not_follow_what_a_later_one_wrote() {
+fn journaled_batches_of_an_older_epoch_are_not_restored_after_a_newer_epoch() {
     let disk = MemoryDisk::new();
     let (mut log, journal) = begun(&disk);
     for timestamp in 2..6 {
         append(&mut log, &[plain(&[timestamp])]);
     }
     assert!(commit(&mut log, &journal));
-    // Somebody who knows no journal has started here after a power cut, and lost them.
+    // Simulate a broker without journal support that started after a power cut and lost those batches.
     log.truncate_to(Offset(2), NOW).unwrap();
     let later = LeaderEpoch(EPOCH.0 + 1);
     log.assign_leader_epoch(later).unwrap();
@@ -185,11 +185,11 @@ fn copies_of_an_earlier_leader_do_not_follow_what_a_later_one_wrote() {
 }
 
 proptest! {
-    /// Whatever lies there is read as rounds or not at all.
+    /// Any journal content is either parsed as valid rounds or ignored.
     #[test]
-    fn a_damaged_journal_gives_less_and_nothing_else(
+    fn damaged_journal_yields_a_prefix_of_its_batches(
         flips in prop::collection::vec((0..2 * HALF_BYTES, 1..=255u8), 1..4),
-        cut in 0..=2 * HALF_BYTES,
+        half_len in 0..=2 * HALF_BYTES,
     ) {
         let disk = MemoryDisk::new();
         let (mut log, journal) = begun(&disk);
@@ -197,19 +197,19 @@ proptest! {
             append(&mut log, &[plain(&[timestamp])]);
             prop_assert!(commit(&mut log, &journal));
         }
-        let whole = format!("{:?}", copies(&disk));
+        let original = format!("{:?}", copies(&disk));
         let file = disk.open(&logs().join("klamm-commit-journal"), OpenMode::Write).unwrap();
         for (position, mask) in flips {
             let mut byte = [0];
             klamm_log::disk::read_full_at(&*file, &mut byte, u64::from(position)).unwrap();
             write_all_at(&*file, &[byte[0] ^ mask], u64::from(position)).unwrap();
         }
-        // A half begins elsewhere in a file of another size.
-        if cut < HALF_BYTES {
-            DiskFile::set_len(&*file, u64::from(cut) * 2).unwrap();
+        // Changing the file size moves the start of the second half.
+        if half_len < HALF_BYTES {
+            DiskFile::set_len(&*file, u64::from(half_len) * 2).unwrap();
         }
-        let left = format!("{:?}", copies(&disk));
-        let begins = left.trim_end_matches(['}', ')']);
-        prop_assert!(whole.starts_with(begins), "{left} of {whole}");
+        let damaged = format!("{:?}", copies(&disk));
+        let prefix = damaged.trim_end_matches(['}', ')']);
+        prop_assert!(original.starts_with(prefix), "{damaged} is not a prefix of {original}");
     }
 }

@@ -1,5 +1,5 @@
-//! Any sequence of operations leaves the log as the plain model says, also after a stop, a
-//! kill, a torn tail and lost index files.
+//! Tests that the log matches a simple model after any sequence of operations, including clean shutdowns,
+//! kills, torn tails and lost index files.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
@@ -20,7 +20,7 @@ enum Op {
     Kill { cut: u16, garbage: Vec<u8>, lost_index: bool },
 }
 
-/// How far the files of what left the head get.
+/// How far the deletion of removed segment files progresses.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
     Named,
@@ -32,7 +32,7 @@ enum Fate {
 struct Draw {
     timestamps: Vec<i64>,
     producer: u8,
-    /// 0..6: the next sequence; else a repetition, a gap, a new epoch, an old epoch.
+    /// 0 to 5 use the next sequence number. 6 is a duplicate, 7 a gap, 8 a new epoch and 9 an old epoch.
     kind: u8,
 }
 
@@ -64,7 +64,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A batch for what is drawn, given what the producer has written.
+/// Builds the batch for `spec`, given what its producer has already written.
 fn batch_for(draw: &Draw, model: &Model) -> ValidatedBatch {
     if draw.producer == 0 {
         return plain(&draw.timestamps);
@@ -96,8 +96,8 @@ struct World {
     disk: MemoryDisk,
     log: Option<Log>,
     model: Model,
-    /// A start that moves takes batches of producers away, and a state rebuilt from what is
-    /// left knows less than one that lived: a run has the one or the other.
+    /// A run either has producers or advances the log start offset, never both. Advancing it deletes
+    /// producers' batches, so state rebuilt from the rest would differ from the live state.
     has_producers: bool,
 }
 
@@ -111,7 +111,8 @@ impl World {
         let open = OpenLog { was_clean, recovery_point, log_start, ..open_with(&self.disk, small_config()) };
         let (mut log, report) = Log::open(open).unwrap();
         log.assign_leader_epoch(EPOCH).unwrap();
-        // Not what a start left behind whose tail was lost: that is kept, whatever it is.
+        // No tail may be saved as corrupt, except when lost data leaves the log start offset past the end.
+        // Those segments are always set aside.
         let is_kept = |t: &klamm_log::Truncation| matches!(&t.tail, klamm_log::Tail::Corrupt { reason, .. } if !reason.starts_with("the log start"));
         assert!(!report.truncations.iter().any(is_kept), "{report:?}");
         assert!(!was_clean || report.truncations.is_empty(), "{report:?}");
@@ -161,7 +162,7 @@ impl World {
         }
     }
 
-    /// The model's segments are the log's: which of them go is the unit tests' business.
+    /// The model follows the log's choice of segments to delete. The unit tests check that choice.
     fn retain(&mut self, limits: RetentionLimits, fate: Fate) {
         let cut = self.log().view().decide_retention(&limits, NOW).unwrap();
         let removal = self.log().cut_head(&cut, NOW).unwrap();
@@ -173,8 +174,11 @@ impl World {
         assert!(limits.bytes_max.is_none_or(|max| self.log().size_bytes() < max + 1500));
         let age = |segment: &klamm_log::Segment| segment.max_timestamp().unwrap();
         let is_old = |at: i64| at >= 0 && limits.age_ms_max.is_some_and(|max| NOW.0 - at > max);
-        assert!(!is_old(age(&view.load().1[0])), "the oldest that is left is not too old");
-        assert!(view.decide_retention(&limits, NOW).unwrap().segment_count() == 0, "once is enough");
+        assert!(!is_old(age(&view.load().1[0])), "the oldest remaining segment should not be expired");
+        assert!(
+            view.decide_retention(&limits, NOW).unwrap().segment_count() == 0,
+            "a second retention pass should delete nothing"
+        );
     }
 
     fn follow(&mut self, removal: Removal, fate: Fate) {
@@ -191,7 +195,7 @@ impl World {
     }
 
     fn append(&mut self, draws: &[Draw]) {
-        // Drawn against the state before the group: within it, some become duplicates.
+        // All batches are built from the state before the group, so some become duplicates within it.
         let batches: Vec<_> = draws
             .iter()
             .map(
@@ -210,7 +214,7 @@ impl World {
                 }
                 (Err(AppendError::InvalidProducerEpoch(_)), Err("epoch")) => {}
                 (Err(AppendError::OutOfOrderSequence(_)), Err("sequence")) => {}
-                (result, expected) => panic!("{result:?} instead of {expected:?}"),
+                (result, expected) => panic!("got {result:?}, expected {expected:?}"),
             }
         }
     }
@@ -240,7 +244,7 @@ impl World {
             .tamper(&file(base.0, ".log"), |bytes| {
                 let lost = bytes.get(kept as usize).copied();
                 bytes.truncate(kept as usize);
-                // Garbage must not happen to be what was lost.
+                // The garbage must not accidentally match the lost bytes.
                 if lost.is_none() || lost != garbage.first().copied() {
                     bytes.extend_from_slice(garbage);
                 }
@@ -253,7 +257,8 @@ impl World {
     }
 
     fn check(&mut self) {
-        let (log, model) = (self.log.as_ref().unwrap(), &self.model);
+        let log = self.log.as_ref().unwrap();
+        let model = &self.model;
         check_reads(log, model, 1);
         check_reads(log, model, 400);
         for asked in [0, 1, 50, 120, 199, 200] {
@@ -271,13 +276,13 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(250))]
     #[test]
-    fn the_log_is_what_the_model_is(has_producers: bool, ops in proptest::collection::vec(op(), 1..40)) {
+    fn log_matches_the_model(has_producers: bool, ops in proptest::collection::vec(op(), 1..40)) {
         let disk = MemoryDisk::new();
         let log = create(&disk, small_config());
-        let mut world = World { disk, log: Some(log), model: Model::default(), has_producers };
+        let mut fixture = World { disk, log: Some(log), model: Model::default(), has_producers };
         for op in &ops {
-            world.apply(op);
-            world.check();
+            fixture.apply(op);
+            fixture.check();
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Opening what another process left: leftovers, lost index files, a foreign directory.
+//! Tests of opening a directory left by another process: leftover files, lost indexes and another topic's
+//! data.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
@@ -33,7 +34,7 @@ fn check(disk: &MemoryDisk, model: &Model) -> klamm_log::RecoveryReport {
 }
 
 #[test]
-fn lost_and_wrong_index_files_cost_time_and_nothing_else() {
+fn missing_and_wrong_index_files_lose_no_data() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let written = disk.read_file(&file(bases[0], ".index"), 1 << 20).unwrap();
@@ -49,7 +50,7 @@ fn lost_and_wrong_index_files_cost_time_and_nothing_else() {
 }
 
 #[test]
-fn a_recovered_index_is_the_one_that_was_written() {
+fn rebuilt_indexes_match_the_originals() {
     let disk = MemoryDisk::new();
     let (_, bases) = filled(&disk);
     let index = |base, suffix| disk.read_file(&file(base, suffix), 1 << 20).unwrap();
@@ -65,10 +66,10 @@ fn a_recovered_index_is_the_one_that_was_written() {
 }
 
 #[test]
-fn leftovers_are_finished_as_kafka_finishes_them() {
+fn leftover_files_are_handled_as_in_kafka() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
-    // A swap of the first two segments that was complete but for the renaming.
+    // A swap of the first two segments that was complete except for the rename.
     let joined: Vec<u8> =
         bases[..2].iter().flat_map(|b| disk.read_file(&file(*b, ".log"), 1 << 20).unwrap()).collect();
     put(&disk, bases[0], ".log.swap", &joined);
@@ -83,14 +84,14 @@ fn leftovers_are_finished_as_kafka_finishes_them() {
     {
         assert!(!disk.exists(&gone).unwrap(), "{}", gone.display());
     }
-    // A swap beside something that was still being cleaned was not complete.
+    // A `.swap` file next to a `.cleaned` file belongs to an incomplete swap.
     put(&disk, bases[0], ".log.cleaned", b"half");
     put(&disk, bases[2], ".log.swap", b"half");
     assert_eq!(check(&disk, &model).leftovers.len(), 2);
 }
 
 #[test]
-fn a_directory_of_another_topic_is_refused_and_left_alone() {
+fn directory_of_another_topic_is_rejected_and_left_unchanged() {
     let disk = MemoryDisk::new();
     let (model, _) = filled(&disk);
     let before = disk.list_dir(&dir()).unwrap();
@@ -101,14 +102,15 @@ fn a_directory_of_another_topic_is_refused_and_left_alone() {
 }
 
 #[test]
-fn deleted_records_are_gone_and_the_epochs_follow() {
+fn advancing_the_log_start_deletes_records_and_updates_epochs() {
     let disk = MemoryDisk::new();
     let (mut model, bases) = filled(&disk);
     let (mut log, _) = Log::open(open_with(&disk, small_config())).unwrap();
     log.view().raise_high_watermark_to_end();
     log.assign_leader_epoch(LeaderEpoch(5)).unwrap();
     let view = log.view();
-    let (old, end) = (view.load(), view.limits().end);
+    let old = view.load();
+    let end = view.limits().end;
     let region = view.read(Offset(0), end, 1 << 20, true).unwrap().unwrap();
     let bytes = region.read().unwrap();
     let removal = log.advance_log_start(Offset(bases[2] + 1)).unwrap();
@@ -118,9 +120,9 @@ fn deleted_records_are_gone_and_the_epochs_follow() {
     removal.mark(true).unwrap();
     assert!(!disk.exists(&file(bases[1], ".log")).unwrap());
     assert!(disk.exists(&file(bases[1], ".log.deleted")).unwrap());
-    assert_eq!(region.read().unwrap(), bytes, "who holds a region may finish");
+    assert_eq!(region.read().unwrap(), bytes, "an existing region should stay readable");
     removal.unlink().unwrap();
-    assert_eq!(region.read().unwrap(), bytes, "who holds a region may finish");
+    assert_eq!(region.read().unwrap(), bytes, "an existing region should stay readable");
     drop(old);
     model.log_start = bases[2] + 1;
     model.batches.retain(|batch| batch.header.base_offset.0 >= bases[2]);
@@ -133,7 +135,7 @@ fn deleted_records_are_gone_and_the_epochs_follow() {
 }
 
 #[test]
-fn a_batch_beyond_the_segment_size_and_a_gap_in_replication_are_refused() {
+fn oversized_batches_unexpected_replica_offsets_and_stale_plans_are_rejected() {
     use klamm_log::AppendOrigin;
     let disk = MemoryDisk::new();
     let config = LogConfig { segment_bytes: 200, ..small_config() };
@@ -153,7 +155,7 @@ fn a_batch_beyond_the_segment_size_and_a_gap_in_replication_are_refused() {
 }
 
 #[test]
-fn a_region_of_a_file_that_somebody_cut_is_an_error_and_no_zeros() {
+fn reading_a_region_of_a_truncated_file_fails_instead_of_returning_zeros() {
     let disk = MemoryDisk::new();
     filled(&disk);
     let (log, _) = Log::open(open_with(&disk, small_config())).unwrap();
@@ -164,7 +166,7 @@ fn a_region_of_a_file_that_somebody_cut_is_an_error_and_no_zeros() {
 }
 
 #[test]
-fn opening_an_idle_log_after_a_kill_flushes_and_writes_nothing() {
+fn opening_an_idle_log_after_a_kill_neither_flushes_nor_writes() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let _ = disk.take_journal();
@@ -182,7 +184,9 @@ fn opening_an_idle_log_after_a_kill_flushes_and_writes_nothing() {
     let closed = file(bases[0], ".log");
     for operation in &journal {
         match operation {
-            DiskOperation::Read { path, .. } => assert_ne!(*path, closed, "closed segments are not read"),
+            DiskOperation::Read { path, .. } => {
+                assert_ne!(*path, closed, "closed segments should not be read")
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -198,7 +202,7 @@ fn opening_an_idle_log_after_a_kill_flushes_and_writes_nothing() {
 }
 
 #[test]
-fn a_log_start_behind_the_end_begins_anew_and_removes_nothing() {
+fn log_start_past_the_end_resets_the_log_and_deletes_nothing() {
     for was_clean in [true, false] {
         let disk = MemoryDisk::new();
         let (_, bases) = filled(&disk);
@@ -219,10 +223,10 @@ fn a_log_start_behind_the_end_begins_anew_and_removes_nothing() {
 }
 
 #[test]
-fn offsets_that_cannot_be_counted_on_from_are_none() {
+fn offsets_that_would_overflow_are_invalid() {
     let disk = MemoryDisk::new();
     filled(&disk);
-    // As a batch may say of itself, and as a file may be called.
+    // Put such an offset in both a batch header and a file name.
     disk.tamper(&file(0, ".log"), |bytes| bytes[..8].copy_from_slice(&i64::MAX.to_be_bytes())).unwrap();
     put(&disk, i64::MAX, ".log", &disk.read_file(&file(0, ".log"), 1 << 20).unwrap());
     let (log, report) = reopen_unclean(&disk, small_config(), Offset(0));
@@ -231,7 +235,7 @@ fn offsets_that_cannot_be_counted_on_from_are_none() {
 }
 
 #[test]
-fn nothing_is_appended_that_no_start_would_believe() {
+fn append_rejects_offsets_that_recovery_would_reject() {
     const LAST: i64 = 1 << 62;
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
@@ -251,7 +255,7 @@ fn nothing_is_appended_that_no_start_would_believe() {
 }
 
 #[test]
-fn a_log_whose_creation_broke_off_has_a_durable_name_once_it_is_opened() {
+fn opening_a_partially_created_log_makes_its_directory_entries_durable() {
     let mut failures = 0;
     for calls in 0..8 {
         let disk = MemoryDisk::new();
