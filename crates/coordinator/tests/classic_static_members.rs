@@ -1,4 +1,4 @@
-//! Conversations of static members (KIP-345) with the coordinator of a classic group.
+//! Transcript tests of static members (KIP-345) in a classic group.
 
 use crate::classic_client::{instance, prompt_world, protocols, subscription, text};
 use crate::world::World;
@@ -8,15 +8,17 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::join_group::JoinGroupRequest;
 use klamm_protocol::messages::sync_group::SyncGroupRequest;
 
-/// A stable group of the static members `a`, who leads, and `b`.
+/// Returns a stable group with the static members `a` (the leader) and `b`.
 fn static_world() -> (World, String, String) {
     let mut world = prompt_world();
     let joined_a = world.join("c", instance("a"));
     let joined_b = world.join("c", instance("b"));
     world.advance(0);
-    let (a, b) = (world.joined(joined_a), world.joined(joined_b));
+    let a = world.joined(joined_a);
+    let b = world.joined(joined_b);
     assert_eq!(a.leader, a.member_id);
-    let (a, b) = (a.member_id.as_str().to_owned(), b.member_id.as_str().to_owned());
+    let a = a.member_id.as_str().to_owned();
+    let b = b.member_id.as_str().to_owned();
     world.sync(&a, 1, &[(&a, "for a"), (&b, "for b")]);
     world.sync(&b, 1, &[]);
     world.take_transcript();
@@ -28,14 +30,14 @@ fn same_instance(instance_id: &str, id: &str) -> JoinGroupRequest {
 }
 
 #[test]
-fn a_static_member_comes_back_without_a_rebalance() {
+fn a_static_member_rejoins_without_a_rebalance() {
     let (mut world, a, b) = static_world();
     let joined = world.join("c", instance("b"));
     let again = world.joined(joined);
     assert_eq!((again.generation_id, again.leader.as_str()), (1, &*a));
     let synced = world.sync(&again.member_id, 1, &[]);
     assert_eq!(&*world.synced(synced).assignment, b"for b");
-    // The process that was there before is fenced, whatever it asks by its instance id.
+    // The previous process is fenced on every request that carries its instance id.
     let joined = world.join("c", same_instance("b", &b));
     assert_eq!(world.joined(joined).error_code, ErrorCode::FencedInstanceId.code());
     let request = SyncGroupRequest {
@@ -53,22 +55,26 @@ fn a_static_member_comes_back_without_a_rebalance() {
 }
 
 #[test]
-fn a_static_leader_comes_back_and_does_not_assign() {
+fn a_rejoining_static_leader_skips_the_assignment() {
     let (mut world, a, _) = static_world();
     let joined = world.join_by("c", instance("a"), 8);
     let old = world.joined(joined);
-    assert_eq!((old.leader.as_str(), old.members.len()), (&*a, 0), "it believes that its predecessor leads");
+    assert_eq!(
+        (old.leader.as_str(), old.members.len()),
+        (&*a, 0),
+        "the response names its previous member id as the leader"
+    );
     let joined = world.join_by("c", instance("a"), 9);
     let new = world.joined(joined);
     assert!(new.skip_assignment && new.leader == new.member_id && new.members.len() == 2);
-    // If it finds that it must, it asks for a rebalance.
+    // The leader can still trigger a rebalance if it needs one.
     world.join("c", same_instance("a", &new.member_id));
     assert_eq!(world.state(), "PreparingRebalance");
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
-fn a_static_member_that_comes_back_with_another_protocol_is_a_rebalance() {
+fn a_static_member_rejoining_with_another_protocol_triggers_a_rebalance() {
     let mut world = prompt_world();
     let both = |first, second| {
         let metadata = subscription(&["t"]);
@@ -86,9 +92,9 @@ fn a_static_member_that_comes_back_with_another_protocol_is_a_rebalance() {
 }
 
 #[test]
-fn a_static_member_comes_back_during_a_rebalance() {
+fn a_static_member_rejoins_during_a_rebalance() {
     let (mut world, a, b) = static_world();
-    // While members join: the old process is fenced where it waits.
+    // In the join phase, the old process's pending request is fenced.
     let fenced = world.join("c", JoinGroupRequest { member_id: text(&a), ..instance("a") });
     let joined = world.join("c", instance("a"));
     assert_eq!(world.joined(fenced).error_code, ErrorCode::FencedInstanceId.code());
@@ -96,7 +102,8 @@ fn a_static_member_comes_back_during_a_rebalance() {
     world.join("c", JoinGroupRequest { member_id: text(&b), ..instance("b") });
     let a = world.joined(joined).member_id;
     assert_eq!(world.state(), "CompletingRebalance");
-    // While the leader assigns: it does so for an id that is gone, so all join again.
+    // In the sync phase, the leader is assigning to a member id that no longer exists, so all members must
+    // rejoin.
     let waits = world.sync(&b, 2, &[]);
     let joined = world.join("c", instance("b"));
     assert_eq!(world.synced(waits).error_code, ErrorCode::FencedInstanceId.code());
@@ -105,7 +112,7 @@ fn a_static_member_comes_back_during_a_rebalance() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// Whoever administers a group knows instance ids, not member ids.
+/// Administrators know instance ids, not member ids.
 #[test]
 fn static_members_are_removed_by_their_instance_ids() {
     let (mut world, _, _) = static_world();
@@ -114,9 +121,9 @@ fn static_members_are_removed_by_their_instance_ids() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// A static member that is away keeps its place for its session, through a rebalance, too.
+/// An absent static member stays in the group until its session expires, even across a rebalance.
 #[test]
-fn a_static_member_that_does_not_come_back_fails() {
+fn a_static_member_that_does_not_rejoin_expires() {
     let (mut world, a, b) = static_world();
     world.join("c", same_instance("a", &a));
     for _ in 0..7 {
@@ -124,7 +131,7 @@ fn a_static_member_that_does_not_come_back_fails() {
         world.heartbeat(&b, 1);
     }
     world.advance(4_000);
-    // Time was up for joining, and `b` is in the generation all the same.
+    // The join phase has timed out, but `b` is still part of the generation.
     assert_eq!(world.describe().members.len(), 2);
     world.sync(&a, 2, &[(&a, "for a"), (&b, "for b")]);
     for _ in 0..3 {

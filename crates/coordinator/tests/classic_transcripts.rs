@@ -1,4 +1,4 @@
-//! Conversations of classic members with their coordinator: what is asked, written and answered, and when.
+//! Transcript tests of classic groups, which show the requests, records and responses and their timing.
 
 use crate::classic_client::{consumer, member, prompt_world, protocols, subscription, text};
 use crate::world::{World, client};
@@ -13,7 +13,7 @@ use klamm_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 
-/// Two consumers come within the initial delay, which the second one prolongs.
+/// Two consumers join within the initial delay, and the second one extends it.
 #[test]
 fn consumers_form_a_group() {
     let mut world = World::new();
@@ -23,10 +23,13 @@ fn consumers_form_a_group() {
     let b = world.new_id("b");
     let joined_b = world.join("b", member(&b));
     world.advance(1_000);
-    assert!(world.is_parked(joined_a), "somebody came within the first three seconds, so three more");
+    assert!(
+        world.is_parked(joined_a),
+        "a member joined in the first three seconds, which extends the delay by three more"
+    );
     world.advance(3_000);
     assert_eq!(world.joined(joined_a).members.len(), 2);
-    assert!(world.joined(joined_b).members.is_empty(), "the leader alone hears of the others");
+    assert!(world.joined(joined_b).members.is_empty(), "only the leader receives the member list");
     let synced_b = world.sync(&b, 1, &[]);
     assert!(world.is_parked(synced_b));
     world.sync(&a, 1, &[(&a, "t-0"), (&b, "t-1")]);
@@ -39,14 +42,14 @@ fn consumers_form_a_group() {
 }
 
 #[test]
-fn members_come_and_go() {
+fn members_join_and_leave() {
     let mut world = prompt_world();
     let mut ids = world.stable(&["a", "b"]);
     world.take_transcript();
     ids.push(world.new_id("c"));
     let joined_c = world.join("c", member(&ids[2]));
     assert_eq!(world.heartbeat(&ids[0], 1), ErrorCode::RebalanceInProgress);
-    // Before it joins again a member commits what it has done.
+    // A member commits its progress before it rejoins.
     assert_eq!(world.commit(&ids[1], 1, 20), ErrorCode::None);
     world.join("b", member(&ids[1]));
     assert!(world.is_parked(joined_c));
@@ -66,9 +69,10 @@ fn members_come_and_go() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// A consumer of version 3 is a member at once, in version 0 one timeout serves for two.
+/// Up to version 3, a consumer becomes a member without first obtaining an id. In version 0, the session
+/// timeout also serves as the rebalance timeout.
 #[test]
-fn old_clients_need_no_id() {
+fn old_clients_join_without_a_member_id() {
     let mut world = prompt_world();
     let joined = world.join_by("a", JoinGroupRequest { rebalance_timeout_ms: -1, ..consumer() }, 0);
     world.advance(0);
@@ -78,14 +82,14 @@ fn old_clients_need_no_id() {
 }
 
 #[test]
-fn members_fail_in_every_state() {
+fn members_time_out_in_every_state() {
     let mut world = prompt_world();
-    // An id that is never used, and one that is used after it was given up.
+    // A member id that is not used in time expires, and a later join with it fails.
     let a = world.new_id("a");
     world.advance(10_000);
     let joined = world.join("a", member(&a));
     assert_eq!(world.joined(joined).error_code, ErrorCode::UnknownMemberId.code());
-    // Stable: a session ends, with a heartbeat shortly before.
+    // Stable: one session expires, and the other member sends a heartbeat just in time.
     let ids = world.stable(&["b", "c"]);
     let [b, c] = &*ids else { unreachable!() };
     world.advance(9_000);
@@ -93,7 +97,7 @@ fn members_fail_in_every_state() {
     world.advance(1_000);
     assert_eq!(world.heartbeat(b, 1), ErrorCode::RebalanceInProgress);
     assert_eq!(world.heartbeat(c, 1), ErrorCode::UnknownMemberId);
-    // Preparing: a member that does not join again is waited for, for as long as it sends heartbeats.
+    // PreparingRebalance: the group waits for a member that keeps sending heartbeats but does not rejoin.
     let d = world.new_id("d");
     let joined_d = world.join("d", member(&d));
     for _ in 0..7 {
@@ -103,7 +107,7 @@ fn members_fail_in_every_state() {
     assert!(world.is_parked(joined_d));
     world.advance(4_000);
     assert_eq!(world.joined(joined_d).leader.as_str(), d);
-    // Completing: the leader never assigns, but lives.
+    // CompletingRebalance: the leader keeps sending heartbeats but never sends an assignment.
     for _ in 0..7 {
         world.advance(8_000);
         world.heartbeat(&d, 2);
@@ -114,9 +118,9 @@ fn members_fail_in_every_state() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// A client that gave up waiting and joined anew left a member behind that can send no heartbeats.
+/// A client that stops waiting and joins again leaves behind a member that cannot send heartbeats.
 #[test]
-fn a_new_member_is_not_waited_for_forever() {
+fn a_new_member_times_out_while_joining() {
     let mut world = prompt_world();
     let ids = world.stable(&["a"]);
     let joined = world.join_by("b", JoinGroupRequest { rebalance_timeout_ms: 600_000, ..consumer() }, 3);
@@ -130,7 +134,7 @@ fn a_new_member_is_not_waited_for_forever() {
 }
 
 #[test]
-fn a_member_that_leaves_while_it_waits_is_answered() {
+fn a_member_that_leaves_gets_a_response_to_its_pending_request() {
     let mut world = prompt_world();
     let ids = world.stable(&["a", "b"]);
     let [a, b] = &*ids else { unreachable!() };
@@ -148,9 +152,9 @@ fn a_member_that_leaves_while_it_waits_is_answered() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// Its connection was lost, so nobody hears the first answer.
+/// The member lost its connection, so it never receives the first response.
 #[test]
-fn a_member_that_asks_again_is_answered_once_more() {
+fn a_retried_request_gets_a_response() {
     let mut world = prompt_world();
     let ids = world.stable(&["a", "b"]);
     let [a, b] = &*ids else { unreachable!() };
@@ -160,7 +164,7 @@ fn a_member_that_asks_again_is_answered_once_more() {
     assert_eq!(world.joined(first).error_code, ErrorCode::RebalanceInProgress.code());
     world.join("b", member(b));
     assert_eq!(world.joined(second).generation_id, 2);
-    // It joined already, and is told so again.
+    // The member has already joined, so it gets the same response again.
     let joined = world.join("b", member(b));
     assert_eq!(world.joined(joined).generation_id, 2);
     let first = world.sync(b, 2, &[]);
@@ -170,7 +174,7 @@ fn a_member_that_asks_again_is_answered_once_more() {
     assert_eq!(&*world.synced(second).assignment, b"t-0");
     let again = world.sync(b, 2, &[]);
     assert_eq!(&*world.synced(again).assignment, b"t-0");
-    // In a stable group a follower that says the same is told the same.
+    // In a stable group, a follower that rejoins with unchanged metadata gets the same response.
     let joined = world.join("b", member(b));
     assert_eq!(world.joined(joined).generation_id, 2);
     let changed = JoinGroupRequest { protocols: protocols(&[("range", subscription(&["u"]))]), ..member(b) };
@@ -180,26 +184,26 @@ fn a_member_that_asks_again_is_answered_once_more() {
 }
 
 #[test]
-fn a_group_lives_through_a_crash_in_every_state() {
+fn a_group_survives_a_crash_in_every_state() {
     let mut world = prompt_world();
-    // With an id that was only given out.
+    // Crash when a member id has been issued but not used.
     let a = world.new_id("a");
     world.crash();
     let joined = world.join("a", member(&a));
     assert_eq!(world.joined(joined).error_code, ErrorCode::UnknownMemberId.code());
-    // While the first members join.
+    // Crash while the first members are joining.
     let a = world.new_id("a");
     let joined = world.join("a", member(&a));
     assert!(world.crash().contains(&joined));
     assert_eq!(world.state(), "Empty");
-    // While the leader assigns.
+    // Crash while the leader is computing the assignment.
     let a = world.new_id("a");
     world.join("a", member(&a));
     world.advance(0);
     world.crash();
     let synced = world.sync(&a, 1, &[(&a, "t-0")]);
     assert_eq!(world.synced(synced).error_code, ErrorCode::UnknownMemberId.code());
-    // When it is stable; sessions begin anew.
+    // Crash while the group is stable. The sessions restart.
     let ids = world.stable(&["a", "b"]);
     let [a, b] = &*ids else { unreachable!() };
     world.advance(9_000);
@@ -210,7 +214,7 @@ fn a_group_lives_through_a_crash_in_every_state() {
     }
     let synced = world.sync(b, 1, &[]);
     assert_eq!(&*world.synced(synced).assignment, b.as_bytes());
-    // During a later rebalance: whoever waited asks again.
+    // Crash during a later rebalance. Members with a pending request retry.
     world.join("a", member(a));
     world.crash();
     assert_eq!(world.state(), "Stable");
@@ -222,7 +226,7 @@ fn a_group_lives_through_a_crash_in_every_state() {
     world.crash();
     let synced = world.sync(a, 2, &[]);
     assert_eq!(world.synced(synced).error_code, ErrorCode::IllegalGeneration.code());
-    // When all have failed.
+    // Crash after all members have expired.
     world.advance(10_000);
     assert_eq!(world.state(), "Empty");
     world.crash();
@@ -231,13 +235,13 @@ fn a_group_lives_through_a_crash_in_every_state() {
 }
 
 #[test]
-fn a_group_has_its_largest_size() {
+fn the_maximum_group_size_is_enforced() {
     let mut world =
         World::with_configs(&[("group.initial.rebalance.delay.ms", "0"), ("group.max.size", "2")]);
     let ids = world.stable(&["a", "b"]);
     let joined = world.join("c", consumer());
     assert_eq!(world.joined(joined).error_code, ErrorCode::GroupMaxSizeReached.code());
-    // One that was larger already gets smaller when it is loaded: the last ones to join are refused.
+    // A group that is already too large shrinks after a load, by rejecting the last members to rejoin.
     world.set_config("group.max.size", "1");
     world.crash();
     assert_eq!(world.heartbeat(&ids[0], 1), ErrorCode::RebalanceInProgress);
@@ -268,7 +272,7 @@ fn members_agree_on_a_protocol() {
 }
 
 #[test]
-fn every_refusal_has_its_error() {
+fn invalid_requests_get_the_expected_errors() {
     let mut world = prompt_world();
     let ids = world.stable(&["a"]);
     let a = &*ids[0];
@@ -318,7 +322,8 @@ fn every_refusal_has_its_error() {
     assert_snapshot!(lines.join("\n"));
 }
 
-/// Kafka Connect, schema registries: what they tell each other is theirs.
+/// The coordinator does not interpret the metadata of other protocol types, such as those of Kafka Connect or
+/// a schema registry.
 #[test]
 fn a_group_of_another_protocol_type() {
     let mut world = prompt_world();
@@ -341,9 +346,9 @@ fn a_group_of_another_protocol_type() {
     assert_snapshot!(world.take_transcript());
 }
 
-/// Heartbeats are what a coordinator does all day.
+/// Heartbeats are the coordinator's most frequent request, so they must be cheap.
 #[test]
-fn a_heartbeat_moves_no_timer() {
+fn a_heartbeat_does_not_reschedule_timers() {
     let mut world = prompt_world();
     let ids = world.stable(&["a", "b"]);
     let timers = world.timers.clone();
@@ -355,7 +360,7 @@ fn a_heartbeat_moves_no_timer() {
     assert_eq!(
         world.heartbeat(&ids[0], 1),
         ErrorCode::RebalanceInProgress,
-        "it lives, the other one does not"
+        "this member is alive, but the other one has expired"
     );
 }
 
@@ -378,7 +383,7 @@ fn an_empty_consumer_group_becomes_a_classic_one() {
     };
     world.call(heartbeat(0));
     world.call(heartbeat(-1));
-    // Whoever has an id has it from somewhere else.
+    // A member id that is sent at this point cannot have come from this group.
     let joined = world.join("a", member("a-1"));
     assert_eq!(world.joined(joined).error_code, ErrorCode::UnknownMemberId.code());
     world.take_transcript();
@@ -392,7 +397,7 @@ fn an_empty_consumer_group_becomes_a_classic_one() {
 }
 
 #[test]
-fn more_than_one_batch_takes_is_refused_before_it_is_written() {
+fn records_that_exceed_the_batch_size_are_rejected_before_writing() {
     let mut world = prompt_world();
     let ids = world.stable(&["a"]);
     let written = world.log.len();
@@ -411,12 +416,12 @@ fn more_than_one_batch_takes_is_refused_before_it_is_written() {
     let GroupReply::TxnOffsetCommit(answered) =
         world.call(GroupCommand::TxnOffsetCommit { request, version: 3 })
     else {
-        panic!("another answer")
+        panic!("expected a TxnOffsetCommit response")
     };
     let errors: Vec<i16> =
         answered.topics[0].partitions.iter().map(|partition| partition.error_code).collect();
     assert_eq!(errors, [ErrorCode::UnknownServerError.code(); 2]);
-    // What the leader assigns: the group begins another round.
+    // If the leader's assignment is too large, the group starts another rebalance.
     let joined = world.join("a", member(&ids[0]));
     world.advance(0);
     assert_eq!(world.joined(joined).generation_id, 2);

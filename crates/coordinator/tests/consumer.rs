@@ -1,4 +1,4 @@
-//! Conversations with a consumer group (KIP-848): what members say, which records follow, what they are told.
+//! Transcript tests of consumer groups (KIP-848), which show the requests, records and responses.
 
 use crate::consumer_client::{beat, describe, error_of, join, of_instance, owning, say, say_in, text, world};
 use crate::world::World;
@@ -18,13 +18,13 @@ use klamm_protocol::messages::offset_commit::{
 use klamm_protocol::messages::offset_fetch::OffsetFetchRequestGroup;
 
 #[test]
-fn a_member_joins_and_another_takes_half_of_it() {
+fn a_second_member_takes_over_half_of_the_partitions() {
     let mut world = world();
     let t = world.create_topic("t", 4);
     world.take_transcript();
     say(&mut world, join("a", &["t"]));
     say(&mut world, join("b", &["t"]));
-    // The first learns what it must give up, and says when it has.
+    // The first member learns which partitions to revoke, and reports when it has done so.
     say(&mut world, beat("a", 2));
     say(&mut world, owning("a", 2, &[(t, &[0, 1, 2, 3])]));
     say(&mut world, owning("a", 2, &[(t, &[0, 1])]));
@@ -34,7 +34,7 @@ fn a_member_joins_and_another_takes_half_of_it() {
 }
 
 #[test]
-fn members_leave_and_the_last_leaves_an_empty_group() {
+fn the_group_is_empty_after_the_last_member_leaves() {
     let mut world = world();
     world.create_topic("t", 2);
     say(&mut world, join("a", &["t"]));
@@ -51,17 +51,17 @@ fn members_leave_and_the_last_leaves_an_empty_group() {
 }
 
 #[test]
-fn a_static_member_goes_for_a_while_and_is_replaced() {
+fn a_static_member_leaves_temporarily_and_is_replaced() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     say(&mut world, of_instance("i", join("a", &["t"])));
     world.take_transcript();
-    // While it is there nobody takes its place.
+    // The member cannot be replaced while it is active.
     say(&mut world, of_instance("i", join("b", &["t"])));
     say(&mut world, of_instance("i", beat("b", 2)));
     say(&mut world, of_instance("j", beat("a", 2)));
     say(&mut world, of_instance("i", beat("a", -2)));
-    // Another with the same name gets what it had, without a rebalance.
+    // A new member with the same instance id takes over the assignment without a rebalance.
     say(&mut world, of_instance("i", join("b", &["t"])));
     say(&mut world, of_instance("i", owning("a", 2, &[(t, &[0, 1])])));
     say(&mut world, of_instance("i", beat("b", -1)));
@@ -69,7 +69,7 @@ fn a_static_member_goes_for_a_while_and_is_replaced() {
 }
 
 #[test]
-fn the_epoch_before_is_tolerated_and_others_are_fenced() {
+fn the_previous_epoch_is_accepted_and_others_are_fenced() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     let u = world.create_topic("u", 1);
@@ -79,7 +79,8 @@ fn the_epoch_before_is_tolerated_and_others_are_fenced() {
         ..owning("a", 2, &[(t, &[0, 1])])
     };
     assert_eq!(say(&mut world, more).member_epoch, 3);
-    // The answer was lost: it says what it had, and gets the answer again if it sends all.
+    // The response was lost. The member reports its old partitions, and gets the assignment again if it sends
+    // a full request.
     assert_eq!(say(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
     let all = ConsumerGroupHeartbeatRequest { member_epoch: 2, ..join("a", &["t", "u"]) };
     assert!(say(&mut world, all).assignment.is_some());
@@ -97,13 +98,13 @@ fn the_epoch_before_is_tolerated_and_others_are_fenced() {
         );
         assert_eq!(message, expected);
     }
-    // Who was fenced comes back with epoch 0 and keeps its partitions.
+    // A fenced member rejoins with epoch 0 and keeps its partitions.
     let again = say(&mut world, join("a", &["t", "u"]));
     assert_eq!((again.member_epoch, again.assignment.unwrap().topic_partitions.len()), (3, 2));
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_in_kafkas_words() {
+fn invalid_requests_are_rejected_with_kafkas_messages() {
     use ErrorCode::{
         GroupIdNotFound, GroupMaxSizeReached, InvalidRegularExpression, InvalidRequest, UnknownMemberId,
         UnsupportedAssignor, UnsupportedVersion,
@@ -196,7 +197,7 @@ fn what_makes_no_sense_is_refused_in_kafkas_words() {
 }
 
 #[test]
-fn the_server_names_members_that_have_no_name() {
+fn the_server_generates_a_missing_member_id() {
     let mut world = world();
     let joined = say_in(&mut world, 0, join("", &["t"]));
     let id = joined.member_id.unwrap();
@@ -205,7 +206,7 @@ fn the_server_names_members_that_have_no_name() {
 }
 
 #[test]
-fn who_is_silent_is_fenced() {
+fn a_member_without_heartbeats_is_fenced() {
     let mut world = world();
     world.create_topic("t", 1);
     say(&mut world, join("a", &["t"]));
@@ -220,7 +221,7 @@ fn who_is_silent_is_fenced() {
 }
 
 #[test]
-fn a_static_member_that_comes_back_under_its_own_id_and_is_silent_is_fenced() {
+fn a_static_member_that_rejoins_with_the_same_id_still_expires() {
     let mut world = world();
     world.create_topic("t", 1);
     say(&mut world, of_instance("i", join("a", &["t"])));
@@ -231,11 +232,15 @@ fn a_static_member_that_comes_back_under_its_own_id_and_is_silent_is_fenced() {
     assert_eq!(describe(&mut world).members.len(), 1);
     world.advance(1);
     assert_eq!(describe(&mut world).members.len(), 0);
-    assert_eq!(say(&mut world, of_instance("i", join("b", &["t"]))).error_code, 0, "its name is free");
+    assert_eq!(
+        say(&mut world, of_instance("i", join("b", &["t"]))).error_code,
+        0,
+        "the instance id was released"
+    );
 }
 
 #[test]
-fn who_does_not_revoke_in_time_is_fenced() {
+fn a_member_that_does_not_revoke_in_time_is_fenced() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     let slow = ConsumerGroupHeartbeatRequest { rebalance_timeout_ms: 10_000, ..join("a", &["t"]) };
@@ -252,7 +257,7 @@ fn who_does_not_revoke_in_time_is_fenced() {
 }
 
 #[test]
-fn assignments_wait_for_their_interval() {
+fn assignments_wait_for_the_assignment_interval() {
     let mut world = World::with_configs(&[("group.consumer.assignment.interval.ms", "1000")]);
     world.create_topic("t", 2);
     assert_eq!(say(&mut world, join("a", &["t"])).member_epoch, 2);
@@ -265,7 +270,7 @@ fn assignments_wait_for_their_interval() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_holds_up_no_assignment() {
+fn setting_the_clock_back_does_not_delay_assignments() {
     for crashes in [false, true] {
         let mut world = World::with_configs(&[("group.consumer.assignment.interval.ms", "1000")]);
         world.create_topic("t", 2);
@@ -275,7 +280,8 @@ fn a_clock_that_is_set_back_holds_up_no_assignment() {
         if crashes {
             world.crash();
         }
-        // To a machine that knows nothing of the clock's past what lies in the future is over.
+        // A reloaded coordinator does not know about the clock change, so it treats the interval after a
+        // future timestamp as elapsed.
         let epoch = if crashes { 3 } else { 2 };
         assert_eq!(say(&mut world, join("b", &["t"])).member_epoch, epoch);
         world.advance(500);
@@ -284,7 +290,7 @@ fn a_clock_that_is_set_back_holds_up_no_assignment() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_holds_up_no_expression() {
+fn setting_the_clock_back_does_not_delay_regex_resolution() {
     let mut world = world();
     let matching = ConsumerGroupHeartbeatRequest {
         subscribed_topic_names: None,
@@ -298,12 +304,12 @@ fn a_clock_that_is_set_back_holds_up_no_expression() {
     world.advance(10_000);
     say(&mut world, beat("a", 1));
     world.advance(0);
-    let assignment = say(&mut world, beat("a", 1)).assignment.expect("there is a topic");
+    let assignment = say(&mut world, beat("a", 1)).assignment.expect("a topic matches");
     assert_eq!(assignment.topic_partitions.len(), 1);
 }
 
 #[test]
-fn a_topic_that_grows_is_noticed_by_the_next_heartbeat() {
+fn added_partitions_are_detected_on_the_next_heartbeat() {
     let mut world = world();
     world.create_topic("t", 1);
     say(&mut world, join("a", &["t"]));
@@ -318,7 +324,7 @@ fn a_topic_that_grows_is_noticed_by_the_next_heartbeat() {
 }
 
 #[test]
-fn where_a_member_comes_from_is_noted_when_it_changes() {
+fn a_changed_client_id_and_host_are_recorded() {
     let mut world = world();
     world.create_topic("t", 2);
     say(&mut world, join("a", &["t"]));
@@ -330,7 +336,7 @@ fn where_a_member_comes_from_is_noted_when_it_changes() {
 }
 
 #[test]
-fn an_expression_finds_no_topic_that_is_hidden() {
+fn a_regex_does_not_match_unauthorized_topics() {
     let mut world = world();
     world.create_topic("hidden", 1);
     world.create_topic("seen", 2);
@@ -356,12 +362,12 @@ fn an_expression_finds_no_topic_that_is_hidden() {
         world.call(GroupCommand::ConsumerGroupHeartbeat { request, version: 1, client });
         world.advance(0);
     }
-    let topics = say(&mut world, beat("a", 1)).assignment.expect("there is a topic").topic_partitions;
+    let topics = say(&mut world, beat("a", 1)).assignment.expect("a topic matches").topic_partitions;
     assert_eq!(topics.iter().map(|topic| topic.partitions.len()).collect::<Vec<_>>(), [2]);
 }
 
 #[test]
-fn an_expression_finds_topics_and_later_ones_too() {
+fn a_regex_matches_existing_and_new_topics() {
     let mut world = world();
     world.create_topic("foo-1", 1);
     world.create_topic("bar", 1);
@@ -374,14 +380,14 @@ fn an_expression_finds_topics_and_later_ones_too() {
     say(&mut world, with_regex("foo.*", join("a", &[])));
     world.advance(0);
     say(&mut world, beat("a", 1));
-    // Not sooner than ten seconds after the last time.
+    // A regex is resolved again at most once every ten seconds.
     world.create_topic("foo-2", 1);
     say(&mut world, beat("a", 2));
     world.advance(10_001);
     say(&mut world, beat("a", 2));
     world.advance(0);
     say(&mut world, beat("a", 2));
-    // Now by another expression, which takes the first one's record away.
+    // Switching to another regex deletes the record of the first one.
     say(&mut world, with_regex("ba(r|z)", beat("a", 3)));
     say(&mut world, owning("a", 3, &[]));
     world.advance(0);
@@ -409,7 +415,7 @@ fn members_choose_the_assignor_by_majority() {
 }
 
 #[test]
-fn a_static_member_comes_back_into_a_full_group() {
+fn a_static_member_can_rejoin_a_full_group() {
     let mut world = World::with_configs(&[("group.consumer.max.size", "1")]);
     world.create_topic("t", 2);
     let join_as = |instance_id: &str, member_id: &str| of_instance(instance_id, join(member_id, &["t"]));
@@ -422,7 +428,7 @@ fn a_static_member_comes_back_into_a_full_group() {
 }
 
 #[test]
-fn another_assignor_rebalances_the_group() {
+fn changing_the_assignor_rebalances_the_group() {
     let mut world = world();
     world.create_topic("t", 2);
     let asking = |epoch: i32, assignor: &str| ConsumerGroupHeartbeatRequest {
@@ -431,14 +437,14 @@ fn another_assignor_rebalances_the_group() {
     };
     assert_eq!(say(&mut world, join("a", &["t"])).member_epoch, 2);
     world.advance(1_000);
-    assert_eq!(say(&mut world, asking(2, "uniform")).member_epoch, 2, "it was the assignor already");
+    assert_eq!(say(&mut world, asking(2, "uniform")).member_epoch, 2, "the assignor is unchanged");
     assert_eq!(say(&mut world, asking(2, "range")).member_epoch, 3);
     world.advance(2_000);
     assert_eq!(say(&mut world, asking(3, "range")).member_epoch, 3);
 }
 
 #[test]
-fn a_groups_own_configuration_counts() {
+fn group_config_overrides_apply() {
     let mut world = world();
     for (name, value) in
         [("consumer.session.timeout.ms", "50000"), ("consumer.heartbeat.interval.ms", "6000")]
@@ -458,7 +464,7 @@ fn a_groups_own_configuration_counts() {
 }
 
 #[test]
-fn a_reload_goes_on_where_it_was() {
+fn a_reload_restores_the_group() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     say(&mut world, join("a", &["t"]));
@@ -470,7 +476,7 @@ fn a_reload_goes_on_where_it_was() {
     world.compact();
     world.crash();
     assert_eq!(describe(&mut world), before);
-    // The session and the time to revoke begin again.
+    // The session and rebalance timeouts restart.
     world.advance(44_999);
     assert_eq!(say(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
     world.advance(1);
@@ -478,7 +484,7 @@ fn a_reload_goes_on_where_it_was() {
 }
 
 #[test]
-fn what_kafka_4_0_kept_of_topics_goes_with_the_next_change() {
+fn kafka_4_0_partition_metadata_is_deleted_with_the_next_change() {
     let mut world = world();
     world.create_topic("t", 1);
     say(&mut world, join("a", &["t"]));
@@ -492,7 +498,7 @@ fn what_kafka_4_0_kept_of_topics_goes_with_the_next_change() {
 }
 
 #[test]
-fn commits_are_good_for_what_the_member_kept_since() {
+fn an_older_epoch_can_commit_for_partitions_owned_since_then() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     let commit = |world: &mut World, member_id: &str, epoch: i32, partition: i32, version: i16| {
@@ -520,18 +526,22 @@ fn commits_are_good_for_what_the_member_kept_since() {
     say(&mut world, join("a", &["t"]));
     say(&mut world, join("b", &["t"]));
     say(&mut world, owning("a", 2, &[(t, &[0, 1])]));
-    // What it is about to give up it may still commit.
+    // A member can still commit for a partition that it is revoking.
     assert_eq!(commit(&mut world, "a", 2, 1, 10), ErrorCode::None);
     assert_eq!(say(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
     assert_eq!(commit(&mut world, "a", 3, 0, 10), ErrorCode::None);
-    assert_eq!(commit(&mut world, "a", 2, 0, 10), ErrorCode::None, "on its way when the epoch rose");
+    assert_eq!(
+        commit(&mut world, "a", 2, 0, 10),
+        ErrorCode::None,
+        "the commit was in flight when the epoch was bumped"
+    );
     assert_eq!(commit(&mut world, "a", 2, 1, 10), ErrorCode::StaleMemberEpoch);
     assert_eq!(commit(&mut world, "a", 1, 0, 10), ErrorCode::StaleMemberEpoch);
     assert_eq!(commit(&mut world, "a", 4, 0, 10), ErrorCode::StaleMemberEpoch);
     assert_eq!(commit(&mut world, "a", 3, 0, 8), ErrorCode::UnsupportedVersion);
     assert_eq!(commit(&mut world, "nobody", 3, 0, 10), ErrorCode::UnknownMemberId);
     assert_eq!(commit(&mut world, "", -1, 0, 10), ErrorCode::UnknownMemberId);
-    // What comes back is another one's until then.
+    // A partition that returns to the member belonged to another member until then.
     say(&mut world, beat("b", -1));
     assert_eq!(say(&mut world, beat("a", 3)).member_epoch, 4);
     assert_eq!(commit(&mut world, "a", 3, 1, 10), ErrorCode::StaleMemberEpoch);
@@ -550,13 +560,13 @@ fn commits_are_good_for_what_the_member_kept_since() {
     assert_eq!(fetch(&mut world, Some("a"), 4), ErrorCode::None);
     assert_eq!(fetch(&mut world, Some("a"), 3), ErrorCode::StaleMemberEpoch);
     assert_eq!(fetch(&mut world, Some("b"), 3), ErrorCode::UnknownMemberId);
-    // Of an empty group offsets are committed by whoever has no epoch.
+    // An empty group accepts commits without a member epoch.
     say(&mut world, beat("a", -1));
     assert_eq!(commit(&mut world, "", -1, 0, 10), ErrorCode::None);
 }
 
 #[test]
-fn offsets_grow_old_once_the_last_member_has_left() {
+fn offset_retention_starts_when_the_last_member_leaves() {
     let configs = [("offsets.retention.minutes", "1"), ("offsets.retention.check.interval.ms", "1000")];
     for crashes in [false, true] {
         let mut world = World::with_configs(&configs);
@@ -576,7 +586,7 @@ fn offsets_grow_old_once_the_last_member_has_left() {
             ..Default::default()
         };
         world.call(GroupCommand::OffsetCommit { request, version: 10 });
-        // There is nothing new to commit for two minutes.
+        // The member has nothing new to commit for two minutes.
         for _ in 0..4 {
             world.advance(30_000);
             say(&mut world, beat("a", epoch));
@@ -586,7 +596,7 @@ fn offsets_grow_old_once_the_last_member_has_left() {
             world.crash();
         }
         world.advance(59_000);
-        assert_eq!(describe(&mut world).error_code, 0, "its offset keeps it");
+        assert_eq!(describe(&mut world).error_code, 0, "the committed offset keeps the group alive");
         world.advance(2_000);
         assert_ne!(describe(&mut world).error_code, 0);
     }

@@ -1,10 +1,12 @@
-//! A consumer group in virtual time: members join, work, pause, vanish and come back, answers get lost, topics grow,
-//! clocks are set, the coordinator crashes, or cannot write. Whatever happens:
+//! A simulation of a consumer group in virtual time. Members join, consume, pause, vanish and restart.
+//! Responses are lost, topics gain partitions, the clock is adjusted, and the coordinator crashes or fails to
+//! write.
 //!
-//! - no partition has two holders, and a member that the group knows never works on more than it holds;
-//! - a committed offset is never lost and never goes back;
-//! - once all is quiet every partition that somebody subscribes to has exactly one member, who knows it;
-//! - then heartbeats change nothing.
+//! The test checks that:
+//! - no partition has two owners, and a current member never consumes a partition that it does not own;
+//! - a committed offset is never lost and never decreases;
+//! - once the faults stop, every subscribed partition is consumed by exactly one member;
+//! - after that, heartbeats change nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +26,11 @@ use proptest::prelude::*;
 
 const TOPICS: [&str; 3] = ["t0", "t1", "t2"];
 const HEARTBEAT_MS: u64 = 5_000;
-/// Sessions end after nine heartbeats, and who revokes has a minute: after this all is quiet.
+/// Enough rounds for the group to settle: a session expires after nine heartbeats, and a revocation times out
+/// after a minute.
 const QUIET_ROUNDS: usize = 40;
 
-/// A partition by its topic's index.
+/// A partition, as `(topic index, partition index)`.
 type Partition = (usize, i32);
 
 #[derive(Clone, Debug)]
@@ -57,12 +60,12 @@ enum Op {
     Leave {
         who: usize,
     },
-    /// A static member goes for a while, and a new process with its name comes.
+    /// A static member leaves temporarily, and a new process starts with its instance id.
     Restart {
         who: usize,
-        /// It has its predecessor's member id, too.
+        /// The new process also reuses the member id.
         keeps_id: bool,
-        /// It is heard of once.
+        /// The new process dies after one heartbeat.
         dies: bool,
     },
     Resubscribe {
@@ -78,11 +81,11 @@ enum Op {
     Crash {
         is_compacted: bool,
     },
-    /// The log does not take what is written next, so often.
+    /// The log rejects this many of the next appends.
     Refuse {
         times: u32,
     },
-    /// The wall's clock is set, to so much more than is right.
+    /// Sets the wall clock to this offset from the true time.
     SetClock {
         ms: i64,
     },
@@ -113,20 +116,20 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A process with a consumer in it.
+/// A process that runs one consumer.
 #[derive(Debug)]
 struct Process {
     id: String,
     instance_id: Option<String>,
-    /// 0 while it has to join.
+    /// The member epoch, which is 0 while the process has to join.
     epoch: i32,
     has_regex: bool,
     topic_count: usize,
-    /// What it works on, and how far it is.
+    /// The partitions that it consumes, with their positions.
     owned: BTreeMap<Partition, i64>,
-    /// What it was told to work on; it does so before its next step.
+    /// The assignment that it has received and will apply before its next step.
     assigned: Option<BTreeSet<Partition>>,
-    /// It says everything, because it does not know what the coordinator knows.
+    /// Whether it must send all fields, because it does not know the coordinator's state.
     must_say_all: bool,
     is_paused: bool,
 }
@@ -228,17 +231,17 @@ impl Simulation {
             Op::Refuse { times } => self.world.refusals_left = times,
             Op::SetClock { ms } => self.world.set_clock(ms),
             Op::Crash { is_compacted } => {
-                // A month in which it did not run cannot be told from a clock that is ahead.
+                // A reloaded coordinator cannot distinguish a clock that is ahead from a month of downtime.
                 self.world.clock_ms = self.world.clock_ms.min(0);
                 if is_compacted {
                     self.world.compact();
                 }
                 let before = describe(&mut self.world);
                 self.world.crash();
-                assert_eq!(describe(&mut self.world), before, "replay is live");
+                assert_eq!(describe(&mut self.world), before, "the replayed state must match the live state");
             }
         }
-        // What fires at once.
+        // Fire the timers that are already due.
         self.world.advance(0);
         self.check();
         self.world.take_transcript();
@@ -259,7 +262,7 @@ impl Simulation {
         });
     }
 
-    /// One heartbeat, and what the process learns from the answer, if it hears it.
+    /// Sends one heartbeat and applies the response, unless it is lost.
     fn beat(&mut self, who: usize, says_owned: bool, is_lost: bool) {
         self.reconcile(who);
         let process = &self.processes[who];
@@ -309,15 +312,15 @@ impl Simulation {
             ErrorCode::FencedInstanceId => {
                 self.processes.remove(who);
             }
-            // Its name is still taken; it tries again.
+            // The instance id is still in use, so the process retries.
             ErrorCode::UnreleasedInstanceId => {}
-            // So it does here, and says everything.
+            // The process retries with a full request.
             ErrorCode::NotCoordinator => process.must_say_all = true,
             other => panic!("{other}"),
         }
     }
 
-    /// Gives up what it shall not have, having committed it, then begins with what is new.
+    /// Commits and revokes the partitions that are no longer assigned, and then starts on the new ones.
     fn reconcile(&mut self, who: usize) {
         let Some(assigned) = self.processes[who].assigned.take() else { return };
         self.commit(who);
@@ -330,7 +333,7 @@ impl Simulation {
         owned.extend(added.into_iter().zip(positions));
     }
 
-    /// Consumes a record of each partition, and commits.
+    /// Consumes one record from each partition and commits.
     fn work(&mut self, who: usize) {
         if !self.processes[who].is_paused {
             self.reconcile(who);
@@ -343,7 +346,9 @@ impl Simulation {
 
     fn commit(&mut self, who: usize) {
         let process = &self.processes[who];
-        let (id, instance_id, epoch) = (process.id.clone(), process.instance_id.clone(), process.epoch);
+        let id = process.id.clone();
+        let instance_id = process.instance_id.clone();
+        let epoch = process.epoch;
         for ((topic, partition), position) in process.owned.clone() {
             let committed = OffsetCommitRequestPartition {
                 partition_index: partition,
@@ -366,11 +371,14 @@ impl Simulation {
             let GroupReply::OffsetCommit(response) =
                 self.world.call(GroupCommand::OffsetCommit { request, version: 10 })
             else {
-                panic!("another reply")
+                panic!("expected an OffsetCommit response")
             };
             if response.topics[0].partitions[0].error_code == 0 {
                 let before = self.committed.insert((topic, partition), position).unwrap_or(0);
-                assert!(before <= position, "{id} took {topic}-{partition} back from {before} to {position}");
+                assert!(
+                    before <= position,
+                    "{id} moved {topic}-{partition} back from {before} to {position}"
+                );
             }
         }
     }
@@ -390,7 +398,7 @@ impl Simulation {
         let GroupReply::OffsetFetch(group) =
             self.world.call(GroupCommand::OffsetFetch { group, require_stable: true })
         else {
-            panic!("another reply")
+            panic!("expected an OffsetFetch response")
         };
         let offset = group.topics[0].partitions[0].committed_offset.max(0);
         let committed = self.committed.get(&(topic, partition)).copied().unwrap_or(0);
@@ -422,7 +430,7 @@ impl Simulation {
         topics.into_iter().map(wire).collect()
     }
 
-    /// What each member holds, by the coordinator's word.
+    /// Returns each member's partitions according to the coordinator.
     fn held(&mut self) -> BTreeMap<String, BTreeSet<Partition>> {
         let members = describe(&mut self.world).members.into_iter();
         let held = members.map(|member| {
@@ -453,7 +461,7 @@ impl Simulation {
         }
     }
 
-    /// Nobody is paused any more, nothing is lost, and time goes by.
+    /// Drops the paused processes, stops injecting faults and lets time pass.
     fn settle(&mut self) {
         self.processes.retain(|process| !process.is_paused);
         self.world.refusals_left = 0;
@@ -484,7 +492,7 @@ impl Simulation {
                     .processes
                     .iter()
                     .filter(|process| process.owned.contains_key(&(topic, partition)))
-                    .inspect(|process| assert!(reads(process), "{process:?} does not subscribe"))
+                    .inspect(|process| assert!(reads(process), "{process:?} is not subscribed to the topic"))
                     .map(|process| &*process.id)
                     .collect();
                 let expected = usize::from(self.processes.iter().any(reads));
@@ -498,7 +506,7 @@ impl Simulation {
         let log_len = self.world.log.len();
         self.round();
         self.round();
-        assert_eq!(self.world.log.len(), log_len, "heartbeats alone write nothing");
+        assert_eq!(self.world.log.len(), log_len, "steady-state heartbeats must not write records");
         for partition in self.committed.keys().copied().collect::<Vec<_>>() {
             self.fetch(partition);
         }
@@ -509,7 +517,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_group_keeps_its_promises(
+    fn consumer_group_invariants_hold_under_faults(
         ops in prop::collection::vec(op(), 1..80),
         interval_ms in prop::sample::select(vec!["0", "1000"]),
     ) {

@@ -1,4 +1,4 @@
-//! The tests' driver itself: what a transcript shows of a conversation.
+//! Tests the harness itself: what a transcript shows of the requests and responses.
 
 use crate::world::World;
 use klamm_coordinator::group::GroupCommand;
@@ -8,7 +8,7 @@ use klamm_protocol::messages::offset_commit::{
 use klamm_protocol::wire::WireStr;
 
 #[test]
-fn a_transcript_shows_what_differs_from_a_default() {
+fn a_transcript_shows_only_non_default_fields() {
     let mut world = World::new();
     world.create_topic("t", 1);
     let partition = OffsetCommitRequestPartition { committed_offset: 7, ..Default::default() };

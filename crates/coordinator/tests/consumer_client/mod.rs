@@ -1,4 +1,4 @@
-//! What a client of the consumer protocol (KIP-848) sends, in few words.
+//! Helpers that send the requests of a consumer protocol (KIP-848) client.
 
 use klamm_coordinator::group::{GroupCommand, GroupReply};
 use klamm_protocol::error_code::ErrorCode;
@@ -11,7 +11,7 @@ use klamm_protocol::wire::WireStr;
 
 use super::world::{World, client};
 
-/// Assignments are computed at once.
+/// Returns a world in which assignments are computed without delay.
 pub fn world() -> World {
     World::with_configs(&[("group.consumer.assignment.interval.ms", "0")])
 }
@@ -20,7 +20,7 @@ pub fn text(text: &str) -> WireStr {
     WireStr::from(text.to_owned())
 }
 
-/// A member that joins with topics by name.
+/// Returns a join request that subscribes to topics by name.
 pub fn join(member_id: &str, topics: &[&str]) -> ConsumerGroupHeartbeatRequest {
     ConsumerGroupHeartbeatRequest {
         group_id: text("g"),
@@ -32,7 +32,7 @@ pub fn join(member_id: &str, topics: &[&str]) -> ConsumerGroupHeartbeatRequest {
     }
 }
 
-/// A heartbeat that says nothing new.
+/// Returns a heartbeat with no changes.
 pub fn beat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
     ConsumerGroupHeartbeatRequest {
         group_id: text("g"),
@@ -42,7 +42,7 @@ pub fn beat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest
     }
 }
 
-/// A heartbeat that says what the member has.
+/// Returns a heartbeat that reports the member's owned partitions.
 pub fn owning(
     member_id: &str,
     member_epoch: i32,
@@ -83,7 +83,7 @@ pub fn error_of(response: &ConsumerGroupHeartbeatResponse) -> (ErrorCode, String
     (ErrorCode::from_code(response.error_code).unwrap(), message)
 }
 
-/// The group `g` as ConsumerGroupDescribe shows it.
+/// Returns the ConsumerGroupDescribe result for group `g`.
 pub fn describe(world: &mut World) -> DescribedGroup {
     match world.call(GroupCommand::ConsumerGroupDescribe(text("g"))) {
         GroupReply::ConsumerGroupDescribe(group) => group,
