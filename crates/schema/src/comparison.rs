@@ -1,7 +1,9 @@
-//! What the three checks of compatibility share: a walk over pairs of types that remembers, counts and reports.
+//! The traversal that the three compatibility checks share. It walks pairs of reader and writer types, caches
+//! verdicts, enforces limits and collects incompatibilities.
 //!
-//! A pair that is met while it is being compared counts as compatible. If it then is not, all that was concluded
-//! meanwhile is forgotten, since it may rest on that.
+//! A pair that is reached again while it is still being compared is assumed to be compatible. If it turns out
+//! not to be, every pair found compatible in the meantime is removed from the cache, because that verdict may
+//! depend on the assumption.
 
 use crate::error::{TooComplex, path, shortened};
 use crate::limits::{BYTES_PER_STEP, COMPARISONS_MAX, INCOMPATIBILITIES_MAX, WALK_DEPTH_MAX};
@@ -9,24 +11,24 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// How the properties of a JSON Schema may change; the other languages know no difference.
+/// How the properties of a JSON Schema may change. The policy has no effect on Avro and Protobuf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Policy {
-    /// Open content may hold any property with any value.
+    /// An open content model may hold any property with any value.
     #[default]
     Strict,
-    /// Writers are taken to write only the properties that they declare.
+    /// Writers are assumed to write only the properties that they declare.
     Lenient,
 }
 
-/// One reason why a schema does not read what another wrote.
+/// One reason why a reader schema cannot read data written with a writer schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incompatibility {
-    /// Where, as in `/customer/address`.
+    /// The location in the schema, such as `/customer/address`.
     pub path: String,
-    /// Which rule, as in `TYPE_MISMATCH`.
+    /// The rule that is violated, such as `TYPE_MISMATCH`.
     pub rule: &'static str,
-    /// The same for people.
+    /// A human-readable explanation.
     pub description: String,
 }
 
@@ -36,13 +38,14 @@ impl fmt::Display for Incompatibility {
     }
 }
 
-/// Fields, symbols and branches looked at: a single pair may have thousands.
+/// The maximum number of fields, symbols and branches that one check examines. A single pair of types may
+/// have thousands.
 const STEPS_MAX: usize = 50 * COMPARISONS_MAX;
 
-/// The walk went on to its end; what it found is in the [`Comparison`].
+/// `Ok` if the walk ran to completion. The incompatibilities that it found are in the [`Comparison`].
 pub(crate) type Walked = Result<(), TooComplex>;
 
-/// A type of the reader, one of the writer, whether these have changed roles, and the policy.
+/// A cache key: the reader's type, the writer's type, whether their roles are swapped, and the policy.
 type Pair = (usize, usize, bool, Policy);
 
 pub(crate) struct Comparison<'a, Language> {
@@ -96,7 +99,7 @@ impl<'a, Language> Comparison<'a, Language> {
         Ok(comparison.found)
     }
 
-    /// Has `compare` look at a type of the reader and one of the writer, unless the answer is known.
+    /// Runs `compare` on a reader type and a writer type, unless the verdict for the pair is cached.
     pub(crate) fn pair(
         &mut self,
         (reader, writer): (usize, usize),
@@ -111,7 +114,8 @@ impl<'a, Language> Comparison<'a, Language> {
         if self.comparison_count > COMPARISONS_MAX {
             return Err(TooComplex);
         }
-        let (failure_count, compatible_count) = (self.failure_count, self.compatible_in_order.len());
+        let failure_count = self.failure_count;
+        let compatible_count = self.compatible_in_order.len();
         self.verdicts.insert(pair, Verdict::Open);
         self.deeper(compare)?;
         self.remember(pair, self.failure_count == failure_count, compatible_count);
@@ -128,15 +132,18 @@ impl<'a, Language> Comparison<'a, Language> {
         Ok(())
     }
 
-    /// With the writer as the reader and the reader as the writer.
+    /// Runs `walk` with the roles of reader and writer swapped.
     pub(crate) fn swapped<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
-        (self.reader, self.writer, self.is_swapped) = (self.writer, self.reader, !self.is_swapped);
+        std::mem::swap(&mut self.reader, &mut self.writer);
+        self.is_swapped = !self.is_swapped;
         let outcome = walk(self);
-        (self.reader, self.writer, self.is_swapped) = (self.writer, self.reader, !self.is_swapped);
+        std::mem::swap(&mut self.reader, &mut self.writer);
+        self.is_swapped = !self.is_swapped;
         outcome
     }
 
-    /// Where leniency would hide a change instead of allowing one.
+    /// Runs `walk` under the strict policy. Used where the lenient policy would hide a change instead of
+    /// allowing one.
     pub(crate) fn strictly<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
         let policy = std::mem::replace(&mut self.policy, Policy::Strict);
         let outcome = walk(self);
@@ -144,22 +151,27 @@ impl<'a, Language> Comparison<'a, Language> {
         outcome
     }
 
-    /// Goes again a way that is known to fail, if the reasons are wanted.
+    /// Records a failure. Unless this is a probe, also repeats the failed `walk` to report the reasons.
     pub(crate) fn explain(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Walked {
         self.failure_count += 1;
         if !self.is_trying {
             walk(self)?;
-            // In a circle the second walk may take for granted what the first has refuted.
+            // In a recursive schema, the second walk may assume something that the first walk disproved, and
+            // so find nothing.
             if self.found.is_empty() {
-                self.report("TYPE_CHANGED", "the reader does not take all that the writer may write");
+                self.report(
+                    "TYPE_CHANGED",
+                    "the reader does not accept every value that the writer may write",
+                );
             }
         }
         Ok(())
     }
 
-    /// Whether `walk` finds nothing. What it does find is not reported.
+    /// Returns whether `walk` finds no incompatibility. Any that it finds are not reported.
     pub(crate) fn holds(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Result<bool, TooComplex> {
-        let (was_trying, failure_count) = (self.is_trying, self.failure_count);
+        let was_trying = self.is_trying;
+        let failure_count = self.failure_count;
         self.is_trying = true;
         walk(self)?;
         self.is_trying = was_trying;

@@ -1,48 +1,51 @@
-//! What can go wrong, each with its place. Messages quote a stranger's text only in part.
+//! The crate's error types, which say where the error occurred. Messages quote only a bounded part of
+//! untrusted input.
 
 use std::fmt;
 
-/// A text that is no schema.
+/// The text is not a valid schema.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at {place}: {reason}")]
 pub struct InvalidSchema {
-    /// Line and column, or a path; with the name of the reference if the mistake is there.
+    /// A line and column, or a path. Includes the name of the reference if the error is in a referenced
+    /// schema.
     pub place: String,
-    /// What is wrong there.
+    /// A description of the problem.
     pub reason: String,
 }
 
-/// Bytes that are no record of the schema, or one beyond the limits.
+/// The bytes are not a valid record of the schema, or the record exceeds the limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at {place}: {reason}")]
 pub struct DecodeError {
-    /// The path to the value, or line and column in JSON.
+    /// The path to the value, or a line and column if the record is JSON.
     pub place: String,
-    /// What is wrong there.
+    /// A description of the problem.
     pub reason: String,
 }
 
-/// JSON that is no record of the schema, or one beyond the limits.
+/// The JSON is not a valid record of the schema, or the record exceeds the limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at {place}: {reason}")]
 pub struct EncodeError {
-    /// The path to the value, or line and column.
+    /// The path to the value, or a line and column.
     pub place: String,
-    /// What is wrong there.
+    /// A description of the problem.
     pub reason: String,
 }
 
-/// A comparison that was given up: neither compatible nor incompatible.
+/// The comparison exceeded its limits, so it is unknown whether the schemas are compatible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the schemas are too complex to compare")]
 pub struct TooComplex;
 
-/// Enough to recognise a name by.
+/// The length at which a path segment is truncated. It is enough to recognise a name.
 const STEP_CHARACTERS_MAX: usize = 100;
-/// Enough for a sentence with a few full names.
+/// The length at which a message is truncated. It is enough for a sentence with a few full names.
 const REASON_BYTES_MAX: usize = 600;
 
-/// A mistake on its way up, which collects its path as it goes. Boxed, so that recursive frames stay small.
+/// The crate's internal error, which collects its path as it propagates. It is boxed to keep recursive stack
+/// frames small.
 #[derive(Debug)]
 pub(crate) struct Fault(Box<Details>);
 
@@ -55,7 +58,7 @@ struct Details {
     is_final: bool,
 }
 
-/// `Err` of a [`Fault`] with a formatted reason.
+/// Evaluates to an `Err` that holds a [`Fault`] with a formatted reason.
 macro_rules! fail {
     ($($argument:tt)*) => { Err($crate::error::Fault::new(format_args!($($argument)*))) };
 }
@@ -66,7 +69,8 @@ impl Fault {
         Self(Box::new(Details { reason: shortened(reason), ..Details::default() }))
     }
 
-    /// One that no other branch of a union can mend: a limit was reached, or the answer cannot be known.
+    /// Creates an error that trying another union branch cannot fix, because a limit was reached or the
+    /// result cannot be determined.
     pub(crate) fn giving_up(reason: impl fmt::Display) -> Self {
         let mut fault = Self::new(reason);
         fault.0.is_final = true;
@@ -77,7 +81,8 @@ impl Fault {
         self.0.is_final
     }
 
-    /// Of several branches that failed, the one that got furthest was probably meant.
+    /// Returns the length of the path. When several branches fail, the one with the deepest error is probably
+    /// the intended one.
     pub(crate) fn depth(&self) -> usize {
         self.0.steps_upwards.len()
     }
@@ -149,7 +154,7 @@ impl From<Fault> for EncodeError {
     }
 }
 
-/// Adds a step to the path of a failure.
+/// Prepends a segment to the path of an error.
 pub(crate) trait Below {
     fn below(self, step: impl fmt::Display) -> Self;
 }
@@ -160,13 +165,14 @@ impl<T> Below for Result<T, Fault> {
     }
 }
 
-/// `/a/b`, and `/` for the whole.
+/// Formats a path such as `/a/b`. The root is `/`.
 pub(crate) fn path(steps: impl Iterator<Item = impl fmt::Display>) -> String {
     let path: String = steps.map(|step| format!("/{step:.STEP_CHARACTERS_MAX$}")).collect();
     if path.is_empty() { "/".to_owned() } else { shortened(path) }
 }
 
-/// Stops formatting at the limit, so that a huge value costs no more than a small one.
+/// Formats `text` up to `REASON_BYTES_MAX` bytes. Formatting stops at the limit, so a huge value costs no
+/// more than a small one.
 pub(crate) fn shortened(text: impl fmt::Display) -> String {
     struct Bounded(String);
     impl fmt::Write for Bounded {

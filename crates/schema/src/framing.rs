@@ -1,24 +1,25 @@
-//! How a record names its schema: a prefix of its bytes, or the same prefix in a header.
+//! How a record identifies its schema: with a prefix before the payload, or with the same bytes in a header.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// The header that names the schema of a record's key.
+/// The header that identifies the schema of a record's key.
 pub const KEY_SCHEMA_ID_HEADER: &str = "__key_schema_id";
-/// The header that names the schema of a record's value.
+/// The header that identifies the schema of a record's value.
 pub const VALUE_SCHEMA_ID_HEADER: &str = "__value_schema_id";
 
-/// By what a registry finds a schema.
+/// The identifier under which a registry stores a schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SchemaId {
-    /// Its number in a context: byte 0 and four bytes, big endian.
+    /// A numeric ID within a context. It is encoded as the byte 0 followed by four big-endian bytes.
     Id(i32),
-    /// Its fingerprint: byte 1 and sixteen bytes.
+    /// The schema's fingerprint. It is encoded as the byte 1 followed by sixteen bytes.
     Guid([u8; 16]),
 }
 
 impl SchemaId {
-    /// The id that `bytes` begin with, and what follows it.
+    /// Splits `bytes` into the leading schema ID and the rest. Returns `None` if they do not start with an
+    /// ID.
     pub fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
         match bytes.split_first()? {
             (0, rest) => rest.split_first_chunk().map(|(id, rest)| (Self::Id(i32::from_be_bytes(*id)), rest)),
@@ -27,7 +28,7 @@ impl SchemaId {
         }
     }
 
-    /// The bytes that go before a payload.
+    /// Returns the encoded ID, which precedes the payload.
     pub fn prefix(&self) -> Vec<u8> {
         match self {
             Self::Id(id) => [&[0][..], &id.to_be_bytes()].concat(),
@@ -45,10 +46,10 @@ impl fmt::Display for SchemaId {
     }
 }
 
-/// The schema of a key or value, and the payload for [`Schema::decode`](crate::Schema::decode).
+/// Splits a key or value into its schema ID and the payload for [`Schema::decode`](crate::Schema::decode).
 ///
-/// `header` is the value of [`KEY_SCHEMA_ID_HEADER`] or [`VALUE_SCHEMA_ID_HEADER`]. If it holds an id, `data` has no
-/// prefix, and the path to a Protobuf message follows the id in the header.
+/// `header` is the value of [`KEY_SCHEMA_ID_HEADER`] or [`VALUE_SCHEMA_ID_HEADER`]. If it holds an ID, `data`
+/// has no prefix, and the Protobuf message indexes follow the ID in the header.
 pub fn split_record<'a>(header: Option<&[u8]>, data: &'a [u8]) -> Option<(SchemaId, Cow<'a, [u8]>)> {
     match header.and_then(SchemaId::split) {
         Some((id, [])) => Some((id, Cow::Borrowed(data))),

@@ -1,11 +1,13 @@
-//! The types of an Avro schema and its dependencies, in one list: they refer to each other by index, also in circles.
+//! The types of an Avro schema and its dependencies, stored in one list. Types refer to each other by index,
+//! and the references may form cycles.
 
 use crate::json::Json;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) type TypeIndex = usize;
 
-/// What the specification does not define, such as `logicalType` or `connect.name`, in the order of the text.
+/// Custom attributes that the specification does not define, such as `logicalType` or `connect.name`, in
+/// source order.
 pub(super) type Attributes = Vec<(String, Json)>;
 
 #[derive(Default)]
@@ -18,7 +20,7 @@ pub(crate) struct Avro {
 
 pub(super) struct Type {
     pub(super) kind: Kind,
-    /// Of records, enums and fixed types.
+    /// Present for records, enums and fixed types.
     pub(super) naming: Option<Box<Naming>>,
     pub(super) attributes: Attributes,
 }
@@ -44,7 +46,7 @@ pub(super) enum Kind {
 pub(super) struct Naming {
     pub(super) full_name: String,
     pub(super) doc: Option<String>,
-    /// Full names.
+    /// The aliases, as full names.
     pub(super) aliases: Vec<String>,
 }
 
@@ -59,7 +61,7 @@ pub(super) struct Field {
     pub(super) type_index: TypeIndex,
     pub(super) doc: Option<String>,
     pub(super) default: Option<Json>,
-    /// Unless it is ascending.
+    /// The sort order, or `None` if it is ascending.
     pub(super) order: Option<&'static str>,
     pub(super) aliases: Vec<String>,
     pub(super) attributes: Attributes,
@@ -79,7 +81,7 @@ impl Avro {
         }
     }
 
-    /// The full name of the outermost type, if it has one.
+    /// Returns the full name of the root type, if it has one.
     pub(crate) fn name(&self) -> Option<&str> {
         self.types[self.root].naming.as_ref().map(|naming| &*naming.full_name)
     }
@@ -88,21 +90,22 @@ impl Avro {
         self.types.iter().any(|it| it.attributes.iter().any(|(_, value)| value.as_str() == Some("decimal")))
     }
 
-    /// The position of a union's only branch that is not null.
+    /// Returns the position of a union's only non-null branch, if there is exactly one.
     pub(super) fn optional_branch(&self, branches: &[TypeIndex]) -> Option<usize> {
         let mut others = (0..branches.len())
             .filter(|position| !matches!(self.types[branches[*position]].kind, Kind::Null));
         others.next().filter(|_| others.next().is_none())
     }
 
-    /// Serializers write a record of the schema `"bytes"` as it is, without a length.
+    /// Returns whether the schema is `"bytes"`. Serializers write such a record as it is, without a length
+    /// prefix.
     pub(super) fn is_bare_bytes(&self) -> bool {
         matches!(self.types[self.root].kind, Kind::Bytes)
     }
 }
 
 impl Type {
-    /// What tells it from the other branches of a union.
+    /// Returns the name that distinguishes this type from the other branches of a union.
     pub(super) fn label(&self) -> &str {
         self.naming.as_ref().map_or(self.kind.keyword(), |naming| &naming.full_name)
     }
@@ -145,12 +148,12 @@ impl Kind {
     }
 }
 
-/// The namespace, empty for none, and the short name.
+/// Splits a full name into its namespace (empty if there is none) and its short name.
 pub(super) fn split_name(full_name: &str) -> (&str, &str) {
     full_name.rsplit_once('.').unwrap_or(("", full_name))
 }
 
-/// The full name of `name` where it is written in `namespace`. A leading dot stands for no namespace.
+/// Returns the full name of `name` when it appears inside `namespace`. A leading dot means no namespace.
 pub(super) fn qualify(name: &str, namespace: &str) -> String {
     match name.rsplit_once('.').unwrap_or((namespace, name)) {
         ("", short) => short.to_owned(),

@@ -1,20 +1,21 @@
-//! The exact value of a JSON number: as doubles 0.3 is no multiple of 0.1, and large integers equal their neighbours.
+//! The exact value of a JSON number. Doubles are not precise enough: as doubles, 0.3 is not a multiple of
+//! 0.1, and neighbouring large integers are equal.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Displays in one spelling for each value.
+/// A decimal number. Equal values are displayed identically.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Decimal {
     sign: i8,
-    /// Without zeros at either end.
+    /// The significant digits, without leading or trailing zeros.
     digits: String,
     /// The power of ten of the last digit.
     exponent: i64,
 }
 
 impl Decimal {
-    /// `None` also for an exponent beyond 32 bits.
+    /// Returns `None` if the text is not a number or its exponent does not fit in 32 bits.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (sign, magnitude) = text.strip_prefix('-').map_or((1, text), |magnitude| (-1, magnitude));
         let (mantissa, exponent) = magnitude.split_once(['e', 'E']).unwrap_or((magnitude, "0"));
@@ -33,7 +34,8 @@ impl Decimal {
         Self { sign: 1, digits: "1".to_owned(), exponent: 0 }
     }
 
-    /// Whether it is negative, its significant digits, and the power of ten of the last digit.
+    /// Returns whether the number is negative, its significant digits, and the power of ten of the last
+    /// digit.
     pub(crate) fn parts(&self) -> (bool, &str, i64) {
         (self.sign < 0, &self.digits, self.exponent)
     }
@@ -47,7 +49,7 @@ impl Decimal {
         (digits * i128::from(self.sign)).checked_mul(10_i128.checked_pow(self.exponent.try_into().ok()?)?)
     }
 
-    /// Positive, and short enough that ten times its digits fit 128 bits.
+    /// Returns whether the number is positive and short enough that ten times its digits fit in 128 bits.
     pub(crate) fn can_divide(&self) -> bool {
         self.sign > 0 && self.digits.len() <= 37
     }
@@ -58,7 +60,8 @@ impl Decimal {
         else {
             return self.sign == 0;
         };
-        // Zeros bring the factors two and five, of which the modulus has fewer than 128.
+        // Trailing zeros only contribute the factors two and five, and the modulus has fewer than 128 of
+        // each.
         let digits = self.digits.bytes().chain(std::iter::repeat_n(b'0', zero_count.min(128)));
         digits.fold(0, |rest, digit| (rest * 10 + u128::from(digit - b'0')) % modulus) == 0
     }
@@ -103,14 +106,16 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        #[test]
-        fn thousandths_behave_as_integers_do(left in -300..300_i128, scale in 0..5_u32, right in -30..30_i128) {
-            let left = left * 10_i128.pow(scale);
-            let [one, other] = [left, right].map(|number| Decimal::parse(&format!("{number}.0e-3")).unwrap());
-            prop_assert_eq!(one.cmp(&other), left.cmp(&right));
-            prop_assert_eq!(one.as_integer(), (left % 1_000 == 0).then_some(left / 1_000));
-            prop_assert_eq!(one.to_string(), (left as f64 / 1e3).to_string());
-            prop_assert!(right <= 0 || one.is_multiple_of(&other) == (left % right == 0));
+            #[test]
+            fn decimal_arithmetic_matches_integer_arithmetic(left in -300..300_i128, scale in 0..5_u32, right in -30..30_i128) {
+                let left = left * 10_i128.pow(scale);
+    let parse = |number: i128| Decimal::parse(&format!("{number}.0e-3")).unwrap();
+    let one = parse(left);
+    let other = parse(right);
+                prop_assert_eq!(one.cmp(&other), left.cmp(&right));
+                prop_assert_eq!(one.as_integer(), (left % 1_000 == 0).then_some(left / 1_000));
+                prop_assert_eq!(one.to_string(), (left as f64 / 1e3).to_string());
+                prop_assert!(right <= 0 || one.is_multiple_of(&other) == (left % right == 0));
+            }
         }
-    }
 }

@@ -1,5 +1,7 @@
-//! From a JSON tree to a serde type. A string also serves as a number, a boolean or base64 bytes where the target asks for
-//! one, because Protobuf's JSON form writes map keys, NaN, decimals and bytes that way.
+//! Deserializes a JSON tree into a serde type.
+//!
+//! A string is also accepted as a number, a boolean or base64 bytes if the target type requests one, because
+//! Protobuf's JSON mapping writes map keys, NaN, decimals and bytes as strings.
 
 use super::value::Json;
 use crate::error::{Below, Fault, fail};
@@ -95,7 +97,8 @@ impl<'de> Deserializer<'de> for &Json {
 
     fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Fault> {
         match self {
-            // A Protobuf enum value that the schema does not name is a number. It can match a `#[serde(other)]` variant.
+            // A Protobuf enum value that the schema does not define appears as a number. It can match a
+            // `#[serde(other)]` variant.
             Json::String(text) | Json::Number(text) => visitor.visit_enum(text.as_str().into_deserializer()),
             Json::Object(object) if object.len() == 1 => {
                 visitor.visit_enum(MapAccessDeserializer::new(Members { rest: object.iter(), current: None }))

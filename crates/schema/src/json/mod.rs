@@ -1,6 +1,8 @@
-//! JSON that keeps the order of members and the spelling of numbers, both of which are part of a schema's identity.
+//! A JSON representation that preserves member order and the exact text of numbers. Both are part of a
+//! schema's identity.
 //!
-//! serde_json does so only by features that would change it for every crate of the workspace.
+//! serde_json offers this only through Cargo features, which would change its behaviour for every crate in
+//! the workspace.
 
 mod decimal;
 mod deserialize;

@@ -1,4 +1,4 @@
-//! Reads JSON by RFC 8259, to a bounded depth. A mistake has its line and column.
+//! A JSON parser (RFC 8259) with a depth limit. Errors include the line and column.
 
 use super::value::Json;
 use crate::error::{Fault, fail};
@@ -8,7 +8,7 @@ pub(crate) fn parse(text: &str) -> Result<Json, Fault> {
     Parser { rest: text, has_comments: false }.whole()
 }
 
-/// Also takes `//` and `/* */`, as Avro's Java library does.
+/// Like `parse`, but also accepts `//` and `/* */` comments, as Avro's Java library does.
 pub(crate) fn parse_with_comments(text: &str) -> Result<Json, Fault> {
     Parser { rest: text, has_comments: true }.whole()
 }
@@ -23,7 +23,7 @@ impl Parser<'_> {
         let text = self.rest;
         let outcome = self.value(0).and_then(|value| {
             self.skip_space();
-            if self.rest.is_empty() { Ok(value) } else { self.expected("the end") }
+            if self.rest.is_empty() { Ok(value) } else { self.expected("the end of the input") }
         });
         outcome.map_err(|fault| fault.at_offset(text, text.len() - self.rest.len()))
     }
@@ -116,7 +116,7 @@ impl Parser<'_> {
             let is_pair = (0xd800..0xdc00).contains(&first) && self.eat("\\u");
             let second = if is_pair { self.code_unit()? } else { 0 };
             let character = char::decode_utf16([first, second]).next().and_then(Result::ok);
-            return character.ok_or_else(|| Fault::new("half a surrogate pair"));
+            return character.ok_or_else(|| Fault::new("unpaired surrogate in a Unicode escape"));
         }
         let character = match self.rest.chars().next() {
             Some(same @ ('"' | '\\' | '/')) => same,
@@ -125,7 +125,7 @@ impl Parser<'_> {
             Some('t') => '\t',
             Some('b') => '\u{8}',
             Some('f') => '\u{c}',
-            _ => return self.expected("an escape of JSON"),
+            _ => return self.expected("a valid JSON escape"),
         };
         self.rest = &self.rest[1..];
         Ok(character)
@@ -168,7 +168,7 @@ impl Parser<'_> {
     fn expected<T>(&self, what: &str) -> Result<T, Fault> {
         match self.rest.chars().next() {
             Some(found) => fail!("expected {what}, found {found:?}"),
-            None => fail!("expected {what}, found the end"),
+            None => fail!("expected {what}, found the end of the input"),
         }
     }
 }
@@ -179,7 +179,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn order_and_spelling_are_kept() {
+    fn member_order_and_number_text_are_preserved() {
         let text = r#" { "b": 0, "a": [1.50, -0, 1E+3], "b": "\u00e4\ud83d\ude00\/\u001f\n" } "#;
         assert_eq!(parse(text).unwrap().to_string(), r#"{"b":"ä😀/\u001F\n","a":[1.50,-0,1E+3]}"#);
         assert_eq!(parse_with_comments("/* a */ [1, // b\n 2] //").unwrap().to_string(), "[1,2]");

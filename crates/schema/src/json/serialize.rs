@@ -1,5 +1,5 @@
-//! From a serde type to a JSON tree. Unlike serde_json, it keeps NaN and infinity, as the strings that Avro and Protobuf
-//! use for them.
+//! Serializes a serde type into a JSON tree. Unlike serde_json, it preserves NaN and infinity, as the strings
+//! that Avro and Protobuf use for them.
 
 use super::value::Json;
 use crate::error::{Below, Fault, fail};
@@ -17,7 +17,7 @@ struct Serializer {
     depth: usize,
 }
 
-/// An array or an object that is being built, perhaps as the content of an enum's variant.
+/// An array or an object under construction, possibly as the content of an enum variant.
 struct Compound {
     inner: Serializer,
     variant: Option<&'static str>,
@@ -114,7 +114,7 @@ impl ser::Serializer for Serializer {
     }
 
     fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Result<Json, Fault> {
-        // As a string it would choose the branch `string` of a union.
+        // As a plain string, `Null` would select the `string` branch of a union.
         if variant == "Null" { Ok(tagged(Some(variant), Json::Null)) } else { self.serialize_str(variant) }
     }
 

@@ -1,23 +1,23 @@
-//! The tree of a JSON text. Its depth is bounded by the reader, so that it may be walked by recursion.
+//! The JSON tree. The parser limits its depth, so it is safe to walk recursively.
 
 use super::decimal::Decimal;
 use super::write::Quoted;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Displays without spaces.
+/// A JSON value. It is displayed without whitespace.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Json {
     Null,
     Bool(bool),
-    /// As it was written.
+    /// The number's original text.
     Number(String),
     String(String),
     Array(Vec<Json>),
     Object(Object),
 }
 
-/// Members in the order of the text. Of a name that comes twice the first place and the last value count.
+/// The members of an object, in source order. A duplicate name keeps its first position and its last value.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Object {
     members: Box<[(String, Json)]>,
@@ -41,12 +41,12 @@ impl Json {
         if let Self::Number(text) = self { text.parse().ok() } else { None }
     }
 
-    /// An array of numbers from 0 to 255, which is how serde writes bytes.
+    /// Converts an array of numbers from 0 to 255, which is how serde writes bytes.
     pub(crate) fn as_bytes(&self) -> Option<Vec<u8>> {
         self.as_array()?.iter().map(Self::as_number).collect()
     }
 
-    /// About as many bytes as it takes as text.
+    /// Returns the approximate size of the value as text.
     pub(crate) fn size_bytes(&self) -> usize {
         2 + match self {
             Self::Array(items) => items.iter().map(Self::size_bytes).sum(),
@@ -55,12 +55,12 @@ impl Json {
         }
     }
 
-    /// The length of a string or a number; of others none.
+    /// Returns the length of a string or a number, and zero for other values.
     pub(crate) fn text_bytes(&self) -> usize {
         if let Self::Number(text) | Self::String(text) = self { text.len() } else { 0 }
     }
 
-    /// For a message about a value that does not fit.
+    /// Returns a short description of the value for error messages.
     pub(crate) fn in_short(&self) -> String {
         match self {
             Self::Array(_) => "an array".to_owned(),
@@ -71,7 +71,7 @@ impl Json {
         }
     }
 
-    /// With the members of all objects in the order of their names.
+    /// Sorts the members of every object by name.
     pub(crate) fn sorted(mut self) -> Self {
         self.change_each(&|value| {
             if let Self::Object(object) = value {
@@ -82,7 +82,7 @@ impl Json {
         self
     }
 
-    /// With one spelling for equal numbers.
+    /// Rewrites every number so that equal numbers have the same text.
     pub(crate) fn with_plain_numbers(mut self) -> Self {
         self.change_each(&|value| {
             if let Self::Number(text) = value
@@ -94,7 +94,7 @@ impl Json {
         self
     }
 
-    /// Calls `change` for every value, inner ones first.
+    /// Calls `visit` for every value, children first.
     pub(crate) fn change_each(&mut self, change: &dyn Fn(&mut Json)) {
         match self {
             Self::Array(items) => items.iter_mut().for_each(|item| item.change_each(change)),
@@ -145,7 +145,7 @@ impl Object {
         self.members.iter_mut().map(|(name, value)| (name.as_str(), value))
     }
 
-    /// Replaces a member in place, adds it at the end, or with `None` removes it.
+    /// Replaces a member in place or appends it. `None` removes the member.
     pub(crate) fn set(&mut self, name: &str, value: Option<Json>) {
         let mut members = std::mem::take(self).members.into_vec();
         match value {

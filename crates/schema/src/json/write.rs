@@ -1,8 +1,9 @@
-//! Strings and numbers as Java's Jackson spells them: fingerprints of other registries are taken over that spelling.
+//! Formats strings and numbers exactly as Java's Jackson does, because other registries compute fingerprints
+//! over that text.
 
 use std::fmt::{self, Write};
 
-/// Displays as a JSON string.
+/// Displays a string as a JSON string literal.
 pub(crate) struct Quoted<'a>(pub(crate) &'a str);
 
 impl fmt::Display for Quoted<'_> {
@@ -28,12 +29,13 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// Appends `value` as it displays.
+/// Appends the `Display` output of `value`.
 pub(crate) fn push(out: &mut String, value: impl fmt::Display) {
-    write!(out, "{value}").expect("a string takes all that is written");
+    write!(out, "{value}").expect("writing to a String cannot fail");
 }
 
-/// JSON text: `1.0`, `1.5E-7`, and in quotes `"NaN"`, `"Infinity"`, `"-Infinity"`.
+/// Formats a float as JSON, such as `1.0` or `1.5E-7`. Special values are the strings `"NaN"`, `"Infinity"`
+/// and `"-Infinity"`.
 pub(crate) fn java_float<Float: Copy + Into<f64> + fmt::Debug + fmt::UpperExp>(value: Float) -> String {
     let wide: f64 = value.into();
     if wide.is_nan() {

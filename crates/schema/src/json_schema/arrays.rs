@@ -1,21 +1,22 @@
-//! Compatibility of the items of arrays, position by position.
+//! Compatibility checks for array items, position by position.
 
 use super::graph::{ANYTHING, Counts, Graph, NOTHING, Node, NodeIndex};
 use crate::comparison::{Comparison, Walked};
 
 impl<'a> Comparison<'a, Graph> {
     pub(super) fn items(&mut self, reader: &Node, writer: &Node) -> Walked {
-        // The position after both lists stands for all further ones.
+        // The position after the end of both lists represents all remaining items.
         let further = reader.first_items.len().max(writer.first_items.len());
         for position in (0..=further).take(writer.item_count.max) {
-            let [read, written] = [reader, writer].map(|node| node.item(position).unwrap_or(ANYTHING));
+            let read = reader.item(position).unwrap_or(ANYTHING);
+            let written = writer.item(position).unwrap_or(ANYTHING);
             let step = if position == further { "items".to_owned() } else { position.to_string() };
             self.below(step, |this| match (read, written) {
                 (NOTHING, _) if !this.accepts(read, written)? => {
                     this.narrower("ITEM_REMOVED_FROM_CLOSED_CONTENT_MODEL", "no item here", "one")
                 }
                 (_, ANYTHING) if !this.accepts(read, written)? => {
-                    this.narrower("ITEM_ADDED_TO_OPEN_CONTENT_MODEL", "only some values here", "any")
+                    this.narrower("ITEM_ADDED_TO_OPEN_CONTENT_MODEL", "only some values here", "any value")
                 }
                 _ => this.schemas(read, written),
             })?;
@@ -23,7 +24,8 @@ impl<'a> Comparison<'a, Graph> {
         Ok(())
     }
 
-    /// Beside other subschemas; alone the keyword is the same as `items`.
+    /// Compares `unevaluatedItems` when it appears next to other subschemas. On its own, the keyword is
+    /// equivalent to `items`.
     pub(super) fn unevaluated_items(
         &mut self,
         schema: NodeIndex,

@@ -1,4 +1,4 @@
-//! Compatibility where schemas are combined: `allOf`, `anyOf`, `oneOf`, `not` and `if`.
+//! Compatibility checks for the keywords that combine schemas: `allOf`, `anyOf`, `oneOf`, `not` and `if`.
 
 use super::demand::{Demand, Written};
 use super::graph::{Graph, Node, NodeIndex, Types};
@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// is skipped. It would use up the budget and hide which branch is missing.
 const DIRECT_PAIRS_MAX: usize = 10_000;
 
-/// A place where the writer may meet a demand.
+/// A way in which the writer may satisfy a constraint: through its branches, its own keywords, or one part of
+/// its `allOf`.
 #[derive(Clone, Copy)]
 enum Way {
     AnyOf,
@@ -19,7 +20,7 @@ enum Way {
     Part(NodeIndex),
 }
 
-/// Names of properties, each with its constant value if it has one.
+/// Property names, each with its constant value if it has one.
 type Signature<'a> = Vec<(&'a str, Option<&'a String>)>;
 
 impl<'a> Comparison<'a, Graph> {
@@ -42,7 +43,8 @@ impl<'a> Comparison<'a, Graph> {
         }
         let is_for_branches =
             self.policy == Policy::Lenient && matches!(demand, Demand::AnyOf | Demand::OneOf);
-        // Leniently a part fits any branch that it is silent about: so only the likeliest way is tried leniently.
+        // Under the lenient policy, a subschema matches any branch whose properties it does not mention.
+        // Therefore only the most likely strategy is tried leniently.
         let (as_they_are, strictly) =
             if is_for_branches { (&ways[..1], &ways[..]) } else { (&ways[..], &[][..]) };
         for (position, way) in as_they_are.iter().chain(strictly).enumerate() {
@@ -56,7 +58,8 @@ impl<'a> Comparison<'a, Graph> {
         self.explain(|this| this.go(ways[0], demand, reader, written, trail))
     }
 
-    /// The likeliest first, whose failure is the one to tell of.
+    /// Returns the strategies, most likely first. If all of them fail, the failure of the first one is
+    /// reported.
     fn ways(&mut self, demand: Demand<'_>, writer: &Node) -> Result<Vec<Way>, TooComplex> {
         let is_for_branches = matches!(demand, Demand::AnyOf | Demand::OneOf);
         let speaks_of_it = |node: &Node| match demand {
@@ -69,7 +72,10 @@ impl<'a> Comparison<'a, Graph> {
             Demand::OneOf => !node.one_of.is_empty(),
             _ => false,
         };
-        let [first, second, middle, last] = [0, 1, 2, 3];
+        let first = 0;
+        let second = 1;
+        let middle = 2;
+        let last = 3;
         let mut ranked = Vec::new();
         ranked.extend(
             writer
@@ -119,16 +125,22 @@ impl<'a> Comparison<'a, Graph> {
         };
         let left = match (demand, way) {
             (Demand::OneOf, Way::AnyOf) if self.may_overlap(&reader.one_of)? => {
-                return self.narrower("COMBINATION_CHANGED", "what fits one branch", "what fits several");
+                return self.narrower(
+                    "COMBINATION_CHANGED",
+                    "only values that match one branch",
+                    "values that match several",
+                );
             }
             (Demand::OneOf, _) => self.pair_branches(&reader.one_of, branches, written, false)?,
-            // Leniently an object fits any branch that requires nothing, which would hide what changed in its own.
+            // Under the lenient policy, an object matches any branch that requires nothing. Sharing branches
+            // would hide a change in the object's own branch.
             (Demand::AnyOf, _) => {
                 self.pair_branches(&reader.any_of, branches, written, self.policy == Policy::Strict)?
             }
             _ => branches.clone(),
         };
-        // A branch is not excused for its silence about a property that is declared beside the branches.
+        // If a property is declared next to the branches, a branch that does not mention it is not exempt
+        // from the constraint.
         let is_spoken_of = self.policy == Policy::Strict || self.is_declared_along(demand, trail)?;
         for branch in left {
             if is_spoken_of || !self.is_excused(demand, reader, &self.writer.nodes[branch])? {
@@ -140,7 +152,8 @@ impl<'a> Comparison<'a, Graph> {
 
     fn is_declared_along(&mut self, demand: Demand<'_>, trail: &[NodeIndex]) -> Result<bool, TooComplex> {
         let Demand::Property(name, _) = demand else { return Ok(true) };
-        let (mut pending, mut seen) = (trail.to_vec(), BTreeSet::new());
+        let mut pending = trail.to_vec();
+        let mut seen = BTreeSet::new();
         while let Some(index) = pending.pop() {
             let node = &self.writer.nodes[index];
             self.spend(1 + node.all_of.len())?;
@@ -152,7 +165,8 @@ impl<'a> Comparison<'a, Graph> {
         Ok(false)
     }
 
-    /// A maximum matching. Gives the writer's branches that no single branch reads: several together still may.
+    /// Computes a maximum matching between reader and writer branches. Returns the writer branches that no
+    /// single reader branch accepts; several reader branches together may still accept them.
     fn pair_branches(
         &mut self,
         read: &[NodeIndex],
@@ -180,9 +194,7 @@ impl<'a> Comparison<'a, Graph> {
                 Outcome::AllTaken if !may_share => {
                     self.report(
                         "BRANCH_MISSING",
-                        format_args!(
-                            "the reader has no branch of its own for the writer's branch {position}"
-                        ),
+                        format_args!("the reader has no separate branch for the writer's branch {position}"),
                     );
                 }
                 Outcome::Paired | Outcome::AllTaken => {}
@@ -191,7 +203,8 @@ impl<'a> Comparison<'a, Graph> {
         Ok(left)
     }
 
-    /// What probably tells a branch from its neighbours: its constant properties, or else the names of its properties.
+    /// Returns a heuristic key that distinguishes a branch from its siblings: its constant properties, or
+    /// else its property names.
     fn signature(&mut self, graph: &'a Graph, branch: NodeIndex) -> Result<Signature<'a>, TooComplex> {
         let constant = |node: &'a Node| node.values.as_ref().filter(|values| values.len() == 1)?.first();
         let node = &graph.nodes[self.behind_aliases(graph, branch)?];
@@ -225,9 +238,11 @@ impl<'a> Comparison<'a, Graph> {
         Ok(self.reader.nodes[self.behind_aliases(self.reader, index)?].types)
     }
 
-    /// Each type may find another branch.
+    /// Checks that a reader branch accepts each of the writer's types. Different types may match different
+    /// branches.
     pub(super) fn any_branch(&mut self, branches: &[NodeIndex], written: Written) -> Walked {
-        let (mut unread, mut nearest) = (Types::NONE, Vec::new());
+        let mut unread = Types::NONE;
+        let mut nearest = Vec::new();
         'types: for types in written.types.each() {
             let mut tried = Vec::new();
             for branch in branches {
@@ -246,7 +261,7 @@ impl<'a> Comparison<'a, Graph> {
         }
         self.report(
             "BRANCH_MISSING",
-            format_args!("no branch of the reader takes every {unread} of the writer"),
+            format_args!("no branch of the reader accepts every {unread} that the writer may write"),
         );
         if let [meant] = nearest[..] {
             self.explain(|this| this.covers(meant, written.only(unread)))
@@ -259,7 +274,7 @@ impl<'a> Comparison<'a, Graph> {
         match self.writer.nodes[written.index].not {
             _ if !self.types_read_by(excluded)?.meets(written.types) => {}
             Some(also_excluded) if self.is_no_wider(excluded, also_excluded)? => {}
-            _ => self.report("NOT_EXTENDED", "the reader's `not` excludes what the writer may write"),
+            _ => self.report("NOT_EXTENDED", "the reader's `not` excludes values that the writer may write"),
         }
         Ok(())
     }
@@ -279,16 +294,19 @@ impl<'a> Comparison<'a, Graph> {
         if !self
             .strictly(|this| Ok(this.is_covered(then, written)? && this.is_covered(otherwise, written)?))?
         {
-            self.report("CONDITION_CHANGED", "the reader has an `if` that the writer has not");
+            self.report("CONDITION_CHANGED", "the reader has an `if` that the writer does not have");
         }
         Ok(())
     }
 }
 
-/// Asks about a pair only when it has to, and first about the branch at `next`. That is one with the same signature, or
-/// else the one after the last pair, so lists that were only reordered or extended take linear time.
+/// An incremental bipartite matching of writer branches to reader branches.
+///
+/// A pair is compared only when necessary, starting with the reader branch at `next`. That is a branch with
+/// the same signature, or else the one after the last match, so lists that were only reordered or extended
+/// take linear time.
 struct Matching {
-    /// For each position among the reader's branches the writer's.
+    /// For each reader branch, the writer branch that is matched to it.
     partners: Vec<Option<NodeIndex>>,
     next: usize,
 }
@@ -300,13 +318,14 @@ enum Outcome {
 }
 
 impl Matching {
-    /// Searches, breadth first, for a row of branches that can each move on to make room.
+    /// Matches a new writer branch, using a breadth-first search for an augmenting path.
     fn add(
         &mut self,
         added: NodeIndex,
         mut reads: impl FnMut(usize, NodeIndex) -> Result<bool, TooComplex>,
     ) -> Result<Outcome, TooComplex> {
-        // Who would move to each position, and from where.
+        // For each reader position, the writer branch that would move there and the position that it would
+        // leave.
         let mut moves = BTreeMap::new();
         let mut movers = VecDeque::from([(added, None)]);
         while let Some(mover) = movers.pop_front() {

@@ -1,7 +1,7 @@
-//! JSON Schema, drafts 4 to 2020-12. All drafts become one graph of nodes, which records are validated against and
-//! which is compared with another.
+//! JSON Schema, drafts 4 to 2020-12. Every draft is compiled to the same graph of nodes, which is used both
+//! to validate records and to check compatibility.
 //!
-//! `format` and the `content` keywords are annotations, and no URL is ever fetched.
+//! `format` and the `content` keywords are treated as annotations. No URL is ever fetched.
 
 mod schema;
 
