@@ -1,88 +1,89 @@
-//! The 61 bytes in front of a batch's records, and the CRC over them.
+//! The 61-byte header that precedes a batch's records, and the batch CRC.
 //!
-//! Parsing checks structure only: the magic byte and that the length can hold the
-//! header. It never looks behind the header, so `batch_bytes` may exceed what is there.
+//! Parsing checks only the structure: the magic byte, and that the length is large enough for the header. It
+//! never reads past the header, so `batch_bytes` may exceed the bytes that are available.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
 use super::attributes::Attributes;
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
-/// Base offset and length: what comes before the bytes that the length field counts.
+/// The size of the base offset and length fields, which the length field does not count.
 pub const LOG_OVERHEAD_BYTES: usize = 12;
-/// The header of a batch of magic 2; its records follow.
+/// The size of the header of a magic 2 batch. The records follow it.
 pub const BATCH_HEADER_BYTES: usize = 61;
-/// The only magic that producers may send and this crate decodes.
+/// The only magic that producers may send and that this crate decodes.
 pub const MAGIC_V2: i8 = 2;
 /// The timestamp of a record that has none.
 pub const NO_TIMESTAMP: i64 = -1;
-/// The base sequence of a batch without one.
+/// The base sequence of a batch that has no sequence numbers.
 pub const NO_SEQUENCE: i32 = -1;
 
-/// The CRC covers everything from here on.
+/// The CRC covers all bytes from this position to the end of the batch.
 const CRC_START: usize = 21;
-/// Size, base offset and magic can be read once this many bytes are there.
+/// The number of bytes needed to read a batch's base offset, length and magic.
 pub(super) const BYTES_UP_TO_MAGIC: usize = 17;
 
-/// Bytes that are no batch header.
+/// An error from parsing a batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// Fewer bytes than a header has.
-    #[error("{available} bytes cannot hold a batch header")]
+    /// The input is shorter than a header.
+    #[error("{available} bytes are too few for a batch header")]
     Truncated {
-        /// Bytes that were there.
+        /// The length of the input.
         available: usize,
     },
-    /// The length field cannot be true for this magic.
-    #[error("a batch of magic {magic} cannot have the length {length}")]
+    /// The length field is not valid for this magic.
+    #[error("invalid length {length} for a batch with magic {magic}")]
     InvalidLength {
         /// The length field.
         length: i32,
         /// The magic byte.
         magic: i8,
     },
-    /// A magic byte other than 0, 1 and 2; 0 and 1 too where only batches may be.
+    /// The magic byte is not 0, 1 or 2, or it is 0 or 1 where only magic 2 is allowed.
     #[error("magic {0} is not supported")]
     UnsupportedMagic(i8),
 }
 
-/// A batch's header, magic 2.
+/// The header of a magic 2 batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// Offset of the first record; not covered by the CRC.
+    /// The offset of the first record. The CRC does not cover it.
     pub base_offset: Offset,
-    /// Bytes of the whole batch, this header included: the length field + 12.
+    /// The size of the whole batch including this header, which is the length field plus 12.
     pub batch_bytes: u32,
-    /// Epoch of the leader that appended it; not covered by the CRC.
+    /// The epoch of the leader that appended the batch. The CRC does not cover it.
     pub leader_epoch: LeaderEpoch,
     /// Always 2 after [`BatchHeader::parse`].
     pub magic: i8,
-    /// CRC-32C of everything behind it.
+    /// The CRC-32C of all bytes after this field.
     pub crc: u32,
     /// Codec, timestamp type and flags.
     pub attributes: Attributes,
-    /// Offset of the last record, counted from `base_offset`; the cleaner keeps it when that record goes.
+    /// The offset of the last record, relative to `base_offset`. The log cleaner preserves it when it removes
+    /// that record.
     pub last_offset_delta: i32,
-    /// What the records' timestamps count from; the delete horizon where the attributes say so.
+    /// The base of the records' timestamp deltas. It is the delete horizon if that attribute bit is set.
     pub base_timestamp: i64,
-    /// The largest timestamp; the append time for LogAppendTime.
+    /// The largest record timestamp, or the append time for `LogAppendTime`.
     pub max_timestamp: i64,
-    /// The idempotent producer, or -1 (KIP-98).
+    /// The id of the idempotent producer, or -1 (KIP-98).
     pub producer_id: ProducerId,
     /// The producer's epoch, or -1.
     pub producer_epoch: ProducerEpoch,
-    /// Sequence number of the first record, or -1.
+    /// The sequence number of the first record, or -1.
     pub base_sequence: i32,
-    /// Records in the batch.
+    /// The number of records in the batch.
     pub record_count: i32,
 }
 
 impl BatchHeader {
-    /// Reads the header at the start of `bytes`, which may end anywhere behind it.
+    /// Parses the header at the start of `bytes`, which need not contain the rest of the batch.
     ///
     /// # Errors
-    /// [`BatchError`] if `bytes` is too short, the magic is not 2, or the length is
-    /// less than the header's.
+    /// Returns a [`BatchError`] if `bytes` is too short, the magic is not 2, or the length is too small for
+    /// the header.
     #[inline]
     pub fn parse(bytes: &[u8]) -> Result<Self, BatchError> {
         let Some(head) = bytes.first_chunk::<BATCH_HEADER_BYTES>() else {
@@ -113,7 +114,7 @@ impl BatchHeader {
         })
     }
 
-    /// Writes every field, `crc` as it stands.
+    /// Writes every field. `crc` is written as it is and is not recomputed.
     #[inline]
     pub fn write_to(&self, out: &mut [u8; BATCH_HEADER_BYTES]) {
         out[0..8].copy_from_slice(&self.base_offset.0.to_be_bytes());
@@ -132,21 +133,22 @@ impl BatchHeader {
         out[57..61].copy_from_slice(&self.record_count.to_be_bytes());
     }
 
-    /// Offset of the last record; the largest offset there is if a hostile header overflows.
+    /// Returns the offset of the last record. It saturates if a malicious header would overflow it.
     #[must_use]
     #[inline]
     pub fn last_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(i64::from(self.last_offset_delta)))
     }
 
-    /// Offset that follows the batch.
+    /// Returns the first offset after the batch.
     #[must_use]
     #[inline]
     pub fn next_offset(&self) -> Offset {
         Offset(self.last_offset().0.saturating_add(1))
     }
 
-    /// Sequence number of the last record, which wraps to 0 behind `i32::MAX` (KIP-98); -1 without one.
+    /// Returns the sequence number of the last record, or -1 if the batch has none. Sequence numbers wrap to
+    /// 0 after `i32::MAX` (KIP-98).
     #[must_use]
     pub fn last_sequence(&self) -> i32 {
         if self.base_sequence == NO_SEQUENCE {
@@ -155,14 +157,14 @@ impl BatchHeader {
         (i64::from(self.base_sequence) + i64::from(self.last_offset_delta)).rem_euclid(1 << 31) as i32
     }
 
-    /// True for a batch of an idempotent or transactional producer.
+    /// Returns true if the batch is from an idempotent or transactional producer.
     #[must_use]
     #[inline]
     pub fn has_producer_id(&self) -> bool {
         self.producer_id.0 >= 0
     }
 
-    /// The CRC that this header needs in front of `body`, the bytes behind the header.
+    /// Computes the CRC of a batch that consists of this header followed by `body`.
     #[must_use]
     pub fn crc_of(&self, body: &[u8]) -> u32 {
         let mut head = [0; BATCH_HEADER_BYTES];
@@ -174,19 +176,19 @@ impl BatchHeader {
     }
 }
 
-/// True if `batch`, one whole batch of magic 2, has the CRC that its bytes give.
+/// Returns true if the CRC stored in `batch`, one complete magic 2 batch, matches its bytes.
 #[must_use]
 pub fn check_crc(batch: &[u8]) -> bool {
     batch.len() >= BATCH_HEADER_BYTES && i32_at(batch, 17) as u32 == crc32c(&batch[CRC_START..])
 }
 
-/// CRC-32C (Castagnoli) of `bytes`.
+/// Returns the CRC-32C (Castagnoli) of `bytes`.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-// The callers have checked that the bytes are there.
+// Callers of these helpers must have checked that `bytes` is long enough.
 #[inline]
 fn i16_at(bytes: &[u8], at: usize) -> i16 {
     i16::from_be_bytes([bytes[at], bytes[at + 1]])
@@ -208,12 +210,12 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_crc_is_castagnolis() {
+    fn the_crc_is_crc32c() {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
     }
 
     #[test]
-    fn sequences_wrap_behind_the_largest() {
+    fn sequence_numbers_wrap_after_i32_max() {
         let mut head = [0; BATCH_HEADER_BYTES];
         head[8..12].copy_from_slice(&49i32.to_be_bytes());
         head[16] = 2;

@@ -1,5 +1,5 @@
-//! Rewrites a batch that cannot be stored as it came: another codec, or inner offsets
-//! that do not run 0, 1, 2, .. as some old clients wrote them.
+//! Rebuilds a batch that cannot be stored as it was received. Either it needs a different codec, or its
+//! offset deltas are not 0, 1, 2 and so on, as with some old clients.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use super::record::{RecordError, SliceSource, Source, parse_record};
 use super::scratch::Scratch;
 use super::varint;
 
-/// From what to what.
+/// Describes how to rebuild a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub source: Codec,
@@ -19,8 +19,8 @@ pub(super) struct Plan {
     pub are_offsets_dense: bool,
 }
 
-/// `batch`, whose records have been checked and take `payload_bytes` uncompressed, in the
-/// plan's codec and with dense offsets.
+/// Returns `batch` in the plan's target codec and with consecutive offsets. Its records must already be
+/// validated, and `payload_bytes` is their uncompressed size.
 pub(super) fn rebuild(
     batch: &Bytes,
     header: &BatchHeader,
@@ -33,7 +33,9 @@ pub(super) fn rebuild(
     let dense = if plan.are_offsets_dense {
         plain
     } else {
-        Bytes::from(with_dense_offsets(&plain, header.record_count).expect("the records have been checked"))
+        Bytes::from(
+            with_dense_offsets(&plain, header.record_count).expect("the records have already been validated"),
+        )
     };
     let mut out = vec![0; BATCH_HEADER_BYTES];
     codec::compress(plan.target, plan.level, &dense, &mut out, scratch);
@@ -41,15 +43,15 @@ pub(super) fn rebuild(
 }
 
 fn with_dense_offsets(plain: &[u8], record_count: i32) -> Result<Vec<u8>, RecordError> {
-    // An offset delta grows by at most four bytes, and few records by any.
+    // An offset delta grows by at most four bytes, and most do not grow at all.
     let mut out = Vec::with_capacity(plain.len() + plain.len() / 16);
     let mut source = SliceSource::new(plain);
     for index in 0..record_count {
         let record = parse_record(&mut source)?;
-        // Key, value and headers stay the bytes they are.
+        // The key, value and headers are copied unchanged.
         let rest = &plain[record.key_start as usize..source.position() as usize];
         let prefix_bytes = 1 + varint::size_i64(record.timestamp_delta) + varint::size_i32(index);
-        let length = i32::try_from(prefix_bytes + rest.len()).expect("a record that was read is below 2 GiB");
+        let length = i32::try_from(prefix_bytes + rest.len()).expect("a parsed record is smaller than 2 GiB");
         varint::write_i32(&mut out, length);
         out.push(0);
         varint::write_i64(&mut out, record.timestamp_delta);

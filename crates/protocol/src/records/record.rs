@@ -1,44 +1,44 @@
-//! Records within a batch: their layout, and iteration over them without a copy.
+//! The layout of the records in a batch, and zero-copy iteration over them.
 //!
-//! Works on uncompressed bytes; [`super::codec::decompress`] comes first where the
-//! batch is compressed. One parser serves both slices in memory and the streaming
-//! decompressor of [`super::validate_produce`], so that both refuse the same bytes.
+//! This module works on uncompressed bytes, so call [`super::codec::decompress`] first if the batch is
+//! compressed. The same parser reads both in-memory slices and the streaming decompressor of
+//! [`super::validate_produce`], so both reject the same input.
 
 use super::attributes::TimestampType;
 use super::header::BatchHeader;
 use super::varint::{self, VarintError};
 use crate::ids::Offset;
 
-/// Bytes that are not the records their header promises.
+/// An error from parsing the records that a batch header declares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The bytes end within a record, or before the last one.
-    #[error("the records end before their declared count")]
+    /// The bytes end in the middle of a record or before the last record.
+    #[error("the batch ends before the declared number of records")]
     Truncated,
-    /// A varint longer than its type allows.
-    #[error("a varint is longer than its type")]
+    /// A varint is longer than its type allows.
+    #[error("a varint is longer than its type allows")]
     InvalidVarint,
-    /// A length or count below its minimum.
-    #[error("{0} is no length")]
+    /// A length or count is below its minimum.
+    #[error("invalid length {0}")]
     InvalidLength(i32),
-    /// A record's fields take more or fewer bytes than its length says.
-    #[error("a record of {declared} bytes has fields of {actual} bytes")]
+    /// The size of a record's fields differs from its declared length.
+    #[error("a record declares {declared} bytes, but its fields take {actual} bytes")]
     LengthMismatch {
         /// The record's length field.
         declared: i32,
-        /// What its fields take.
+        /// The size of the record's fields.
         actual: u64,
     },
-    /// More than `max.decompressed.message.bytes`.
-    #[error("a record unpacks to {declared} bytes, the topic allows {allowed}")]
+    /// A record is larger than `max.decompressed.message.bytes`.
+    #[error("a record decompresses to {declared} bytes, but the topic allows only {allowed}")]
     TooLarge {
         /// The record's length field.
         declared: i32,
-        /// What there may be.
+        /// The largest allowed length.
         allowed: i32,
     },
-    /// Bytes behind the last record.
-    #[error("bytes are left behind the declared count of records")]
+    /// There are bytes after the last record.
+    #[error("the batch has trailing bytes after the declared number of records")]
     TrailingBytes,
 }
 
@@ -54,26 +54,26 @@ impl From<VarintError> for RecordError {
 /// One record of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its offset in the partition.
+    /// The record's offset in the partition.
     pub offset: Offset,
-    /// Its timestamp; the batch's max timestamp under LogAppendTime.
+    /// The record's timestamp. With `LogAppendTime`, this is the batch's max timestamp.
     pub timestamp: i64,
-    /// Its key, or null.
+    /// The key, which may be null.
     pub key: Option<&'a [u8]>,
-    /// Its value, or null: a tombstone.
+    /// The value, or null for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Its headers, in order; keys may repeat.
+    /// The headers, in order. Keys may repeat.
     pub headers: RecordHeaders<'a>,
 }
 
-/// The headers of a record: an iterator over key and value, already checked.
+/// An iterator over the keys and values of a record's headers, which have already been validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHeaders<'a> {
     bytes: &'a [u8],
     count: u32,
 }
 
-/// Iterates over the records of a batch; ends behind the last or the first bad one.
+/// An iterator over the records of a batch. It ends after the last record or the first error.
 #[derive(Clone, Debug)]
 pub struct RecordIter<'a> {
     source: SliceSource<'a>,
@@ -83,7 +83,7 @@ pub struct RecordIter<'a> {
 }
 
 impl<'a> RecordIter<'a> {
-    /// Over `payload`, the uncompressed bytes behind `header`.
+    /// Creates an iterator over `payload`, the uncompressed bytes that follow `header`.
     #[must_use]
     pub fn new(header: &BatchHeader, payload: &'a [u8]) -> Self {
         Self {
@@ -94,7 +94,7 @@ impl<'a> RecordIter<'a> {
         }
     }
 
-    /// Bytes of the payload up to the end of the record that came last.
+    /// Returns the position in the payload at which the most recently returned record ends.
     #[must_use]
     pub fn position(&self) -> usize {
         self.source.position
@@ -140,7 +140,7 @@ impl<'a> Iterator for RecordIter<'a> {
 }
 
 impl<'a> RecordHeaders<'a> {
-    /// Over bytes that [`parse_record`] has read as `count` headers.
+    /// Creates an iterator over bytes that [`parse_record`] has validated as `count` headers.
     pub(super) fn new(bytes: &'a [u8], count: u32) -> Self {
         Self { bytes, count }
     }
@@ -152,7 +152,7 @@ impl<'a> Iterator for RecordHeaders<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         self.count = self.count.checked_sub(1)?;
         let mut source = SliceSource::new(self.bytes);
-        let header = parse_header(&mut source).expect("the record's parser has read these bytes before");
+        let header = parse_header(&mut source).expect("`parse_record` has already validated these bytes");
         self.bytes = &self.bytes[source.position..];
         Some(header)
     }
@@ -164,9 +164,10 @@ impl<'a> Iterator for RecordHeaders<'a> {
 
 impl ExactSizeIterator for RecordHeaders<'_> {}
 
-/// Where record bytes come from: a slice, or a decompressor's window.
+/// A source of record bytes, which is either a slice or a decompressor's window.
 pub(super) trait Source {
-    /// A run of bytes: the slice itself, or nothing where bytes are only skipped.
+    /// A range of bytes that was read. It is the slice itself, or `()` for a source that only skips the
+    /// bytes.
     type Span;
     type Error: From<RecordError>;
     fn position(&self) -> u64;
@@ -174,33 +175,33 @@ pub(super) trait Source {
     fn varint(&mut self) -> Result<i32, Self::Error>;
     fn varlong(&mut self) -> Result<i64, Self::Error>;
     fn span(&mut self, len: usize) -> Result<Self::Span, Self::Error>;
-    /// Refuses a record of so many bytes before the rest of it is read.
+    /// Lets the source reject a record by its declared length before the rest of it is read.
     #[inline]
     fn begin_record(&mut self, _len: i32) -> Result<(), Self::Error> {
         Ok(())
     }
 }
 
-/// A record's fields as they lie.
+/// A record's fields as they are encoded.
 pub(super) struct RawRecord<S> {
     pub timestamp_delta: i64,
     pub offset_delta: i32,
     pub key: Option<S>,
     pub value: Option<S>,
     pub header_count: u32,
-    /// Position of the key's length.
+    /// The position of the key's length field.
     pub key_start: u64,
-    /// Position of the first header's length; they end where the record does.
+    /// The position of the first header's length field. The headers extend to the end of the record.
     pub headers_start: u64,
 }
 
-/// Reads one record. Nothing is allocated, whatever its lengths say.
+/// Parses one record. It allocates nothing, whatever lengths the record declares.
 #[inline]
 pub(super) fn parse_record<S: Source>(source: &mut S) -> Result<RawRecord<S::Span>, S::Error> {
     let declared = source.varint()?;
     source.begin_record(declared)?;
     let start = source.position();
-    // The record's own attributes: none is defined.
+    // Skip the record's attributes byte, which has no defined bits.
     source.byte()?;
     let timestamp_delta = source.varlong()?;
     let offset_delta = source.varint()?;
@@ -230,7 +231,7 @@ pub(super) fn parse_record<S: Source>(source: &mut S) -> Result<RawRecord<S::Spa
     })
 }
 
-/// Key and nullable value.
+/// A header's key and nullable value.
 type RawHeader<S> = (S, Option<S>);
 
 fn parse_header<S: Source>(source: &mut S) -> Result<RawHeader<S::Span>, S::Error> {
@@ -250,7 +251,7 @@ fn nullable<S: Source>(source: &mut S) -> Result<Option<S::Span>, S::Error> {
     }
 }
 
-/// Bytes that are all there.
+/// A source whose bytes are all in memory.
 #[derive(Clone, Debug)]
 pub(super) struct SliceSource<'a> {
     pub bytes: &'a [u8],
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_repeat_and_keep_their_order() {
+    fn headers_keep_their_order_and_duplicate_keys() {
         let batch = batch();
         let header = BatchHeader::parse(&batch).unwrap();
         let records: Vec<_> =
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn count_and_bytes_must_agree() {
+    fn the_record_count_must_match_the_payload() {
         let batch = batch();
         let payload = &batch[BATCH_HEADER_BYTES..];
         let mut header = BatchHeader::parse(&batch).unwrap();
@@ -348,14 +349,14 @@ mod tests {
         header.record_count = 2;
         for cut in 0..payload.len() {
             let last = RecordIter::new(&header, &payload[..cut]).last().unwrap();
-            assert!(last.is_err(), "cut at {cut}");
+            assert!(last.is_err(), "truncated at {cut}");
         }
     }
 
     #[test]
-    fn lengths_must_be_true() {
+    fn invalid_lengths_are_rejected() {
         let header = BatchHeader { record_count: 1, ..BatchHeader::parse(&batch()).unwrap() };
-        // length, attributes, timestamp delta, offset delta, key, value, header count
+        // The bytes are the length, attributes, timestamp delta, offset delta, key, value and header count.
         let error = |bytes: &[u8]| RecordIter::new(&header, bytes).next().unwrap().err();
         assert_eq!(error(&[12, 0, 0, 0, 1, 1, 0]), None);
         assert_eq!(

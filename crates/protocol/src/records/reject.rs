@@ -1,30 +1,31 @@
-//! Why a produced batch is refused, in the terms Kafka answers with.
+//! The reasons for rejecting a produced batch, and their Kafka error codes.
 
 use crate::error_code::ErrorCode;
 
-/// What is wrong, by Kafka's error codes.
+/// The reason that a batch was rejected, grouped by Kafka's error codes.
 ///
-/// Where Kafka lets an internal error through as UNKNOWN_SERVER_ERROR (a codec number that
-/// does not exist, bytes that do not decompress), these name the cause; neither is retried.
+/// Kafka reports an unknown codec number and a payload that fails to decompress as `UNKNOWN_SERVER_ERROR`.
+/// Klamm returns a code that names the cause. Clients retry neither code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProduceRejectKind {
-    /// The bytes are not the ones the producer summed, or no batch at all: CORRUPT_MESSAGE.
+    /// The checksum does not match, or the bytes are not a batch (`CORRUPT_MESSAGE`).
     CorruptMessage,
-    /// A batch or record that breaks the format's or the topic's rules: INVALID_RECORD.
+    /// A batch or record violates the rules of the format or the topic (`INVALID_RECORD`).
     InvalidRecord,
-    /// A timestamp outside the topic's limits, or of a type a client may not set: INVALID_TIMESTAMP.
+    /// A timestamp is outside the topic's limits or has a type that clients may not set
+    /// (`INVALID_TIMESTAMP`).
     InvalidTimestamp,
-    /// The batch is larger than `max.message.bytes`: MESSAGE_TOO_LARGE.
+    /// The batch is larger than `max.message.bytes` (`MESSAGE_TOO_LARGE`).
     MessageTooLarge,
-    /// More comes out of the compressed records than the broker reads: MESSAGE_TOO_LARGE,
-    /// on which a producer splits the batch.
+    /// The records decompress to more than the broker's limit (`MESSAGE_TOO_LARGE`). A producer responds to
+    /// this code by splitting the batch.
     DecompressedTooLarge,
-    /// A codec that does not exist, or not for this version: UNSUPPORTED_COMPRESSION_TYPE.
+    /// The codec is unknown or not allowed in this request version (`UNSUPPORTED_COMPRESSION_TYPE`).
     UnsupportedCompressionType,
 }
 
 impl ProduceRejectKind {
-    /// The code of the answer.
+    /// Returns the error code for the response.
     #[must_use]
     pub fn error_code(self) -> ErrorCode {
         match self {
@@ -37,25 +38,25 @@ impl ProduceRejectKind {
     }
 }
 
-/// A refused batch.
+/// The error for a rejected batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ProduceReject {
-    /// What is wrong.
+    /// The reason for the rejection.
     pub kind: ProduceRejectKind,
-    /// The same for people.
+    /// A human-readable description of the reason.
     pub message: String,
-    /// The records at fault, by their place in the batch, where single records are; in
-    /// order, and at most [`ProduceReject::RECORD_ERRORS_MAX`] of them (KIP-467).
+    /// The index in the batch and the error message of each invalid record, if individual records are at
+    /// fault (KIP-467). The entries are in order, and there are at most [`ProduceReject::RECORD_ERRORS_MAX`].
     pub record_errors: Vec<(i32, String)>,
 }
 
 impl ProduceReject {
-    /// How many records of one batch are reported. A batch may hold millions of small
-    /// records, and each report is longer than such a record.
+    /// The maximum number of record errors reported for one batch. A batch may hold millions of small
+    /// records, and each error is longer than such a record.
     pub const RECORD_ERRORS_MAX: usize = 500;
 
-    /// The code of the answer.
+    /// Returns the error code for the response.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         self.kind.error_code()

@@ -1,5 +1,5 @@
-//! Gzip (RFC 1952) around raw deflate. The container is read here, because the
-//! inflater can then be reused: it resets to raw streams only.
+//! Gzip (RFC 1952) framing around raw deflate. This module parses the container itself so that the inflater
+//! can be reused, because the inflater can only be reset for raw streams.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
@@ -8,9 +8,10 @@ use super::CodecError;
 use crate::records::scratch::Window;
 
 const NAME: &str = "gzip";
-/// Decompressed bytes per piece.
+/// The number of bytes to decompress at a time.
 const PIECE_BYTES: usize = 64 << 10;
-/// Magic, deflate, no flags, no time, no extra flags, unknown system.
+/// The header to write: magic, deflate method, no flags, no timestamp, no extra flags and an unknown
+/// operating system.
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
 const FLAG_HEADER_CRC: u8 = 0x02;
@@ -26,6 +27,7 @@ pub(super) struct Reader<'a> {
     member: Member,
 }
 
+/// The reader's position relative to the gzip members of the stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Member {
     First,
@@ -43,7 +45,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Members may follow each other, as Java's reader allows.
+    /// Appends the next chunk to `window` and returns its length, or 0 at the end. Concatenated members are
+    /// accepted, as in Java's reader.
     pub(super) fn fill(&mut self, window: &mut Window) -> Result<usize, CodecError> {
         loop {
             if self.member != Member::Within {
@@ -56,11 +59,12 @@ impl<'a> Reader<'a> {
                 self.member = Member::Within;
             }
             let space = &mut window.space(PIECE_BYTES)[..PIECE_BYTES];
-            let (in_before, out_before) = (self.inflate.total_in(), self.inflate.total_out());
+            let in_before = self.inflate.total_in();
+            let out_before = self.inflate.total_out();
             let status = self
                 .inflate
                 .decompress(self.input, space, FlushDecompress::None)
-                .map_err(|_| CodecError::Corrupt(NAME, "deflate"))?;
+                .map_err(|_| CodecError::Corrupt(NAME, "bad deflate data"))?;
             let read = (self.inflate.total_in() - in_before) as usize;
             let filled = (self.inflate.total_out() - out_before) as usize;
             self.digest.update(&space[..filled]);
@@ -84,7 +88,7 @@ impl<'a> Reader<'a> {
         expected[..4].copy_from_slice(&(self.digest.finalize() as u32).to_le_bytes());
         expected[4..].copy_from_slice(&(self.inflate.total_out() as u32).to_le_bytes());
         if *trailer != expected {
-            return Err(CodecError::Corrupt(NAME, "checksum"));
+            return Err(CodecError::Corrupt(NAME, "checksum mismatch"));
         }
         self.input = rest;
         Ok(())
@@ -95,7 +99,7 @@ fn skip_header(input: &[u8]) -> Result<&[u8], CodecError> {
     let (head, mut rest) = input.split_first_chunk::<10>().ok_or(CodecError::Truncated(NAME))?;
     let flags = head[3];
     if head[..3] != HEADER[..3] || flags & FLAGS_RESERVED != 0 {
-        return Err(CodecError::Corrupt(NAME, "header"));
+        return Err(CodecError::Corrupt(NAME, "bad header"));
     }
     if flags & FLAG_EXTRA != 0 {
         let (len, after) = rest.split_first_chunk::<2>().ok_or(CodecError::Truncated(NAME))?;
@@ -113,7 +117,7 @@ fn skip_header(input: &[u8]) -> Result<&[u8], CodecError> {
     Ok(rest)
 }
 
-/// A compressor and the level it was made for.
+/// A compressor and the level that it was created with.
 pub(super) struct Deflate {
     level: i32,
     compress: Compress,
@@ -126,7 +130,7 @@ pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>, context: &
             deflate
         }
         _ => {
-            // -1 is deflate's own default.
+            // Level -1 selects deflate's default.
             let zlib = if level < 0 { Compression::default() } else { Compression::new(level.min(9) as u32) };
             context.insert(Deflate { level, compress: Compress::new(zlib, false) })
         }
@@ -138,7 +142,7 @@ pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>, context: &
         let status = deflate
             .compress
             .compress_vec(rest, out, FlushCompress::Finish)
-            .expect("deflate fails on misuse only");
+            .expect("deflate fails only if its API is misused");
         if status == Status::StreamEnd {
             break;
         }

@@ -1,17 +1,18 @@
-//! What a compressed payload would grow to, read from its framing alone.
+//! Estimates the decompressed size of a payload from its framing alone.
 
 use super::{Codec, snappy};
 
-/// About how many bytes `payload` decompresses to, without decompressing it: an upper
-/// bound for snappy, LZ4 and zstd, the writer's claim for gzip. For choosing where to
-/// do the work; the cap of the decompression itself is what protects memory.
+/// Estimates the decompressed size of `payload` without decompressing it. The result is an upper bound for
+/// snappy, LZ4 and zstd, and the size that the writer declared for gzip. Use it only to choose where to do
+/// the work. Memory is protected by the limit on the decompression itself.
 ///
-/// A payload whose framing cannot be read gives its own length: it fails at once.
+/// If the framing is invalid, this returns the length of the payload, because decompression will fail
+/// immediately.
 #[must_use]
 pub fn decompressed_bytes_hint(codec: Codec, payload: &[u8]) -> u64 {
     let claimed = match codec {
         Codec::None => None,
-        // The last member's size, modulo 4 GiB.
+        // The trailer holds the size of the last member, modulo 4 GiB.
         Codec::Gzip => payload.last_chunk::<4>().map(|size| u64::from(u32::from_le_bytes(*size))),
         Codec::Snappy => snappy::claimed_bytes(payload),
         #[cfg(feature = "lz4")]

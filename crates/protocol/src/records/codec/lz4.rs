@@ -1,7 +1,7 @@
-//! LZ4 frames. The frame is read and written here and C's lz4 does the blocks, so
-//! that a batch needs no frame context and no copy between buffers.
+//! LZ4 frames. This module reads and writes the frame, and the C lz4 library handles the blocks, so a batch
+//! needs no frame context and no copy between buffers.
 //!
-//! As Kafka: blocks must be independent, dictionaries are not used, one frame a batch.
+//! As in Kafka, blocks must be independent, dictionaries are not supported, and a batch holds one frame.
 
 use ::lz4::block::{self, CompressionMode};
 
@@ -18,18 +18,18 @@ const FLAG_BLOCK_CHECKSUM: u8 = 0x10;
 const FLAG_CONTENT_SIZE: u8 = 0x08;
 const FLAG_CONTENT_CHECKSUM: u8 = 0x04;
 const FLAGS_VERSION_MASK: u8 = 0xc0;
-/// One reserved bit, and the dictionary id, which Kafka calls reserved.
+/// One reserved bit and the dictionary id flag, which Kafka also treats as reserved.
 const FLAGS_REFUSED: u8 = 0x03;
 
-/// In a block's length: the block is stored as it is.
+/// The bit in a block's length field that marks the block as uncompressed.
 const STORED: u32 = 1 << 31;
-/// The block size Kafka writes: number 4, 64 KiB.
+/// The block size that Kafka writes. Id 4 means 64 KiB.
 const WRITE_BLOCK_ID: u8 = 4;
 const WRITE_BLOCK_BYTES: usize = 64 << 10;
-/// Kafka's level 9, its default, is the fast compressor; every other level is LZ4 HC's.
+/// Kafka's default level 9 selects the fast compressor. Every other level is an LZ4 HC level.
 const LEVEL_FAST: i32 = 9;
 
-/// What a frame's header says.
+/// The parsed header of a frame.
 pub(super) struct Frame {
     flags: u8,
     pub(super) block_bytes_max: usize,
@@ -59,7 +59,7 @@ impl<'a> Reader<'a> {
                 break;
             };
             if self.frame.flags & FLAG_BLOCK_CHECKSUM != 0 && take_u32(&mut self.input)? != xxh32(data) {
-                return Err(CodecError::Corrupt(NAME, "block checksum"));
+                return Err(CodecError::Corrupt(NAME, "block checksum mismatch"));
             }
             let space = &mut window.space(self.frame.block_bytes_max)[..self.frame.block_bytes_max];
             let filled = if is_stored {
@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
                 data.len()
             } else {
                 block::decompress_to_buffer(data, Some(space.len() as i32), space)
-                    .map_err(|_| CodecError::Corrupt(NAME, "block"))?
+                    .map_err(|_| CodecError::Corrupt(NAME, "bad block"))?
             };
             if let Some(content) = &mut self.content {
                 content.update(&space[..filled]);
@@ -85,13 +85,13 @@ impl<'a> Reader<'a> {
         if let Some(content) = &self.content
             && take_u32(&mut self.input)? != content.finish()
         {
-            return Err(CodecError::Corrupt(NAME, "content checksum"));
+            return Err(CodecError::Corrupt(NAME, "content checksum mismatch"));
         }
         if self.frame.content_bytes.is_some_and(|claimed| claimed != self.content_bytes) {
-            return Err(CodecError::Corrupt(NAME, "content size"));
+            return Err(CodecError::Corrupt(NAME, "content size mismatch"));
         }
         if !self.input.is_empty() {
-            return Err(CodecError::Corrupt(NAME, "bytes behind the frame"));
+            return Err(CodecError::Corrupt(NAME, "trailing bytes after the frame"));
         }
         Ok(())
     }
@@ -100,35 +100,37 @@ impl<'a> Reader<'a> {
 pub(super) fn read_header(payload: &[u8]) -> Result<(Frame, &[u8]), CodecError> {
     let corrupt = |what| CodecError::Corrupt(NAME, what);
     let (head, _) = payload.split_first_chunk::<6>().ok_or(CodecError::Truncated(NAME))?;
-    let (flags, descriptor) = (head[4], head[5]);
+    let flags = head[4];
+    let descriptor = head[5];
     if head[..4] != MAGIC {
-        return Err(corrupt("magic"));
+        return Err(corrupt("bad magic"));
     }
     if flags & FLAGS_VERSION_MASK != FLAG_VERSION || flags & FLAGS_REFUSED != 0 {
-        return Err(corrupt("flags"));
+        return Err(corrupt("unsupported flags"));
     }
     if flags & FLAG_INDEPENDENT == 0 {
-        return Err(corrupt("linked blocks, which Kafka's clients cannot read"));
+        return Err(corrupt("it uses linked blocks, which Kafka clients cannot read"));
     }
     let block_bytes_max = match descriptor {
         0x40 => 64 << 10,
         0x50 => 256 << 10,
         0x60 => 1 << 20,
         0x70 => 4 << 20,
-        _ => return Err(corrupt("block size")),
+        _ => return Err(corrupt("bad block size")),
     };
     let has_size = flags & FLAG_CONTENT_SIZE != 0;
     let end = if has_size { 14 } else { 6 };
     let checksum = *payload.get(end).ok_or(CodecError::Truncated(NAME))?;
     if checksum != (xxh32(&payload[4..end]) >> 8) as u8 {
-        return Err(corrupt("header checksum"));
+        return Err(corrupt("header checksum mismatch"));
     }
-    let content_bytes = has_size.then(|| u64::from_le_bytes(payload[6..14].try_into().expect("eight bytes")));
+    let content_bytes = has_size
+        .then(|| u64::from_le_bytes(payload[6..14].try_into().expect("the slice is eight bytes long")));
     Ok((Frame { flags, block_bytes_max, content_bytes }, &payload[end + 1..]))
 }
 
-/// The next block, and whether it is stored as it is; its checksum, if any, still follows.
-/// None at the end mark.
+/// Returns whether the next block is uncompressed and its data, or `None` at the end mark. The block's
+/// checksum, if it has one, is left in `input`.
 fn next_block<'a>(frame: &Frame, input: &mut &'a [u8]) -> Result<Option<(bool, &'a [u8])>, CodecError> {
     let word = take_u32(input)?;
     if word == 0 {
@@ -136,7 +138,7 @@ fn next_block<'a>(frame: &Frame, input: &mut &'a [u8]) -> Result<Option<(bool, &
     }
     let len = (word & !STORED) as usize;
     if len > frame.block_bytes_max {
-        return Err(CodecError::Corrupt(NAME, "block length"));
+        return Err(CodecError::Corrupt(NAME, "bad block length"));
     }
     let (data, rest) = input.split_at_checked(len).ok_or(CodecError::Truncated(NAME))?;
     *input = rest;
@@ -149,12 +151,13 @@ fn take_u32(input: &mut &[u8]) -> Result<u32, CodecError> {
     Ok(u32::from_le_bytes(*word))
 }
 
-/// The most that can come out of `payload`: its content size, or what its blocks may hold.
+/// Returns an upper bound on the decompressed size of `payload`: the smaller of its declared content size and
+/// the most that its blocks can hold.
 pub(super) fn claimed_bytes(payload: &[u8]) -> Option<u64> {
     let (frame, mut input) = read_header(payload).ok()?;
     let mut sum = 0u64;
     while let Ok(Some((is_stored, data))) = next_block(&frame, &mut input) {
-        // An LZ4 sequence byte copies at most 255 bytes.
+        // Each byte of an LZ4 sequence produces at most 255 bytes of output.
         let most = data.len().saturating_mul(255).min(frame.block_bytes_max);
         sum += if is_stored { data.len() as u64 } else { most as u64 };
         if frame.flags & FLAG_BLOCK_CHECKSUM != 0 {
@@ -170,12 +173,12 @@ pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&descriptor);
     out.push((xxh32(&descriptor) >> 8) as u8);
-    let bound = block::compress_bound(WRITE_BLOCK_BYTES).expect("64 KiB is no large input");
+    let bound = block::compress_bound(WRITE_BLOCK_BYTES).expect("64 KiB is within LZ4's input limit");
     for data in payload.chunks(WRITE_BLOCK_BYTES) {
         let start = out.len();
         out.resize(start + 4 + bound, 0);
         let len = block::compress_to_buffer(data, mode, false, &mut out[start + 4..])
-            .expect("the space is what the compressor asked for");
+            .expect("the buffer has the size that `compress_bound` requires");
         let word = if len < data.len() {
             out.truncate(start + 4 + len);
             len as u32

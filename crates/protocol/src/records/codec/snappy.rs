@@ -1,18 +1,19 @@
-//! Snappy as Java clients frame it: snappy-java's stream of length-prefixed blocks.
+//! Snappy as Java clients frame it, in snappy-java's stream of length-prefixed blocks.
 //!
-//! A payload without that stream's magic is one raw snappy block, which some versions
-//! of librdkafka and other clients send and which Java's reader accepts.
+//! A payload that does not start with that stream's magic is a single raw snappy block. Some versions of
+//! librdkafka and other clients send this form, and Java's reader accepts it.
 
 use super::CodecError;
 use crate::records::scratch::Window;
 
 const NAME: &str = "snappy";
 const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
-/// Magic, version and lowest compatible version, big-endian.
+/// The size of the stream header, which holds the magic, the version and the lowest compatible version,
+/// big-endian.
 const HEADER_BYTES: usize = 16;
-/// The block size Kafka's Java client writes.
+/// The block size that Kafka's Java client writes.
 const BLOCK_BYTES: usize = 32 << 10;
-/// A copy of 64 bytes takes 3: no block grows by more.
+/// The highest possible compression ratio of a block. At best, a 3-byte copy instruction produces 64 bytes.
 const EXPANSION_MAX: usize = 22;
 
 pub(super) struct Reader<'a> {
@@ -22,7 +23,7 @@ pub(super) struct Reader<'a> {
 
 pub(super) enum Filled {
     Bytes(usize),
-    /// The next block is larger than what may still come.
+    /// The next block would exceed the limit on decompressed bytes.
     NoRoom,
 }
 
@@ -47,16 +48,17 @@ impl<'a> Reader<'a> {
                 continue;
             }
             let block = self.next_block()?;
-            let len = snap::raw::decompress_len(block).map_err(|_| CodecError::Corrupt(NAME, "length"))?;
+            let len = snap::raw::decompress_len(block)
+                .map_err(|_| CodecError::Corrupt(NAME, "bad decompressed length"))?;
             if len > block.len().saturating_mul(EXPANSION_MAX) {
-                return Err(CodecError::Corrupt(NAME, "length"));
+                return Err(CodecError::Corrupt(NAME, "bad decompressed length"));
             }
             if len > room {
                 return Ok(Filled::NoRoom);
             }
             let filled = snap::raw::Decoder::new()
                 .decompress(block, window.space(len))
-                .map_err(|_| CodecError::Corrupt(NAME, "block"))?;
+                .map_err(|_| CodecError::Corrupt(NAME, "bad block"))?;
             if filled > 0 {
                 window.commit(filled);
                 return Ok(Filled::Bytes(filled));
@@ -70,7 +72,7 @@ impl<'a> Reader<'a> {
         }
         let (len, rest) = self.input.split_first_chunk::<4>().ok_or(CodecError::Truncated(NAME))?;
         let len = usize::try_from(i32::from_be_bytes(*len))
-            .map_err(|_| CodecError::Corrupt(NAME, "block length"))?;
+            .map_err(|_| CodecError::Corrupt(NAME, "bad block length"))?;
         let (block, rest) = rest.split_at_checked(len).ok_or(CodecError::Truncated(NAME))?;
         self.input = rest;
         Ok(block)
@@ -80,12 +82,12 @@ impl<'a> Reader<'a> {
 fn skip_header(input: &[u8]) -> Result<&[u8], CodecError> {
     let (head, rest) = input.split_first_chunk::<HEADER_BYTES>().ok_or(CodecError::Truncated(NAME))?;
     if i32::from_be_bytes([head[8], head[9], head[10], head[11]]) < 1 {
-        return Err(CodecError::Corrupt(NAME, "version"));
+        return Err(CodecError::Corrupt(NAME, "unsupported version"));
     }
     Ok(rest)
 }
 
-/// What the blocks of `payload` claim to hold.
+/// Returns the sum of the decompressed sizes that the blocks of `payload` declare.
 pub(super) fn claimed_bytes(payload: &[u8]) -> Option<u64> {
     let mut reader = Reader::new(payload).ok()?;
     let mut sum = 0u64;
@@ -106,8 +108,9 @@ pub(super) fn compress(payload: &[u8], out: &mut Vec<u8>, encoder: &mut Option<s
     for block in payload.chunks(BLOCK_BYTES) {
         let start = out.len();
         out.resize(start + 4 + snap::raw::max_compress_len(block.len()), 0);
-        let len =
-            encoder.compress(block, &mut out[start + 4..]).expect("the space is what the encoder asked for");
+        let len = encoder
+            .compress(block, &mut out[start + 4..])
+            .expect("the buffer has the size that `max_compress_len` requires");
         out[start..start + 4].copy_from_slice(&(len as i32).to_be_bytes());
         out.truncate(start + 4 + len);
     }

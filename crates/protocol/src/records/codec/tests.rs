@@ -1,4 +1,5 @@
-//! The codecs against themselves, against C's LZ4 frames, cut, broken and hostile.
+//! Codec tests: round trips, compatibility with the C library's LZ4 frames, and truncated, corrupt and
+//! malicious input.
 
 use super::*;
 use crate::records::scratch::KEPT_BYTES_MAX;
@@ -9,11 +10,11 @@ const COMPRESSING: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::
 fn squeezed(codec: Codec, level: i32, plain: &[u8], scratch: &mut Scratch) -> Bytes {
     let mut out = b"kept".to_vec();
     compress(codec, level, plain, &mut out, scratch);
-    assert_eq!(&out[..4], b"kept", "compression appends");
+    assert_eq!(&out[..4], b"kept", "`compress` should append to the buffer");
     Bytes::from(out).slice(4..)
 }
 
-/// Bytes that compress a little: words out of a small set, in no order.
+/// Generates moderately compressible bytes: random words from a small set.
 fn text(len: usize) -> Vec<u8> {
     let mut state = 1u32;
     let words = (0..).flat_map(|_| {
@@ -47,7 +48,7 @@ fn an_empty_payload_round_trips() {
 }
 
 #[test]
-fn levels_matter() {
+fn higher_levels_compress_better() {
     let mut scratch = Scratch::new();
     let plain = text(200_000);
     for (codec, low, high) in [(Codec::Gzip, 1, 9), (Codec::Lz4, 9, 12), (Codec::Zstd, 1, 19)] {
@@ -58,7 +59,7 @@ fn levels_matter() {
 }
 
 #[test]
-fn one_byte_over_the_cap_is_refused_and_the_cap_itself_is_not() {
+fn output_at_the_limit_is_accepted_and_one_more_byte_is_rejected() {
     let mut scratch = Scratch::new();
     let plain = text(200_001);
     for codec in COMPRESSING {
@@ -66,20 +67,21 @@ fn one_byte_over_the_cap_is_refused_and_the_cap_itself_is_not() {
         assert!(decompress(codec, &squeezed, 200_001, &mut scratch).is_ok());
         let refused = decompress(codec, &squeezed, 200_000, &mut scratch);
         assert_eq!(refused, Err(CodecError::TooLarge { bytes_max: 200_000 }), "{codec:?}");
-        // A context that was left in the middle serves the next batch.
+        // A context that was abandoned mid-stream still works for the next batch.
         assert!(decompress(codec, &squeezed, 200_001, &mut scratch).is_ok(), "{codec:?}");
     }
 }
 
 #[test]
-fn a_cut_stream_is_an_error_at_every_byte() {
+fn a_stream_truncated_at_any_byte_is_an_error() {
     let mut scratch = Scratch::new();
     let plain = text(3_000);
     for codec in COMPRESSING {
         let squeezed = squeezed(codec, codec.level_default(), &plain, &mut scratch);
         for cut in 0..squeezed.len() {
             let result = decompress(codec, &squeezed.slice(..cut), 10_000, &mut scratch);
-            // Snappy's framing has no end mark: a cut between blocks is a whole stream.
+            // Snappy's framing has no end mark, so a stream that is truncated at a block boundary is still
+            // complete.
             let is_whole = codec == Codec::Snappy && cut == 16;
             assert_eq!(result.is_err(), !is_whole, "{codec:?} {cut}");
         }
@@ -87,7 +89,7 @@ fn a_cut_stream_is_an_error_at_every_byte() {
 }
 
 #[test]
-fn bytes_behind_the_stream_are_an_error() {
+fn trailing_bytes_after_the_stream_are_an_error() {
     let mut scratch = Scratch::new();
     for codec in COMPRESSING {
         let mut longer = squeezed(codec, codec.level_default(), b"payload", &mut scratch).to_vec();
@@ -98,7 +100,7 @@ fn bytes_behind_the_stream_are_an_error() {
 }
 
 #[test]
-fn streams_that_follow_each_other_are_read_where_java_reads_them() {
+fn concatenated_streams_are_accepted_where_java_accepts_them() {
     let mut scratch = Scratch::new();
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Zstd] {
         let one = squeezed(codec, codec.level_default(), b"one,", &mut scratch);
@@ -116,23 +118,23 @@ fn raw_snappy_is_read() {
 }
 
 #[test]
-fn a_snappy_block_that_claims_gigabytes_allocates_nothing() {
+fn a_snappy_block_that_declares_gigabytes_allocates_nothing() {
     let mut scratch = Scratch::new();
-    // The length 2^32 - 1 in front of a few bytes.
+    // A declared length of 2^32 - 1, followed by a few bytes.
     let raw = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0]);
     let refused = decompress(Codec::Snappy, &raw, usize::MAX, &mut scratch);
-    assert_eq!(refused, Err(CodecError::Corrupt("snappy", "length")));
+    assert_eq!(refused, Err(CodecError::Corrupt("snappy", "bad decompressed length")));
 }
 
 #[test]
-fn every_byte_of_a_gzip_trailer_counts() {
+fn every_byte_of_a_gzip_trailer_is_checked() {
     let mut scratch = Scratch::new();
     let member = squeezed(Codec::Gzip, 6, b"payload", &mut scratch);
     for at in member.len() - 8..member.len() {
         let mut broken = member.to_vec();
         broken[at] ^= 1;
         let refused = decompress(Codec::Gzip, &Bytes::from(broken), 100, &mut scratch);
-        assert_eq!(refused, Err(CodecError::Corrupt("gzip", "checksum")), "{at}");
+        assert_eq!(refused, Err(CodecError::Corrupt("gzip", "checksum mismatch")), "{at}");
     }
 }
 
@@ -147,7 +149,7 @@ fn gzip_members_may_carry_every_optional_field() {
 }
 
 #[test]
-fn lz4_frames_of_the_c_library_are_read_and_linked_ones_refused() {
+fn lz4_frames_from_the_c_library_are_read_unless_their_blocks_are_linked() {
     use ::lz4::{BlockMode, BlockSize, ContentChecksum, EncoderBuilder};
     use std::io::Write;
     let plain = text(600_000);
@@ -175,7 +177,7 @@ fn lz4_frames_of_the_c_library_are_read_and_linked_ones_refused() {
             let mut broken = frame.to_vec();
             *broken.last_mut().unwrap() ^= 1;
             let refused = decompress(Codec::Lz4, &Bytes::from(broken), plain.len(), &mut scratch);
-            assert_eq!(refused, Err(CodecError::Corrupt("lz4", "content checksum")));
+            assert_eq!(refused, Err(CodecError::Corrupt("lz4", "content checksum mismatch")));
         }
     }
     let linked =
@@ -196,7 +198,7 @@ fn the_c_library_reads_our_lz4_frames() {
 }
 
 #[test]
-fn bombs_stop_at_the_cap_with_flat_memory() {
+fn decompression_bombs_stop_at_the_limit_with_constant_memory() {
     let mut scratch = Scratch::new();
     let zeros = vec![0u8; 64 << 20];
     for codec in COMPRESSING {
@@ -208,7 +210,7 @@ fn bombs_stop_at_the_cap_with_flat_memory() {
         let error = loop {
             match stream.fill(&mut window) {
                 Ok(true) => window.consume(window.unread().len()),
-                Ok(false) => panic!("{codec:?}: the bomb ended"),
+                Ok(false) => panic!("{codec:?}: the stream ended without exceeding the limit"),
                 Err(error) => break error,
             }
             window_bytes_max = window_bytes_max.max(window.space(0).len());
@@ -220,7 +222,7 @@ fn bombs_stop_at_the_cap_with_flat_memory() {
 }
 
 #[test]
-fn what_grew_large_is_given_back() {
+fn large_buffers_and_contexts_are_released() {
     let mut scratch = Scratch::new();
     let zeros = vec![0u8; 8 << 20];
     for codec in COMPRESSING {
@@ -234,7 +236,7 @@ fn what_grew_large_is_given_back() {
 
 proptest! {
     #[test]
-    fn hints_are_never_below_what_comes_out(plain in proptest::collection::vec(0u8..4, 0..100_000), codec in 1u8..5) {
+    fn hints_are_never_below_the_decompressed_size(plain in proptest::collection::vec(0u8..4, 0..100_000), codec in 1u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let mut scratch = Scratch::new();
         let squeezed = squeezed(codec, codec.level_default(), &plain, &mut scratch);
@@ -250,7 +252,7 @@ proptest! {
     ) {
         let codec = Codec::from_id(codec).unwrap();
         let mut scratch = Scratch::new();
-        // Half of the cases begin as real streams do.
+        // Most cases start with a prefix of a valid stream.
         let real = squeezed(codec, codec.level_default(), &text(200), &mut scratch);
         let kept = (real.len() * start / 4).min(bytes.len());
         bytes[..kept].copy_from_slice(&real[..kept]);

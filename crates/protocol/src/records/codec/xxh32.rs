@@ -1,4 +1,4 @@
-//! xxHash of 32 bits with seed 0, which LZ4 frames carry as checksums.
+//! 32-bit xxHash with seed 0, which LZ4 frames use for their checksums.
 
 const P1: u32 = 0x9e37_79b1;
 const P2: u32 = 0x85eb_ca77;
@@ -14,7 +14,7 @@ pub(super) struct Xxh32 {
     total: u64,
 }
 
-/// The hash of `bytes`.
+/// Returns the hash of `bytes`.
 pub(super) fn xxh32(bytes: &[u8]) -> u32 {
     let mut state = Xxh32::new();
     state.update(bytes);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_make_no_difference() {
+    fn splitting_the_input_does_not_change_the_hash() {
         let bytes: Vec<u8> = (0..100).collect();
         for cut in 0..100 {
             let mut state = Xxh32::new();

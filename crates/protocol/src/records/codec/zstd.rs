@@ -1,4 +1,4 @@
-//! Zstandard frames, through contexts that are reused from batch to batch.
+//! Zstandard frames. The contexts are reused across batches.
 
 use ::zstd::compression_level_range;
 use ::zstd::zstd_safe::{
@@ -9,9 +9,10 @@ use super::CodecError;
 use crate::records::scratch::{KEPT_BYTES_MAX, Window};
 
 const NAME: &str = "zstd";
-/// Decompressed bytes per piece: zstd's largest block.
+/// The number of bytes to decompress at a time, which is zstd's largest block size.
 const PIECE_BYTES: usize = 128 << 10;
-/// 128 MiB, the largest window that the levels Kafka allows produce, and its readers' limit.
+/// Limits the window to 128 MiB. That is the largest window produced by any level that Kafka allows, and also
+/// the limit of Kafka's readers.
 const WINDOW_LOG_MAX: u32 = 27;
 
 pub(super) type DecompressContext = DCtx<'static>;
@@ -34,15 +35,15 @@ impl<'a> Reader<'a> {
         let context = match context {
             Some(context) => context,
             None => {
-                let created = DCtx::try_create().ok_or(CodecError::Corrupt(NAME, "no memory"))?;
+                let created = DCtx::try_create().ok_or(CodecError::Corrupt(NAME, "out of memory"))?;
                 context.insert(created)
             }
         };
-        // Whatever the last batch left half-read is dropped here.
+        // Discard any state left by a previous batch that was only partly read.
         context
             .reset(ResetDirective::SessionOnly)
             .and_then(|_| context.set_parameter(DParameter::WindowLogMax(WINDOW_LOG_MAX)))
-            .map_err(|_| CodecError::Corrupt(NAME, "context"))?;
+            .map_err(|_| CodecError::Corrupt(NAME, "failed to reset the decompression context"))?;
         Ok(Self { context, input: InBuffer::around(payload), is_between_frames: false })
     }
 
@@ -57,7 +58,7 @@ impl<'a> Reader<'a> {
             let hint = self
                 .context
                 .decompress_stream(&mut out, &mut self.input)
-                .map_err(|_| CodecError::Corrupt(NAME, "frame"))?;
+                .map_err(|_| CodecError::Corrupt(NAME, "bad frame"))?;
             let filled = out.pos();
             self.is_between_frames = hint == 0;
             if filled > 0 {
@@ -79,12 +80,13 @@ pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>, context: &
         .expect("the level is within zstd's range");
     let start = out.len();
     out.resize(start + compress_bound(payload.len()), 0);
-    let len =
-        context.compress2(&mut out[start..], payload).expect("the space is what the compressor asked for");
+    let len = context
+        .compress2(&mut out[start..], payload)
+        .expect("the buffer has the size that `compress_bound` requires");
     out.truncate(start + len);
 }
 
-/// Drops a context that a large window or level has made large.
+/// Drops any context that has grown large because of a large window or a high level.
 pub(super) fn trim(decompress: &mut Option<DecompressContext>, compress: &mut Option<CompressContext>) {
     if decompress.as_ref().is_some_and(|context| context.sizeof() > 8 * KEPT_BYTES_MAX) {
         *decompress = None;
@@ -94,7 +96,8 @@ pub(super) fn trim(decompress: &mut Option<DecompressContext>, compress: &mut Op
     }
 }
 
-/// The most that can come out of `payload`: its frames' content sizes, or what their blocks may hold.
+/// Returns an upper bound on the decompressed size of `payload`. Each frame counts as the smaller of its
+/// declared content size and the most that its blocks can hold.
 pub(super) fn claimed_bytes(mut payload: &[u8]) -> Option<u64> {
     const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
     const CHECKSUM: u8 = 0x04;
