@@ -1,9 +1,9 @@
-//! When a partition is flushed, and what becomes of answers and readers then.
+//! Decides when a partition is flushed, and how a flush affects acknowledgements and readers.
 //!
-//! With `klamm.durability=flushed` readers and acks=all see only what a flush has covered; with
-//! `page_cache` everything written counts, as in Kafka, and flushes only bound what recovery
-//! reads. `flush.messages` makes every answer wait for a flush once so many records are
-//! unflushed. What it deliberately does not do: flush (that is the directory's flusher).
+//! With `klamm.durability=flushed`, readers and `acks=all` producers see only flushed records. With
+//! `page_cache`, a record can be committed as soon as it is written, as in Kafka, and flushes only limit how
+//! much recovery has to read. `flush.messages` makes every acknowledgement wait for a flush once that many
+//! records are unflushed. This module does not flush; the directory's flusher does.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ use crate::log_dir::DirState;
 use crate::log_dir::flusher::{Flushable, IsDirty};
 use klamm_host::Host;
 
-/// What a topic's configuration says of when its records count.
+/// The topic settings that determine when records are flushed and committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushPolicy {
     pub(super) durability: Durability,
@@ -41,7 +41,7 @@ impl From<&TopicConfig> for FlushPolicy {
     }
 }
 
-/// A [`FlushPolicy`] that changes while appenders look at it.
+/// A [`FlushPolicy`] that can be updated while appenders read it.
 pub(super) struct AtomicFlushPolicy {
     flush_messages: AtomicI64,
     flush_ms: AtomicU64,
@@ -69,17 +69,17 @@ impl AtomicFlushPolicy {
 }
 
 impl Partition {
-    /// The topic's configuration has changed.
+    /// Applies a change to the topic's configuration.
     pub fn set_flush_policy<H: Host>(self: &Arc<Self>, host: &H, policy: FlushPolicy) {
         self.flush_policy.set(policy);
-        // What was written under the other policy: made visible, or due for a commit.
+        // Records written under the old policy either become visible now or are scheduled for a commit.
         self.watermark.set_durability(policy.durability);
         self.raise_watermark();
         self.waiters.changed();
         self.dir.load().add_for_commit(host, self);
     }
 
-    /// The log has `bytes` more.
+    /// Records that `bytes` were appended to the log.
     pub(super) fn appended<H: Host>(self: &Arc<Self>, host: &H, bytes: u64) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
         if !self.is_alone() {
@@ -96,8 +96,8 @@ impl Partition {
         }
     }
 
-    /// Keeps back the answers that must wait; the others come back.
-    /// Whoever kept any back wants a commit ([`Partition::want_commit`]) once he is done appending.
+    /// Parks the acknowledgements that must wait, and returns the results of the others. If any was parked,
+    /// the caller must request a commit with [`Partition::request_commit`] when it has finished appending.
     pub(super) fn park(
         &self,
         tickets: &[Ticket],
@@ -106,36 +106,37 @@ impl Partition {
     ) -> Vec<Option<AppendResult>> {
         let kept = self.watermark.park(tickets, results, owner, self.is_flush_due());
         if kept.iter().any(Option::is_none) {
-            // A flush may have ended, or failed, before these were there to be found.
+            // A flush may have completed or failed before these acknowledgements were parked.
             self.release_acks();
         }
         kept
     }
 
-    /// Somebody waits for what was appended, and this thread has no time to flush it.
+    /// Has the directory's flusher commit the appended records, for a caller that cannot flush them itself.
     pub(crate) fn commit_soon<H: Host>(self: &Arc<Self>, host: &H) {
         self.want_commit(host).want_round();
     }
 
-    /// Somebody waits for what was appended, and will ask the directory for a round.
+    /// Registers the partition for the next commit round and returns its directory. The caller must start the
+    /// round.
     pub fn want_commit<H: Host>(self: &Arc<Self>, host: &H) -> Arc<DirState> {
         let dir = self.dir();
-        // Else it is the other replicas that are waited for.
+        // Otherwise the commit depends only on the other replicas, and no flush is needed.
         if self.is_alone() || self.watermark.follows_flushes() || self.is_flush_due() {
             dir.add_for_commit(host, self);
         }
         dir
     }
 
-    /// By `flush.messages`.
+    /// Returns true if at least `flush.messages` records are unflushed.
     fn is_flush_due(&self) -> bool {
         let limits = self.view.limits();
         let unflushed = limits.end.offset.0 - limits.durable.offset.0;
         unflushed >= self.flush_policy.flush_messages.load(Ordering::Relaxed)
     }
 
-    /// Waits until everything that is in the log now is committed under the present leadership. Returns false if that
-    /// cannot happen any more, because leadership was lost, the partition was closed or a flush failed.
+    /// Waits until everything that is in the log now is committed under the current leadership. Returns false
+    /// if that can no longer happen, because leadership was lost, the partition was closed or a flush failed.
     #[must_use]
     pub async fn committed<H: Host>(self: &Arc<Self>, host: &H) -> bool {
         let epoch = self.last_led_epoch();
@@ -156,14 +157,14 @@ impl Partition {
         }
     }
 
-    /// True if it has records that count only once they are flushed, and are not.
+    /// Returns true if the partition has unflushed records that must be flushed before they can be committed.
     pub fn owes_flush(&self) -> bool {
         let limits = self.view.limits();
         self.watermark.follows_flushes() && limits.durable.offset < limits.end.offset
     }
 
-    /// Waits until everything that a follower has is on the device, if its records count only then. Who leads by now waits
-    /// for nothing.
+    /// On a follower, waits until the whole log is durable if the topic's durability requires that. Returns
+    /// immediately if this node has become the leader.
     pub async fn flushed<H: Host>(self: &Arc<Self>, host: &H) {
         let end = self.view.limits().end.offset;
         while self.watermark.follows_flushes() {
@@ -181,19 +182,19 @@ impl Partition {
         }
     }
 
-    /// Readers wait: what is written and not yet visible becomes so as soon as it can.
+    /// Commits written records that are not yet visible as soon as possible, because readers are waiting.
     pub fn hurry_commit<H: Host>(self: &Arc<Self>, host: &H) {
         if !self.watermark.is_at_end() {
             self.commit_soon(host);
         }
     }
 
-    /// True if readers see everything that is written.
+    /// Returns true if every written record is visible to readers.
     pub fn is_committed(&self) -> bool {
         self.watermark.is_at_end()
     }
 
-    /// The partition goes away: nobody's answer may stay behind.
+    /// Fails all pending acknowledgements, because the partition can no longer commit them.
     pub(super) fn fail_acks(&self) {
         self.watermark.fail(&Err(match self.dir.load().failure() {
             None => AppendFailure::Closed,
@@ -263,7 +264,8 @@ impl Flushable for Partition {
         if self.complaints.refused(now) {
             tracing::error!(
                 topic = %self.topic, partition = %self.index, %error,
-                "cannot flush yet, and tries again; producers wait: raise the limit of open files (ulimit -n)"
+                "cannot flush yet and will retry while producers wait; raise the open file limit \
+                 (ulimit -n)"
             );
         }
     }

@@ -1,19 +1,21 @@
-//! Where rounds of appends ended, as far as they lie above the watermark: so that raising it reads no file.
+//! Remembers the log positions at which appends above the high watermark ended, so that the high watermark
+//! can be raised without reading a file.
 
 use std::collections::VecDeque;
 
 use klamm_log::LogPosition;
 use klamm_protocol::ids::Offset;
 
-/// Above this every second one goes: a watermark then rises in larger steps.
+/// When this many positions are stored, every second one is dropped, and the high watermark rises in larger
+/// steps.
 const KEPT_MAX: usize = 1 << 12;
 
-/// Ends of appends, rising.
+/// The end positions of appends, in increasing order.
 #[derive(Debug, Default)]
 pub(super) struct Ends(VecDeque<LogPosition>);
 
 impl Ends {
-    /// The log ends here.
+    /// Records the current end of the log.
     pub(super) fn note(&mut self, end: LogPosition) {
         if self.0.back().is_some_and(|last| last.offset >= end.offset) {
             return;
@@ -28,7 +30,7 @@ impl Ends {
         self.0.push_back(end);
     }
 
-    /// The last one at or below `offset`; forgets it and all before it.
+    /// Removes all positions at or below `offset`, and returns the last of them.
     pub(super) fn take_up_to(&mut self, offset: Offset) -> Option<LogPosition> {
         let mut found = None;
         while let Some(end) = self.0.pop_front_if(|end| end.offset <= offset) {
@@ -37,7 +39,7 @@ impl Ends {
         found
     }
 
-    /// The log was cut.
+    /// Removes the positions after `end`, following a log truncation.
     pub(super) fn truncate(&mut self, end: Offset) {
         while self.0.pop_back_if(|last| last.offset > end).is_some() {}
     }
@@ -52,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_end_below_an_offset_is_found_once() {
+    fn take_up_to_returns_the_last_end_at_or_below_the_offset_once() {
         let mut ends = Ends::default();
         for offset in [3, 5, 5, 9, 12] {
             ends.note(at(offset));
@@ -65,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_is_far_behind_costs_little_memory() {
+    fn memory_stays_bounded_when_a_follower_lags() {
         let mut ends = Ends::default();
         (0..100_000).for_each(|offset| ends.note(at(offset)));
         assert!(ends.0.len() <= KEPT_MAX);

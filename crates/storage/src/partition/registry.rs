@@ -1,8 +1,7 @@
-//! The topics and partitions that this node serves, published for every reader.
+//! The index of the topics and partitions that this node serves.
 //!
-//! One writer, the metadata applier, replaces the index; readers load it once per
-//! request. What it deliberately does not hold: the cluster's metadata (that is the
-//! image); only what the hot paths need.
+//! The metadata applier is the only writer and replaces the whole index. Readers load it once per request.
+//! The index deliberately holds only what the hot paths need; the cluster metadata is in the image.
 
 use std::sync::Arc;
 
@@ -16,32 +15,32 @@ use klamm_protocol::time::WallMs;
 
 use super::Partition;
 
-/// What one batch may decompress to. Kafka has no limit; the largest honest batch (1 MiB, text,
-/// zstd) stays far below, and a bomb is refused before it costs more.
+/// The maximum decompressed size of a batch. Kafka has no limit. The largest legitimate batch (1 MiB of
+/// zstd-compressed text) stays far below this one, and a decompression bomb is rejected before it uses more.
 const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// A topic as the hot paths see it.
+/// The information about a topic that the hot paths need.
 pub struct Topic {
-    /// Its name.
+    /// The topic's name.
     pub name: Arc<str>,
-    /// Its id.
+    /// The topic's id.
     pub id: TopicId,
-    /// The broker's own: clients may not write it.
+    /// True for the broker's internal topics, which clients may not write to.
     pub is_internal: bool,
-    /// The configuration in force.
+    /// The effective configuration.
     pub config: ArcSwap<TopicConfig>,
-    /// By partition index.
+    /// The local replicas, by partition index.
     pub partitions: ArcSwap<Vec<LocalReplica>>,
 }
 
-/// What this node has of a partition. Iterated over, it gives the partition if its log is open.
+/// This node's replica of a partition, if it has one. Iterating yields the partition if its log is open.
 #[derive(Clone, Default)]
 pub enum LocalReplica {
-    /// Its log.
+    /// The replica's log is open.
     Open(Arc<Partition>),
-    /// A log that could not be opened.
+    /// The replica's log could not be opened.
     Unopened,
-    /// Nothing: other nodes have it.
+    /// Only other nodes have replicas of the partition.
     #[default]
     Elsewhere,
 }
@@ -74,19 +73,19 @@ impl IntoIterator for LocalReplica {
     }
 }
 
-/// Why a partition is not to be had.
+/// The reason why a partition is not available on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missing {
-    /// The topic has no partition of that number.
+    /// The topic has no partition with that index.
     Unknown,
-    /// Its log directory is offline.
+    /// The partition's log directory is offline.
     Offline,
-    /// Another node leads it, or nobody does.
+    /// Another node is the leader, or there is no leader.
     NotLeader,
 }
 
 impl Missing {
-    /// What a client is told.
+    /// The error code that is returned to clients.
     pub fn error_code(self) -> ErrorCode {
         match self {
             Self::Unknown => ErrorCode::UnknownTopicOrPartition,
@@ -97,13 +96,13 @@ impl Missing {
 }
 
 impl Topic {
-    /// A partition that is led here: it can be read and written.
+    /// Returns a partition that this node leads, and can therefore serve reads and writes for.
     pub fn partition(&self, index: PartitionIndex) -> Result<Arc<Partition>, Missing> {
         let partition = self.replica(index)?;
         if partition.is_led() { Ok(partition) } else { Err(Missing::NotLeader) }
     }
 
-    /// A partition that this node has, whoever leads it.
+    /// Returns this node's replica of a partition, whether it is the leader or a follower.
     pub fn replica(&self, index: PartitionIndex) -> Result<Arc<Partition>, Missing> {
         let partitions = self.partitions.load();
         let place = usize::try_from(index.0).map_err(|_| Missing::Unknown)?;
@@ -116,7 +115,7 @@ impl Topic {
 }
 
 impl Topic {
-    /// What its configuration demands of a batch.
+    /// Returns the rules that the topic's configuration imposes on produced batches.
     pub fn produce_rules(&self, now: WallMs, api_version: i16) -> ProduceRules {
         let config = self.config.load();
         ProduceRules {
@@ -144,7 +143,7 @@ impl Topic {
     }
 }
 
-/// The index of one moment.
+/// A snapshot of the topics on this node, by name and by id.
 #[derive(Clone, Default)]
 pub struct TopicIndex {
     by_name: OrdMap<Arc<str>, Arc<Topic>>,
@@ -152,31 +151,31 @@ pub struct TopicIndex {
 }
 
 impl TopicIndex {
-    /// The topic of this name.
+    /// Looks up a topic by name.
     pub fn by_name(&self, name: &str) -> Option<&Arc<Topic>> {
         self.by_name.get(name)
     }
 
-    /// The topic of this id.
+    /// Looks up a topic by id.
     pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic>> {
         self.by_id.get(&id)
     }
 
-    /// All topics, by name.
+    /// Iterates over all topics in name order.
     pub fn topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.by_name.values()
     }
 
-    /// Adds a topic, or replaces the one of its name.
+    /// Adds a topic, replacing any topic with the same name.
     pub fn insert(&mut self, topic: Arc<Topic>) {
         self.by_name.insert(topic.name.clone(), topic.clone());
         self.by_id.insert(topic.id, topic);
     }
 
-    /// Takes a topic out.
+    /// Removes a topic.
     pub fn remove(&mut self, id: TopicId) -> Option<Arc<Topic>> {
         let topic = self.by_id.remove(&id)?;
-        // The name may already belong to a younger topic.
+        // The name may already belong to a newer topic.
         if self.by_name.get(&topic.name).is_some_and(|named| named.id == id) {
             self.by_name.remove(&topic.name);
         }

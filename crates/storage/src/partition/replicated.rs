@@ -1,8 +1,9 @@
-//! A partition's role, and up to where it counts: by its own log where it is the only replica, else by what the others have.
+//! A partition's replication role and high watermark. With a single replica, the high watermark follows the
+//! local log. Otherwise it depends on the progress of the other replicas.
 //!
-//! The only replica has the path without a lock. Who changes the role does so in the log's turn.
+//! A single replica uses a lock-free path. The role changes only while the log is held.
 //!
-//! **Invariant:** the lock on what is known of the others is held for no I/O and no wait.
+//! **Invariant:** the replication state lock is never held during I/O or while waiting.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
@@ -18,44 +19,44 @@ use super::waiters::FetchWait;
 use super::{AppendFailure, Partition};
 use klamm_host::Host;
 
-/// How a partition's followers stand.
+/// The state of a partition's ISR.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Some are not in sync.
+    /// True if some replicas are not in the ISR.
     pub is_under_replicated: bool,
-    /// So many are not that acks=all is refused.
+    /// True if the ISR is so small that `acks=all` is rejected.
     pub is_under_min_isr: bool,
 }
 
 impl Partition {
-    /// True if this node leads it.
+    /// Returns true if this node is the leader.
     pub fn is_led(&self) -> bool {
         self.is_led.load(Ordering::Acquire)
     }
 
-    /// True if there is no other replica.
+    /// Returns true if there is no other replica.
     pub fn is_alone(&self) -> bool {
         self.is_alone.load(Ordering::Acquire)
     }
 
-    /// The epoch of its leader.
+    /// The current leader epoch.
     pub fn leader_epoch(&self) -> LeaderEpoch {
         LeaderEpoch(self.leader_epoch.load(Ordering::Acquire))
     }
 
-    /// The last epoch in which this node led. A coordinator stamps its markers with it, so a deposed coordinator never
-    /// acts in its successor's name.
+    /// The last epoch in which this node was the leader. A coordinator stamps its markers with it, so a
+    /// deposed coordinator never acts in its successor's name.
     pub fn last_led_epoch(&self) -> LeaderEpoch {
         LeaderEpoch(self.last_led_epoch.load(Ordering::Acquire))
     }
 
-    /// True if this node leads, and no other node has led from `epoch` on. A reassignment raises the epoch without changing
-    /// the leader.
+    /// Returns true if this node is the leader and no other node has been since `epoch`. A reassignment
+    /// raises the epoch without changing the leader.
     pub fn is_led_since(&self, epoch: LeaderEpoch) -> bool {
         self.is_led() && self.first_led_epoch.load(Ordering::Acquire) <= epoch.0
     }
 
-    /// The latest time at which some follower certainly still followed this node.
+    /// The latest time at which some follower is known to have been following this node.
     pub fn followed_at(&self) -> Option<MonoMs> {
         match &*self.others() {
             Others::Followers(followers) => followers.leader.followed_at(),
@@ -83,8 +84,9 @@ impl Partition {
         self.raise_by_others();
     }
 
-    /// The metadata says something anew. A new epoch is noted in the log before the first append under it; who waits for
-    /// the watermark of a partition that is led elsewhere now is told so.
+    /// Applies a role from new cluster metadata. A new leader epoch is recorded in the log before the first
+    /// append in that epoch. If this node is no longer the leader, acknowledgements that wait for the high
+    /// watermark fail.
     pub async fn follow_role<H: Host>(self: &Arc<Self>, host: &H, role: Role) {
         let epoch = role.assignment.leader_epoch;
         if epoch < self.leader_epoch() {
@@ -109,19 +111,20 @@ impl Partition {
             noted
         });
         if let Some(Err(error)) = followed.await {
-            tracing::error!(topic = %self.topic, partition = %self.index, %error, "cannot note a leader epoch");
+            tracing::error!(topic = %self.topic, partition = %self.index, %error, "cannot record the leader epoch");
         }
         self.wake_after_role_change();
     }
 
-    /// Fewer replicas may have committed records that producers and consumers are waiting for.
+    /// Wakes producers and consumers, because a smaller ISR may have committed the records that they are
+    /// waiting for.
     fn wake_after_role_change(&self) {
         self.release_acks();
         self.waiters.changed();
         self.replica_waiters.changed();
     }
 
-    /// In the log's turn, or before anybody else has the partition.
+    /// Sets the role. The caller must hold the log, or the partition must not be shared yet.
     pub(super) fn take_role(&self, role: &Role) {
         let epoch = role.assignment.leader_epoch;
         let mut others = self.others();
@@ -173,8 +176,8 @@ impl Partition {
         }
     }
 
-    /// The log may have grown, or more of it may be on the device: that counts where this node leads. True if readers and
-    /// who waits are to be told of it by the caller.
+    /// On the leader, advances the high watermark after the log has grown or been flushed. Returns true if
+    /// the caller must notify the waiting readers and producers.
     pub(super) fn raise_watermark(&self) -> bool {
         if !self.is_led() {
             return false;
@@ -187,7 +190,7 @@ impl Partition {
         false
     }
 
-    /// With followers the watermark is where all have the log that are in sync.
+    /// Advances the high watermark to the offset that every replica in the ISR has reached.
     fn raise_by_others(&self) {
         let limits = self.view.limits();
         let counted = if self.watermark.follows_flushes() { limits.durable } else { limits.end };
@@ -204,7 +207,7 @@ impl Partition {
         }
     }
 
-    /// A follower fetches. True if the ISR should change.
+    /// Records a follower's fetch. Returns true if the ISR should change.
     pub fn replica_fetched(&self, now: MonoMs, fetch: ReplicaFetch) -> Result<bool, ErrorCode> {
         let end = self.view.limits().end.offset;
         let (is_change_due, has_new_start) = match &mut *self.others() {
@@ -216,7 +219,7 @@ impl Partition {
                 }
                 (followers.leader.is_change_due(), followers.lowest_start() != before)
             }
-            // It knows of a reassignment that has not come here yet.
+            // The follower knows about a reassignment that this node has not applied yet.
             Others::None | Others::Leader(_) => return Err(ErrorCode::UnknownLeaderEpoch),
         };
         if has_new_start {
@@ -226,7 +229,7 @@ impl Partition {
         Ok(is_change_due)
     }
 
-    /// The ISR to ask the controller for, if one is due.
+    /// Returns the ISR change to request from the controller, if one is due.
     pub fn isr_change(&self, now: MonoMs, may_shrink: bool) -> Option<IsrChange> {
         let Others::Followers(followers) = &mut *self.others() else { return None };
         followers.now = now;
@@ -234,7 +237,8 @@ impl Partition {
         followers.leader.isr_change(now, lag_ms_max, may_shrink)
     }
 
-    /// What the controller answers to it. True if it is to be asked again soon.
+    /// Handles the controller's response to an ISR change. Returns true if the request should be retried
+    /// soon.
     pub fn isr_answered(
         &self,
         now: MonoMs,
@@ -252,7 +256,8 @@ impl Partition {
         is_again
     }
 
-    /// The metadata says of a broker whether its process of an epoch may be in sync.
+    /// Updates whether a broker is eligible for the ISR. `may_join` decides from the metadata, given the
+    /// broker epoch.
     pub fn set_may_join(
         &self,
         node: NodeId,
@@ -264,7 +269,7 @@ impl Partition {
         self.raise_by_others();
     }
 
-    /// How the followers of a partition stand that this node leads.
+    /// Returns the state of the ISR, if this node is the leader.
     pub fn standing(&self) -> Standing {
         match &*self.others() {
             Others::Followers(followers) => Standing {
@@ -275,7 +280,8 @@ impl Partition {
         }
     }
 
-    /// Waits until the log begins at `start` or behind it on every live replica. Who waits gives up when he likes.
+    /// Waits until the log start offset is at least `start` on every live replica. The caller applies any
+    /// timeout.
     pub async fn started_everywhere(&self, start: Offset) {
         loop {
             let wait = FetchWait::new(i64::MAX);
@@ -291,14 +297,14 @@ impl Partition {
         }
     }
 
-    /// Tells producers that the other replicas take too long.
+    /// Fails the acknowledgements that were not replicated before their deadline.
     pub fn time_out(&self, now: MonoMs) {
         if !self.is_alone() {
             self.watermark.time_out(now);
         }
     }
 
-    /// True if acks=all may be promised now (R6).
+    /// Returns true if the ISR is large enough to accept `acks=all`.
     pub fn has_enough_in_sync(&self) -> bool {
         if self.is_alone() {
             return true;
@@ -309,7 +315,8 @@ impl Partition {
         }
     }
 
-    /// True if the watermark is at least what an earlier leader may have told of it (R3).
+    /// Returns true if the high watermark is at least as high as any that an earlier leader may have
+    /// reported.
     pub fn is_watermark_current(&self) -> bool {
         self.is_alone()
             || match &*self.others() {
@@ -318,7 +325,8 @@ impl Partition {
             }
     }
 
-    /// Where the watermark of a follower can be, of which its leader says `offset`: at the end of some append.
+    /// Raises a follower's high watermark to the last append boundary at or below `offset`, the leader's high
+    /// watermark.
     pub(super) fn raise_as_follower(&self, offset: Offset) {
         let end = self.view.limits().end;
         let to = match &mut *self.others() {
@@ -334,7 +342,7 @@ impl Partition {
     }
 
     pub(super) fn others(&self) -> MutexGuard<'_, Others> {
-        self.others.lock().expect("nothing panics in here")
+        self.others.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -347,20 +355,23 @@ mod tests {
     use super::*;
     use crate::testing::{append_one, directory_on, partition_in};
 
-    /// Who copies other partitions, too, waits for it: as a leader it tells nobody of its flushes.
+    /// A leader does not signal its flushes, so waiting for one would stall the replica fetcher and its other
+    /// partitions.
     #[test]
-    fn a_follower_that_leads_by_now_holds_up_nobody() {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads");
+    fn flushed_returns_immediately_after_a_follower_becomes_leader() {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("the runtime starts");
         runtime.block_on(async {
-            let (disk, host) = (MemoryDisk::new(), RealHost::new());
+            let disk = MemoryDisk::new();
+            let host = RealHost::new();
             let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::Flushed);
             let mut role = Role::alone(partition.leader_epoch());
             role.assignment.replicas.push(NodeId(2));
             partition.follow_role(&host, role).await;
-            assert!(append_one(&host, &partition, &Arc::default()), "not on the device yet");
+            assert!(append_one(&host, &partition, &Arc::default()), "the batch is not durable yet");
             tokio::select! { biased;
                 () = partition.flushed(&host) => {}
-                () = host.sleep_until(host.mono().plus_ms(30_000)) => panic!("it waits"),
+                () = host.sleep_until(host.mono().plus_ms(30_000)) => panic!("`flushed` did not return"),
             }
         });
     }

@@ -1,4 +1,5 @@
-//! What this node is to a partition, as the metadata says, and what it knows of the other replicas.
+//! This node's role for a partition according to the cluster metadata, and its state about the other
+//! replicas.
 
 use klamm_log::LogPosition;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
@@ -7,34 +8,34 @@ use klamm_replication::leader::{Assignment, Leader};
 
 use super::ends::Ends;
 
-/// What this node is to a partition.
+/// This node's role for a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Who leads; -1 is nobody.
+    /// The leader's id, or -1 if there is no leader.
     pub leader: NodeId,
-    /// All replicas.
+    /// The partition's replicas, ISR and epochs.
     pub assignment: Assignment,
     /// `replica.lag.time.max.ms`.
     pub lag_ms_max: u64,
-    /// When this became known here.
+    /// When this node learned about the role.
     pub since: MonoMs,
 }
 
-/// What a node does among the replicas of a partition.
+/// The part that a node plays in replicating a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// There are no others, or nobody leads.
+    /// There are no other replicas, or there is no leader.
     None,
-    /// Others follow it.
+    /// Other replicas fetch from this node.
     Leader,
-    /// It copies from this one.
+    /// This node fetches from the given leader.
     Follower(NodeId),
 }
 
 impl Role {
-    /// That of the only replica, which leads.
+    /// Returns the role of a leader that is the only replica.
     pub fn alone(leader_epoch: LeaderEpoch) -> Self {
         let node = NodeId(1);
         let assignment =
@@ -42,12 +43,12 @@ impl Role {
         Self { node, leader: node, assignment, lag_ms_max: 0, since: MonoMs(0) }
     }
 
-    /// True if this node leads.
+    /// Returns true if this node is the leader.
     pub fn is_leader(&self) -> bool {
         self.leader == self.node
     }
 
-    /// This node's part among the replicas.
+    /// Returns the part that this node plays in replication.
     pub fn part(&self) -> Part {
         match self.is_leader() {
             true if self.is_alone() => Part::None,
@@ -57,35 +58,36 @@ impl Role {
         }
     }
 
-    /// True if there is no other replica.
+    /// Returns true if there is no other replica.
     pub fn is_alone(&self) -> bool {
         self.assignment.replicas.len() <= 1
     }
 }
 
-/// The other replicas, as the role needs them.
+/// The replication state that this node keeps for its role.
 #[derive(Default)]
 pub(super) enum Others {
-    /// There are none.
+    /// There are no other replicas.
     #[default]
     None,
-    /// This node leads them.
+    /// This node is the leader.
     Followers(Box<Followers>),
-    /// One of them leads.
+    /// This node is a follower.
     Leader(Ends),
 }
 
-/// What a leader keeps.
+/// The state that a leader keeps about its followers.
 pub(super) struct Followers {
     pub(super) leader: Leader,
     pub(super) ends: Ends,
     pub(super) lag_ms_max: u64,
-    /// When somebody last said.
+    /// The most recent time that a caller passed in.
     pub(super) now: MonoMs,
 }
 
 impl Followers {
-    /// Where the watermark is now, if it rose. `counted` is how far the own log counts.
+    /// Returns the new high watermark if it advanced. `local_end` is the offset up to which the local log may
+    /// be committed.
     pub(super) fn advance(
         &mut self,
         end: LogPosition,

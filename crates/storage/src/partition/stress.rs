@@ -1,9 +1,9 @@
-//! Many threads at one partition: what the simulation's single thread cannot show.
+//! Multi-threaded stress tests of one partition, which cover what the single-threaded simulation cannot.
 //!
-//! Each thread plays connections that append groups and collect answers; in the end
-//! every batch has exactly one answer, offsets have no gap, and each connection's batches
-//! stand in the order in which they were sent.
-#![allow(clippy::disallowed_methods, reason = "the test is about real threads")]
+//! Each thread runs connections that append groups and collect the results. At the end, every batch has
+//! exactly one result, the offsets have no gaps, and each connection's batches are in the order in which they
+//! were sent.
+#![allow(clippy::disallowed_methods, reason = "these tests need real threads")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ fn batch(text: &str) -> Bytes {
     builder.build()
 }
 
-/// Appends groups without waiting in between, then collects what was left to others.
+/// Appends groups without waiting in between, then collects the results of the batches that were queued or
+/// parked.
 async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> Vec<Offset> {
     let waker = Arc::<ProduceWaker>::default();
     let owner: Arc<dyn AppendOwner> = waker.clone();
@@ -63,7 +64,7 @@ async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> V
                         waits = true;
                         continue;
                     };
-                    let placed = result.expect("nothing fails");
+                    let placed = result.expect("the append succeeds");
                     assert_eq!(offsets[ticket.slot as usize].replace(placed.base_offset), None);
                 }
                 if waits {
@@ -77,37 +78,42 @@ async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> V
     }
     loop {
         for completion in waker.take() {
-            let placed = completion.result.expect("nothing fails");
+            let placed = completion.result.expect("the append succeeds");
             assert_eq!(offsets[completion.slot as usize].replace(placed.base_offset), None);
         }
         if offsets.iter().all(Option::is_some) {
             return offsets.into_iter().flatten().collect();
         }
-        tokio::time::timeout(Duration::from_secs(30), waker.woken()).await.expect("an answer was lost");
+        tokio::time::timeout(Duration::from_secs(30), waker.woken())
+            .await
+            .expect("an acknowledgement was lost");
     }
 }
 
 #[test]
-fn every_batch_is_answered_once_and_in_order_under_contention() {
+fn every_batch_is_acknowledged_once_and_in_order_under_contention() {
     contend(Durability::PageCache, false);
 }
 
 #[test]
-fn a_slow_directory_loses_no_answer_and_keeps_the_order() {
+fn a_slow_directory_loses_no_ack_and_keeps_the_order() {
     contend(Durability::PageCache, true);
     contend(Durability::Flushed, true);
 }
 
 #[test]
-fn no_answer_that_waits_for_a_flush_is_lost_under_contention() {
+fn no_ack_that_waits_for_a_flush_is_lost_under_contention() {
     contend(Durability::Flushed, false);
 }
 
 #[test]
-fn an_append_to_a_slow_directory_is_left_to_its_work_queue() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads");
+fn an_append_to_a_slow_directory_runs_on_its_work_queue() {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("the runtime starts");
     runtime.block_on(async {
-        let (disk, host, waker) = (MemoryDisk::new(), RealHost::new(), Arc::<ProduceWaker>::default());
+        let disk = MemoryDisk::new();
+        let host = RealHost::new();
+        let waker = Arc::<ProduceWaker>::default();
         let dir = directory_on(&disk);
         let partition = partition_in(&dir, &disk, 0, Durability::PageCache);
         slow_down(&dir, &host);
@@ -123,14 +129,22 @@ fn an_append_to_a_slow_directory_is_left_to_its_work_queue() {
         };
         let owner: Arc<dyn AppendOwner> = waker.clone();
         assert!(matches!(partition.append(&host, group, &owner), Append::Queued));
-        tokio::time::timeout(Duration::from_secs(30), waker.woken()).await.expect("the queue appends");
-        assert_eq!(waker.take().pop().expect("one").result.expect("nothing fails").base_offset, Offset(0));
+        tokio::time::timeout(Duration::from_secs(30), waker.woken())
+            .await
+            .expect("the work queue appends the batch");
+        assert_eq!(
+            waker.take().pop().expect("one completion").result.expect("the append succeeds").base_offset,
+            Offset(0)
+        );
     });
 }
 
 fn contend(durability: Durability, is_slow: bool) {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build().expect("threads");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(4)
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
     runtime.block_on(async {
         let disk = MemoryDisk::new();
         let dir = directory_on(&disk);
@@ -149,18 +163,22 @@ fn contend(durability: Durability, is_slow: bool) {
             assert!(offsets.is_sorted(), "a connection's batches keep their order");
             all.extend(offsets);
         }
-        let expected = i64::try_from(CONNECTIONS * GROUPS * BATCHES).expect("small");
+        let expected = i64::try_from(CONNECTIONS * GROUPS * BATCHES).expect("the count fits in i64");
         assert_eq!(all.iter().copied().collect::<Vec<_>>(), (0..expected).map(Offset).collect::<Vec<_>>());
         let limits = partition.view.limits();
         assert_eq!(limits.high_watermark.offset, Offset(expected));
-        let region =
-            partition.view.read(Offset(0), limits.end, u32::MAX, true).expect("readable").expect("there");
+        let region = partition
+            .view
+            .read(Offset(0), limits.end, u32::MAX, true)
+            .expect("readable")
+            .expect("the log has records");
         let bytes = region.read().expect("readable");
         let mut next = [0u64; CONNECTIONS as usize];
         for scanned in scan_batches(&bytes) {
-            let Ok(Scanned::Batch(batch)) = scanned else { panic!("whole batches") };
-            let record =
-                RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]).next().expect("one");
+            let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch") };
+            let record = RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..])
+                .next()
+                .expect("one record");
             let value = record.expect("valid").value.expect("a value").to_vec();
             let text = String::from_utf8(value).expect("text");
             let (number, sequence) = text.split_once(' ').expect("two numbers");

@@ -1,10 +1,10 @@
 //! Fetches that wait for a partition to grow.
 //!
-//! A waiting fetch keeps its missing bytes; an advance subtracts and wakes at zero.
-//! A waiter registers and then looks again, so that no advance is missed.
+//! A waiting fetch tracks how many bytes it still needs. Each advance subtracts from that count and wakes the
+//! fetch at zero. A waiter registers first and then checks the partition again, so that it misses no advance.
 //!
-//! **Invariant:** a dropped waiter leaves: the list never grows past twice the live ones
-//! and a constant.
+//! **Invariant:** dropped waiters are removed, so the list never exceeds twice the number of live waiters
+//! plus a constant.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering, fence};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 /// Lists below this length are not searched for dropped waiters.
 const CLEANUP_LENGTH_MIN: usize = 16;
 
-/// One fetch that waits, over all its partitions.
+/// The wait state of one fetch, shared by all its partitions.
 #[derive(Debug)]
 pub struct FetchWait {
     missing_bytes: AtomicI64,
@@ -22,22 +22,22 @@ pub struct FetchWait {
 }
 
 impl FetchWait {
-    /// A wait that ends once `missing_bytes` more have come.
+    /// Creates a wait that ends once `missing_bytes` more bytes have arrived.
     pub fn new(missing_bytes: i64) -> Arc<Self> {
         Arc::new(Self { missing_bytes: AtomicI64::new(missing_bytes), enough: Notify::new() })
     }
 
-    /// Resolves once there is reason to look again.
+    /// Resolves when the fetch should check its partitions again.
     pub async fn enough(&self) {
         self.enough.notified().await;
     }
 
-    /// So many of the missing bytes came before it was registered anywhere.
+    /// Accounts for bytes that arrived before the wait was registered.
     pub fn found(&self, bytes: u64) {
         self.subtract(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// There is reason to look again, whatever is missing.
+    /// Wakes the fetch regardless of how many bytes are missing.
     pub fn wake(&self) {
         self.enough.notify_one();
     }
@@ -51,7 +51,7 @@ impl FetchWait {
     }
 }
 
-/// The fetches that wait on one partition.
+/// The fetches that are waiting on one partition.
 #[derive(Debug, Default)]
 pub struct Waiters {
     is_any: AtomicBool,
@@ -59,26 +59,26 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// From now on `wait` hears of every advance.
+    /// Registers `wait` to be notified of every later advance.
     pub fn register(&self, wait: &Arc<FetchWait>) {
-        let mut list = self.list.lock().expect("nothing panics in here");
+        let mut list = self.list.lock().expect("the lock is not poisoned");
         if list.len() >= CLEANUP_LENGTH_MIN && list.len() == list.capacity() {
             list.retain(|waiter| waiter.strong_count() > 0);
         }
         list.push(Arc::downgrade(wait));
         self.is_any.store(true, Ordering::SeqCst);
-        // With the one in `notify`: either the limits that are looked at next are the new ones, or
-        // who published them sees that somebody waits.
+        // This pairs with the fence in `notify`: either the caller's next read sees the new limits, or the
+        // thread that published them sees this waiter.
         fence(Ordering::SeqCst);
     }
 
-    /// The partition has grown by `bytes`.
+    /// Notifies the waiters that the partition has grown by `bytes`.
     pub(crate) fn advanced(&self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.notify(|wait| wait.subtract(bytes));
     }
 
-    /// Something else has changed: everybody looks again.
+    /// Wakes every waiter, because something other than the size has changed.
     pub fn changed(&self) {
         self.notify(|wait| {
             wait.enough.notify_one();
@@ -91,7 +91,7 @@ impl Waiters {
         if !self.is_any.load(Ordering::SeqCst) {
             return;
         }
-        let mut list = self.list.lock().expect("nothing panics in here");
+        let mut list = self.list.lock().expect("the lock is not poisoned");
         list.retain(|waiter| waiter.upgrade().is_some_and(|wait| !is_done(&wait)));
         if list.is_empty() {
             self.is_any.store(false, Ordering::SeqCst);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_wakes_when_its_bytes_have_come() {
+    fn a_waiter_wakes_when_enough_bytes_have_arrived() {
         let waiters = Waiters::default();
         let wait = FetchWait::new(100);
         waiters.register(&wait);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_before_it_registered_counts() {
+    fn bytes_that_arrived_before_registration_count() {
         let waiters = Waiters::default();
         let wait = FetchWait::new(100);
         waiters.register(&wait);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_wakes_everybody() {
+    fn a_change_wakes_every_waiter() {
         let waiters = Waiters::default();
         let wait = FetchWait::new(1_000_000);
         waiters.register(&wait);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_waiters_leave() {
+    fn dropped_waiters_are_removed() {
         let waiters = Waiters::default();
         let live = FetchWait::new(1);
         waiters.register(&live);

@@ -1,4 +1,4 @@
-//! How other threads reach a connection: they leave a completion and wake it, once.
+//! Delivers append results from other threads to a connection. They queue completions and then wake it once.
 
 use std::future::poll_fn;
 use std::sync::Mutex;
@@ -9,18 +9,18 @@ use futures_util::task::AtomicWaker;
 
 use super::AppendResult;
 
-/// A parked batch has its answer.
+/// The result of a queued or parked batch.
 #[derive(Debug)]
 pub struct Completion {
-    /// The slot that waits for it.
+    /// The slot of the request that is waiting for the result.
     pub slot: u64,
-    /// The place within the slot: index of topic and of partition in the response.
+    /// The indexes of the topic and the partition in the response.
     pub place: (u32, u32),
-    /// The answer.
+    /// The result of the append.
     pub result: AppendResult,
 }
 
-/// One connection's letter box for the answers to its producer.
+/// A connection's mailbox for the results of its produce requests.
 #[derive(Debug)]
 pub struct ProduceWaker {
     completions: Mutex<Vec<Completion>>,
@@ -43,50 +43,49 @@ impl Default for ProduceWaker {
 }
 
 impl ProduceWaker {
-    /// Leaves completions; the caller wakes afterwards.
+    /// Queues a completion. The caller must call [`ProduceWaker::wake`] afterwards.
     pub fn leave(&self, completion: Completion) {
-        self.completions.lock().expect("nothing panics in here").push(completion);
+        self.completions.lock().expect("the lock is not poisoned").push(completion);
         self.has_completions.store(true, Ordering::Release);
     }
 
-    /// Record bytes of the connection that wait behind an appender, whether somebody waits for
-    /// their answer or not.
+    /// The connection's record bytes that are queued for an appender, whether or not they expect a response.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// So many more wait behind an appender.
+    /// Adds to the queued bytes.
     pub fn add_queued(&self, bytes: usize) {
         self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// They are written; the caller wakes afterwards.
+    /// Subtracts bytes that have been written. The caller must call [`ProduceWaker::wake`] afterwards.
     pub fn subtract_queued(&self, bytes: usize) {
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Wakes the connection; several wakes before it looks are one.
+    /// Wakes the connection. Multiple wakes before it runs are coalesced.
     pub fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::AcqRel) {
             self.task.wake();
         }
     }
 
-    /// Resolves after a [`ProduceWaker::wake`]; only the connection's own task waits here.
+    /// Resolves after a [`ProduceWaker::wake`]. Only the connection's own task may await this.
     pub async fn woken(&self) {
         poll_fn(|context| {
-            // Before the look: a wake behind it finds the task.
+            // Register before checking the flag, so that a later wake finds the task.
             self.task.register(context.waker());
             if self.is_woken.swap(false, Ordering::AcqRel) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
-    /// What was left since the last look.
+    /// Takes the completions that were queued since the last call.
     pub fn take(&self) -> Vec<Completion> {
         if !self.has_completions.swap(false, Ordering::Acquire) {
             return Vec::new();
         }
-        std::mem::take(&mut *self.completions.lock().expect("nothing panics in here"))
+        std::mem::take(&mut *self.completions.lock().expect("the lock is not poisoned"))
     }
 }

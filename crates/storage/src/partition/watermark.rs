@@ -1,10 +1,10 @@
-//! The high watermark: up to where a partition's records count for readers and producers.
+//! The high watermark, below which a partition's records are committed for readers and producers.
 //!
-//! Moved by the partition's role and by nobody else. This node leads, and is the only replica in sync: the watermark
-//! follows its own log, as far as it is written or as far as it is flushed. Readers see it in the log's view; answers
-//! to producers wait here.
+//! Only the partition's role logic moves it. When this node is the leader and the only replica, it follows
+//! the local log, up to either the written or the flushed end. Readers see it in the log's view, and producer
+//! acknowledgements wait here.
 //!
-//! **Invariant:** it never falls, also when the durability changes.
+//! **Invariant:** the high watermark never decreases, even when the durability setting changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,16 +16,17 @@ use klamm_protocol::time::MonoMs;
 use super::acks::{AppendOwner, ParkedAck, ParkedAcks, Reached, Until};
 use super::{AppendResult, Ticket};
 
-/// The watermark of a partition that is led here, and the answers that wait for it.
+/// The high watermark of a partition that this node leads, and the acknowledgements that are waiting for it.
 pub(super) struct Watermark {
     view: Arc<PartitionView>,
-    /// Records count once they are flushed, not once they are written.
+    /// True if records can be committed only once they are flushed, rather than once they are written.
     follows_flushes: AtomicBool,
     acks: ParkedAcks,
 }
 
 impl Watermark {
-    /// Of an opened log: what a start finds is on the device, and counts if this node leads.
+    /// Creates the high watermark of an opened log. Everything found at startup is durable, so it is
+    /// committed if `is_leader` is true.
     pub(super) fn new(view: Arc<PartitionView>, durability: Durability, is_leader: bool) -> Self {
         if is_leader {
             view.raise_high_watermark_to_end();
@@ -34,17 +35,17 @@ impl Watermark {
         Self { view, follows_flushes, acks: ParkedAcks::default() }
     }
 
-    /// When records count from now on; what was written before may count at once.
+    /// Changes the durability setting. Records that were already written may become committable immediately.
     pub(super) fn set_durability(&self, durability: Durability) {
         self.follows_flushes.store(durability == Durability::Flushed, Ordering::SeqCst);
     }
 
-    /// True if records count once they are flushed.
+    /// Returns true if records can be committed only once they are flushed.
     pub(super) fn follows_flushes(&self) -> bool {
         self.follows_flushes.load(Ordering::SeqCst)
     }
 
-    /// The log may have grown, or more of it may be on the device.
+    /// Advances the high watermark after the log has grown or been flushed.
     pub(super) fn follow_log(&self) {
         if self.follows_flushes() {
             self.view.raise_high_watermark_to_durable();
@@ -53,13 +54,14 @@ impl Watermark {
         }
     }
 
-    /// True if readers see everything that is written.
+    /// Returns true if every written record is visible to readers.
     pub(super) fn is_at_end(&self) -> bool {
         let limits = self.view.limits();
         limits.high_watermark.offset >= limits.end.offset
     }
 
-    /// Keeps back the answers that have to wait, all of them for a flush if `is_flush_due`; the others come back.
+    /// Parks the acknowledgements that must wait, and returns the results of the others. If `is_flush_due` is
+    /// true, all of them wait for a flush.
     pub(super) fn park(
         &self,
         tickets: &[Ticket],
@@ -85,12 +87,12 @@ impl Watermark {
         tickets.iter().zip(results).map(keep).collect()
     }
 
-    /// Answers who waited for what counts by now.
+    /// Completes the acknowledgements whose batches now meet their condition.
     pub(super) fn release(&self) {
         self.acks.release(self.reached());
     }
 
-    /// Answers who has waited too long.
+    /// Fails the acknowledgements whose deadline has passed.
     pub(super) fn time_out(&self, now: MonoMs) {
         self.acks.time_out(now);
     }
@@ -100,7 +102,7 @@ impl Watermark {
         Reached { watermark: limits.high_watermark.offset, durable: limits.durable.offset }
     }
 
-    /// Answers everybody who waits with a failure.
+    /// Completes every pending acknowledgement with the given failure.
     pub(super) fn fail(&self, result: &AppendResult) {
         self.acks.fail(result);
     }

@@ -1,7 +1,9 @@
-//! The buffers of cold reads: answers are read into them past the page cache, and they are used again and again.
+//! A pool of reusable buffers for cold reads, which bypass the page cache.
 //!
-//! Deliberately absent: waiting for one. Who finds none is served through the page cache. **Invariant:** no
-//! more than [`BUFFERS_MAX`] exist, however many read and however slowly they take their answers.
+//! A reader deliberately never waits for a buffer. If none is free, it reads through the page cache.
+//!
+//! **Invariant:** at most [`BUFFERS_MAX`] buffers exist, regardless of how many clients read and how slowly
+//! they consume their responses.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,16 +11,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use klamm_log::ReadBuffer;
 
-/// What one answer has of a partition at most: what consumers ask for unless told otherwise.
+/// The most data that one response holds for a partition. This is the consumers' default fetch size.
 const REGION_BYTES_MAX: u32 = 1 << 20;
-/// 33 MiB in all if batches are large; usually half of it.
+/// The buffers take 33 MiB in total if batches are large, and usually half of that.
 const BUFFERS_MAX: usize = 16;
-/// Kept for the next ones: new memory costs more than the read into it.
+/// The number of idle buffers that are kept for reuse, because allocating memory costs more than reading into
+/// it.
 const IDLE_BUFFERS_MAX: usize = 4;
-/// A request with more cold partitions has the others through the page cache.
+/// The number of buffers that one request may use. Further cold partitions are read through the page cache.
 pub const BUFFERS_PER_REQUEST_MAX: usize = 4;
 
-/// All buffers of a broker.
+/// A broker's pool of read buffers.
 #[derive(Default)]
 pub struct ReadBuffers(Mutex<Pooled>);
 
@@ -28,20 +31,20 @@ struct Pooled {
     in_use_count: usize,
 }
 
-/// A buffer that goes back when it is dropped.
+/// A buffer that returns to the pool when it is dropped.
 pub(crate) struct PooledBuffer {
     buffer: Option<ReadBuffer>,
     buffers: Arc<ReadBuffers>,
 }
 
-/// A part of a buffer.
+/// A range of a pooled buffer.
 struct Part {
     lent: PooledBuffer,
     range: Range<usize>,
 }
 
 impl ReadBuffers {
-    /// A buffer, unless all are in use.
+    /// Takes a buffer, or returns `None` if all are in use.
     pub(crate) fn take(self: &Arc<Self>) -> Option<PooledBuffer> {
         let idle = {
             let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -57,12 +60,13 @@ impl ReadBuffers {
 }
 
 impl PooledBuffer {
-    /// What is read into.
+    /// The buffer to read into.
     pub fn buffer(&mut self) -> &mut ReadBuffer {
-        self.buffer.as_mut().expect("there until it is dropped")
+        self.buffer.as_mut().expect("the buffer is present until drop")
     }
 
-    /// A part of what was read; the buffer goes back once nobody has it.
+    /// Converts a range of the buffer to `Bytes`. The buffer returns to the pool when the last reference is
+    /// dropped.
     pub(crate) fn into_bytes(self, range: Range<usize>) -> Bytes {
         Bytes::from_owner(Part { lent: self, range })
     }
@@ -89,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_than_the_limit_are_lent_and_what_comes_back_is_lent_again() {
+    fn the_pool_is_bounded_and_reuses_returned_buffers() {
         let buffers = Arc::new(ReadBuffers::default());
         let mut lent: Vec<PooledBuffer> = std::iter::from_fn(|| buffers.take()).collect();
         assert_eq!(lent.len(), BUFFERS_MAX);
-        let bytes = lent.pop().expect("one").into_bytes(0..3);
+        let bytes = lent.pop().expect("a buffer").into_bytes(0..3);
         let half = bytes.slice(1..2);
         drop(bytes);
-        assert!(buffers.take().is_none(), "a part of it is still there");
+        assert!(buffers.take().is_none(), "a slice still references the buffer");
         drop(half);
         assert!(buffers.take().is_some());
         lent.clear();

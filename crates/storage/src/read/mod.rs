@@ -1,4 +1,4 @@
-//! What a fetch may read, and where it lies.
+//! The read path: determines what a fetch may read and where that data is.
 
 pub mod buffers;
 pub mod plan;
