@@ -1,14 +1,17 @@
-//! Follows the metadata log without a vote: whom to ask for what, and what an answer does to the own log.
+//! Follows the metadata log without voting. The observer decides what to fetch from which node, and how each
+//! response changes the local log.
 //!
-//! One question is under way at a time: [`Observer::next`] names it, and its host brings the answer, or that there is
-//! none, to [`Observer::answered`]; what comes back is done to the log before the next question. Rules by number are
-//! those of the tests that name them.
+//! One request is in flight at a time. [`Observer::next`] returns it, and the caller passes the response, or
+//! the lack of one, to [`Observer::handle_response`]. The caller must apply the resulting change to the log
+//! before the next request.
 //!
-//! Deliberately absent: connections, files, and the meaning of records.
+//! This module does not deal with connections, files or the meaning of records.
 //!
 //! **Invariants:**
-//! - What is committed here is never cut, whatever a peer says, and [`Observer::committed`] never falls.
-//! - A peer that sends what no controller would is an [`Unfit`]: nothing of its answer counts.
+//! - Committed records are never truncated, whatever a peer sends, and [`Observer::committed`] never
+//!   decreases.
+//! - A response that no controller of this cluster would send is an [`InvalidResponse`], and all of it is
+//!   ignored.
 
 mod answers;
 mod records;
@@ -29,32 +32,33 @@ use klamm_protocol::time::MonoMs;
 
 use crate::log_facts::LogFacts;
 
-/// The metadata log's topic, of which partition 0 is all there is.
+/// The topic of the metadata log. It has only partition 0.
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
-/// So long a leader holds a fetch back that has nothing to tell.
+/// How long the leader may delay a fetch when it has nothing to send.
 const FETCH_WAIT_MS: i32 = 500;
-/// Behind an answer that helps nobody, as Kafka's `reconnect.backoff.max.ms`.
+/// The backoff after an unusable response. The value matches Kafka's `reconnect.backoff.max.ms`.
 const UNFIT_BACKOFF_MS: u64 = 1_000;
 
-/// Where a controller listens.
+/// The address of a controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Address {
-    /// A name or an address.
+    /// A host name or IP address.
     pub host: String,
     /// The port.
     pub port: u16,
 }
 
-/// Who observes, and whom he asks.
+/// An observer's identity, and the controllers that it contacts.
 #[derive(Clone, Debug)]
 pub struct ObserverSettings {
-    /// The cluster's id, as `meta.properties` has it.
+    /// The cluster id from `meta.properties`.
     pub cluster_id: String,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The directory with its metadata log.
+    /// The id of this node's metadata log directory.
     pub directory: DirectoryId,
-    /// `controller.quorum.bootstrap.servers`, or the addresses in `controller.quorum.voters`, without this node's own.
+    /// `controller.quorum.bootstrap.servers`, or the addresses in `controller.quorum.voters`, excluding this
+    /// node's own.
     pub bootstrap_servers: Vec<Address>,
     /// `controller.quorum.fetch.timeout.ms`.
     pub fetch_timeout_ms: u64,
@@ -66,158 +70,167 @@ pub struct ObserverSettings {
     pub fetch_snapshot_bytes_max: i32,
 }
 
-/// What to do next.
+/// What the caller must do next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Ask, and bring the answer to [`Observer::answered`].
+    /// Send the request, and pass the response to [`Observer::handle_response`].
     Ask(Address, Question),
-    /// Nothing before this time.
+    /// Wait until this time.
     Wait(MonoMs),
 }
 
-/// What a controller is asked.
+/// A request from a follower or observer to a controller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Question {
-    /// For records.
+    /// Fetches records.
     Fetch(FetchRequest),
-    /// For a part of a snapshot.
+    /// Fetches a chunk of a snapshot.
     FetchSnapshot(FetchSnapshotRequest),
 }
 
-/// What it answers.
+/// The response to a [`FollowerRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
-    /// To [`Question::Fetch`].
+    /// The response to [`FollowerRequest::Fetch`].
     Fetch(FetchResponse),
-    /// To [`Question::FetchSnapshot`].
+    /// The response to [`FollowerRequest::FetchSnapshot`].
     FetchSnapshot(FetchSnapshotResponse),
 }
 
-/// What an answer does to the own log.
+/// The change to the local log that a response requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing.
+    /// No change.
     None,
-    /// These batches follow its end.
+    /// Append these batches.
     Append(Bytes),
-    /// It ends here.
+    /// Truncate the log to this offset.
     Truncate(Offset),
-    /// A part of a snapshot. With the last one the log begins anew at the snapshot's end, unless the bytes are none.
+    /// Store a chunk of a snapshot. After the last chunk, reset the log to the snapshot's end offset, unless
+    /// the bytes turn out not to be a valid snapshot.
     Snapshot {
-        /// Which.
+        /// The snapshot that the chunk belongs to.
         id: CheckpointId,
-        /// Where in its file they belong; 0 begins it, whatever there was of it.
+        /// The chunk's position in the snapshot file. Position 0 starts a new file and discards any partial
+        /// download.
         position: u64,
-        /// The bytes.
+        /// The contents of the chunk.
         bytes: Bytes,
-        /// Nothing follows.
+        /// Whether this is the last chunk.
         is_last: bool,
     },
 }
 
-/// What no controller of this cluster would send.
+/// A response that no controller of this cluster would send. The messages refer to the peer as "it".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// It belongs to another cluster.
+    /// The peer belongs to another cluster.
     #[error(
-        "it belongs to another cluster than this node, whose cluster.id is {0}; name the controllers of that one, or a \
-         directory that was formatted for theirs"
+        "it belongs to another cluster (this node's cluster.id is {0}); configure the controllers of \
+         this node's cluster, or use a directory that was formatted for the other cluster"
     )]
     OtherCluster(String),
-    /// Another node answers at a voter's address.
+    /// A different node responded at a voter's address.
     #[error(
-        "it is not the voter that controller.quorum.voters names there; the setting has to be the same on all controllers"
+        "it is not the voter that controller.quorum.voters lists at that address; set \
+         controller.quorum.voters to the same value on all controllers"
     )]
     OtherVoter,
-    /// It refuses the question itself.
-    #[error("it answers {}", .0.name())]
+    /// The peer rejected the request.
+    #[error("it responded with {}", .0.name())]
     Refuses(ErrorCode),
-    /// The answer is to another question.
-    #[error("its answer is not about what it was asked for")]
+    /// The response does not match the request.
+    #[error("its response does not match the request")]
     OffTopic,
-    /// Two nodes say that they lead.
-    #[error("it names node {named} as leader of epoch {epoch}, which node {known} leads")]
+    /// Two nodes claim to lead the same epoch.
+    #[error("it reports node {named} as the leader of epoch {epoch}, but node {known} leads that epoch")]
     SecondLeader {
         /// The epoch.
         epoch: LeaderEpoch,
-        /// Its leader.
+        /// The leader that this node knows.
         known: NodeId,
-        /// The other one.
+        /// The leader that the peer reported.
         named: NodeId,
     },
-    /// It names this node, which leads nothing.
-    #[error("it says that this node, {0}, leads: a controller has this node.id; choose another")]
+    /// The peer reports this node as the leader, although it is not.
+    #[error(
+        "it reports this node ({0}) as the leader, so a controller already uses this node.id; choose \
+         another node.id"
+    )]
     NamesThisNode(NodeId),
-    /// Records that are committed would go.
-    #[error("it wants the log cut to {to}, and everything below {committed} is committed")]
+    /// The response would remove committed records.
+    #[error(
+        "it requires truncating the log to offset {to}, but all records below offset {committed} are \
+         committed"
+    )]
     CutsCommitted {
-        /// To where.
+        /// The offset that the log would be truncated to.
         to: Offset,
-        /// What is committed.
+        /// The offset below which all records are committed.
         committed: Offset,
     },
-    /// Its records do not continue the log.
-    #[error("its records cannot follow offset {end}: {reason}")]
+    /// The records do not continue the local log.
+    #[error("its records cannot be appended at offset {end}: {reason}")]
     Records {
-        /// The log's end.
+        /// The local log end offset.
         end: Offset,
-        /// What is wrong.
+        /// Why the records were rejected.
         reason: String,
     },
 }
 
-/// Where a snapshot's download stands.
+/// The progress of a snapshot download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Download {
     id: CheckpointId,
     position: i64,
 }
 
-/// Who leads, as another node says.
+/// The epoch and leader, as reported by another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// The latest epoch that it knows.
+    /// The latest epoch that the node knows.
     pub epoch: LeaderEpoch,
-    /// Who leads it; -1 for nobody.
+    /// The leader of that epoch, or -1 if there is none.
     pub leader: NodeId,
-    /// Where that controller listens.
+    /// The leader's address.
     pub address: Option<Address>,
 }
 
-/// Who leads an epoch, as far as is known.
+/// The known leader of an epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Leader {
     node: NodeId,
-    /// Unknown if who named it did not say.
+    /// `None` if the node that reported the leader gave no address.
     address: Option<Address>,
-    /// It has answered a fetch.
+    /// Whether the leader has responded to a fetch and has not been lost since.
     has_answered: bool,
 }
 
-/// Follows the quorum's leader.
+/// The state machine that follows the quorum's leader.
 #[derive(Clone, Debug)]
 pub struct Observer {
     settings: ObserverSettings,
     epoch: LeaderEpoch,
     leader: Option<Leader>,
-    /// The highest watermark that a leader told.
+    /// The highest high watermark that any leader has reported.
     watermark: Offset,
-    /// Some leader told one since this began.
+    /// Whether any leader has reported a high watermark since this observer started.
     knows_watermark: bool,
     committed: Offset,
     download: Option<Download>,
-    /// When the leader last told something.
+    /// When the leader last responded.
     heard_at: MonoMs,
     retry_at: MonoMs,
-    /// Which bootstrap server is next.
+    /// Selects the next bootstrap server.
     turn: usize,
-    /// The epoch of the question under way.
+    /// The epoch in which the in-flight request was sent.
     asked_epoch: LeaderEpoch,
 }
 
 impl Observer {
-    /// An observer whose log has seen `epoch`, and knows that everything below `committed` is. `turn` is any number: where
-    /// it begins among the bootstrap servers.
+    /// Creates an observer that has seen `epoch` and knows that all records below `committed` are committed.
+    /// `first_server` can be any number, and selects the bootstrap server to try first.
     #[must_use]
     pub fn new(settings: ObserverSettings, epoch: LeaderEpoch, committed: Offset, turn: usize) -> Self {
         Self {
@@ -235,69 +248,69 @@ impl Observer {
         }
     }
 
-    /// Everything below it is committed, and in the log.
+    /// The offset below which all records are committed and present in the local log.
     #[must_use]
     pub fn committed(&self) -> Offset {
         self.committed
     }
 
-    /// The latest epoch, and who leads it.
+    /// The latest epoch and its leader.
     #[must_use]
     pub fn leader(&self) -> (LeaderEpoch, Option<NodeId>) {
         (self.epoch, self.leader.as_ref().map(|leader| leader.node))
     }
 
-    /// Where that leader listens, if somebody said so.
+    /// The leader's address, if any node has reported it.
     #[must_use]
     pub fn leader_address(&self) -> Option<&Address> {
         self.leader.as_ref()?.address.as_ref()
     }
 
-    /// How far the own log is behind what the quorum has committed.
+    /// The number of records that the quorum has committed and the local log does not have yet.
     #[must_use]
     pub fn lag(&self) -> i64 {
         self.watermark.0 - self.committed.0
     }
 
-    /// True if everything is here that a leader has called committed, and one did.
+    /// Whether a leader has reported a high watermark and the local log has reached it.
     #[must_use]
     pub fn is_caught_up(&self) -> bool {
         self.knows_watermark && self.lag() == 0
     }
 
-    /// When the leader last told something, or was heard of.
+    /// When the leader last responded, or was first reported by another node.
     pub(crate) fn heard_at(&self) -> MonoMs {
         self.heard_at
     }
 
-    /// True if the leader of this epoch has answered, and was not found or heard to go.
+    /// Whether the leader of this epoch has responded, and has not resigned or become unreachable since.
     #[must_use]
     pub fn has_leaders_answer(&self) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.has_answered)
     }
 
-    /// The leader goes, or does not answer.
+    /// Records that the leader has resigned or does not respond.
     pub(crate) fn leader_goes(&mut self) {
         if let Some(leader) = &mut self.leader {
             leader.has_answered = false;
         }
     }
 
-    /// A new epoch of this node's own, in which nobody leads yet.
+    /// Starts a new epoch on this node's initiative. The epoch has no leader yet.
     pub(crate) fn begin_epoch(&mut self) {
         self.epoch = LeaderEpoch(self.epoch.0.saturating_add(1));
         self.leader = None;
         self.download = None;
     }
 
-    /// This node leads, and knows that everything below `watermark` is committed.
+    /// Records that all records below `watermark` are committed. Used while this node is the leader.
     pub(crate) fn commit(&mut self, watermark: Offset) {
         self.watermark = self.watermark.max(watermark);
         self.knows_watermark = true;
         self.committed = self.committed.max(watermark);
     }
 
-    /// What to do next with the log as it is.
+    /// Returns what to do next, given the current state of the log.
     pub fn next(&mut self, now: MonoMs, log: &LogFacts) -> Step {
         if now < self.retry_at {
             return Step::Wait(self.retry_at);
@@ -311,10 +324,12 @@ impl Observer {
         Step::Ask(whom, question)
     }
 
-    /// Takes in what came of the question under way: its answer, or `None` for a connection that failed or took too long.
+    /// Handles the result of the in-flight request: its response, or `None` if the connection failed or timed
+    /// out.
     ///
     /// # Errors
-    /// [`Unfit`] for what no controller would send: who sent it is asked no more for a while.
+    /// Returns [`InvalidResponse`] for a response that no controller would send. The observer then backs off
+    /// before its next request.
     pub fn answered(&mut self, now: MonoMs, log: &LogFacts, answer: Option<Answer>) -> Result<Change, Unfit> {
         let change = match answer {
             None => {
@@ -327,7 +342,8 @@ impl Observer {
             }
             Some(_) => Err(Unfit::OffTopic),
         };
-        // Also who has no vote by its own log: it may have been given one, and be asked whether it misses the leader.
+        // Do this even on a node that is not a voter according to its own log. It may have been added as one,
+        // and may then receive a pre-vote request.
         if now.since_ms(self.heard_at) > self.settings.fetch_timeout_ms {
             self.leader_goes();
         }
@@ -337,19 +353,20 @@ impl Observer {
         change
     }
 
-    /// To be told after each change of the log, which ends at `end`.
+    /// Must be called after each change to the log, with the new log end offset.
     pub fn log_changed(&mut self, end: Offset) {
         self.committed = self.committed.max(self.watermark.min(end));
     }
 
-    /// To be told when what an answer asked for could not be done: somebody else may have better bytes.
+    /// Reports that a [`LogChange`] could not be applied. Another node may be able to send valid data.
     pub fn log_refused(&mut self, now: MonoMs) {
         self.download = None;
         self.ask_elsewhere(now, UNFIT_BACKOFF_MS);
     }
 
-    /// The leader, while it answers; else it and the bootstrap servers in turn, until one names a leader (Q5). `None` if
-    /// there is nobody else.
+    /// Chooses where to send the next request. That is the leader for as long as it responds. Otherwise the
+    /// bootstrap servers and the leader are tried in turn, until one reports a leader. Returns `None` if
+    /// there is no other node.
     fn whom_to_ask(&self, now: MonoMs) -> Option<Address> {
         let leader = self.leader.as_ref().and_then(|leader| leader.address.as_ref());
         let is_silent = now.since_ms(self.heard_at) > self.settings.fetch_timeout_ms;
@@ -361,7 +378,7 @@ impl Observer {
         servers.get(place).or(leader).cloned()
     }
 
-    /// Nothing came of it: whoever is asked next, it is not the same bootstrap server.
+    /// Backs off after a failed request, and moves on to the next bootstrap server.
     fn ask_elsewhere(&mut self, now: MonoMs, backoff_ms: u64) {
         self.turn = self.turn.wrapping_add(1);
         self.retry_at = now.plus_ms(backoff_ms);

@@ -1,4 +1,5 @@
-//! Controllers as an observer meets them: logs, leaders and answers by Kafka's rules, elections by decree.
+//! A model of the controllers that an observer talks to. Logs and responses follow Kafka's rules, and the
+//! test decides the elections.
 
 use bytes::Bytes;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
@@ -17,32 +18,33 @@ use klamm_protocol::records::{BatchBuilder, Scanned, scan_batches};
 use klamm_quorum::log_facts::LogFacts;
 use klamm_quorum::observer::{Address, Answer, Change, Question};
 
-/// A record of the log: its epoch, and a number that no other has.
+/// A log record, consisting of its epoch and a unique value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
     pub epoch: i32,
     pub value: u64,
 }
 
-/// One batch for each record, so that any offset is a border between batches.
+/// Encodes a record as its own batch, so that every offset is a batch boundary.
 pub fn encode(at: i64, record: Record) -> Bytes {
     let mut batch = BatchBuilder::new().base_offset(Offset(at)).leader_epoch(LeaderEpoch(record.epoch));
     batch.push(0, None, Some(&record.value.to_be_bytes()), &[]);
     batch.build()
 }
 
-/// The records of a region, with the offset of the first.
+/// Decodes the records of a region.
 pub fn decode(region: &Bytes) -> Vec<Record> {
     let record = |scanned| {
         let Ok(Scanned::Batch(batch)) = scanned else { panic!("{scanned:?}") };
-        // Behind the batch's header: length, attributes, two deltas, no key, the value's length, the value, no headers.
+        // The batch header is followed by the length, attributes, two deltas, a null key, the value length,
+        // the value and a header count of zero.
         let value = &batch.bytes[batch.bytes.len() - 9..batch.bytes.len() - 1];
         Record { epoch: batch.header.leader_epoch.0, value: u64::from_be_bytes(value.try_into().unwrap()) }
     };
     scan_batches(region).map(record).collect()
 }
 
-/// A log, all of it in `records`, though what lies below the snapshot's end is served no more.
+/// A log. `records` holds all of it, but records below the snapshot's end offset are not served.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     pub records: Vec<Record>,
@@ -80,7 +82,8 @@ impl Log {
         }
     }
 
-    /// Does what an answer asks for; `download` is the beginning of a snapshot's file.
+    /// Applies a change from the observer. `download` holds the part of a snapshot file that has been
+    /// received.
     pub fn change(&mut self, change: Change, download: &mut Vec<u8>) {
         match change {
             Change::None => {}
@@ -102,7 +105,8 @@ impl Log {
         }
     }
 
-    /// Its records from an offset on, cut anywhere, as a file's region is, but not within the first.
+    /// The records from offset `from` on. Like a file region, the result can end anywhere except inside the
+    /// first batch.
     pub fn region(&self, from: i64, bytes_max: i32) -> Bytes {
         let mut bytes = Vec::new();
         for (at, record) in self.records.iter().enumerate().skip(from as usize) {
@@ -112,23 +116,23 @@ impl Log {
         Bytes::from(bytes)
     }
 
-    /// Where the largest epoch up to `epoch` ends, and which that is.
+    /// Returns the largest epoch that is at most `epoch`, and its end offset.
     fn end_of(&self, epoch: i32) -> (i32, i64) {
         let end = self.records.partition_point(|record| record.epoch <= epoch);
         (end.checked_sub(1).map_or(0, |last| self.records[last].epoch), end as i64)
     }
 }
 
-/// A quorum of controllers, of which one may lead.
+/// A quorum of controllers with at most one leader.
 pub struct Quorum {
     pub logs: Vec<Log>,
-    /// The epoch that each has heard of, and whom it takes for its leader.
+    /// For each controller, the latest epoch and leader that it knows.
     pub known: Vec<(i32, Option<usize>)>,
     pub leader: Option<usize>,
     pub epoch: i32,
-    /// As the leader knows it; -1 at first.
+    /// The high watermark that the leader knows, which is -1 at first.
     pub watermark: i64,
-    /// What is committed, whoever knows.
+    /// The committed records, whether or not any controller knows that they are committed.
     pub committed: Vec<Record>,
     next_value: u64,
 }
@@ -150,12 +154,12 @@ impl Quorum {
         Address { host: format!("controller-{index}"), port: 9093 }
     }
 
-    /// Who of them is at this address; node ids are 100 and up.
+    /// The index of the controller at this address. Its node id is the index plus 100.
     pub fn at(&self, address: &Address) -> usize {
         (0..self.logs.len()).find(|index| Self::address(*index) == *address).expect("a controller's address")
     }
 
-    /// `index` leads a new epoch if a majority would vote for it.
+    /// Makes `index` the leader of a new epoch, if a majority would vote for it.
     pub fn elect(&mut self, index: usize) {
         let rank = |log: &Log| (log.last_epoch(), log.end());
         let votes = self.logs.iter().filter(|log| rank(log) <= rank(&self.logs[index])).count();
@@ -168,14 +172,14 @@ impl Quorum {
         }
     }
 
-    /// A record more in the leader's log.
+    /// Appends a record to the leader's log.
     pub fn append(&mut self) {
         let Some(leader) = self.leader else { return };
         self.next_value += 1;
         self.logs[leader].records.push(Record { epoch: self.epoch, value: self.next_value });
     }
 
-    /// `index` hears of the leader, and takes over up to `count` records.
+    /// Makes `index` learn of the leader and replicate up to `count` records.
     pub fn replicate(&mut self, index: usize, count: usize) {
         let Some(leader) = self.leader.filter(|leader| *leader != index) else { return };
         self.known[index] = (self.epoch, Some(leader));
@@ -187,7 +191,7 @@ impl Quorum {
         self.commit();
     }
 
-    /// The leader counts itself, which is all there is to do for the only one.
+    /// Advances the high watermark. The leader counts its own log, which is enough if it is the only voter.
     pub fn commit(&mut self) {
         let Some(leader) = self.leader else { return };
         let leaders = &self.logs[leader].records;
@@ -205,7 +209,7 @@ impl Quorum {
         }
     }
 
-    /// `index` writes a snapshot of what is committed, and lets its log go up to there.
+    /// Makes `index` write a snapshot of the committed records and delete its log up to there.
     pub fn snapshot(&mut self, index: usize) {
         let common = self.logs[index].records.iter().zip(&self.committed);
         let end = common.take_while(|(own, committed)| own == committed).count();
@@ -215,7 +219,7 @@ impl Quorum {
         }
     }
 
-    /// What `index` answers.
+    /// Returns the response of controller `index`.
     pub fn answer(&self, index: usize, question: &Question) -> Answer {
         match question {
             Question::Fetch(request) => Answer::Fetch(self.answer_fetch(index, request)),
@@ -225,7 +229,7 @@ impl Quorum {
         }
     }
 
-    /// Why `index` does not answer a question in `epoch` as a leader (Q12).
+    /// The error with which `index` rejects a request to the leader of `epoch`, or `ErrorCode::None`.
     fn refusal(&self, index: usize, epoch: i32) -> ErrorCode {
         let (known, leader) = self.known[index];
         if epoch < known {
@@ -257,7 +261,8 @@ impl Quorum {
         if error == ErrorCode::None {
             partition.high_watermark = if self.leader == Some(index) { self.watermark } else { -1 };
             let log = &self.logs[index];
-            let (from, last_epoch) = (asked.fetch_offset, asked.last_fetched_epoch);
+            let from = asked.fetch_offset;
+            let last_epoch = asked.last_fetched_epoch;
             let before = match from {
                 0 => 0,
                 from if from <= log.end() => log.records[from as usize - 1].epoch,
@@ -267,7 +272,8 @@ impl Quorum {
             if let Some(snapshot) = log.snapshot.filter(|snapshot| {
                 is_before_log || last_epoch < snapshot.epoch.0 && from <= snapshot.end_offset.0
             }) {
-                let (end_offset, epoch) = (snapshot.end_offset.0, snapshot.epoch.0);
+                let end_offset = snapshot.end_offset.0;
+                let epoch = snapshot.epoch.0;
                 partition.snapshot_id = SnapshotId { end_offset, epoch };
             } else if from > 0 && before != last_epoch {
                 let (epoch, end_offset) = log.end_of(last_epoch);
@@ -320,7 +326,7 @@ impl Quorum {
     }
 }
 
-/// A snapshot is its records, one behind the other.
+/// Builds a snapshot file, which in this model is just the records in order.
 pub fn snapshot_file(records: &[Record]) -> Bytes {
     records.iter().enumerate().flat_map(|(at, record)| encode(at as i64, *record)).collect()
 }

@@ -1,4 +1,4 @@
-//! What a quorum's leader does, rule by rule.
+//! Tests of the quorum leader's behaviour.
 
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
@@ -18,7 +18,7 @@ use crate::member_simulation::settings;
 
 const EPOCH: LeaderEpoch = LeaderEpoch(6);
 
-/// Controller 0 of three, with a log whose disk takes no time.
+/// Controller 0 of three, with a log whose writes are durable immediately.
 struct Node {
     member: Member,
     log: LogFacts,
@@ -26,13 +26,14 @@ struct Node {
 }
 
 impl Node {
-    /// One that has missed a leader for long enough, with what it does about it.
+    /// Creates a node whose election timeout has expired, and returns the actions that it takes.
     fn waking(is_dynamic: bool) -> (Self, Vec<Action>) {
         let mut log = log();
         log.voters.all = (0..3).map(voter).collect();
         if !is_dynamic {
             log.voters.all.iter_mut().for_each(|voter| voter.directory = DirectoryId::UNASSIGNED);
-            (log.voters.end, log.voters.is_dynamic) = (None, false);
+            log.voters.end = None;
+            log.voters.is_dynamic = false;
         }
         let election = Election { epoch: LeaderEpoch(5), leader: None, voted: None };
         let now = MonoMs(0);
@@ -79,7 +80,7 @@ impl Node {
         self.handle(Event::Woken)
     }
 
-    /// A node fetches that has all records, and the watermark as it is.
+    /// Handles a fetch from a node that has all records and knows the current high watermark.
     fn fetch(&mut self, node: i32) -> Vec<Action> {
         let partition = FetchPartition {
             current_leader_epoch: EPOCH.0,
@@ -103,7 +104,7 @@ impl Node {
     }
 }
 
-/// What came of a change of the voters, if it is answered.
+/// The result of a voter change, if the actions include its response.
 fn outcome(actions: Vec<Action>) -> Option<ErrorCode> {
     actions.into_iter().find_map(|action| match action {
         Action::AnswerChange(_, result) => Some(result.map_or_else(|error| error.code, |()| ErrorCode::None)),
@@ -124,7 +125,7 @@ fn add(node: i32) -> VoterChange {
 }
 
 #[test]
-fn q2_q3_an_epoch_is_spent_only_once_a_majority_would_vote() {
+fn new_epoch_starts_only_after_a_majority_grants_the_pre_vote() {
     let (mut node, asked) = Node::waking(true);
     assert!(
         asked.iter().all(|action| matches!(action, Action::Ask(_, _, Request::Vote(vote)) if vote.is_pre))
@@ -134,7 +135,7 @@ fn q2_q3_an_epoch_is_spent_only_once_a_majority_would_vote() {
 }
 
 #[test]
-fn q4_a_leader_that_nobody_asked_resigns_whoever_asks_then() {
+fn leader_without_fetches_resigns_before_handling_a_late_fetch() {
     let mut node = Node::elected(true);
     node.fetch(2);
     node.now = node.now.plus_ms(60_000);
@@ -145,7 +146,7 @@ fn q4_a_leader_that_nobody_asked_resigns_whoever_asks_then() {
 }
 
 #[test]
-fn q14_who_does_not_fetch_is_told_of_the_epoch_again() {
+fn begin_epoch_is_resent_to_a_voter_that_does_not_fetch() {
     let mut node = Node::elected(true);
     node.after(900);
     node.fetch(1);
@@ -155,30 +156,34 @@ fn q14_who_does_not_fetch_is_told_of_the_epoch_again() {
 }
 
 #[test]
-fn q16_a_fetch_waits_only_while_there_is_nothing_to_tell() {
+fn fetch_is_delayed_only_while_there_is_nothing_to_send() {
     let mut node = Node::elected(true);
-    assert!(matches!(node.fetch(1)[..], [Action::AnswerRecords(..)]), "the watermark is news");
+    assert!(matches!(node.fetch(1)[..], [Action::AnswerRecords(..)]), "the high watermark has advanced");
     assert_eq!(node.fetch(1), []);
     assert!(matches!(node.after(500)[..], [Action::AnswerRecords(..)]));
 }
 
 #[test]
-fn q27_q28_a_voter_is_added_once_it_has_caught_up_and_counts_from_the_append_on() {
+fn voter_is_added_once_caught_up_and_counts_from_the_append() {
     let mut node = Node::elected(true);
     node.fetch(3);
     node.log.voters.end = Some(Offset(0));
-    assert_eq!(node.change(add(3)), Some(ErrorCode::RequestTimedOut), "nothing of this epoch is committed");
+    assert_eq!(node.change(add(3)), Some(ErrorCode::RequestTimedOut), "no record of this epoch is committed");
     node.fetch(1);
     assert_eq!(node.change(add(1)), Some(ErrorCode::DuplicateVoter));
-    assert_eq!(node.change(add(4)), Some(ErrorCode::RequestTimedOut), "it has never asked");
+    assert_eq!(node.change(add(4)), Some(ErrorCode::RequestTimedOut), "node 4 has never fetched");
     assert_eq!(node.change(add(3)), None);
-    assert_eq!(node.change(VoterChange::Remove(key(2))), Some(ErrorCode::RequestTimedOut), "one at a time");
-    assert_eq!(outcome(node.fetch(1)), None, "two of four");
+    assert_eq!(
+        node.change(VoterChange::Remove(key(2))),
+        Some(ErrorCode::RequestTimedOut),
+        "only one change at a time"
+    );
+    assert_eq!(outcome(node.fetch(1)), None, "two of four are not a majority");
     assert_eq!(outcome(node.fetch(3)), Some(ErrorCode::None));
 }
 
 #[test]
-fn q29_a_leader_that_is_removed_does_not_count_and_goes_at_the_commit() {
+fn removed_leader_does_not_count_and_resigns_on_commit() {
     let mut node = Node::elected(true);
     node.fetch(1);
     let other_disk = ReplicaKey { node: NodeId(1), ..key(7) };
@@ -189,7 +194,7 @@ fn q29_a_leader_that_is_removed_does_not_count_and_goes_at_the_commit() {
 }
 
 #[test]
-fn q30_only_what_has_changed_of_a_voter_is_written() {
+fn voter_update_is_written_only_if_it_changes_something() {
     let mut node = Node::elected(true);
     node.fetch(1);
     let end = node.log.end;
@@ -201,7 +206,7 @@ fn q30_only_what_has_changed_of_a_voter_is_written() {
 }
 
 #[test]
-fn q31_a_static_quorum_becomes_dynamic_once_all_have_told_their_directories() {
+fn static_quorum_becomes_dynamic_once_all_voters_report_their_directories() {
     let upgrade = || VoterChange::Upgrade { validate_only: false };
     let mut node = Node::elected(false);
     node.fetch(1);

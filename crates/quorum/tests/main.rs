@@ -1,6 +1,7 @@
-//! The quorum's protocol beside controllers that are only played.
+//! Tests of the quorum protocol against simulated controllers.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this folder are modules of one executable, so it is linked once and its tests run in
+//! parallel.
 
 mod controllers;
 

@@ -1,4 +1,4 @@
-//! What controllers ask each other, out of Kafka's messages and into them.
+//! The messages that controllers exchange, and their conversion to and from Kafka's wire types.
 
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
 use klamm_protocol::error_code::ErrorCode;
@@ -22,68 +22,68 @@ use super::ReplicaKey;
 use crate::log_facts::Continuation;
 use crate::observer::{Address, METADATA_TOPIC, Told};
 
-/// A question for a vote.
+/// A request for a vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vote {
-    /// For whom.
+    /// The candidate that wants the vote.
     pub candidate: ReplicaKey,
-    /// Who is meant to answer; `None` from who cannot say (version 0).
+    /// The voter that the request is addressed to. `None` if the sender cannot specify one (version 0).
     pub voter: Option<ReplicaKey>,
-    /// In which epoch.
+    /// The candidate's epoch.
     pub epoch: LeaderEpoch,
     /// The epoch of the candidate's last record.
     pub last_epoch: LeaderEpoch,
-    /// Where its log ends.
+    /// The candidate's log end offset.
     pub end: Offset,
-    /// Whether there would be a vote (KIP-996).
+    /// Whether this is a pre-vote (KIP-996).
     pub is_pre: bool,
 }
 
-/// A leader tells of its epoch.
+/// A leader's announcement of its epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BeginEpoch {
-    /// Who is meant; `None` from who cannot say (version 0).
+    /// The voter that the request is addressed to. `None` if the sender cannot specify one (version 0).
     pub voter: Option<ReplicaKey>,
-    /// Who leads.
+    /// The new leader.
     pub leader: NodeId,
-    /// The epoch.
+    /// The leader's epoch.
     pub epoch: LeaderEpoch,
-    /// Where it listens: name, host and port.
+    /// The name, host and port of each of the leader's listeners.
     pub endpoints: Vec<(String, String, u16)>,
 }
 
-/// A leader ends its epoch.
+/// A leader's announcement that it has resigned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndEpoch {
-    /// Who led.
+    /// The leader that resigned.
     pub leader: NodeId,
-    /// The epoch.
+    /// The epoch that it led.
     pub epoch: LeaderEpoch,
-    /// Who is to lead, the best first.
+    /// The preferred successors, best first.
     pub successors: Vec<ReplicaKey>,
 }
 
-/// The answer to each of these.
+/// The response to a [`Vote`], [`BeginEpoch`] or [`EndEpoch`] request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
-    /// What is wrong with the question.
+    /// Why the request was rejected, or `ErrorCode::None`.
     pub error: ErrorCode,
-    /// There is a vote.
+    /// Whether the vote was granted.
     pub is_granted: bool,
-    /// Who leads, as far as the one who answers knows.
+    /// The leader, as far as the responding node knows.
     pub leader: Told,
 }
 
-/// What a leader answers to a fetch.
+/// The outcome of a fetch, from which the leader builds its response.
 #[derive(Clone, Copy)]
 pub(super) struct Fetched {
     pub(super) error: ErrorCode,
     pub(super) watermark: Option<Offset>,
-    /// What there is in place of records.
+    /// The snapshot or diverging epoch to send instead of records.
     pub(super) instead: Option<Continuation>,
 }
 
-/// Whether a request is for another cluster. Who names none is taken for one of this.
+/// Rejects a request that is for another cluster. A request without a cluster id is accepted.
 fn check_cluster(named: Option<&str>, own: &str) -> Result<(), ErrorCode> {
     match named {
         Some(named) if named != own => Err(ErrorCode::InconsistentClusterId),
@@ -95,7 +95,7 @@ fn key(node: i32, directory: Uuid) -> ReplicaKey {
     ReplicaKey { node: NodeId(node), directory: DirectoryId(directory) }
 }
 
-/// The metadata log's partition in a request, which has no other.
+/// Extracts the metadata partition from a request, which must contain no other partition.
 macro_rules! partition {
     ($request:expr, $cluster_id:expr) => {{
         check_cluster($request.cluster_id.as_deref(), $cluster_id)?;
@@ -109,7 +109,7 @@ macro_rules! partition {
     }};
 }
 
-/// A [`Reply`] from a response of one of these APIs, and such a response.
+/// Implements the conversions between [`Reply`] and the response type of one election API.
 macro_rules! replies {
     ($module:ident, $response:ident $(, $granted:ident)?) => {
         impl From<&$response> for Reply {
@@ -119,7 +119,7 @@ macro_rules! replies {
                     (partition.error_code, partition.leader_id, partition.leader_epoch)
                 });
                 let address = response.node_endpoints.iter().find(|endpoint| endpoint.node_id == node);
-                let address = address.map(|at| Address { host: at.host.to_string(), port: at.port });
+                let address = address.map(|endpoint| Address { host: endpoint.host.to_string(), port: endpoint.port });
                 let code = if response.error_code == 0 { code } else { response.error_code };
                 Self {
                     error: ErrorCode::from_code(code).unwrap_or(ErrorCode::UnknownServerError),
@@ -162,10 +162,10 @@ replies!(begin, BeginQuorumEpochResponse);
 replies!(end, EndQuorumEpochResponse);
 
 impl Vote {
-    /// What `request` asks a node of the cluster `cluster_id`.
+    /// Decodes `request` on a node of the cluster `cluster_id`.
     ///
     /// # Errors
-    /// Why it is not for such a node.
+    /// Fails if the request is for another cluster, or is not for the metadata partition alone.
     pub fn read(request: &VoteRequest, cluster_id: &str) -> Result<Self, ErrorCode> {
         let partition = partition!(request, cluster_id);
         Ok(Self {
@@ -178,7 +178,7 @@ impl Vote {
         })
     }
 
-    /// As a request.
+    /// Builds the wire request.
     #[must_use]
     pub fn request(&self, cluster_id: &str) -> VoteRequest {
         let partition = vote::RequestPartitionData {
@@ -203,10 +203,10 @@ impl Vote {
 }
 
 impl BeginEpoch {
-    /// What `request` tells a node of the cluster `cluster_id`.
+    /// Decodes `request` on a node of the cluster `cluster_id`.
     ///
     /// # Errors
-    /// Why it is not for such a node.
+    /// Fails if the request is for another cluster, or is not for the metadata partition alone.
     pub fn read(request: &BeginQuorumEpochRequest, cluster_id: &str) -> Result<Self, ErrorCode> {
         let partition = partition!(request, cluster_id);
         let endpoint = |at: &begin::LeaderEndpoint| (at.name.to_string(), at.host.to_string(), at.port);
@@ -218,7 +218,7 @@ impl BeginEpoch {
         })
     }
 
-    /// As a request.
+    /// Builds the wire request.
     #[must_use]
     pub fn request(&self, cluster_id: &str) -> BeginQuorumEpochRequest {
         let partition = begin::RequestPartitionData {
@@ -245,10 +245,10 @@ impl BeginEpoch {
 }
 
 impl EndEpoch {
-    /// What `request` tells a node of the cluster `cluster_id`.
+    /// Decodes `request` on a node of the cluster `cluster_id`.
     ///
     /// # Errors
-    /// Why it is not for such a node.
+    /// Fails if the request is for another cluster, or is not for the metadata partition alone.
     pub fn read(request: &EndQuorumEpochRequest, cluster_id: &str) -> Result<Self, ErrorCode> {
         let partition = partition!(request, cluster_id);
         let by_id = partition.preferred_successors.iter().map(|node| key(*node, Uuid::ZERO));
@@ -260,7 +260,7 @@ impl EndEpoch {
         })
     }
 
-    /// As a request.
+    /// Builds the wire request.
     #[must_use]
     pub fn request(&self, cluster_id: &str) -> EndQuorumEpochRequest {
         let candidate = |key: &ReplicaKey| end::ReplicaInfo {
@@ -285,7 +285,7 @@ impl EndEpoch {
     }
 }
 
-/// What a fetch asks of the metadata log, which is all that it asks for.
+/// Extracts the metadata partition from a fetch, which must contain no other partition.
 pub(super) fn fetch_partition<'a>(
     request: &'a FetchRequest,
     cluster_id: &str,
@@ -302,7 +302,7 @@ pub(super) fn fetch_partition<'a>(
     }
 }
 
-/// Who fetches; -1 is nobody that must be counted.
+/// The node that sent the fetch, or -1 for a client that is not a replica.
 pub(super) fn fetching_node(request: &FetchRequest) -> NodeId {
     NodeId(request.replica_id.max(request.replica_state.replica_id))
 }
@@ -349,7 +349,7 @@ pub(super) fn fetch_response(fetched: Fetched, leader: &Told) -> FetchResponse {
     }
 }
 
-/// What a request asks of the metadata log's snapshots.
+/// Extracts the metadata partition from a snapshot fetch, which must contain no other partition.
 pub(super) fn snapshot_partition<'a>(
     request: &'a FetchSnapshotRequest,
     cluster_id: &str,

@@ -1,7 +1,8 @@
-//! A leader changes who votes (KIP-853).
+//! Changes to the voter set, which the leader performs (KIP-853).
 //!
-//! **Invariant:** any two sets of voters that may be in force at once differ by one, so their majorities meet: a change
-//! is written only when the one before it, and something of this epoch, is committed (Q28).
+//! **Invariant:** any two voter sets that can be in force at the same time differ by at most one voter, so
+//! their majorities overlap. To ensure that, the leader writes a change only after the previous change and a
+//! record of its own epoch are committed.
 
 use klamm_cluster::controller::ApiError;
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
@@ -27,18 +28,18 @@ impl Member {
         }
     }
 
-    /// True if no truncation can bring earlier voters back.
+    /// Whether the latest voter set is committed, so that no truncation can restore an earlier one.
     pub(super) fn are_voters_committed(&self, at: At<'_>) -> bool {
         at.log.voters.end.is_none_or(|end| end <= self.committed())
     }
 
-    /// The voters to write; `None` if there is nothing to.
+    /// Returns the voter set to write, or `None` if nothing needs to be written.
     fn next_voters(&mut self, at: At<'_>, change: VoterChange) -> Result<Option<Vec<Voter>>, ApiError> {
         if self.leads().is_none() {
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
         if self.watermark().is_none() || !self.are_voters_committed(at) {
-            let message = "An election or another change of the voters is not committed yet";
+            let message = "An election or another voter change has not been committed yet";
             return Err(ApiError::new(ErrorCode::RequestTimedOut, message));
         }
         let is_dynamic = at.log.voters.is_dynamic;
@@ -53,8 +54,8 @@ impl Member {
             }
             _ if !is_dynamic => Err(ApiError::new(
                 ErrorCode::UnsupportedVersion,
-                "The voters are those of controller.quorum.voters; let them change by kafka-features.sh upgrade \
-                 --feature kraft.version=1",
+                "The voter set is fixed by controller.quorum.voters; to allow changes, run \
+                 kafka-features.sh upgrade --feature kraft.version=1",
             )),
             VoterChange::Add { voter, .. } => self.with_voter(at, voter).map(Some),
             VoterChange::Remove(key) => without(&at.log.voters.all, key).map(Some),
@@ -65,22 +66,24 @@ impl Member {
         let Voter { node, directory, .. } = voter;
         self.check_new(&voter)?;
         if let Some(known) = at.log.voters.all.iter().find(|known| known.node == node) {
-            let message = format!("Node {node} votes already, with the directory {}", known.directory);
+            let message = format!("Node {node} is already a voter, with directory id {}", known.directory);
             return Err(ApiError::new(ErrorCode::DuplicateVoter, message));
         }
-        // It counts at once: one that is away may leave the quorum without a majority.
+        // A new voter counts immediately, so adding one that is down could leave the quorum without a
+        // majority.
         let patience_ms = self.settings.observer.fetch_timeout_ms;
         let caught_up_at =
             self.replicas().find(|(key, _)| key.is(&voter)).and_then(|(_, it)| it.caught_up_at);
         if caught_up_at.is_none_or(|then| at.now.since_ms(then) > patience_ms) {
             let message =
-                format!("Node {node} with the directory {directory} has not caught up with the leader");
+                format!("Node {node} with directory id {directory} has not caught up with the leader");
             return Err(ApiError::new(ErrorCode::RequestTimedOut, message));
         }
         Ok(at.log.voters.all.iter().cloned().chain([voter]).collect())
     }
 
-    /// A static quorum has no place for it but its leader's memory (Q30).
+    /// Applies a voter's update. A static quorum cannot store it in the log, so its leader only keeps it in
+    /// memory.
     fn with_update(&mut self, at: At<'_>, voter: Voter) -> Result<Option<Vec<Voter>>, ApiError> {
         self.check_new(&voter)?;
         let key = ReplicaKey { node: voter.node, directory: voter.directory };
@@ -96,7 +99,7 @@ impl Member {
         Ok((voters != at.log.voters.all).then_some(voters))
     }
 
-    /// The voters of a static quorum, each with its directory (Q31).
+    /// The voters of a static quorum, each with the directory id that it reported.
     fn announced(&self, at: At<'_>) -> Result<Vec<Voter>, ApiError> {
         let of = |voter: &Voter| match &self.role {
             _ if self.key().is(voter) => Some(Voter { directory: self.key().directory, ..voter.clone() }),
@@ -104,8 +107,10 @@ impl Member {
             _ => None,
         };
         let missing = |voter: &Voter| {
-            let message =
-                format!("Voter {} has not told this leader its directory; all have to run", voter.node);
+            let message = format!(
+                "Voter {} has not reported its directory id to the leader; all voters must be running",
+                voter.node
+            );
             ApiError::new(ErrorCode::InvalidUpdateVersion, message)
         };
         at.log.voters.all.iter().map(|voter| of(voter).ok_or_else(|| missing(voter))).collect()
@@ -128,9 +133,9 @@ fn without(voters: &[Voter], key: ReplicaKey) -> Result<Vec<Voter>, ApiError> {
     let left: Vec<Voter> = voters.iter().filter(|voter| !key.is(voter)).cloned().collect();
     let why = match left.len() {
         0 => "is the last voter",
-        count if count == voters.len() => "is no voter",
+        count if count == voters.len() => "is not a voter",
         _ => return Ok(left),
     };
-    let message = format!("Node {} with the directory {} {why}", key.node, key.directory);
+    let message = format!("Node {} with directory id {} {why}", key.node, key.directory);
     Err(ApiError::new(ErrorCode::VoterNotFound, message))
 }

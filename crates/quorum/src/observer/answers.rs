@@ -1,4 +1,4 @@
-//! What answers of controllers mean.
+//! Interprets the responses of controllers.
 
 use bytes::Bytes;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
@@ -41,7 +41,7 @@ impl Observer {
         self.take_partition(log, partition)
     }
 
-    /// What the leader says of the log.
+    /// Handles the leader's data for the metadata partition.
     fn take_partition(&mut self, log: &LogFacts, partition: PartitionData) -> Result<Change, Unfit> {
         let diverging = &partition.diverging_epoch;
         if diverging.epoch >= 0 && diverging.end_offset >= 0 {
@@ -49,12 +49,13 @@ impl Observer {
             if to < self.committed {
                 return Err(Unfit::CutsCommitted { to, committed: self.committed });
             }
-            // To cut nothing, and to ask the same again, would never end.
+            // Truncating nothing and repeating the same fetch would loop forever.
             return if to < log.end { Ok(Change::Truncate(to)) } else { Err(Unfit::OffTopic) };
         }
         let snapshot = &partition.snapshot_id;
         if snapshot.epoch >= 0 && snapshot.end_offset >= 0 {
-            let (end_offset, epoch) = (Offset(snapshot.end_offset), LeaderEpoch(snapshot.epoch));
+            let end_offset = Offset(snapshot.end_offset);
+            let epoch = LeaderEpoch(snapshot.epoch);
             if end_offset <= self.committed {
                 return Err(Unfit::CutsCommitted { to: end_offset, committed: self.committed });
             }
@@ -64,7 +65,7 @@ impl Observer {
         let region = inline(partition.records);
         let batches = whole_batches(&region, log, self.asked_epoch)
             .map_err(|reason| Unfit::Records { end: log.end, reason })?;
-        // A new leader does not know it, and says -1.
+        // A new leader does not know the high watermark yet, and sends -1.
         self.watermark = self.watermark.max(Offset(partition.high_watermark));
         self.knows_watermark |= partition.high_watermark >= 0;
         if batches.is_empty() {
@@ -93,7 +94,7 @@ impl Observer {
             .any(|gone| gone.code() == partition.error_code);
         if !self.hear(now, Told { epoch, leader, address }, partition.error_code)? {
             if is_gone {
-                // The leader has a newer one by now: a fetch will name it.
+                // The leader has a newer snapshot, which the next fetch response will identify.
                 self.download = None;
             }
             return Ok(Change::None);
@@ -117,13 +118,13 @@ impl Observer {
         }
         self.download = (!is_last).then_some(Download { id, position: next });
         if is_last {
-            // It stands for what is committed, whatever the watermark was.
+            // A snapshot contains only committed records, whatever high watermark was last reported.
             self.watermark = self.watermark.max(id.end_offset);
         }
         Ok(Change::Snapshot { id, position: position as u64, bytes, is_last })
     }
 
-    /// An error that says nothing about who leads.
+    /// Checks the top-level error code, which carries no information about the leader.
     fn check(&self, code: i16) -> Result<(), Unfit> {
         match ErrorCode::from_code(code) {
             Some(ErrorCode::None) => Ok(()),
@@ -134,7 +135,8 @@ impl Observer {
         }
     }
 
-    /// Learns who leads (Q13). True if the answer is one of the leader, in the epoch that was asked in.
+    /// Updates the leader from a response. Returns `true` if the response is a successful one from the
+    /// leader, in the epoch of the request.
     fn hear(&mut self, now: MonoMs, told: Told, code: i16) -> Result<bool, Unfit> {
         let is_success = match ErrorCode::from_code(code) {
             Some(ErrorCode::None) => true,
@@ -162,15 +164,15 @@ impl Observer {
         Ok(false)
     }
 
-    /// Learns who leads, however it was told. True if that is news: the leader is then asked at once, and has as long to
-    /// answer as a new one.
+    /// Updates the epoch and leader from a hint of any origin. Returns `true` if anything changed. In that
+    /// case the leader is contacted immediately, and its fetch timeout restarts.
     pub(crate) fn learn(&mut self, now: MonoMs, told: Told) -> Result<bool, Unfit> {
         let Told { epoch, leader, address } = told;
         if epoch < self.epoch {
             return Ok(false);
         }
         if epoch == LeaderEpoch(i32::MAX) {
-            // No election could follow it.
+            // No election could follow this epoch.
             return Err(Unfit::OffTopic);
         }
         if leader == self.settings.node {
