@@ -1,4 +1,4 @@
-//! Groups that change between the classic and the consumer protocol while their members go on (KIP-848).
+//! Online migration of groups between the classic and the consumer protocol (KIP-848).
 
 use crate::classic_client::{instance, member, text};
 use crate::consumer_client::{beat, describe, error_of, join, of_instance, owning, say};
@@ -26,7 +26,7 @@ fn world(configs: &[(&str, &str)]) -> (World, TopicId) {
     (world, topic)
 }
 
-/// Partitions of `t`.
+/// Returns an encoded assignment of partitions of `t`.
 fn assignment(partitions: &[i32], user_data: Option<Bytes>) -> Bytes {
     let topic =
         ConsumerProtocolAssignmentTopicPartition { topic: text("t"), partitions: partitions.to_vec() };
@@ -34,7 +34,7 @@ fn assignment(partitions: &[i32], user_data: Option<Bytes>) -> Bytes {
     encode_versioned(&assignment, 1).unwrap()
 }
 
-/// A classic consumer that joins again with what it has of `t`.
+/// Returns the request of a classic consumer that rejoins while owning these partitions of `t`.
 fn owner(id: &str, owned: &[i32]) -> JoinGroupRequest {
     let topic = ConsumerProtocolSubscriptionTopicPartition { topic: text("t"), partitions: owned.to_vec() };
     let subscription = ConsumerProtocolSubscription {
@@ -61,7 +61,7 @@ fn sync_with(world: &mut World, id: &str, generation_id: i32, assignments: &[(&s
     }))
 }
 
-/// The partitions of `t` that the member is assigned.
+/// Sends SyncGroup and returns the partitions of `t` that are assigned to the member.
 fn synced(world: &mut World, id: &str, generation_id: i32) -> Vec<i32> {
     let key = sync_with(world, id, generation_id, &[]);
     let response = world.synced(key);
@@ -70,7 +70,7 @@ fn synced(world: &mut World, id: &str, generation_id: i32) -> Vec<i32> {
     assignment.assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect()
 }
 
-/// A classic group of one consumer, which has all of `t`.
+/// Creates a classic group with one consumer that owns all of `t`.
 fn classic_group(world: &mut World) -> String {
     let id = world.new_id("a");
     let joined = world.join("a", member(&id));
@@ -88,15 +88,16 @@ fn joined(world: &mut World, request: JoinGroupRequest) -> (ErrorCode, i32) {
 }
 
 #[test]
-fn a_classic_group_becomes_a_consumer_group_and_one_again() {
+fn a_classic_group_is_upgraded_and_downgraded_again() {
     let (mut world, t) = world(&[]);
     let a = classic_group(&mut world);
     world.commit(&a, 1, 5);
     world.take_transcript();
-    // The first of the new protocol gets nothing yet: all is held.
+    // The first consumer protocol member gets nothing yet, because all partitions are still owned.
     assert_eq!(say(&mut world, join("new", &["t"])).member_epoch, 2);
     assert_eq!(world.heartbeat(&a, 1), ErrorCode::RebalanceInProgress);
-    // The classic member goes on with what it keeps, and says so when it has given up the rest.
+    // The classic member continues with the partitions that it keeps, and rejoins once it has revoked the
+    // rest.
     assert_eq!(joined(&mut world, owner(&a, &[0, 1, 2, 3])), (ErrorCode::None, 1));
     assert_eq!(synced(&mut world, &a, 1), [0, 1]);
     assert_eq!(world.commit(&a, 1, 6), ErrorCode::None);
@@ -106,7 +107,7 @@ fn a_classic_group_becomes_a_consumer_group_and_one_again() {
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::None);
     say(&mut world, owning("new", 2, &[(t, &[])]));
     assert_eq!(describe(&mut world).group_state, "Stable");
-    // The last of the new protocol goes, and the rest is a classic group that joins again.
+    // The last consumer protocol member leaves. The group is downgraded, and the remaining member rejoins.
     say(&mut world, beat("new", -1));
     world.advance(0);
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::RebalanceInProgress);
@@ -115,7 +116,7 @@ fn a_classic_group_becomes_a_consumer_group_and_one_again() {
 }
 
 #[test]
-fn what_the_last_of_the_new_protocol_had_is_assigned_also_after_a_crash() {
+fn the_rebalance_after_a_downgrade_survives_a_crash() {
     let (mut world, t) = world(&[]);
     let a = classic_group(&mut world);
     say(&mut world, join("new", &["t"]));
@@ -124,12 +125,12 @@ fn what_the_last_of_the_new_protocol_had_is_assigned_also_after_a_crash() {
     say(&mut world, owning("new", 2, &[(t, &[])]));
     say(&mut world, beat("new", -1));
     world.advance(0);
-    // Nobody was told to join again yet, and the next one has to know it, too.
+    // No member has seen the rebalance yet, so each reloaded coordinator must start it again.
     world.crash();
     world.crash();
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::RebalanceInProgress);
     assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 3));
-    // Once the group has an assignment it is left alone.
+    // Once the group has an assignment, a reload does not trigger another rebalance.
     let key = sync_with(&mut world, &a, 3, &[(&a, assignment(&[0, 1, 2, 3], None))]);
     assert!(world.take_reply(key).is_some());
     world.crash();
@@ -137,7 +138,7 @@ fn what_the_last_of_the_new_protocol_had_is_assigned_also_after_a_crash() {
 }
 
 #[test]
-fn members_that_wait_for_a_classic_rebalance_are_sent_to_the_new_group() {
+fn an_upgrade_makes_waiting_classic_members_rejoin() {
     let (mut world, _) = world(&[]);
     let a = classic_group(&mut world);
     let b = world.new_id("b");
@@ -161,7 +162,7 @@ fn classic_members_join_a_consumer_group() {
     let a = world.new_id("a");
     assert_eq!(joined(&mut world, member(&a)), (ErrorCode::None, 3));
     assert!(synced(&mut world, &a, 3).is_empty());
-    // It waits for what the other has, and is told when that is free.
+    // The classic member waits for the other member's partitions, and must rejoin once they are released.
     assert_eq!(world.heartbeat(&a, 3), ErrorCode::None);
     say(&mut world, owning("new", 2, &[(t, &[0, 1, 2, 3])]));
     assert_eq!(world.heartbeat(&a, 3), ErrorCode::None);
@@ -174,7 +175,7 @@ fn classic_members_join_a_consumer_group() {
 }
 
 #[test]
-fn a_classic_member_in_a_consumer_group_is_refused_as_kafka_does() {
+fn invalid_classic_requests_to_a_consumer_group_get_kafkas_errors() {
     let (mut world, _) = world(&[]);
     say(&mut world, join("new", &["t"]));
     let a = world.new_id("a");
@@ -191,7 +192,11 @@ fn a_classic_member_in_a_consumer_group_is_refused_as_kafka_does() {
     assert_eq!(joined(&mut world, static_member).0, ErrorCode::UnknownMemberId);
 
     assert_eq!(world.heartbeat("nobody", 3), ErrorCode::UnknownMemberId);
-    assert_eq!(world.heartbeat("new", 2), ErrorCode::UnknownMemberId, "it is of the other protocol");
+    assert_eq!(
+        world.heartbeat("new", 2),
+        ErrorCode::UnknownMemberId,
+        "that member uses the consumer protocol"
+    );
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::IllegalGeneration);
     let refused = |world: &mut World, request: SyncGroupRequest| {
         let key = world.ask(GroupCommand::SyncGroup(request));
@@ -211,7 +216,7 @@ fn a_classic_member_in_a_consumer_group_is_refused_as_kafka_does() {
     assert_eq!(refused(&mut world, other_name), ErrorCode::InconsistentGroupProtocol);
     say(&mut world, join("newer", &["t"]));
     assert_eq!(refused(&mut world, sync()), ErrorCode::RebalanceInProgress);
-    // A commit of another generation is told so in the classic way.
+    // A commit with the wrong generation gets the classic protocol's error.
     assert_eq!(world.commit(&a, 9, 1), ErrorCode::IllegalGeneration);
     world.set_config("group.consumer.migration.policy", "disabled");
     assert_eq!(joined(&mut world, member(&a)).0, ErrorCode::InconsistentGroupProtocol);
@@ -222,14 +227,14 @@ fn classic_members_have_their_own_timeouts() {
     let (mut world, t) = world(&[]);
     say(&mut world, join("new", &["t"]));
     let fenced = |world: &mut World, id: &str| world.heartbeat(id, 3) == ErrorCode::UnknownMemberId;
-    // Its session: ten seconds.
+    // The session timeout is ten seconds.
     let a = world.new_id("a");
     assert_eq!(joined(&mut world, member(&a)).1, 3);
     world.advance(9_999);
     assert!(!fenced(&mut world, &a));
     world.advance(10_000);
     assert!(fenced(&mut world, &a));
-    // It never fetched its assignment: the rebalance timeout of a minute.
+    // A member that never fetches its assignment is removed after the rebalance timeout of one minute.
     assert_eq!(say(&mut world, owning("new", 2, &[(t, &[0, 1, 2, 3])])).member_epoch, 4);
     let b = world.new_id("b");
     assert_eq!(joined(&mut world, member(&b)).1, 5);
@@ -244,10 +249,10 @@ fn classic_members_have_their_own_timeouts() {
 }
 
 #[test]
-fn a_member_that_changes_its_protocol_leaves_the_old_ones_deadlines_behind() {
+fn switching_protocols_cancels_the_members_old_deadlines() {
     let (mut world, t) = world(&[]);
     say(&mut world, join("new", &["t"]));
-    // It has a minute to fetch its assignment, and goes on in the new protocol instead.
+    // The member has a minute to fetch its assignment, but switches to the consumer protocol instead.
     let a = world.new_id("a");
     assert_eq!(joined(&mut world, member(&a)).1, 3);
     let mut epoch = say(&mut world, join(&a, &["t"])).member_epoch;
@@ -265,8 +270,8 @@ fn a_static_member_changes_its_protocol() {
     let (mut world, t) = world(&[]);
     say(&mut world, of_instance("i", join("new", &["t"])));
     world.take_transcript();
-    // The old process has not left, and the new one is classic: no rebalance, what it has stays, and with the
-    // last member of the new protocol the group changes too.
+    // A classic process replaces the old one, which has not left. It keeps the assignment without a
+    // rebalance, and the group is downgraded because its last consumer protocol member is gone.
     let key = world.join("a", instance("i"));
     let response = world.joined(key);
     assert_eq!((response.error_code, response.generation_id), (0, 2));
@@ -274,7 +279,7 @@ fn a_static_member_changes_its_protocol() {
     let id = response.member_id.to_string();
     assert_eq!(synced(&mut world, &id, 2), [0, 1, 2, 3]);
     assert_eq!(error_of(&say(&mut world, of_instance("i", beat("new", 2)))).0, ErrorCode::GroupIdNotFound);
-    // And back.
+    // Switch back to the consumer protocol.
     let back = say(&mut world, of_instance("i", join("newer", &["t"])));
     assert_eq!(back.assignment.unwrap().topic_partitions[0].partitions, [0, 1, 2, 3]);
     assert_eq!(
@@ -286,7 +291,7 @@ fn a_static_member_changes_its_protocol() {
 }
 
 #[test]
-fn a_group_that_may_not_change_stays() {
+fn a_group_that_cannot_be_upgraded_stays_classic() {
     for (configs, protocol, metadata, reason) in [
         (
             &[("group.consumer.migration.policy", "downgrade")][..],
@@ -345,7 +350,7 @@ fn a_downgrade_that_is_not_allowed_leaves_a_consumer_group_of_classic_members() 
 }
 
 #[test]
-fn classic_members_alone_in_a_consumer_group_take_what_the_last_of_the_others_had() {
+fn classic_members_take_over_from_the_last_consumer_member_without_a_downgrade() {
     let (mut world, t) = world(&[("group.consumer.migration.policy", "upgrade")]);
     let a = classic_group(&mut world);
     say(&mut world, join("new", &["t"]));
@@ -360,7 +365,7 @@ fn classic_members_alone_in_a_consumer_group_take_what_the_last_of_the_others_ha
 }
 
 #[test]
-fn empty_groups_change_without_ceremony() {
+fn empty_groups_are_converted_directly() {
     let (mut world, _) = world(&[]);
     let a = classic_group(&mut world);
     world.leave(&[(&a, None)]);

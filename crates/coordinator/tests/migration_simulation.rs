@@ -1,10 +1,12 @@
-//! A group of both protocols in virtual time: members of either kind come, pause, vanish and leave, so that the group
-//! changes its kind again and again, clocks are set, and the coordinator crashes. Whatever happens:
+//! A simulation of a group with both protocols in virtual time. Members of either protocol join, pause,
+//! vanish and leave, so the group is repeatedly upgraded and downgraded. The clock is adjusted, and the
+//! coordinator crashes.
 //!
-//! - no two members of the group work on one partition;
-//! - a committed offset is never lost and never goes back;
-//! - everybody who waits is answered;
-//! - once all is quiet every partition has exactly one member.
+//! The test checks that:
+//! - no two members of the group consume the same partition;
+//! - a committed offset is never lost and never decreases;
+//! - every waiting request gets a response;
+//! - once the faults stop, every partition has exactly one owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +30,8 @@ use proptest::prelude::*;
 
 const PARTITION_COUNT: i32 = 4;
 const HEARTBEAT_MS: u64 = 3_000;
-/// A session of the new protocol, twice and once more for each refusal that is left (who is silent has another one when its
-/// end could not be written), and a rebalance of a minute.
+/// Enough rounds for two consumer protocol sessions, one more session for each remaining rejected append, and
+/// a one-minute rebalance. An expired member gets another session if its removal could not be written.
 const QUIET_ROUNDS: usize = 100;
 
 #[derive(Clone, Debug)]
@@ -51,18 +53,18 @@ enum Op {
     },
     Leave {
         who: usize,
-        /// The coordinator crashes before anybody else is heard of.
+        /// Whether the coordinator crashes before it receives any other request.
         crashes: bool,
     },
     Wait {
         ms: u64,
     },
     Crash,
-    /// The log does not take what is written next, so often.
+    /// The log rejects this many of the next appends.
     Refuse {
         times: u32,
     },
-    /// The wall's clock is set, to so much more than is right.
+    /// Sets the wall clock to this offset from the true time.
     SetClock {
         ms: i64,
     },
@@ -84,7 +86,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What a process does next.
+/// The next action of a process.
 #[derive(Debug)]
 enum Phase {
     Join,
@@ -93,14 +95,14 @@ enum Phase {
     Beat,
 }
 
-/// A consumer. A classic one gives up all it has before it joins.
+/// A consumer process. A classic consumer revokes all its partitions before it joins.
 #[derive(Debug)]
 struct Process {
     id: String,
     is_classic: bool,
     epoch: i32,
     phase: Phase,
-    /// How far it is with what it works on.
+    /// The partitions that it consumes, with their positions.
     owned: BTreeMap<i32, i64>,
     is_paused: bool,
 }
@@ -188,14 +190,14 @@ impl Simulation {
             Op::SetClock { ms } => self.world.set_clock(ms),
             Op::Crash => self.crash(),
         }
-        // What fires at once.
+        // Fire the timers that are already due.
         self.world.advance(0);
         self.check();
         self.world.take_transcript();
     }
 
     fn crash(&mut self) {
-        // A month in which it did not run cannot be told from a clock that is ahead.
+        // A reloaded coordinator cannot distinguish a clock that is ahead from a month of downtime.
         self.world.clock_ms = self.world.clock_ms.min(0);
         let dropped = self.world.crash();
         for process in &mut self.processes {
@@ -239,7 +241,8 @@ impl Simulation {
 
     fn step_classic(&mut self, who: usize) {
         let process = &self.processes[who];
-        let (id, epoch) = (process.id.clone(), process.epoch);
+        let id = process.id.clone();
+        let epoch = process.epoch;
         match process.phase {
             Phase::Join => {
                 self.give_up(who);
@@ -309,7 +312,7 @@ impl Simulation {
         self.own(who, partitions);
     }
 
-    /// A classic process joins again, as somebody else if it is not known any more.
+    /// Makes a classic process rejoin, as a new member if the coordinator no longer knows it.
     fn again(&mut self, who: usize, error: ErrorCode) {
         let process = &mut self.processes[who];
         process.phase = Phase::Join;
@@ -329,7 +332,7 @@ impl Simulation {
         self.processes[who].owned.clear();
     }
 
-    /// It works on these from now on; what it does not keep it commits.
+    /// Commits the current positions and switches the process to `partitions`.
     fn own(&mut self, who: usize, partitions: BTreeSet<i32>) {
         self.commit(who);
         let known = std::mem::take(&mut self.processes[who].owned);
@@ -346,11 +349,15 @@ impl Simulation {
 
     fn commit(&mut self, who: usize) {
         let process = &self.processes[who];
-        let (id, epoch) = (process.id.clone(), process.epoch);
+        let id = process.id.clone();
+        let epoch = process.epoch;
         for (partition, position) in process.owned.clone() {
             if self.world.commit_of(&id, epoch, (self.topic, partition), position) == ErrorCode::None {
                 let before = self.committed.insert(partition, position).unwrap_or(0);
-                assert!(before <= position, "{id} took {partition} back from {before} to {position}");
+                assert!(
+                    before <= position,
+                    "{id} moved partition {partition} back from {before} to {position}"
+                );
             }
         }
     }
@@ -371,14 +378,18 @@ impl Simulation {
         let GroupReply::OffsetFetch(group) =
             self.world.call(GroupCommand::OffsetFetch { group, require_stable: true })
         else {
-            panic!("another reply")
+            panic!("expected an OffsetFetch response")
         };
         let offset = group.topics[0].partitions[0].committed_offset.max(0);
-        assert_eq!(offset, self.committed.get(&partition).copied().unwrap_or(0), "of {partition}");
+        assert_eq!(
+            offset,
+            self.committed.get(&partition).copied().unwrap_or(0),
+            "the offset of partition {partition}"
+        );
         offset
     }
 
-    /// Who is a member, of a group of whatever kind.
+    /// Returns the member ids, regardless of the group's type.
     fn members(&mut self) -> BTreeSet<String> {
         let consumers = consumer_client::describe(&mut self.world).members.into_iter();
         let mut members: BTreeSet<String> = consumers.map(|member| member.member_id.to_string()).collect();
@@ -393,12 +404,13 @@ impl Simulation {
         for process in self.processes.iter().filter(|process| members.contains(&process.id)) {
             for partition in process.owned.keys() {
                 let other = owners.insert(*partition, &process.id);
-                assert_eq!(other, None, "{} works on {partition} too", process.id);
+                assert_eq!(other, None, "{} also consumes partition {partition}", process.id);
             }
         }
     }
 
-    /// All members of the new protocol leave; when the last one does everybody has its part, and the coordinator crashes.
+    /// Makes all consumer protocol members leave. The assignment settles before the last one leaves, and the
+    /// coordinator crashes right afterwards.
     fn end_new_protocol(&mut self) {
         loop {
             let mut new = (0..self.processes.len()).filter(|who| !self.processes[*who].is_classic);
@@ -411,7 +423,7 @@ impl Simulation {
         }
     }
 
-    /// Nobody is paused any more, and time goes by.
+    /// Drops the paused processes and lets time pass.
     fn rest(&mut self, rounds: usize) {
         self.processes.retain(|process| !process.is_paused);
         for _ in 0..rounds {
@@ -428,17 +440,17 @@ impl Simulation {
 
     fn settle(&mut self) {
         self.rest(QUIET_ROUNDS);
-        assert!(self.world.parked.is_empty(), "not answered: {:?}", self.world.parked);
+        assert!(self.world.parked.is_empty(), "requests without a response: {:?}", self.world.parked);
         for partition in 0..PARTITION_COUNT {
             let owners = self.processes.iter().filter(|process| process.owned.contains_key(&partition));
             let expected = usize::from(!self.processes.is_empty());
-            assert_eq!(owners.count(), expected, "who works on {partition}: {:?}", self.processes);
+            assert_eq!(owners.count(), expected, "the owners of partition {partition}: {:?}", self.processes);
             self.fetch(partition);
         }
         let is_classic = self.processes.iter().all(|process| process.is_classic);
         if !self.processes.is_empty() && self.may_downgrade {
             let error = consumer_client::describe(&mut self.world).error_code;
-            assert_eq!(error != 0, is_classic, "a group of classic members alone is a classic group");
+            assert_eq!(error != 0, is_classic, "a group with only classic members must be downgraded");
         }
     }
 }
@@ -452,7 +464,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_group_of_both_kinds_keeps_its_promises(
+    fn mixed_group_invariants_hold_under_faults(
         ops in prop::collection::vec(op(), 1..100),
         ends_classic in any::<bool>(),
         policy in prop::sample::select(vec!["bidirectional", "bidirectional", "upgrade"]),

@@ -1,4 +1,5 @@
-//! A log that takes no records, or not so large ones: the request fails, and the machine goes on with what is written.
+//! Appends that the log rejects, because it is unavailable or the batch is too large. The request fails, and
+//! the coordinator continues from the records that were written.
 
 use crate::classic_client::{consumer, member, prompt_world, protocols};
 use crate::consumer_client::{self, beat, describe, error_of, join, say};
@@ -15,7 +16,7 @@ fn text(text: &str) -> WireStr {
     WireStr::from(text.to_owned())
 }
 
-/// What a crash leaves is what lives.
+/// Asserts that the live state is the same as the state after a crash and reload.
 fn assert_is_written(world: &mut World) {
     let before = describe(world);
     world.crash();
@@ -23,7 +24,7 @@ fn assert_is_written(world: &mut World) {
 }
 
 #[test]
-fn an_assignment_that_is_not_written_is_nobodys_and_is_made_again() {
+fn a_rejected_assignment_is_discarded_and_the_group_rebalances() {
     let mut world = prompt_world();
     let ids = world.stable(&["a", "b"]);
     let joined: Vec<_> = ids.iter().map(|id| world.join("c", member(id))).collect();
@@ -54,7 +55,7 @@ fn an_assignment_that_is_not_written_is_nobodys_and_is_made_again() {
 }
 
 #[test]
-fn that_the_last_member_went_is_written_as_soon_as_it_can_be() {
+fn a_rejected_empty_group_record_is_retried() {
     let mut world = prompt_world();
     let ids = world.stable(&["a"]);
     world.refusals_left = 3;
@@ -68,7 +69,7 @@ fn that_the_last_member_went_is_written_as_soon_as_it_can_be() {
 }
 
 #[test]
-fn a_commit_that_is_not_written_has_not_happened() {
+fn a_rejected_commit_has_no_effect() {
     let mut world = prompt_world();
     world.create_topic("t", 1);
     assert_eq!(world.commit("", -1, 5), ErrorCode::None);
@@ -80,7 +81,7 @@ fn a_commit_that_is_not_written_has_not_happened() {
 }
 
 #[test]
-fn a_member_whose_join_is_not_written_joins_again() {
+fn a_member_can_retry_a_rejected_join() {
     let mut world = consumer_client::world();
     world.create_topic("t", 2);
     world.refusals_left = 1;
@@ -92,7 +93,7 @@ fn a_member_whose_join_is_not_written_joins_again() {
 }
 
 #[test]
-fn topics_that_changed_are_noticed_although_the_first_word_of_it_was_not_written() {
+fn a_topic_change_is_detected_again_after_a_rejected_append() {
     let mut world = consumer_client::world();
     world.create_topic("t", 1);
     assert_eq!(say(&mut world, join("m", &["t"])).member_epoch, 2);
@@ -106,7 +107,7 @@ fn topics_that_changed_are_noticed_although_the_first_word_of_it_was_not_written
 }
 
 #[test]
-fn a_member_that_cannot_be_fenced_is_fenced_later_and_nobody_else() {
+fn rejected_fencing_is_retried_and_affects_no_other_member() {
     let mut world = consumer_client::world();
     world.create_topic("t", 2);
     say(&mut world, join("silent", &["t"]));
@@ -120,7 +121,11 @@ fn a_member_that_cannot_be_fenced_is_fenced_later_and_nobody_else() {
     world.refusals_left = 1;
     world.advance(5_000);
     let members = |world: &mut World| describe(world).members.len();
-    assert_eq!((members(&mut world), world.refusals_left), (2, 0), "it was tried");
+    assert_eq!(
+        (members(&mut world), world.refusals_left),
+        (2, 0),
+        "the coordinator tried to fence the member"
+    );
     for _ in 0..9 {
         world.advance(5_000);
         let epoch =
@@ -132,7 +137,7 @@ fn a_member_that_cannot_be_fenced_is_fenced_later_and_nobody_else() {
 }
 
 #[test]
-fn a_heartbeat_that_makes_more_than_a_batch_is_refused_alone() {
+fn an_oversized_heartbeat_fails_without_affecting_other_members() {
     let mut world = consumer_client::world();
     world.create_topic("t", 2);
     assert_eq!(say(&mut world, join("m", &["t"])).member_epoch, 2);
@@ -145,9 +150,9 @@ fn a_heartbeat_that_makes_more_than_a_batch_is_refused_alone() {
     assert_is_written(&mut world);
 }
 
-/// As Kafka: the process before goes on.
+/// As in Kafka, the previous process stays in the group.
 #[test]
-fn a_static_member_that_says_more_than_a_batch_takes_replaces_nobody() {
+fn an_oversized_static_join_does_not_replace_the_member() {
     let mut world = prompt_world();
     world.batch_bytes_max = 1_000;
     let of_size = |size: usize| JoinGroupRequest {
@@ -170,18 +175,22 @@ fn a_static_member_that_says_more_than_a_batch_takes_replaces_nobody() {
     let key = world.ask(GroupCommand::SyncGroup(request));
     assert_eq!(world.synced(key).error_code, 0);
 
-    // Alone too large, and together with what it was assigned.
+    // The first size is too large by itself, and the second is too large together with the assignment.
     for size in [2_000, 500] {
         let key = world.join("c", of_size(size));
-        let Some(GroupReply::JoinGroup(refused)) = world.take_reply(key) else { panic!("refused at once") };
+        let Some(GroupReply::JoinGroup(refused)) = world.take_reply(key) else {
+            panic!("the join must be rejected immediately")
+        };
         assert_eq!(refused.error_code, ErrorCode::UnknownServerError.code());
         assert_eq!((world.state(), world.heartbeat(&first, 1)), ("Stable".to_owned(), ErrorCode::None));
     }
 
-    // One that is too large harms nobody as long as another is chosen.
+    // An oversized protocol is harmless as long as another protocol is selected.
     let two = [("range", Bytes::from(vec![0; 200])), ("large", Bytes::from(vec![0; 2_000]))];
     let key = world.join("c", JoinGroupRequest { protocols: protocols(&two), ..of_size(0) });
-    let Some(GroupReply::JoinGroup(replaced)) = world.take_reply(key) else { panic!("replaced at once") };
+    let Some(GroupReply::JoinGroup(replaced)) = world.take_reply(key) else {
+        panic!("the member must be replaced immediately")
+    };
     assert_eq!((replaced.error_code, replaced.generation_id), (0, 1));
     assert_eq!(world.heartbeat(&first, 1), ErrorCode::UnknownMemberId);
 }
@@ -201,7 +210,7 @@ fn a_group_with_many_offsets_is_deleted_in_several_batches() {
 }
 
 #[test]
-fn offsets_of_a_group_without_a_name_are_not_deleted() {
+fn offset_delete_rejects_an_empty_group_id() {
     let request = klamm_protocol::messages::offset_delete::OffsetDeleteRequest::default();
     match prompt_world().call(GroupCommand::OffsetDelete(request)) {
         GroupReply::OffsetDelete(response) => {
@@ -211,9 +220,9 @@ fn offsets_of_a_group_without_a_name_are_not_deleted() {
     }
 }
 
-/// Its name may be another topic's later.
+/// The offsets must be deleted because a later topic may reuse the name.
 #[test]
-fn offsets_of_a_deleted_topic_go_although_that_was_not_written() {
+fn offsets_of_a_deleted_topic_are_removed_despite_a_rejected_append() {
     for (refusals, is_crashed) in [(0, false), (1, false), (1, true)] {
         let mut world = prompt_world();
         let id = world.create_topic("t", 1);
@@ -246,7 +255,7 @@ fn fetch_by_name(world: &mut World) -> i64 {
 }
 
 #[test]
-fn a_join_that_is_refused_again_and_again_keeps_no_silent_member() {
+fn repeatedly_rejected_joins_do_not_keep_an_expired_member_alive() {
     let mut world = consumer_client::world();
     world.create_topic("t", 2);
     say(&mut world, join("silent", &["t"]));

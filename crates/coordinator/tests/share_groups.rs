@@ -1,4 +1,4 @@
-//! Membership of share groups (rules G1 to G7), and the group's side of altering and deleting offsets.
+//! Share group membership, and the group coordinator's part in altering and deleting offsets.
 
 use klamm_coordinator::contract::ReplyKey;
 use klamm_coordinator::group::{GroupEffect, GroupReply, questions};
@@ -23,7 +23,7 @@ fn heard(world: &mut World, key: ReplyKey) -> Response {
     }
 }
 
-/// Whatever it asks of the state succeeds.
+/// Sends a heartbeat and returns its response. Any share state change that it triggers succeeds.
 fn say(world: &mut World, request: Request) -> Response {
     let key = send(world, request);
     if !world.effects.is_empty() {
@@ -36,7 +36,8 @@ fn error(world: &mut World, request: Request) -> ErrorCode {
     ErrorCode::of(say(world, request).error_code)
 }
 
-/// The one effect that there is: its state epoch and start offsets, or -1 and the partitions that are deleted.
+/// Performs the only pending effect. Returns its state epoch and start offsets, or -1 and the deleted
+/// partitions.
 fn perform(world: &mut World, failed: &[(TopicId, i32)]) -> (i32, Vec<i64>) {
     assert_eq!(world.effects.len(), 1);
     let effect = world.effects.remove(0);
@@ -54,14 +55,14 @@ fn perform(world: &mut World, failed: &[(TopicId, i32)]) -> (i32, Vec<i64>) {
 fn partitions(response: Response) -> Vec<i32> {
     response
         .assignment
-        .expect("told")
+        .expect("the response has an assignment")
         .topic_partitions
         .into_iter()
         .flat_map(|topic| topic.partitions)
         .collect()
 }
 
-/// That of the whole answer, then those of its parts.
+/// Returns the top-level error code, followed by those of the topics or partitions.
 fn errors(world: &mut World, key: ReplyKey) -> Vec<ErrorCode> {
     let (whole, parts) = match world.take_reply(key) {
         Some(GroupReply::AlterShareGroupOffsets(it)) => (
@@ -85,7 +86,7 @@ fn emptied() -> (World, TopicId) {
 }
 
 #[test]
-fn g1_what_makes_no_sense_is_refused_and_writes_nothing() {
+fn invalid_heartbeats_are_rejected_and_write_nothing() {
     let world = &mut world().0;
     for request in [
         join("", &["t"]),
@@ -103,7 +104,7 @@ fn g1_what_makes_no_sense_is_refused_and_writes_nothing() {
 }
 
 #[test]
-fn g1_share_version_0_serves_nothing() {
+fn share_version_0_disables_share_groups() {
     let world = &mut World::new();
     assert_eq!(error(world, join("a", &["t"])), UnsupportedVersion);
     assert_eq!(describe(world).error_code, UnsupportedVersion.code());
@@ -113,7 +114,7 @@ fn g1_share_version_0_serves_nothing() {
 }
 
 #[test]
-fn g2_strangers_and_stale_epochs_are_refused() {
+fn unknown_members_and_stale_epochs_are_rejected() {
     let world = &mut world().0;
     assert_eq!(error(world, beat("a", 1)), GroupIdNotFound);
     assert_eq!(say(world, join("a", &["t"])).member_epoch, 3);
@@ -130,7 +131,7 @@ fn g2_strangers_and_stale_epochs_are_refused() {
 }
 
 #[test]
-fn g2_of_ten_thousand_that_join_and_vanish_nothing_stays() {
+fn ten_thousand_members_that_join_and_vanish_leave_no_state() {
     let world = &mut world().0;
     world.set_config("group.share.assignment.interval.ms", "1000");
     for number in 0..10_000 {
@@ -146,21 +147,21 @@ fn g2_of_ten_thousand_that_join_and_vanish_nothing_stays() {
 }
 
 #[test]
-fn g3_members_go_to_their_targets_at_once_and_are_told_only_news() {
+fn members_get_their_target_immediately_and_only_changes_are_sent() {
     let world = &mut world().0;
     say(world, join("a", &["t"]));
     assert_eq!(partitions(say(world, join("b", &["t"]))), [1]);
     assert_eq!(partitions(say(world, beat("a", 3))), [0]);
     world.crash();
     let written = world.log.len();
-    assert_eq!(partitions(say(world, beat("a", 3))), [0], "the answer was lost");
+    assert_eq!(partitions(say(world, beat("a", 3))), [0], "the response was lost");
     assert!(say(world, beat("a", 4)).assignment.is_none());
     assert_eq!(partitions(say(world, Request { member_epoch: 4, ..join("a", &["t"]) })), [0]);
     assert_eq!(world.log.len(), written);
 }
 
 #[test]
-fn g5_added_partitions_begin_at_0_and_a_failed_topic_is_tried_again_as_a_whole() {
+fn added_partitions_start_at_0_and_a_failed_topic_is_retried_in_full() {
     let (ref mut world, topic) = world();
     let key = send(world, join("a", &["t"]));
     assert_eq!(perform(world, &[(topic, 1)]), (2, vec![-1, -1]));
@@ -179,7 +180,7 @@ fn g5_added_partitions_begin_at_0_and_a_failed_topic_is_tried_again_as_a_whole()
 }
 
 #[test]
-fn g5_a_load_asks_again_and_does_not_believe_the_old_outcome() {
+fn a_reload_repeats_the_effect_and_ignores_the_old_outcome() {
     let world = &mut world().0;
     send(world, join("a", &["t"]));
     let old = world.effects.remove(0);
@@ -191,7 +192,7 @@ fn g5_a_load_asks_again_and_does_not_believe_the_old_outcome() {
 }
 
 #[test]
-fn g5_what_kafka_has_initialized_and_not_assigned_yet_is_assigned() {
+fn partitions_that_kafka_initialized_but_did_not_assign_are_assigned() {
     let (ref mut world, topic) = world();
     send(world, join("a", &["t"]));
     world.effects.clear();
@@ -204,7 +205,7 @@ fn g5_what_kafka_has_initialized_and_not_assigned_yet_is_assigned() {
 }
 
 #[test]
-fn g6_first_answers_wait_for_the_state_but_no_longer_than_a_second() {
+fn join_responses_wait_up_to_a_second_for_initialization() {
     let world = &mut world().0;
     world.set_group_config("share.assignment.interval.ms", "1000");
     let first = send(world, join("a", &["t"]));
@@ -224,7 +225,7 @@ fn g6_first_answers_wait_for_the_state_but_no_longer_than_a_second() {
 }
 
 #[test]
-fn g7_a_group_is_stable_or_empty_and_stays() {
+fn a_group_is_stable_or_empty_and_never_expires() {
     let world = &mut world().0;
     world.set_group_config("share.session.timeout.ms", "50000");
     world.set_group_config("share.heartbeat.interval.ms", "6000");
@@ -241,16 +242,16 @@ fn g7_a_group_is_stable_or_empty_and_stays() {
 }
 
 #[test]
-fn altering_makes_the_group_and_waits_for_its_turn() {
+fn altering_offsets_creates_the_group_and_runs_one_request_at_a_time() {
     let (ref mut world, topic) = world();
-    let [first, second] =
-        [alter(world, "t", &[(0, 7), (1, 8), (2, 9)]), alter(world, "t", &[(0, 3), (1, 4)])];
+    let first = alter(world, "t", &[(0, 7), (1, 8), (2, 9)]);
+    let second = alter(world, "t", &[(0, 3), (1, 4)]);
     assert_eq!(perform(world, &[(topic, 1)]), (2, vec![7, 8]));
     assert_eq!(errors(world, first), [OK, OK, CoordinatorNotAvailable, UnknownTopicOrPartition]);
     assert_eq!(perform(world, &[]), (3, vec![3, 4]));
     assert_eq!(errors(world, second), [OK; 3]);
     send(world, join("a", &["t"]));
-    assert!(world.effects.is_empty(), "the start offsets stay");
+    assert!(world.effects.is_empty(), "joining must not reset the start offsets");
     for key in [alter(world, "t", &[(0, 1)]), delete_offsets(world, "t"), delete_group(world)] {
         assert_eq!(errors(world, key), [NonEmptyGroup]);
     }
@@ -282,7 +283,7 @@ fn deleting_offsets_is_finished_by_a_second_call_or_a_load() {
 }
 
 #[test]
-fn a_group_goes_after_its_state_unless_somebody_joins() {
+fn a_group_is_deleted_after_its_state_unless_a_member_joins() {
     let (ref mut world, topic) = emptied();
     let keys = [delete_group(world), delete_group(world)];
     perform(world, &[(topic, 0)]);

@@ -1,7 +1,8 @@
-//! Drawn histories of a share group beside a model of its state, with crashes, refused records and failed effects.
+//! A randomized simulation of a share group against a model of its share state, with crashes, rejected
+//! appends and failed effects.
 //!
-//! Always: what is assigned has state, and no state outlives its group. In the end: everybody is answered, and every
-//! partition is read.
+//! After every step, each assigned partition has share state, and no state outlives its group. At the end,
+//! every request has a response and every partition is assigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,8 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let (topic, mostly) = (|| 0..TOPICS.len(), || prop::bool::weighted(0.8));
+    let topic = || 0..TOPICS.len();
+    let mostly = || prop::bool::weighted(0.8);
     prop_oneof![
         3 => (0..2_u8, topic()).prop_map(|(member, topic)| Op::Join(member, topic)),
         4 => (0..2_u8).prop_map(Op::Leave),
@@ -78,7 +80,7 @@ impl Simulation {
         assert!(describe(&mut self.world).error_code == 0 || self.state_epochs.is_empty());
     }
 
-    /// The last effect; those before it are given up.
+    /// Performs the most recent effect and drops the earlier ones.
     fn perform(&mut self, is_done: bool, is_known: bool) {
         let Some(effect) = std::mem::take(&mut self.world.effects).pop() else { return };
         let (partitions, epoch): (Vec<_>, _) = match &effect {
@@ -107,7 +109,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn g5_only_partitions_with_state_are_assigned_and_in_the_end_all(ops in prop::collection::vec(op(), 1..50)) {
+    fn only_initialized_partitions_are_assigned_and_eventually_all_are(ops in prop::collection::vec(op(), 1..50)) {
         let mut simulation = Simulation { world: world().0, state_epochs: BTreeMap::new() };
         let round = [Op::Join(0, 0), Op::Join(1, 0), Op::Perform { is_done: true, is_known: true }, Op::Wait(20_000)];
         ops.iter().chain([&round; 7].into_iter().flatten()).for_each(|op| simulation.step(op));

@@ -1,4 +1,5 @@
-//! What members and administrators of the share group `g` send, and who changes its state, in few words.
+//! Helpers that send the requests of members and administrators of share group `g`, and that report the
+//! results of share state changes.
 
 use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::record::MetadataRecord;
@@ -19,7 +20,7 @@ use klamm_protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
 
 use super::world::{World, client};
 
-/// With topic `t` of two partitions; assignments are computed at once.
+/// Returns a world with a two-partition topic `t`, in which assignments are computed without delay.
 pub fn world() -> (World, TopicId) {
     let mut world = World::with_configs(&[("group.share.assignment.interval.ms", "0")]);
     world.is_quiet = true;
@@ -76,7 +77,7 @@ pub fn describe(world: &mut World) -> DescribedGroup {
     world.answer(questions::share_group_describe("g".into()))
 }
 
-/// Says that `effect` is done, but for the partitions that `failed` with COORDINATOR_NOT_AVAILABLE.
+/// Reports that `effect` has completed. The partitions in `failed` get `COORDINATOR_NOT_AVAILABLE`.
 pub fn report(world: &mut World, effect: &GroupEffect, failed: &[(TopicId, i32)]) {
     let (GroupEffect::InitializeShareState { group_id, ticket, .. }
     | GroupEffect::DeleteShareState { group_id, ticket, .. }) = effect.clone();
