@@ -1,14 +1,15 @@
-//! Old segments that are read past the page cache: the same bytes as through it, and nothing corrupt.
+//! Tests that direct I/O reads of old segments return the same bytes as reads through the page cache, and
+//! never return corrupt data.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, Fault, MemoryDisk, OpenMode, Patience, Residency};
 use klamm_log::{CheckedRead, Corruption, Log, LogConfig, PartitionView, ReadBuffer, ReadError};
 use klamm_protocol::ids::Offset;
 
-/// What a look for a batch brings into memory is less than one.
+/// Records per batch. A batch is larger than the data that a lookup loads into the page cache.
 const RECORDS: usize = 100;
 
-/// Segments of four batches.
+/// A configuration with four batches per segment.
 fn config() -> LogConfig {
     LogConfig { segment_bytes: 45_000, index_interval_bytes: 4096, ..small_config() }
 }
@@ -18,7 +19,7 @@ fn open(disk: &MemoryDisk, recovery_point: i64) -> Log {
     Log::open(klamm_log::OpenLog { recovery_point, ..open_with(disk, config()) }).unwrap().0
 }
 
-/// Three segments, and one that grows.
+/// Creates a log with three closed segments and an active one.
 fn filled(disk: &MemoryDisk) -> (Model, Log) {
     let mut log = create(disk, config());
     let mut model = Model::default();
@@ -45,7 +46,7 @@ fn read(
     found: &mut Vec<Corruption>,
 ) -> Result<CheckedRead, ReadError> {
     let read = view.read_into(Offset(offset), view.limits().end, bytes_max, true, buffer, found)?;
-    Ok(read.expect("below the end"))
+    Ok(read.expect("the offset should be below the log end"))
 }
 
 fn bytes(read: &CheckedRead, buffer: &ReadBuffer) -> Vec<u8> {
@@ -56,7 +57,7 @@ fn bytes(read: &CheckedRead, buffer: &ReadBuffer) -> Vec<u8> {
 }
 
 #[test]
-fn closed_segments_come_past_the_cache_once_and_the_active_one_through_it() {
+fn closed_segments_use_direct_io_on_first_read_and_the_active_segment_never_does() {
     for bytes_max in [1, 15_000, 25_000, u32::MAX] {
         let disk = MemoryDisk::new();
         let (model, log) = filled(&disk);
@@ -76,7 +77,7 @@ fn closed_segments_come_past_the_cache_once_and_the_active_one_through_it() {
                 let end = start + read.region.len_bytes as usize;
                 assert_eq!(bytes(&read, &buffer), of_segment[start..end]);
                 assert_eq!(read.place.is_some(), is_first_pass && number < 12, "batch {number}");
-                // Whole batches; what was cut is asked for again.
+                // Advance by complete batches, so that a partial batch is requested again.
                 let whole = (end - start) / model.batches[number].bytes.len();
                 offset += (whole * RECORDS) as i64;
             }
@@ -85,13 +86,14 @@ fn closed_segments_come_past_the_cache_once_and_the_active_one_through_it() {
 }
 
 #[test]
-fn what_is_read_a_second_time_may_stay_in_memory() {
+fn second_read_goes_through_the_page_cache() {
     let disk = MemoryDisk::new();
     let (_, log) = filled(&disk);
     let view = log.view();
     let mut buffer = ReadBuffer::new(1 << 20);
     let segments = view.load().1;
-    let (path, first) = (segments[1].file().path(), segments[1].base_offset().0);
+    let path = segments[1].file().path();
+    let first = segments[1].base_offset().0;
     let residency = || {
         let file = disk.open(path, OpenMode::Read).unwrap();
         file.residency(0, file.len().unwrap())
@@ -99,16 +101,19 @@ fn what_is_read_a_second_time_may_stay_in_memory() {
     disk.evict(path);
     let mut come = || read(&view, first, u32::MAX, &mut buffer, &mut Vec::new()).unwrap();
     let past = come();
-    assert!(past.place.is_some() && !past.region.is_checked(), "nothing is said of what the cache will have");
-    assert_eq!(residency(), Residency::Cold, "nothing is left behind");
+    assert!(
+        past.place.is_some() && !past.region.is_checked(),
+        "a direct read should not mark the cached data as checked"
+    );
+    assert_eq!(residency(), Residency::Cold, "a direct read should not fill the page cache");
     let through = come();
     assert!(through.place.is_none() && through.region.is_checked());
     assert_eq!(residency(), Residency::Hot);
-    assert!(come().place.is_none(), "it is in memory");
+    assert!(come().place.is_none(), "the segment should be in the page cache");
 }
 
 #[test]
-fn what_this_process_wrote_is_checked_once_it_was_seen_cold() {
+fn appended_data_needs_verification_once_found_cold() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     append(&mut log, &[plain(&[0; RECORDS])])[0].as_ref().unwrap();
@@ -126,7 +131,7 @@ fn what_this_process_wrote_is_checked_once_it_was_seen_cold() {
 }
 
 #[test]
-fn a_region_ends_where_the_buffer_does_unless_that_is_in_its_first_batch() {
+fn direct_read_is_limited_to_the_buffer_unless_the_first_batch_does_not_fit() {
     for (buffer_bytes, len_bytes, comes_past) in [(20_000, 20_000, true), (1, 4 * 9897, false)] {
         let disk = MemoryDisk::new();
         let (model, log) = filled(&disk);
@@ -140,13 +145,14 @@ fn a_region_ends_where_the_buffer_does_unless_that_is_in_its_first_batch() {
 }
 
 #[test]
-fn one_bad_read_past_the_cache_quarantines_nothing() {
+fn one_corrupt_direct_read_quarantines_nothing() {
     let disk = MemoryDisk::new();
     let (model, log) = filled(&disk);
     let view = log.view();
     evict_all(&disk, &view);
     disk.inject(Fault::FlippedPastCache);
-    let (mut buffer, mut found) = (ReadBuffer::new(1 << 20), Vec::new());
+    let mut buffer = ReadBuffer::new(1 << 20);
+    let mut found = Vec::new();
     let read = read(&view, 0, u32::MAX, &mut buffer, &mut found).unwrap();
     assert!(read.place.is_none() && found.is_empty(), "{found:?}");
     let of_segment: Vec<u8> = model.batches[..4].iter().flat_map(|batch| batch.bytes.clone()).collect();
@@ -154,7 +160,7 @@ fn one_bad_read_past_the_cache_quarantines_nothing() {
 }
 
 #[test]
-fn nothing_corrupt_comes_past_the_cache() {
+fn direct_reads_never_return_corrupt_data() {
     let disk = MemoryDisk::new();
     let (model, log) = filled(&disk);
     let base = log.view().load().1[1].base_offset().0;
@@ -170,7 +176,8 @@ fn nothing_corrupt_comes_past_the_cache() {
         let log = open(&disk, model.end);
         let view = log.view();
         let mut buffer = ReadBuffer::new(1 << 20);
-        let (mut found, mut past_count) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut past_count = 0;
         for batch in &model.batches {
             let what = format!("byte {byte}, bit {bit}, offset {}", batch.header.base_offset);
             evict_all(&disk, &view);
@@ -187,7 +194,8 @@ fn nothing_corrupt_comes_past_the_cache() {
             }
         }
         assert_eq!(found.len(), 1, "byte {byte}, bit {bit}: {found:?}");
-        // A wrong offset may lead to another batch first, which then has had its turn.
+        // A wrong offset may cause another batch to be read early, which uses up that batch's one direct
+        // read.
         assert!(past_count >= 10, "byte {byte}, bit {bit}: {past_count}");
     }
 }

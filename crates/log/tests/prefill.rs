@@ -1,4 +1,5 @@
-//! Room filled with zeros behind the batches: where it is, where it never is, and what a start makes of it.
+//! Tests of prefilling a segment with zeros after its batches: when it happens, when it must not, and how
+//! recovery treats the zeros.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -22,28 +23,30 @@ fn append_flushed(log: &mut Log, model: &mut Model, n: i64) {
 }
 
 fn filled(disk: &MemoryDisk, config: LogConfig, batches: i64) -> (Log, Model) {
-    let (mut log, mut model) = (create(disk, config), Model::default());
+    let mut log = create(disk, config);
+    let mut model = Model::default();
     (0..batches).for_each(|n| append_flushed(&mut log, &mut model, n));
     (log, model)
 }
 
-/// What Kafka's tools take for the end of the records: a batch that is larger than the file.
+/// The header of a batch that is larger than the file, which Kafka's tools treat as the end of the records.
 const END_MARK: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff];
 
-/// How many bytes a segment's file has behind its batches: the mark and zeros.
+/// Returns the number of bytes after the batches in a segment file, and checks that they are the end mark
+/// followed by zeros.
 fn room(disk: &MemoryDisk, log: &Log, index: usize) -> usize {
     let segments = log.view().load().1;
     let bytes = disk.read_file(&file(segments[index].base_offset().0, ".log"), 1 << 20).unwrap();
     let behind = &bytes[segments[index].size_bytes() as usize..];
     let zeros = match behind.len() < END_MARK.len() {
         true => behind,
-        false => behind.strip_prefix(&END_MARK).expect("the mark"),
+        false => behind.strip_prefix(&END_MARK).expect("prefilled space should start with the end mark"),
     };
     assert!(zeros.iter().all(|byte| *byte == 0));
     behind.len()
 }
 
-/// Until the last segment has room.
+/// Appends until the last segment has prefilled space.
 fn append_until_room(disk: &MemoryDisk, log: &mut Log, model: &mut Model) {
     while room(disk, log, log.view().load().1.len() - 1) == 0 {
         append_flushed(log, model, model.end);
@@ -51,7 +54,7 @@ fn append_until_room(disk: &MemoryDisk, log: &mut Log, model: &mut Model) {
 }
 
 #[test]
-fn only_a_log_that_is_flushed_by_itself_gets_room() {
+fn only_individually_flushed_logs_are_prefilled() {
     let disk = MemoryDisk::new();
     let (mut log, mut model) = filled(&disk, prefilled(1 << 20), 50);
     assert!(room(&disk, &log, 0) > 0);
@@ -60,7 +63,7 @@ fn only_a_log_that_is_flushed_by_itself_gets_room() {
         append_flushed(&mut log, &mut model, n);
         without += usize::from(room(&disk, &log, 0) == 0);
     }
-    assert!(without < 10, "{without} of 450 flushes found no room");
+    assert!(without < 10, "{without} of 450 flushes left no prefilled space");
     check_reads(&log, &model, 1);
 
     let not_asked_for = MemoryDisk::new();
@@ -77,7 +80,7 @@ fn only_a_log_that_is_flushed_by_itself_gets_room() {
 }
 
 #[test]
-fn closed_segments_and_stopped_logs_end_with_their_last_batch() {
+fn closed_segments_and_closed_logs_end_at_their_last_batch() {
     let disk = MemoryDisk::new();
     let (mut log, mut model) = filled(&disk, prefilled(1500), 30);
     let count = log.view().load().1.len();
@@ -102,7 +105,7 @@ fn closed_segments_and_stopped_logs_end_with_their_last_batch() {
 }
 
 #[test]
-fn a_kill_leaves_room_and_no_complaint() {
+fn prefill_left_by_a_kill_is_not_reported_as_corruption() {
     let disk = MemoryDisk::new();
     let (log, mut model) = filled(&disk, prefilled(1 << 20), 20);
     assert!(room(&disk, &log, 0) > 0);
@@ -115,9 +118,9 @@ fn a_kill_leaves_room_and_no_complaint() {
     check_reads(&log, &model, 1);
 }
 
-/// The next segment may be durable before the cut of the one before it is.
+/// The next segment can become durable before the previous one's trim does.
 #[test]
-fn room_in_a_rolled_segment_ends_nothing_and_lost_batches_do() {
+fn prefill_in_a_rolled_segment_does_not_end_the_log_but_lost_batches_do() {
     for is_compacted in [false, true] {
         let config = LogConfig { is_compacted, ..prefilled(1500) };
         let disk = MemoryDisk::new();
@@ -134,15 +137,15 @@ fn room_in_a_rolled_segment_ends_nothing_and_lost_batches_do() {
         with_loss.tamper(&file(bases[1], ".log"), |bytes| bytes[400..].fill(0)).unwrap();
         let (log, report) = reopen_unclean(&with_loss, config, Offset(0));
         let end = log.view().limits().end.offset.0;
-        assert!((bases[1]..bases[2]).contains(&end), "it goes on behind a hole, to {end}");
+        assert!((bases[1]..bases[2]).contains(&end), "the log should end at the hole, but ends at {end}");
         let is_set_aside = |cut: &&klamm_log::Truncation| matches!(cut.tail, Tail::Corrupt { .. });
-        // The rest of the segment with the hole, and all segments behind it.
+        // The rest of the segment with the hole and all later segments are set aside.
         assert_eq!(report.truncations.iter().filter(is_set_aside).count(), bases.len() - 1);
     }
 }
 
 #[test]
-fn a_write_or_a_truncation_cuts_the_room_with_the_tail() {
+fn failed_write_or_truncation_also_removes_the_prefill() {
     let disk = MemoryDisk::new();
     let (mut log, mut model) = filled(&disk, prefilled(1 << 20), 2);
     append_until_room(&disk, &mut log, &mut model);
@@ -159,7 +162,7 @@ fn a_write_or_a_truncation_cuts_the_room_with_the_tail() {
 }
 
 #[test]
-fn a_disk_with_room_for_the_batches_alone_takes_them() {
+fn append_succeeds_when_there_is_no_space_for_the_prefill() {
     let disk = MemoryDisk::new();
     let (mut log, mut model) = filled(&disk, prefilled(1 << 20), 2);
     let batch_bytes = plain(&[0]).header.batch_bytes;

@@ -1,14 +1,15 @@
-//! What is quarantined stops no start and leads no limit where it does not belong; what is set aside stays.
+//! Tests that quarantined data neither prevents startup nor misplaces the log's offsets, and that data set
+//! aside by recovery is preserved.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
 use klamm_log::{Log, LogConfig, LogCopy, OpenLog, ReadError, RecoveryReport, Tail};
 use klamm_protocol::ids::{Offset, TopicId, Uuid};
 
-/// Every way in which a batch can be broken: offset, length, epoch, magic, CRC, records.
+/// Byte positions that corrupt each part of a batch: offset, length, epoch, magic, CRC and records.
 const BYTES: [usize; 7] = [2, 7, 9, 15, 16, 18, 80];
 
-/// Batches of three records, from two producers, in segments of several.
+/// Creates and closes a log with idempotent batches of three records, several to a segment.
 fn stopped(batches: usize, config: &LogConfig) -> (MemoryDisk, Model) {
     stopped_with(batches, 3, config)
 }
@@ -32,7 +33,8 @@ fn position(model: &Model, index: usize, segment: i64) -> usize {
     before.map(|one| one.bytes.len()).sum()
 }
 
-/// Everything but the batches at `bad` is served; tells how many of those offsets are refused.
+/// Checks that every batch except those at the indexes in `bad` is served. Returns the number of offsets
+/// whose reads fail.
 fn check(log: &Log, model: &Model, bad: &[usize], what: &str) -> usize {
     let view = log.view();
     let limits = view.limits();
@@ -58,9 +60,10 @@ fn check(log: &Log, model: &Model, bad: &[usize], what: &str) -> usize {
 }
 
 #[test]
-fn a_log_start_or_a_watermark_in_what_is_corrupt_stops_no_start() {
+fn log_start_or_high_watermark_in_a_corrupt_batch_does_not_prevent_startup() {
     let (disk, model) = stopped(12, &small_config());
-    let (bad, segment) = (5, 12);
+    let bad = 5;
+    let segment = 12;
     assert!(disk.exists(&file(segment, ".log")).unwrap());
     let at = position(&model, bad, segment);
     let first = model.batches[bad].header.base_offset.0;
@@ -98,25 +101,26 @@ fn a_log_start_or_a_watermark_in_what_is_corrupt_stops_no_start() {
 }
 
 #[test]
-fn a_watermark_never_rises_over_what_is_corrupt() {
+fn high_watermark_never_advances_past_a_corrupt_batch_at_startup() {
     let (disk, model) = stopped(12, &small_config());
-    let (bad, segment) = (5, 12);
+    let bad = 5;
+    let segment = 12;
     let at = position(&model, bad, segment);
     let first = model.batches[bad].header.base_offset.0;
-    // No length: only a look finds where the next one begins.
+    // Corrupt the length, so that only a byte-by-byte search can find the next batch.
     disk.tamper(&file(segment, ".log"), |bytes| bytes[at + 9] ^= 4).unwrap();
     for asked in first - 3..first + 6 {
         let open = OpenLog { high_watermark: Some(Offset(asked)), ..open_with(&disk, small_config()) };
         let (log, _) = Log::open(open).unwrap();
         let is = log.view().limits().high_watermark.offset.0;
-        // Where the batch with that offset begins, or the bad one.
-        assert_eq!(is, asked - asked % 3, "asked for {asked}");
+        // Expect the start of the batch that contains the offset, even if that is the corrupt batch.
+        assert_eq!(is, asked - asked % 3, "checkpointed high watermark {asked}");
     }
 }
 
 #[test]
-fn however_much_is_corrupt_a_start_goes_on() {
-    // So large that a look at one finds no other.
+fn startup_succeeds_with_many_corrupt_batches() {
+    // The batches are so large that inspecting one does not reach another.
     const RECORDS: usize = 400;
     let config = LogConfig { segment_bytes: 16 << 20, ..small_config() };
     let (disk, model) = stopped_with(40, RECORDS, &config);
@@ -154,9 +158,10 @@ fn kept(report: &RecoveryReport) -> std::path::PathBuf {
 }
 
 #[test]
-fn the_last_batch_of_a_segment_is_no_torn_write_while_another_segment_follows() {
+fn corrupt_last_batch_is_not_a_torn_write_if_another_segment_follows() {
     let (disk, model) = stopped(12, &small_config());
-    let (bad, segment) = (3, 0);
+    let bad = 3;
+    let segment = 0;
     assert!(disk.exists(&file(12, ".log")).unwrap());
     let at = position(&model, bad, segment);
     disk.tamper(&file(segment, ".log"), |bytes| bytes[at + 80] ^= 4).unwrap();
@@ -168,7 +173,7 @@ fn the_last_batch_of_a_segment_is_no_torn_write_while_another_segment_follows() 
 }
 
 #[test]
-fn a_tail_that_was_set_aside_is_not_written_over_by_the_next_one() {
+fn saved_tail_is_not_overwritten_by_a_later_one() {
     let config = LogConfig { segment_bytes: 1 << 20, ..small_config() };
     let (disk, model) = stopped(6, &config);
     let at = position(&model, 2, 0);
@@ -187,7 +192,7 @@ fn a_tail_that_was_set_aside_is_not_written_over_by_the_next_one() {
         }
         drop((log, batch));
     }
-    // They go where the log goes.
+    // Saved tails are copied along with the log.
     let (log, _) = reopen_unclean(&disk, config, Offset(0));
     let to = std::path::Path::new("/logs/t-0.future");
     let copy = LogCopy::begin(std::sync::Arc::new(disk.clone()), &dir(), to, TopicId(Uuid(5000))).unwrap();
@@ -200,12 +205,12 @@ fn a_tail_that_was_set_aside_is_not_written_over_by_the_next_one() {
 }
 
 #[test]
-fn a_segment_that_was_set_aside_is_not_written_over_by_the_next_one() {
+fn saved_segment_is_not_overwritten_by_a_later_one() {
     let config = small_config();
     let (disk, _) = stopped(12, &config);
     let mut kept = Vec::new();
     for n in 0..2i64 {
-        // A start behind the end: all segments are set aside.
+        // With the log start offset past the end, all segments are set aside.
         let segment = disk.read_file(&file(0, ".log"), 1 << 20).unwrap();
         let open = OpenLog { log_start: Offset(1 << 40), ..open_with(&disk, config.clone()) };
         let (log, report) = Log::open(open).unwrap();
@@ -223,7 +228,7 @@ fn a_segment_that_was_set_aside_is_not_written_over_by_the_next_one() {
 }
 
 #[test]
-fn a_log_that_begins_anew_knows_no_producer_of_before() {
+fn full_truncation_clears_the_producer_state() {
     for begins_at in [3, 100] {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, small_config());

@@ -1,4 +1,5 @@
-//! Segments that leave the head of a log: what readers see, what a stop leaves, whose files go.
+//! Tests of deleting segments from the head of a log: what readers see, what remains after a shutdown, and
+//! which files are removed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,11 +38,14 @@ fn names_of(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_idle_log_empties_and_goes_on_at_its_end() {
+fn idle_log_becomes_empty_and_continues_at_its_end_offset() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk, 30);
     let segments = log.view().load().1.len();
-    assert!(retain(&mut log, BY_AGE, WallMs(100)).is_empty(), "the first segment has a record of 1");
+    assert!(
+        retain(&mut log, BY_AGE, WallMs(100)).is_empty(),
+        "the first segment has a record with timestamp 1"
+    );
     let removal = retain(&mut log, BY_AGE, WallMs(1000));
     assert_eq!(removal.segment_count(), segments);
     let view = log.view();
@@ -51,7 +55,7 @@ fn an_idle_log_empties_and_goes_on_at_its_end() {
     assert!(view.read(Offset(30), limits.end, 100, true).unwrap().is_none());
     assert!(is_out_of_range(view.read(Offset(29), limits.end, 100, true)));
     assert!(view.offset_for_timestamp(0, limits.end).unwrap().is_none());
-    assert!(retain(&mut log, BY_AGE, WallMs(9000)).is_empty(), "an empty segment stays");
+    assert!(retain(&mut log, BY_AGE, WallMs(9000)).is_empty(), "an empty segment should be retained");
     assert_eq!(append(&mut log, &[plain(&[1000])])[0].as_ref().unwrap().base_offset.0, 30);
 
     removal.mark(true).unwrap();
@@ -66,7 +70,7 @@ fn an_idle_log_empties_and_goes_on_at_its_end() {
 }
 
 #[test]
-fn a_durable_segment_that_goes_is_kept_open_by_nobody() {
+fn deleted_segment_is_closed_once_it_is_durable() {
     for is_flushed in [true, false] {
         let mut log = filled(&MemoryDisk::new(), 3);
         if is_flushed {
@@ -81,7 +85,7 @@ fn a_durable_segment_that_goes_is_kept_open_by_nobody() {
 }
 
 #[test]
-fn a_large_active_segment_goes_with_its_last_record() {
+fn large_active_segment_is_deleted_with_its_last_record() {
     let disk = MemoryDisk::new();
     let config = LogConfig { segment_bytes: 4 << 20, ..small_config() };
     let mut log = create(&disk, config);
@@ -91,7 +95,10 @@ fn a_large_active_segment_goes_with_its_last_record() {
             append(&mut log, &[plain(&timestamps)])[0].as_ref().unwrap();
         }
         let end = log.view().limits().end.offset;
-        assert!(log.delete_records(Offset(end.0 - 1), WallMs(9)).unwrap().is_empty(), "one record is left");
+        assert!(
+            log.delete_records(Offset(end.0 - 1), WallMs(9)).unwrap().is_empty(),
+            "one record should remain"
+        );
         let removal = log.delete_records(end, WallMs(9)).unwrap();
         assert_eq!(removal.segment_count(), usize::from(goes));
         let limits = log.view().limits();
@@ -103,7 +110,7 @@ fn a_large_active_segment_goes_with_its_last_record() {
 }
 
 #[test]
-fn a_batch_that_comes_between_the_decision_and_its_turn_stays() {
+fn batch_appended_after_the_retention_decision_is_retained() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk, 30);
     let active = log.view().limits().end.segment_base;
@@ -117,16 +124,23 @@ fn a_batch_that_comes_between_the_decision_and_its_turn_stays() {
     let by_size = RetentionLimits { bytes_max: Some(0), ..RetentionLimits::default() };
     let cut = log.view().decide_retention(&by_size, WallMs(1000)).unwrap();
     log.truncate_fully_and_start_at(Offset(0), NOW).unwrap();
-    assert_eq!(names_of(&disk, ".log"), ["00000000000000000000.log"], "nothing old has a name of use");
+    assert_eq!(
+        names_of(&disk, ".log"),
+        ["00000000000000000000.log"],
+        "no old segment should keep its `.log` name"
+    );
     for n in 0..40 {
         append(&mut log, &[plain(&[n])])[0].as_ref().unwrap();
     }
-    assert!(log.cut_head(&cut, WallMs(1000)).unwrap().is_empty(), "decided for another log");
+    assert!(
+        log.cut_head(&cut, WallMs(1000)).unwrap().is_empty(),
+        "a decision from before the truncation should be ignored"
+    );
     assert_eq!(log.view().limits().log_start, Offset(0));
 }
 
 #[test]
-fn what_the_watermark_has_not_reached_stays() {
+fn segments_above_the_high_watermark_are_retained() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     let batches: Vec<_> = (0..30).map(|n| plain(&[n])).collect();
@@ -141,7 +155,7 @@ fn what_the_watermark_has_not_reached_stays() {
 }
 
 #[test]
-fn a_closed_logs_removal_leaves_its_successors_files_alone() {
+fn removal_from_a_closed_log_does_not_touch_the_files_of_its_replacement() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk, 30);
     let removal = retain(&mut log, BY_AGE, WallMs(1000));
@@ -156,13 +170,13 @@ fn a_closed_logs_removal_leaves_its_successors_files_alone() {
 }
 
 #[test]
-fn segments_that_a_kill_left_below_the_start_go_with_the_next_start() {
+fn segments_left_below_the_log_start_by_a_kill_are_deleted_at_startup() {
     let disk = MemoryDisk::new();
     let mut log = filled(&disk, 30);
     let bases: Vec<_> = log.view().load().1.iter().map(|segment| segment.base_offset()).collect();
     drop(retain(&mut log, BY_AGE, WallMs(1000)));
     drop(log);
-    // The checkpoint has the start; no file was renamed yet.
+    // The log start offset was checkpointed, but no file has been renamed yet.
     let open = OpenLog { log_start: bases[2], was_clean: false, ..open_with(&disk, small_config()) };
     let (log, report) = Log::open(open).unwrap();
     let end = log.view().limits().end;
@@ -172,7 +186,7 @@ fn segments_that_a_kill_left_below_the_start_go_with_the_next_start() {
 }
 
 #[test]
-fn without_its_segment_a_list_of_aborted_transactions_is_not_given() {
+fn aborted_transactions_of_a_deleted_segment_are_out_of_range() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     let transactional = BatchBuilder::new().producer(ProducerId(1), ProducerEpoch(0), 0).transactional();
@@ -194,7 +208,7 @@ fn without_its_segment_a_list_of_aborted_transactions_is_not_given() {
 }
 
 #[test]
-fn without_timestamps_the_files_time_counts() {
+fn retention_uses_the_file_modification_time_if_records_have_no_timestamp() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("t-0");
     let open = OpenLog {
@@ -207,7 +221,7 @@ fn without_timestamps_the_files_time_counts() {
     let written = RealDisk.metadata(&dir.join("00000000000000000000.log")).unwrap().modified_ms;
     assert!(retain(&mut log, BY_AGE, WallMs(written + 100)).is_empty());
     assert_eq!(retain(&mut log, BY_AGE, WallMs(written + 101)).segment_count(), 1);
-    // Nothing is known of a file's age: it is not old.
+    // A file with an unknown modification time never expires.
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     append(&mut log, &[plain(&[-1])])[0].as_ref().unwrap();
@@ -215,11 +229,11 @@ fn without_timestamps_the_files_time_counts() {
 }
 
 #[test]
-fn a_segment_takes_records_of_its_time_less_the_jitter() {
+fn segments_roll_after_segment_ms_minus_jitter() {
     let disk = MemoryDisk::new();
     let config = LogConfig { segment_ms: 100, segment_jitter_ms: 30, jitter_seed: 7, ..LogConfig::default() };
     let mut log = create(&disk, config);
-    // A record a millisecond: offsets are times.
+    // With one record per millisecond, offsets equal timestamps.
     for timestamp in 0..2_000 {
         append(&mut log, &[plain(&[timestamp])])[0].as_ref().unwrap();
     }
@@ -228,17 +242,17 @@ fn a_segment_takes_records_of_its_time_less_the_jitter() {
     assert!(spans.iter().all(|span| (70..=100).contains(span)), "{spans:?}");
     spans.sort_unstable();
     spans.dedup();
-    assert!(spans.len() > 5, "each segment has its own part: {spans:?}");
+    assert!(spans.len() > 5, "each segment should have its own jitter: {spans:?}");
 }
 
 #[test]
-fn without_a_durable_start_a_power_cut_takes_no_offset_back() {
+fn power_cut_does_not_lower_the_log_end_when_the_log_start_is_not_durable() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, LogConfig::default());
     disk.sync_dir(Path::new("/")).unwrap();
     append(&mut log, &[plain(&[1])])[0].as_ref().unwrap();
     log.flush().unwrap();
-    // The only segment goes, and nothing was appended to the one behind it yet.
+    // The only segment is deleted, and nothing has been appended to the new one yet.
     let removal = retain(&mut log, BY_AGE, WallMs(1000));
     assert_eq!(removal.segment_count(), 1);
     removal.mark(false).unwrap();
@@ -248,9 +262,9 @@ fn without_a_durable_start_a_power_cut_takes_no_offset_back() {
     }
 }
 
-/// The snapshot that can be believed is older than all that is left: the sequence numbers in it are old, too.
+/// The newest trusted snapshot is older than all remaining segments, so its sequence numbers are stale.
 #[test]
-fn a_producer_whose_last_batches_were_deleted_goes_on_after_a_kill() {
+fn producer_whose_last_batches_were_deleted_can_continue_after_a_kill() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     let batch = |sequence| idempotent(7, 0, sequence, &[1]);

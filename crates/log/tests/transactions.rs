@@ -1,4 +1,5 @@
-//! Producers with transactions: who may begin one, what a marker may end, what is known after a start.
+//! Tests of transactional producers: when a transaction may start, which markers may end it, and what state
+//! survives a restart.
 
 use crate::support::transactions::*;
 use crate::support::*;
@@ -8,25 +9,34 @@ use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::time::WallMs;
 
 #[test]
-fn nobody_begins_a_transaction_that_the_coordinator_was_not_asked_about() {
+fn transaction_cannot_start_without_verification() {
     let mut log = create(&MemoryDisk::new(), config());
     assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
     let ticket = begin(&mut log, 1, 0, 0).unwrap();
-    assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction", "no answer yet");
+    assert_eq!(
+        code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()),
+        "transaction",
+        "the verification is not confirmed yet"
+    );
     log.confirm_verification(ProducerId(1), ProducerEpoch(0), ticket);
     put(&mut log, data(1, 0, 0, true)).unwrap();
-    assert_eq!(begin(&mut log, 1, 0, 1), None, "it is open");
+    assert_eq!(begin(&mut log, 1, 0, 1), None, "the transaction is already open");
     put(&mut log, data(1, 0, 1, true)).unwrap();
     end(&mut log, 1, 0, 1).unwrap();
-    assert_eq!(code(&put(&mut log, data(1, 0, 2, true)).unwrap_err()), "transaction", "each one anew");
+    assert_eq!(
+        code(&put(&mut log, data(1, 0, 2, true)).unwrap_err()),
+        "transaction",
+        "each transaction needs its own verification"
+    );
     log.set_config(LogConfig { verifies_transactions: false, ..config() });
     put(&mut log, data(1, 0, 2, true)).unwrap();
 }
 
 #[test]
-fn a_coordinators_records_need_a_transaction_too_and_a_refusal_can_be_foreseen() {
+fn coordinator_records_need_a_verified_transaction_and_can_be_checked_in_advance() {
     let mut log = create(&MemoryDisk::new(), config());
-    let (id, epoch) = (ProducerId(1), ProducerEpoch(3));
+    let id = ProducerId(1);
+    let epoch = ProducerEpoch(3);
     let offsets = |log: &mut Log, epoch| {
         let plan = log.plan(&context(AppendOrigin::Coordinator), &[data(1, epoch, -1, true)]);
         log.write(plan).remove(0)
@@ -43,9 +53,10 @@ fn a_coordinators_records_need_a_transaction_too_and_a_refusal_can_be_foreseen()
 }
 
 #[test]
-fn an_answer_from_before_a_marker_is_worth_nothing() {
+fn verification_started_before_a_marker_is_invalid() {
     let mut log = create(&MemoryDisk::new(), config());
-    let (id, epoch) = (ProducerId(1), ProducerEpoch(0));
+    let id = ProducerId(1);
+    let epoch = ProducerEpoch(0);
     let late = begin(&mut log, 1, 0, 0).unwrap();
     end(&mut log, 1, 0, 1).unwrap();
     log.confirm_verification(id, epoch, late);
@@ -55,11 +66,15 @@ fn an_answer_from_before_a_marker_is_worth_nothing() {
     assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
     log.confirm_verification(id, epoch, next);
     end(&mut log, 1, 0, 1).unwrap();
-    assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction", "confirmed too early");
+    assert_eq!(
+        code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()),
+        "transaction",
+        "the verification was confirmed before the marker"
+    );
 }
 
 #[test]
-fn a_marker_leaves_the_next_transaction_alone_where_each_has_its_epoch() {
+fn marker_does_not_affect_the_next_transaction_when_epochs_are_bumped() {
     let mut log = create(&MemoryDisk::new(), config());
     put_verified(&mut log, 1, 4, 0).unwrap();
     // The client knows its next epoch before the markers are written.
@@ -68,12 +83,16 @@ fn a_marker_leaves_the_next_transaction_alone_where_each_has_its_epoch() {
     end(&mut log, 1, 5, 2).unwrap();
     log.confirm_verification(ProducerId(1), ProducerEpoch(5), ticket);
     put(&mut log, data(1, 5, 0, true)).unwrap();
-    assert_eq!(code(&end(&mut log, 1, 5, 2).unwrap_err()), "epoch", "the marker of the one before, late");
+    assert_eq!(
+        code(&end(&mut log, 1, 5, 2).unwrap_err()),
+        "epoch",
+        "a late marker of the previous transaction should be rejected"
+    );
     end(&mut log, 1, 6, 2).unwrap();
 }
 
 #[test]
-fn the_last_epoch_ends_by_a_marker_of_its_own() {
+fn transaction_at_the_maximum_epoch_is_ended_by_a_marker_with_the_same_epoch() {
     let mut log = create(&MemoryDisk::new(), config());
     put_verified(&mut log, 1, i16::MAX, 0).unwrap();
     end(&mut log, 1, i16::MAX, 2).unwrap();
@@ -81,18 +100,19 @@ fn the_last_epoch_ends_by_a_marker_of_its_own() {
 }
 
 #[test]
-fn with_an_epoch_for_each_transaction_its_first_sequence_is_zero() {
+fn first_sequence_must_be_zero_when_epochs_are_bumped() {
     let mut log = create(&MemoryDisk::new(), config());
     let ticket = log.begin_verification(&claim(1, 0, 3, true), NOW).unwrap().unwrap();
     log.confirm_verification(ProducerId(1), ProducerEpoch(0), ticket);
     assert_eq!(code(&put(&mut log, data(1, 0, 3, true)).unwrap_err()), "sequence");
-    put_verified(&mut log, 2, 0, 3).expect("records of before may be gone");
+    put_verified(&mut log, 2, 0, 3)
+        .expect("without epoch bumps, the producer's earlier records may have been deleted");
 }
 
 #[test]
-fn a_later_batch_does_not_overtake_one_that_waits_to_be_verified() {
+fn later_batch_cannot_overtake_one_awaiting_verification() {
     let mut log = create(&MemoryDisk::new(), config());
-    // The coordinator had no answer for the first one; the client sends it again.
+    // The first batch's verification is inconclusive, so the client will retry that batch.
     begin(&mut log, 1, 0, 7).unwrap();
     assert_eq!(code(&put_verified(&mut log, 1, 0, 8).unwrap_err()), "sequence");
     put_verified(&mut log, 1, 0, 7).unwrap();
@@ -100,7 +120,7 @@ fn a_later_batch_does_not_overtake_one_that_waits_to_be_verified() {
 }
 
 #[test]
-fn verifications_grow_old_with_producers_and_do_not_survive_a_truncation_or_a_start() {
+fn verifications_expire_with_producers_and_do_not_survive_truncation_or_restart() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     put(&mut log, plain(&[1])).unwrap();
@@ -124,7 +144,7 @@ fn verifications_grow_old_with_producers_and_do_not_survive_a_truncation_or_a_st
 }
 
 #[test]
-fn five_batches_in_flight_are_known_after_a_stop_and_a_kill() {
+fn five_in_flight_batches_are_deduplicated_after_a_restart() {
     for was_clean in [true, false] {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, config());
@@ -147,7 +167,7 @@ fn five_batches_in_flight_are_known_after_a_stop_and_a_kill() {
 }
 
 #[test]
-fn an_answer_from_before_a_start_is_worth_nothing() {
+fn verification_started_before_a_restart_is_invalid() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     let late = begin(&mut log, 1, 0, 0).unwrap();
@@ -159,7 +179,7 @@ fn an_answer_from_before_a_start_is_worth_nothing() {
     assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
 }
 
-/// What makes the log read its producers anew.
+/// An event that makes the log rebuild its producer state.
 #[derive(Clone, Copy, Debug)]
 enum Anew {
     Stop,
@@ -193,7 +213,8 @@ fn anew(log: Log, disk: &MemoryDisk, how: Anew, recovery_point: i64) -> Log {
     log
 }
 
-/// As a read_committed Fetch does: the transactions to leave out, by their first offsets.
+/// Returns the first offsets of the aborted transactions that a `read_committed` fetch at `from` would
+/// report.
 fn aborted_from(log: &Log, from: i64) -> Vec<i64> {
     let view = log.view();
     let up_to = view.limits().last_stable;
@@ -209,9 +230,9 @@ fn stable(log: &Log) -> i64 {
     log.view().limits().last_stable.offset.0
 }
 
-/// DeleteRecords, or retention, takes the head of a transaction that is open.
+/// DeleteRecords or retention can delete the first records of an open transaction.
 #[test]
-fn a_transaction_that_lost_its_head_is_open_after_a_start_too() {
+fn transaction_whose_first_records_were_deleted_stays_open_after_a_restart() {
     for how in [Anew::Stop, Anew::Kill, Anew::Truncation] {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, config());
@@ -220,9 +241,9 @@ fn a_transaction_that_lost_its_head_is_open_after_a_start_too() {
         put(&mut log, plain(&[1])).unwrap(); // 2
         put(&mut log, data(1, 0, 1, true)).unwrap(); // 3, same transaction
         drop(log.advance_log_start(Offset(1)).unwrap());
-        assert_eq!(stable(&log), 1, "held back before {how:?}");
+        assert_eq!(stable(&log), 1, "the last stable offset should be held back before {how:?}");
         let mut log = anew(log, &disk, how, 0);
-        assert_eq!(begin(&mut log, 1, 0, 2), None, "it is open after {how:?}");
+        assert_eq!(begin(&mut log, 1, 0, 2), None, "the transaction should be open after {how:?}");
         assert_eq!(log.view().unstable_transactions()[0].first.offset, Offset(0), "{how:?}");
         assert_eq!(stable(&log), 1, "{how:?}");
         drop(log.advance_log_start(Offset(2)).unwrap());
@@ -252,8 +273,8 @@ fn a_transaction_whose_records_are_all_deleted_is_open_until_its_marker() {
 }
 
 #[test]
-fn a_marker_that_is_deleted_has_ended_its_transaction() {
-    // The newest snapshot has the transaction open.
+fn deleted_marker_still_ends_its_transaction() {
+    // The transaction is open in the newest snapshot.
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     put_verified(&mut log, 1, 0, 0).unwrap();
@@ -263,7 +284,7 @@ fn a_marker_that_is_deleted_has_ended_its_transaction() {
     drop(log.advance_log_start(Offset(2)).unwrap());
     let log = anew(log, &disk, Anew::Kill, 1);
     assert_eq!(stable(&log), 3);
-    // And the file with the marker is gone.
+    // Repeat with the marker's segment file deleted as well.
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     put_verified(&mut log, 1, 0, 0).unwrap();
@@ -282,7 +303,7 @@ fn a_marker_that_is_deleted_has_ended_its_transaction() {
 }
 
 #[test]
-fn a_transaction_whose_head_cannot_be_read_stops_no_start() {
+fn unreadable_first_batch_of_a_transaction_does_not_prevent_startup() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     put(&mut log, plain(&[1])).unwrap();

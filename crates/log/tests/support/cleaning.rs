@@ -1,5 +1,5 @@
-//! Cleaning a log from a test, reading all that is in it, and what must be left by the rules
-//! told in the plainest way.
+//! Test helpers for cleaning a log, reading all of its records, and computing the state that a consumer would
+//! see.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use klamm_protocol::records::{
 };
 use klamm_protocol::time::WallMs;
 
-/// A record as a reader sees it.
+/// A decoded record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
     pub offset: i64,
@@ -27,7 +27,7 @@ pub fn settings(now_ms: i64, delete_retention_ms: i64) -> CleanSettings {
     CleanSettings {
         map_bytes: 1 << 20,
         load_factor: 0.9,
-        // Small, so that batches exceed it.
+        // The buffer is small so that batches exceed it.
         buffer_bytes: 64,
         delete_retention_ms,
         now: WallMs(now_ms),
@@ -40,7 +40,7 @@ pub fn range(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> CleanableRange 
     CleanableRange::of(&log.view(), checkpoint.map(Offset), &lags).unwrap()
 }
 
-/// Cleans everything that may be cleaned; gives the new checkpoint.
+/// Cleans the entire cleanable range, and returns the new checkpoint and the statistics.
 pub fn clean(
     log: &mut Log,
     checkpoint: Option<i64>,
@@ -52,19 +52,22 @@ pub fn clean(
         match cleaning.step()? {
             Step::Working { .. } => {}
             Step::Swap(group) => {
-                log.replace_segments(&group)?.expect("nobody else changed the log").remove()?;
+                log.replace_segments(&group)?
+                    .expect("the log should not change during the cleaning")
+                    .remove()?;
             }
             Step::Done(end) => return Ok((end.0, cleaning.stats())),
-            Step::Overtaken => panic!("nobody else changed the log"),
+            Step::Overtaken => panic!("the log should not change during the cleaning"),
         }
     }
 }
 
-/// Every batch header and every record, as a reader gets them.
+/// Reads every batch header and every record through the log's read path.
 pub fn read_all(log: &Log) -> (Vec<BatchHeader>, Vec<Read>) {
     let view = log.view();
     let limits = view.limits();
-    let (mut headers, mut records) = (Vec::new(), Vec::new());
+    let mut headers = Vec::new();
+    let mut records = Vec::new();
     let mut from = limits.log_start;
     while let Some(region) = view.read(from, limits.end, 600, true).unwrap() {
         let bytes = region.read().unwrap();
@@ -72,7 +75,7 @@ pub fn read_all(log: &Log) -> (Vec<BatchHeader>, Vec<Read>) {
         for entry in scan_batches(&bytes) {
             let Ok(Scanned::Batch(batch)) = entry else { break };
             assert!(check_crc(batch.bytes), "at {}", batch.header.base_offset);
-            assert!(batch.header.base_offset >= next || next == from, "offsets rise");
+            assert!(batch.header.base_offset >= next || next == from, "offsets should increase");
             next = batch.header.next_offset();
             records.extend(records_of(&batch.header, batch.bytes));
             headers.push(batch.header);
@@ -100,14 +103,14 @@ pub fn records_of(header: &BatchHeader, batch: &[u8]) -> Vec<Read> {
     rewriter.records(header, batch, 1 << 20).unwrap().map(|r| of(r.unwrap())).collect()
 }
 
-/// What a client that reads only committed transactions makes of it: the last value of each key.
+/// Returns the latest value of each key, as seen by a `read_committed` consumer.
 pub fn committed_view(log: &Log) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let view = log.view();
     let limits = view.limits();
     let (headers, records) = read_all(log);
     let region = view.read(limits.log_start, limits.end, u32::MAX, true).unwrap();
     let mut listed = Vec::new();
-    // Kafka lists them with each response; here for one segment after the other.
+    // Kafka returns the aborted transactions with each fetch response. Collect them one segment at a time.
     let mut from = limits.log_start;
     while let Some(region) = view.read(from, limits.end, u32::MAX, true).unwrap() {
         listed.extend(view.aborted_transactions(from, &region, limits.end).unwrap());

@@ -1,4 +1,4 @@
-//! A log on a memory disk, and the plainest model of one: a list of batches.
+//! Test helpers for a log on an in-memory disk, and a simple model of a log as a list of batches.
 
 pub mod cleaning;
 pub mod transactions;
@@ -23,7 +23,8 @@ pub fn dir() -> PathBuf {
     PathBuf::from("/logs/t-0")
 }
 
-/// Nobody is asked about transactions: `tests/transactions.rs` is about that.
+/// Returns a configuration with small segments. Transaction verification is disabled; `tests/transactions.rs`
+/// covers it.
 pub fn small_config() -> LogConfig {
     let config = LogConfig { verifies_transactions: false, ..LogConfig::default() };
     LogConfig { segment_bytes: 1500, index_interval_bytes: 250, ..config }
@@ -68,7 +69,7 @@ pub fn append(log: &mut Log, batches: &[ValidatedBatch]) -> Vec<Result<BatchPlac
     results
 }
 
-/// Records with the given timestamps, each of about 100 bytes.
+/// Builds a batch with one record of about 100 bytes for each timestamp.
 pub fn plain(timestamps: &[i64]) -> ValidatedBatch {
     build(BatchBuilder::new(), timestamps)
 }
@@ -84,7 +85,7 @@ pub fn build(mut builder: BatchBuilder, timestamps: &[i64]) -> ValidatedBatch {
     trusted_batch(builder.build()).unwrap()
 }
 
-/// A batch as the model knows it.
+/// A batch in the model.
 #[derive(Clone, Debug)]
 pub struct ModelBatch {
     pub header: BatchHeader,
@@ -99,11 +100,13 @@ pub struct Model {
     pub end: i64,
 }
 
-/// Epoch, and first sequence, last sequence, base offset, timestamp of the last five batches.
+/// A producer's epoch, and the first sequence, last sequence and base offset of each of its last five
+/// batches.
 pub type NaiveProducer = (i16, Vec<(i32, i32, i64)>);
 
 impl Model {
-    /// What the log must answer, by the rules of KIP-98 told in the plainest way.
+    /// Appends a batch according to the rules of KIP-98. Returns the expected base offset and whether the
+    /// batch is a duplicate.
     pub fn append(
         &mut self,
         batch: &ValidatedBatch,
@@ -188,17 +191,17 @@ impl Model {
     }
 }
 
-/// Everything a reader can ask must be as the model says.
+/// Checks that reads at every offset match the model.
 pub fn check_reads(log: &Log, model: &Model, max_bytes: u32) {
     let view = log.view();
     let limits = view.limits();
-    assert_eq!(limits.end.offset.0, model.end, "end");
-    assert_eq!(limits.log_start.0, model.log_start, "log start");
+    assert_eq!(limits.end.offset.0, model.end, "log end offset");
+    assert_eq!(limits.log_start.0, model.log_start, "log start offset");
     for batch in &model.batches {
         for offset in batch.header.base_offset.0.max(model.log_start)..=batch.header.last_offset().0 {
             let region = view.read(Offset(offset), limits.end, max_bytes, true).unwrap().unwrap();
             let bytes = region.read().unwrap();
-            assert!(bytes.len() >= batch.bytes.len(), "the first batch is whole");
+            assert!(bytes.len() >= batch.bytes.len(), "the first batch should be complete");
             assert_eq!(&bytes[..batch.bytes.len()], batch.bytes, "at offset {offset}");
             assert!(bytes.len() <= batch.bytes.len().max(max_bytes as usize));
         }

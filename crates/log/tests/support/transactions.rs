@@ -1,4 +1,4 @@
-//! Batches of transactions, their markers, and what the log says to them.
+//! Test helpers for appending transactional batches and markers, and for classifying the results.
 
 use klamm_log::{
     AppendError, AppendOrigin, BatchPlaced, Log, LogConfig, TransactionClaim, VerificationTicket,
@@ -29,7 +29,8 @@ pub struct Marker {
 
 pub fn write_marker(log: &mut Log, marker: Marker) -> Result<BatchPlaced, AppendError> {
     let Marker { id, epoch, coordinator_epoch, version, is_commit } = marker;
-    let (id, epoch) = (ProducerId(id), ProducerEpoch(epoch));
+    let id = ProducerId(id);
+    let epoch = ProducerEpoch(epoch);
     let bytes = BatchBuilder::end_transaction_marker(is_commit, coordinator_epoch, id, epoch, 1).build();
     let origin = AppendOrigin::Marker { transaction_version: version };
     let plan = log.plan(&context(origin), &[trusted_batch(bytes).unwrap()]);
@@ -59,7 +60,7 @@ pub fn put(log: &mut Log, batch: ValidatedBatch) -> Result<BatchPlaced, AppendEr
     append(log, &[batch]).remove(0)
 }
 
-/// What the log says to `batch` at last, once its transaction was verified.
+/// Verifies the producer's transaction if necessary, and then appends a transactional batch.
 pub fn put_verified(log: &mut Log, id: i64, epoch: i16, sequence: i32) -> Result<BatchPlaced, AppendError> {
     if let Some(ticket) = begin(log, id, epoch, sequence) {
         log.confirm_verification(ProducerId(id), ProducerEpoch(epoch), ticket);
