@@ -1,9 +1,12 @@
-//! Whether every value that is valid for the writer is valid for the reader.
+//! Checks that every value that is valid for the writer schema is also valid for the reader schema.
 //!
-//! Each demand of the reader must be met by the writer's node itself, by one part of its `allOf`, or by every branch of
-//! its `anyOf` or `oneOf`. What cannot be shown so is incompatible. Three things are taken on trust, as registries do:
-//! the branches of a `oneOf` do not overlap, a missing property gets its default, and what any branch declares counts as
-//! evaluated. A dynamic reference is taken for what it points to by itself.
+//! Each constraint of the reader must be satisfied by the writer's node itself, by one part of its `allOf`,
+//! or by every branch of its `anyOf` or `oneOf`. Anything that cannot be proved this way is reported as
+//! incompatible.
+//!
+//! Like other registries, the check assumes that the branches of a `oneOf` do not overlap, that a missing
+//! property gets its default, and that a property declared by any branch counts as evaluated. A dynamic
+//! reference is treated as a reference to its static target.
 
 use super::demand::{Demand, Written};
 use super::graph::{ANYTHING, Counts, Graph, Node, NodeIndex, Types};
@@ -12,7 +15,8 @@ use crate::error::TooComplex;
 use crate::json::Decimal;
 use std::collections::BTreeSet;
 
-/// References in a row that are skipped; those of a longer row, or of a circle, are compared as any other node.
+/// The maximum number of consecutive references to skip. The rest of a longer chain, or of a cycle, is
+/// compared like any other node.
 const ALIASES_MAX: usize = 8;
 
 impl Graph {
@@ -45,7 +49,7 @@ impl<'a> Comparison<'a, Graph> {
         self.is_covered(reader, Written { index: writer, types: Types::ALL })
     }
 
-    /// Whether the writer's node takes all that the reader's does.
+    /// Returns whether the writer's node accepts every value that the reader's node accepts.
     pub(super) fn is_no_wider(&mut self, reader: NodeIndex, writer: NodeIndex) -> Result<bool, TooComplex> {
         self.strictly(|this| this.swapped(|this| this.accepts(writer, reader)))
     }
@@ -84,7 +88,8 @@ impl<'a> Comparison<'a, Graph> {
             }
         }
         for (position, part) in reader.all_of.iter().enumerate() {
-            // Most parts stay where they are. Leniently any part would do that lacks the properties that changed.
+            // Most parts keep their position, so try that first. Use the strict policy, because under the
+            // lenient policy any part that lacks the changed properties would match.
             match writer.all_of.get(position) {
                 Some(same) if self.strictly(|this| this.is_covered(*part, written.at(*same)))? => {}
                 _ => self.covers(*part, written)?,
@@ -93,7 +98,10 @@ impl<'a> Comparison<'a, Graph> {
         Ok(())
     }
 
-    /// `trail` holds the nodes of the writer that led here: one that is part of itself has shown nothing by that.
+    /// Checks that the writer satisfies one constraint of the reader.
+    ///
+    /// `visited` holds the writer nodes on the path to this one. A node that includes itself cannot satisfy
+    /// the constraint through that cycle.
     pub(super) fn meet(
         &mut self,
         demand: Demand<'a>,
@@ -109,7 +117,8 @@ impl<'a> Comparison<'a, Graph> {
         }
         let is_combined = writer.all_of.len() + writer.any_of.len() + writer.one_of.len() > 0;
         if !is_combined || trail.contains(&written.index) {
-            // A level of its own: the frames between two pairs are twice as large as Avro's.
+            // Count this as an extra level, because the stack frames between two pairs are twice as large as
+            // for Avro.
             return self.deeper(|this| this.meet_directly(demand, reader, written));
         }
         trail.push(written.index);
@@ -118,20 +127,20 @@ impl<'a> Comparison<'a, Graph> {
         Ok(())
     }
 
-    /// By the writer's own keywords.
+    /// Checks a constraint against the writer node's own keywords, ignoring its `allOf`, `anyOf` and `oneOf`.
     pub(super) fn meet_directly(&mut self, demand: Demand<'a>, reader: &'a Node, written: Written) -> Walked {
         let writer = &self.writer.nodes[written.index];
         match demand {
             Demand::Types => self.narrower("TYPE_CHANGED", reader.types, written.types),
-            Demand::Values(values) => self.values(values, writer),
+            Demand::Values(values) => self.compare_values(values, writer),
             Demand::Bound(bound) if writer.bounds.iter().any(|other| bound.covers(other)) => Ok(()),
             Demand::Bound(bound) => self.narrower("BOUND_NARROWED", bound, "other numbers"),
             Demand::MultipleOf(divisor) => self.multiples(divisor, writer, written.types),
             Demand::Length => self.counts("LENGTH_NARROWED", reader.length, writer.length),
-            Demand::Pattern(pattern) => self.pattern(pattern, writer),
+            Demand::Pattern(pattern) => self.compare_pattern(pattern, writer),
             Demand::ItemCount => self.counts("ITEM_COUNT_NARROWED", reader.item_count, writer.item_count),
             Demand::UniqueItems if writer.has_unique_items => Ok(()),
-            Demand::UniqueItems => self.narrower("UNIQUE_ITEMS_ADDED", "each item once", "one twice"),
+            Demand::UniqueItems => self.narrower("UNIQUE_ITEMS_ADDED", "only unique items", "duplicates"),
             Demand::Items => self.items(reader, writer),
             Demand::UnevaluatedItems(schema) => self.unevaluated_items(schema, reader, writer),
             Demand::Contains(schema) => self.contains(schema, reader, writer),
@@ -164,18 +173,18 @@ impl<'a> Comparison<'a, Graph> {
         read: impl std::fmt::Display,
         written: impl std::fmt::Display,
     ) -> Walked {
-        self.report(rule, format_args!("the reader takes {read}, the writer may write {written}"));
+        self.report(rule, format_args!("the reader accepts {read}, but the writer may write {written}"));
         Ok(())
     }
 
-    fn values(&mut self, values: &BTreeSet<String>, writer: &Node) -> Walked {
+    fn compare_values(&mut self, values: &BTreeSet<String>, writer: &Node) -> Walked {
         let Some(written) = &writer.values else {
-            return self.narrower("ENUM_NARROWED", "listed values only", "others");
+            return self.narrower("ENUM_NARROWED", "only the listed values", "other values");
         };
         for value in written {
             self.spend_on(value)?;
             if !values.contains(value) {
-                return self.narrower("ENUM_NARROWED", "listed values only", value);
+                return self.narrower("ENUM_NARROWED", "only the listed values", value);
             }
         }
         Ok(())
@@ -189,11 +198,15 @@ impl<'a> Comparison<'a, Graph> {
         self.narrower("MULTIPLE_OF_CHANGED", format_args!("multiples of {divisor}"), "other numbers")
     }
 
-    fn pattern(&mut self, pattern: &str, writer: &Node) -> Walked {
+    fn compare_pattern(&mut self, pattern: &str, writer: &Node) -> Walked {
         self.spend_on(pattern)?;
         if writer.pattern.as_deref() == Some(pattern) {
             return Ok(());
         }
-        self.narrower("PATTERN_CHANGED", format_args!("what matches `{pattern:.200}`"), "other strings")
+        self.narrower(
+            "PATTERN_CHANGED",
+            format_args!("only strings that match `{pattern:.200}`"),
+            "other strings",
+        )
     }
 }

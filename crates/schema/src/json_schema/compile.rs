@@ -1,6 +1,7 @@
-//! From documents to the graph: finds the subschemas, their ids and anchors, and then what each reference means.
+//! Compiles schema documents into the graph. It first collects the subschemas with their IDs and anchors, and
+//! then resolves each reference.
 //!
-//! By queues and not by recursion, so that no chain of references is too long.
+//! The compiler uses queues instead of recursion, so a chain of references can have any length.
 
 use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, Types};
 use super::keywords::{Draft, Keywords};
@@ -19,7 +20,7 @@ impl Graph {
     ) -> Result<Self, Fault> {
         let mut compiler = Compiler::default();
         compiler.graph.nodes = vec![Node::default(), Node { types: Types::NONE, ..Node::default() }];
-        // What other registries take a schema for that names no draft.
+        // Other registries assume draft 7 when a schema does not declare its draft.
         let draft = stated_draft(document).unwrap_or(Draft::Seven);
         let is_strict = validation == Validation::Strict;
         compiler.graph.root = compiler.document("", document, draft, is_strict)?;
@@ -35,7 +36,8 @@ impl Graph {
                 .map_err(|fault| compiler.placed(fault.below(keyword), index))?;
             compiler.read_all()?;
         }
-        // What a reference itself uses was accepted when it was registered. Its other definitions were never checked.
+        // Discard errors in the parts that a referenced schema uses itself, because those were accepted when
+        // it was registered. Its other definitions were never checked.
         compiler.take_mistakes(reference_roots);
         if let Some((index, mistake)) = compiler.take_mistakes(vec![compiler.graph.root]).into_iter().next() {
             return Err(compiler.placed(mistake, index));
@@ -57,14 +59,15 @@ struct Compiler<'a> {
     graph: Graph,
     resources: Vec<Resource<'a>>,
     resources_by_uri: BTreeMap<String, usize>,
-    /// By the address of the value, which only tells values apart.
+    /// Keyed by the address of the JSON value. The pointer is used only as an identity and is never
+    /// dereferenced.
     nodes_by_value: BTreeMap<*const Json, NodeIndex>,
-    /// The node that led to each, and the path from there.
+    /// For each node, its parent and its path relative to that parent.
     parents: BTreeMap<NodeIndex, (NodeIndex, String)>,
     unread: VecDeque<(NodeIndex, &'a Json, &'a Object)>,
-    /// Each with its keyword and target.
+    /// Nodes with an unresolved reference, each with the keyword and its target.
     unresolved: VecDeque<(NodeIndex, &'static str, &'a str)>,
-    /// The first mistake of each node. It counts only if the schema uses the node.
+    /// The first error of each node. An error is reported only if the schema uses the node.
     mistakes: BTreeMap<NodeIndex, Fault>,
 }
 
@@ -85,13 +88,14 @@ impl<'a> Compiler<'a> {
         is_strict: bool,
     ) -> Result<NodeIndex, Fault> {
         let uri = resolve("", split_fragment(name).0);
-        let resource = self.resource(Resource { uri, value, draft, is_strict, anchors: BTreeMap::new() })?;
+        let resource =
+            self.add_resource(Resource { uri, value, draft, is_strict, anchors: BTreeMap::new() })?;
         let root = self.node(value, resource, None).unwrap_or(ANYTHING);
         self.read_all()?;
         Ok(root)
     }
 
-    fn resource(&mut self, resource: Resource<'a>) -> Result<usize, Fault> {
+    fn add_resource(&mut self, resource: Resource<'a>) -> Result<usize, Fault> {
         check_name_size(&resource.uri)?;
         self.resources_by_uri.entry(resource.uri.clone()).or_insert(self.resources.len());
         self.resources.push(resource);
@@ -145,11 +149,12 @@ impl<'a> Compiler<'a> {
         Ok(())
     }
 
-    /// Notes the node's id and anchors, and gives its resource.
+    /// Records the node's ID and anchors, and returns the resource that the node belongs to.
     fn identify(&mut self, index: NodeIndex, value: &'a Json, object: &'a Object) -> Result<usize, Fault> {
         let mut resource = self.graph.nodes[index].resource;
         let outer = &self.resources[resource];
-        let (draft, is_strict) = (stated_draft(value).unwrap_or(outer.draft), outer.is_strict);
+        let draft = stated_draft(value).unwrap_or(outer.draft);
+        let is_strict = outer.is_strict;
         let is_document = std::ptr::eq(outer.value, value);
         let id_counts = is_document || draft >= Draft::Of2019 || object.get("$ref").is_none();
         let id = object.text(if draft == Draft::Four { "id" } else { "$id" }).filter(|_| id_counts);
@@ -162,7 +167,7 @@ impl<'a> Compiler<'a> {
                 self.resources[resource].uri = uri;
             } else if uri != outer.uri {
                 resource =
-                    self.resource(Resource { uri, value, draft, is_strict, anchors: BTreeMap::new() })?;
+                    self.add_resource(Resource { uri, value, draft, is_strict, anchors: BTreeMap::new() })?;
             }
         }
         let is_recursive =
@@ -190,10 +195,12 @@ impl<'a> Compiler<'a> {
             .flatten()
             .find_map(|resource| self.find(resource, &fragment, index));
         let Some(found) = found else {
-            // A meta-schema is known to all and registered by none; nothing is checked by it here.
+            // A meta-schema is well known and is never registered, so a reference to one is allowed. It adds
+            // no constraints here.
             if self.resources[from].is_strict && Draft::named(uri).is_none() {
                 let reason = format_args!(
-                    "`{target:.300}` is neither in this schema nor a reference, and nothing is fetched"
+                    "`{target:.300}` was not found in this schema or its references, and remote \
+                     schemas are not fetched"
                 );
                 self.mistakes.entry(index).or_insert_with(|| Fault::new(reason).below(keyword));
             }
@@ -211,8 +218,10 @@ impl<'a> Compiler<'a> {
         Ok(())
     }
 
-    /// The resource that the specification says; then, whatever the ids around it, the reference of that name, which for
-    /// an empty one is the schema itself.
+    /// Returns the resources that `uri` may refer to, in order of preference.
+    ///
+    /// The first is the one that the specification prescribes. The second is the referenced schema with that
+    /// name, regardless of any enclosing IDs; an empty name means the schema itself.
     fn candidates(&self, from: usize, uri: &str) -> [Option<usize>; 2] {
         let with_base = |base| self.resources_by_uri.get(&resolve(base, uri)).copied();
         [if uri.is_empty() { Some(from) } else { with_base(&self.resources[from].uri) }, with_base("")]
@@ -235,7 +244,8 @@ impl<'a> Compiler<'a> {
         self.node(value, resource, Some((referrer, "$ref".to_owned())))
     }
 
-    /// The mistakes that `roots` lead to, the nearest first. Other registries accept a broken definition that nothing uses.
+    /// Removes and returns the errors that are reachable from `roots`, nearest first. Unreachable errors are
+    /// left out, because other registries accept an invalid definition that nothing uses.
     fn take_mistakes(&mut self, roots: Vec<NodeIndex>) -> Vec<(NodeIndex, Fault)> {
         let mut pending = VecDeque::from(roots);
         let mut seen = BTreeSet::new();

@@ -1,4 +1,5 @@
-//! A node of the reader taken apart into single demands, each of which the writer may meet in another place.
+//! Splits a reader node into individual constraints. The writer may satisfy each of them in a different
+//! subschema.
 
 use super::graph::{ANYTHING, Bound, Counts, Node, NodeIndex, Types};
 use crate::json::Decimal;
@@ -32,7 +33,7 @@ pub(super) enum Demand<'a> {
     Condition(&'a [NodeIndex; 3]),
 }
 
-/// Those values of a node of the writer that have one of `types`.
+/// The values of a writer node whose type is in `types`.
 #[derive(Clone, Copy)]
 pub(super) struct Written {
     pub(super) index: NodeIndex,
@@ -50,7 +51,7 @@ impl Written {
 }
 
 impl Node {
-    /// All but `all_of`, each with the types of the values that can fail it.
+    /// Returns every constraint except `all_of`, each with the types of the values that can violate it.
     pub(super) fn demands(&self) -> Vec<(Demand<'_>, Types)> {
         let mut all = Vec::new();
         let mut add = |types, demand: Option<_>| all.extend(demand.map(|demand| (demand, types)));

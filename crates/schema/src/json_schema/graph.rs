@@ -1,5 +1,5 @@
-//! The subschemas of a JSON Schema and its dependencies, with the differences between drafts gone and every `$ref`
-//! followed. They refer to each other by index, also in circles.
+//! The subschemas of a JSON Schema and its dependencies, with the differences between drafts removed and
+//! every `$ref` resolved. Nodes refer to each other by index, and the references may form cycles.
 
 use super::patterns::Patterns;
 use crate::json::{Decimal, Json};
@@ -19,17 +19,17 @@ pub(super) struct Graph {
     pub(super) nodes: Vec<Node>,
     pub(super) root: NodeIndex,
     pub(super) patterns: Patterns,
-    /// By name and resource. That of `$recursiveAnchor` is empty.
+    /// Dynamic anchors by name and then by resource. The name of a `$recursiveAnchor` is the empty string.
     pub(super) dynamic_anchors: BTreeMap<String, BTreeMap<usize, NodeIndex>>,
 }
 
 #[derive(Default)]
 pub(super) struct Node {
-    /// The nearest schema around it that has an id, or its document.
+    /// The nearest enclosing schema that has an ID, or else the document.
     pub(super) resource: usize,
     pub(super) has_default: bool,
     pub(super) types: Types,
-    /// Of `enum` and `const`, as [`value_key`] spells them.
+    /// The values allowed by `enum` and `const`, as formatted by [`value_key`].
     pub(super) values: Option<BTreeSet<String>>,
 
     pub(super) bounds: Vec<Bound>,
@@ -55,9 +55,10 @@ pub(super) struct Node {
     pub(super) dependent_required: BTreeMap<String, BTreeSet<String>>,
     pub(super) dependent_schemas: BTreeMap<String, NodeIndex>,
 
-    /// With the targets of references, and the branch of an `anyOf` or `oneOf` that has only one.
+    /// Also holds the targets of references, and the branch of an `anyOf` or `oneOf` that has only one.
     pub(super) all_of: Vec<NodeIndex>,
-    /// The position in `all_of` for which the outermost dynamic anchor of this name stands in.
+    /// A position in `all_of` and an anchor name. The outermost dynamic anchor with that name replaces the
+    /// entry at that position.
     pub(super) dynamic_reference: Option<(usize, String)>,
     pub(super) any_of: Vec<NodeIndex>,
     pub(super) one_of: Vec<NodeIndex>,
@@ -66,7 +67,7 @@ pub(super) struct Node {
     pub(super) condition: Option<[NodeIndex; 3]>,
 }
 
-/// A set of JSON's types, in which a number is an integer or a fraction.
+/// A set of JSON types. Numbers are split into integers and fractions.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Types(pub(super) u8);
 
@@ -78,15 +79,16 @@ pub(super) struct Counts {
 
 pub(super) struct Bound {
     pub(super) limit: Decimal,
-    /// Where valid numbers lie: `Greater` for a minimum.
+    /// How valid numbers compare with the limit: `Greater` for a minimum, `Less` for a maximum.
     pub(super) side: Ordering,
     pub(super) is_exclusive: bool,
 }
 
 impl Graph {
-    /// `start`, and after it all nodes that may apply to the same value.
+    /// Returns `start`, followed by every node that may apply to the same value.
     pub(super) fn in_place<'a>(&'a self, start: &'a Node) -> Vec<&'a Node> {
-        let (mut found, mut seen) = (vec![start], BTreeSet::new());
+        let mut found = vec![start];
+        let mut seen = BTreeSet::new();
         let mut next = 0;
         while let Some(node) = found.get(next).copied() {
             found.extend(node.applied().filter(|index| seen.insert(*index)).map(|index| &self.nodes[index]));
@@ -97,13 +99,13 @@ impl Graph {
 }
 
 impl Node {
-    /// The subschemas for the same value, whose properties and items count as evaluated.
+    /// Returns the subschemas that apply to the same value. Their properties and items count as evaluated.
     pub(super) fn applied(&self) -> impl Iterator<Item = NodeIndex> {
         let combined = self.all_of.iter().chain(&self.any_of).chain(&self.one_of);
         combined.chain(self.condition.iter().flatten()).chain(self.dependent_schemas.values()).copied()
     }
 
-    /// All subschemas that take part in validating a value or its content.
+    /// Returns all subschemas that take part in validating a value or its contents.
     pub(super) fn children(&self) -> impl Iterator<Item = NodeIndex> {
         let single = [
             self.further_items,
@@ -253,7 +255,7 @@ impl fmt::Display for Bound {
     }
 }
 
-/// The same text for values that JSON Schema holds equal.
+/// Returns a key that is identical for values that JSON Schema considers equal.
 pub(super) fn value_key(value: &Json) -> String {
     value.clone().sorted().with_plain_numbers().to_string()
 }

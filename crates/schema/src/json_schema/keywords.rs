@@ -1,6 +1,8 @@
-//! The keywords of one subschema, as its draft has them, read into a node. References are `compile`'s.
+//! Parses the keywords of one subschema into a node, according to its draft. References are resolved in
+//! `compile`.
 //!
-//! A keyword with a value of the wrong kind is noted and left out; the caller decides whether that is the end.
+//! A keyword with an invalid value is recorded as an error and skipped. The caller decides whether the error
+//! is fatal.
 
 use super::graph::{ANYTHING, Bound, Counts, Node, NodeIndex, Types, value_key};
 use super::patterns::syntax_error;
@@ -9,7 +11,8 @@ use crate::json::{Decimal, Json, Object};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Enough to write out the largest double; bounds are compared many times.
+/// The maximum length of a number in a keyword. It is enough to write out the largest double, and it is
+/// limited because bounds are compared many times.
 const NUMBER_BYTES_MAX: usize = 400;
 
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
@@ -22,7 +25,7 @@ pub(super) enum Draft {
 }
 
 impl Draft {
-    /// By the URI of its meta-schema.
+    /// Returns the draft whose meta-schema has this URI.
     pub(super) fn named(uri: &str) -> Option<Self> {
         match uri.split_once("://json-schema.org/")?.1.trim_end_matches('#') {
             "draft-04/schema" => Some(Self::Four),
@@ -50,15 +53,15 @@ impl Draft {
 pub(super) struct Keywords<'a, 'b> {
     pub(super) object: &'a Object,
     pub(super) draft: Draft,
-    /// Gives the node of a subschema at a path, or `None` if the value is no schema.
+    /// Returns the node for the subschema at a path, or `None` if the value is not a schema.
     pub(super) subschema: &'b mut dyn FnMut(&'a Json, String) -> Option<NodeIndex>,
-    /// The first one.
+    /// The first error that was found.
     pub(super) mistake: Option<Fault>,
 }
 
 impl<'a> Keywords<'a, '_> {
     pub(super) fn node(&mut self) -> Node {
-        // For the ids and anchors in them.
+        // Visit the definitions so that their IDs and anchors are registered.
         self.named("definitions");
         self.named("$defs");
         let mut node = Node { has_default: self.object.get("default").is_some(), ..Node::default() };
@@ -80,14 +83,14 @@ impl<'a> Keywords<'a, '_> {
         let of_names = node.pattern_properties.keys().map(|pattern| ("patternProperties", pattern));
         for (keyword, pattern) in node.pattern.iter().map(|pattern| ("pattern", pattern)).chain(of_names) {
             if let Some(problem) = syntax_error(pattern) {
-                let reason = format_args!("`{pattern:.200}` is not a regular expression: {problem}");
+                let reason = format_args!("`{pattern:.200}` is not a valid regular expression: {problem}");
                 self.mistake.get_or_insert_with(|| Fault::new(reason).below(keyword));
             }
         }
     }
 
     fn types_and_values(&mut self, node: &mut Node) {
-        let types = self.read("type", "names of JSON's types", |value| {
+        let types = self.read("type", "a JSON type name or an array of them", |value| {
             let names = value.as_array().unwrap_or(std::slice::from_ref(value));
             names.iter().try_fold(Types::NONE, |types, name| Some(types.or(Types::by_name(name.as_str()?)?)))
         });
@@ -105,13 +108,13 @@ impl<'a> Keywords<'a, '_> {
     }
 
     fn numbers(&mut self, node: &mut Node) {
-        node.multiple_of =
-            self.read("multipleOf", "a number above 0", |value| number(value).filter(Decimal::can_divide));
+        node.multiple_of = self
+            .read("multipleOf", "a number greater than 0", |value| number(value).filter(Decimal::can_divide));
         for (side, inclusive, exclusive) in [
             (Ordering::Greater, "minimum", "exclusiveMinimum"),
             (Ordering::Less, "maximum", "exclusiveMaximum"),
         ] {
-            // The form of draft 4, which schemas have that name no draft.
+            // Draft 4 uses a boolean here, and so do some schemas that do not declare a draft.
             let keywords = match self.get(exclusive).and_then(flag) {
                 Some(is_exclusive) => vec![(inclusive, is_exclusive)],
                 None => vec![(inclusive, false), (exclusive, true)],
@@ -174,13 +177,14 @@ impl<'a> Keywords<'a, '_> {
             }
         }
         node.not = self.single("not");
-        let [then, otherwise] = ["then", "else"].map(|keyword| self.single(keyword).unwrap_or(ANYTHING));
+        let then = self.single("then").unwrap_or(ANYTHING);
+        let otherwise = self.single("else").unwrap_or(ANYTHING);
         node.condition = self.single("if").map(|condition| [condition, then, otherwise]);
     }
 
     fn counts(&mut self, min_keyword: &str, max_keyword: &str, min_default: usize) -> Counts {
         let [min, max] = [min_keyword, max_keyword].map(|keyword| {
-            self.read(keyword, "an integer from 0", |value| {
+            self.read(keyword, "a non-negative integer", |value| {
                 let count =
                     number(value).filter(|count| count.is_integer() && *count >= Decimal::default())?;
                 Some(count.as_integer().and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX))

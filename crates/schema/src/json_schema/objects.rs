@@ -1,5 +1,7 @@
-//! Compatibility of the properties of objects. Content is open if it takes any property that it does not declare,
-//! closed if it takes none, and else partly open.
+//! Compatibility checks for object properties.
+//!
+//! A content model is open if it accepts any undeclared property, closed if it accepts none, and partly open
+//! otherwise.
 
 use super::demand::{Demand, Written};
 use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, Types};
@@ -7,12 +9,12 @@ use crate::comparison::{Comparison, Policy, Walked};
 use crate::error::TooComplex;
 use std::collections::BTreeSet;
 
-const OPEN_CONTENT: &str = "the writer's content is open, so it may have written any value under this name; either close \
-                            the content in every version with \"additionalProperties\": false, or set the subject's \
-                            compatibilityPolicy to LENIENT";
+const OPEN_CONTENT: &str = "the writer has an open content model, so it may have written any value under this name; either close \
+     the content model in every version with \"additionalProperties\": false, or set the subject's \
+     compatibilityPolicy to LENIENT";
 
 impl<'a> Comparison<'a, Graph> {
-    /// Whether the writer need not meet the demand.
+    /// Returns whether the writer is exempt from the constraint.
     pub(super) fn is_excused(
         &mut self,
         demand: Demand<'_>,
@@ -64,7 +66,7 @@ impl<'a> Comparison<'a, Graph> {
             ANYTHING if is_other => self.report("PROPERTY_ADDED_TO_OPEN_CONTENT_MODEL", OPEN_CONTENT),
             _ => self.report(
                 "PROPERTY_ADDED_TO_PARTLY_OPEN_CONTENT_MODEL",
-                "the reader does not take all that the writer allowed under this name",
+                "the reader does not accept every value that the writer allowed under this name",
             ),
         }
         Ok(())
@@ -115,7 +117,7 @@ impl<'a> Comparison<'a, Graph> {
                 (NOTHING, written) | (_, written @ ANYTHING) if !self.accepts(schema, written)? => {
                     self.report(
                         "ADDITIONAL_PROPERTIES_NARROWED",
-                        "the writer may write undeclared properties that the reader refuses",
+                        "the writer may write undeclared properties that the reader rejects",
                     );
                 }
                 (_, written) => self.below("additionalProperties", |this| this.schemas(schema, written))?,
@@ -129,7 +131,8 @@ impl<'a> Comparison<'a, Graph> {
             NOTHING => "PROPERTY_REMOVED_FROM_CLOSED_CONTENT_MODEL",
             _ => "PROPERTY_REMOVED_FROM_PARTLY_OPEN_CONTENT_MODEL",
         };
-        let description = "the reader does not declare it, and does not take it as an additional property";
+        let description =
+            "the reader does not declare this property and does not accept it as an additional property";
         for (name, written) in &writer.properties {
             if self.declares(self.reader, content, name)? != Some(true) && !self.accepts(schema, *written)? {
                 self.report_below(name, rule, description);
@@ -156,7 +159,7 @@ impl<'a> Comparison<'a, Graph> {
             self.report_below(
                 name,
                 "REQUIRED_PROPERTY_ADDED",
-                "the writer may leave it out, and the reader has no default for it",
+                "the writer may omit this property, and the reader has no default for it",
             );
         }
         self.spend_on(name)
@@ -176,7 +179,7 @@ impl<'a> Comparison<'a, Graph> {
                 self.report_below(
                     name,
                     "DEPENDENCY_ADDED",
-                    format_args!("only the reader requires `{other}` beside it"),
+                    format_args!("only the reader requires `{other}` when this property is present"),
                 );
             }
         }
@@ -192,18 +195,19 @@ impl<'a> Comparison<'a, Graph> {
             None => self.report_below(
                 name,
                 "DEPENDENCY_ADDED",
-                "only the reader asks more of an object that has it",
+                "only the reader applies additional constraints when this property is present",
             ),
         }
         Ok(())
     }
 
-    /// `node`, and after it all others whose properties it takes for declared.
+    /// Returns `node`, followed by all other nodes whose properties it treats as declared.
     fn content(&mut self, graph: &'a Graph, node: &'a Node) -> Result<Vec<&'a Node>, TooComplex> {
         if node.unevaluated_properties.is_some() { self.in_place(graph, node) } else { Ok(vec![node]) }
     }
 
-    /// By name or by a pattern; `None` if that cannot be told.
+    /// Returns whether any of `nodes` declares the property by name or by a pattern, or `None` if that cannot
+    /// be determined.
     fn declares(&mut self, graph: &Graph, nodes: &[&Node], name: &str) -> Result<Option<bool>, TooComplex> {
         let mut answer = Some(false);
         for node in nodes {
@@ -227,7 +231,7 @@ impl<'a> Comparison<'a, Graph> {
     }
 }
 
-/// The schema of the properties that `node` does not declare.
+/// Returns the schema for the properties that `node` does not declare.
 fn others(node: &Node) -> NodeIndex {
     node.additional_properties.or(node.unevaluated_properties).unwrap_or(ANYTHING)
 }

@@ -1,7 +1,7 @@
-//! The regular expressions of one schema, compiled when they are first needed and matched in linear time.
+//! The regular expressions of one schema. They are compiled on first use and matched in linear time.
 //!
-//! One that looks around or refers back needs backtracking. That is used only to validate a record, and within limits. In a
-//! comparison of schemas such a pattern is only known to equal itself.
+//! A pattern with lookaround or backreferences needs backtracking. Backtracking is used only to validate
+//! records, and within limits. A compatibility check knows only that such a pattern equals itself.
 
 use crate::error::Fault;
 use crate::limits::{BYTES_PER_STEP, Budget};
@@ -9,27 +9,32 @@ use regex::{Regex, RegexBuilder};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Tried in turn, since the size of a program is not told: most fit the first, `\p{L}{1,100}` needs the last.
+/// Size limits that are tried in order, because the engine does not report the size of a compiled program.
+/// Most patterns fit the first; `\p{L}{1,100}` needs the last.
 const PROGRAM_SIZES_BYTES: [usize; 3] = [32 << 10, 512 << 10, 8 << 20];
-/// All tries of one schema together, which bounds their time as well.
+/// The limit on the sum of all compilation attempts for one schema. It also bounds their time.
 const PROGRAMS_BYTES_MAX: usize = 64 << 20;
-/// Classes are looked up before any size is checked, at kilobytes for each `\pL`.
+/// The maximum length of a pattern. The engine expands character classes before it checks any size limit, and
+/// each `\pL` takes kilobytes.
 const SOURCE_BYTES_MAX: usize = 10_000;
 
-/// Tried in turn, because the engine does not say how often it has backtracked, and each try is charged in full.
+/// Backtracking limits that are tried in order, because the engine does not report how often it backtracked.
+/// Each attempt is charged for its full limit.
 const BACKTRACK_LIMITS: [usize; 3] = [200, 5_000, 100_000];
-/// Each backtrack may scan the rest of the text.
+/// The longest text that is matched with backtracking. Each backtrack may scan the rest of the text.
 const BACKTRACKED_TEXT_BYTES_MAX: usize = 10_000;
 
-/// Programs that are kept for all schemas of the process, since the versions of a schema mostly have the same patterns.
+/// The size of the process-wide cache of compiled programs. The cache helps because the versions of a schema
+/// usually share their patterns.
 const RECENT_BYTES_MAX: usize = 32 << 20;
 
 const ASCII_WORD_BOUNDARY: &str = r"(?-u:\b)";
 
-/// By their source, the latest first. It saves time only: no outcome depends on it.
+/// Compiled programs by pattern, most recently used first. The cache only saves time and never affects a
+/// result.
 static RECENT: Mutex<VecDeque<(String, Program)>> = Mutex::new(VecDeque::new());
 
-/// With the size that it fits.
+/// A compiled pattern and the size limit, in bytes, that it fits within.
 type Program = (Arc<Regex>, usize);
 
 #[derive(Default)]
@@ -39,7 +44,7 @@ pub(super) struct Patterns(Mutex<Programs>);
 struct Programs {
     /// `None` for a pattern that cannot be compiled.
     by_source: BTreeMap<String, Option<Program>>,
-    /// By source and limit of backtracks.
+    /// Keyed by pattern and backtracking limit.
     backtracking: BTreeMap<(String, usize), Option<Arc<fancy_regex::Regex>>>,
     spent_bytes: usize,
 }
@@ -55,7 +60,8 @@ impl Patterns {
         lock(&self.0).spent_bytes
     }
 
-    /// `None` if it cannot be told. `spend` is asked for the steps beforehand.
+    /// Returns whether `text` matches the pattern, or `None` if that cannot be determined. Calls `spend` with
+    /// the cost in steps before matching.
     pub(super) fn matches<Spent>(
         &self,
         source: &str,
@@ -68,7 +74,8 @@ impl Patterns {
         Ok(program.map(|(regex, _)| regex.is_match(text)))
     }
 
-    /// For a pattern that [`Patterns::matches`] cannot decide. `None` if the pattern or the text is beyond the limits.
+    /// Matches a pattern that [`Patterns::matches`] cannot decide. Returns `None` if the pattern or the text
+    /// exceeds the limits.
     pub(super) fn matches_by_backtracking(
         &self,
         source: &str,
@@ -98,7 +105,7 @@ impl Programs {
 
     fn compile_backtracking(&mut self, source: &str, limit: usize) -> Option<fancy_regex::Regex> {
         let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
-        // Each part between two groups or alternatives may become a linear-time program of its own.
+        // Each part between two groups or alternatives may be compiled into a separate linear-time program.
         let part_count = 1 + 2 * translated.matches(['(', '|']).count() + translated.matches('\\').count();
         let is_backtracking = ["(?=", "(?!", "(?<=", "(?<!", r"\k<"].iter().any(|it| source.contains(it))
             || source.split('\\').skip(1).any(|rest| rest.starts_with(|it: char| matches!(it, '1'..='9')));
@@ -106,7 +113,7 @@ impl Programs {
             let cost_bytes = parsing_bytes(&translated) + part_count * size_bytes;
             self.spent_bytes =
                 Some(self.spent_bytes + cost_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
-            // The backtracking engine has no word boundary for ASCII alone.
+            // The backtracking engine has no ASCII-only word boundary.
             let mut builder = fancy_regex::RegexBuilder::new(&translated.replace(ASCII_WORD_BOUNDARY, r"\b"));
             builder
                 .backtrack_limit(limit)
@@ -139,7 +146,8 @@ impl Programs {
                 Some(_) => return recent,
                 None => {}
             }
-            // The compiler recurses, and may be called from deep in a walk.
+            // Limit the nesting, because the regex compiler recurses and may be called from deep inside a
+            // schema walk.
             match RegexBuilder::new(&translated)
                 .nest_limit(40)
                 .size_limit(size_bytes)
@@ -154,9 +162,10 @@ impl Programs {
     }
 }
 
-/// Finds the mistakes that every dialect of regular expressions refuses. Anything else may be valid for some client.
+/// Detects syntax errors that every regular expression dialect rejects. Anything else may be valid for some
+/// client.
 pub(super) fn syntax_error(source: &str) -> Option<&'static str> {
-    // Java's quoted text and comments may contain anything.
+    // Java's quoted sections and comments may contain any character.
     if source.contains(r"\Q") || source.contains("(?x") {
         return None;
     }
@@ -168,7 +177,7 @@ pub(super) fn syntax_error(source: &str) -> Option<&'static str> {
             '\\' if rest.next().is_none() => return Some("it ends with a backslash"),
             '[' | ']' => is_in_class = character == '[',
             '(' if !is_in_class => open_count += 1,
-            ')' if !is_in_class && open_count == 0 => return Some("a `)` has no `(`"),
+            ')' if !is_in_class && open_count == 0 => return Some("a `)` has no matching `(`"),
             ')' if !is_in_class => open_count -= 1,
             _ => {}
         }
@@ -196,24 +205,27 @@ fn keep_recent(source: &str, program: &Program) {
     });
 }
 
-/// The work of reading a pattern, as the size of a program that takes as long to build. No size limit bounds this work.
+/// Estimates the cost of parsing a pattern, expressed as the size of a program that takes as long to build.
+/// The engine's size limits do not bound this work.
 fn parsing_bytes(pattern: &str) -> usize {
     const PROPERTY_BYTES: usize = 16 << 10;
-    /// Ignoring case visits every character of a class, which takes ten milliseconds for all of Unicode.
+    /// Case folding visits every character of a class, which takes ten milliseconds for all of Unicode.
     const WIDE_FOLD_BYTES: usize = 1 << 20;
     let is_flag = |c: char| c.is_ascii_alphabetic() || c == '-';
     let ignores_case =
         pattern.split("(?").skip(1).any(|rest| rest.chars().take_while(|c| is_flag(*c)).any(|c| c == 'i'));
     let count = |parts: &[&str]| parts.iter().map(|part| pattern.matches(part).count()).sum::<usize>();
     let property_count = count(&[r"\p", r"\P"]);
-    // Whatever may be a wide class: a negation, an escaped code point, or a character beyond ASCII beside a hyphen.
+    // Count everything that may be a large class: a negation, an escaped code point, or a non-ASCII character
+    // after a hyphen.
     let wide_ends =
         pattern.split('-').skip(1).filter(|rest| rest.trim_start().starts_with(|c: char| !c.is_ascii()));
     let wide_count = property_count + count(&["[^", "[:^", r"\x", r"\u{", r"\U"]) + wide_ends.count();
     property_count * PROPERTY_BYTES + if ignores_case { wide_count * WIDE_FOLD_BYTES } else { 0 }
 }
 
-/// From the syntax of ECMAScript, where digits and words are ASCII and fewer characters are special.
+/// Translates from ECMAScript syntax, in which digit and word classes are ASCII-only and fewer characters are
+/// special.
 fn translate(source: &str) -> String {
     let mut out = String::new();
     let mut is_in_class = false;
@@ -268,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_is_slow_to_read_is_not_compiled() {
+    fn a_pattern_that_is_slow_to_parse_is_not_compiled() {
         let matches = |source: &str| Patterns::default().matches(source, "É", |_| Ok::<(), ()>(())).unwrap();
         assert_eq!(matches("(?i)^[é-ü]$"), Some(true));
         for class in ["[ -\u{10ffff}]?", r"[\W]?", r"\p{Any}?", r"[ -\u{10ffff}]?"] {

@@ -1,4 +1,4 @@
-//! A JSON Schema: its document, which is its identity, and its graph, which is its meaning.
+//! A parsed JSON Schema. The document determines its identity, and the compiled graph determines its meaning.
 
 use super::graph::Graph;
 use crate::comparison::{Incompatibility, Policy};
@@ -37,7 +37,8 @@ impl JsonSchema {
         self.document.clone().sorted().to_string()
     }
 
-    /// The order of members counts, as it does in other registries; the spelling of numbers does not.
+    /// Returns the text by which schemas are compared for equality. Member order matters, as it does in other
+    /// registries, but the notation of numbers does not.
     pub(crate) fn structure(&self) -> String {
         let mut structure = self.document.clone().with_plain_numbers().to_string();
         for (name, document) in &self.references {
@@ -56,7 +57,8 @@ impl JsonSchema {
 
     pub(crate) fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
         let found = self.graph.reads(&writer.graph, policy);
-        // A registry caches schemas by the size of their text.
+        // Free the compiled patterns, because a registry accounts for cached schemas only by the size of
+        // their text.
         self.release_patterns();
         writer.release_patterns();
         found
@@ -99,12 +101,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comparison_keeps_no_compiled_pattern() {
-        let [reader, writer] = [
-            r#"{"patternProperties":{"^a+$":{"type":"string"}}}"#,
-            r#"{"properties":{"aa":{"type":"null"}}}"#,
-        ]
-        .map(|text| JsonSchema::parse(text, &[], Validation::Lenient).unwrap());
+    fn a_compatibility_check_releases_compiled_patterns() {
+        let parse = |text: &str| JsonSchema::parse(text, &[], Validation::Lenient).unwrap();
+        let reader = parse(r#"{"patternProperties":{"^a+$":{"type":"string"}}}"#);
+        let writer = parse(r#"{"properties":{"aa":{"type":"null"}}}"#);
         assert!(
             reader.encode(&json::parse(r#"{"aa":1}"#).unwrap(), 0).is_err()
                 && reader.graph.patterns.spent_bytes() > 0
