@@ -1,15 +1,16 @@
-//! The only time types outside the host: both are handed in, never read from a clock here.
+//! The only time types used outside the host. Callers pass the values in, and this module never reads a
+//! clock.
 
-/// Milliseconds on a clock that never goes back, from an arbitrary start. For timeouts.
+/// A time in milliseconds on a monotonic clock with an arbitrary start. Use it for timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct MonoMs(pub u64);
 
-/// Milliseconds since 1970 on the wall's clock, which may jump. For timestamps.
+/// A wall-clock time in milliseconds since 1970. The wall clock may jump. Use it for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WallMs(pub i64);
 
 impl WallMs {
-    /// The time `ms` later; the far end of time if that overflows.
+    /// Returns the time `ms` milliseconds later, saturating on overflow.
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add_unsigned(ms))
@@ -17,35 +18,36 @@ impl WallMs {
 }
 
 impl MonoMs {
-    /// The moment `ms` later; the far end of time if that overflows.
+    /// Returns the time `ms` milliseconds later, saturating on overflow.
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// Milliseconds from `earlier` to here; 0 if it is later.
+    /// Returns the milliseconds elapsed since `earlier`, or 0 if `earlier` is later than `self`.
     #[must_use]
     pub const fn since_ms(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// The wall's clock as it is, and as it would be had nobody set it since the process began.
+/// The wall-clock time, together with the time that the clock would show if it had not been adjusted since
+/// the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clocks {
-    /// What it shows.
+    /// The current wall-clock time.
     pub wall: WallMs,
-    /// What it would show.
+    /// The wall-clock time without any adjustments made since the process started.
     pub unset_wall: WallMs,
 }
 
 impl Clocks {
-    /// How long ago `then` was, which somebody wrote down from the wall's clock (ms); `None` if it lies in the future:
-    /// the clock was set back.
+    /// Returns the age in milliseconds of `then`, a recorded wall-clock timestamp. Returns `None` if `then`
+    /// is in the future, which means that the clock was set back.
     ///
-    /// A clock that was set forward makes nothing older: of what it shows and what it would show the time counts that
-    /// is behind `then` by less. So what was written before the clock was set is measured by the one, and what was
-    /// written since by the other.
+    /// Setting the clock forward does not make anything older, because the result is the smaller non-negative
+    /// age of the two clocks. A timestamp recorded before the adjustment is therefore measured against the
+    /// unadjusted clock, and one recorded after it against the actual clock.
     #[must_use]
     pub fn ms_since(self, then: i64) -> Option<i64> {
         let clocks = [self.wall, self.unset_wall].into_iter();
@@ -53,7 +55,7 @@ impl Clocks {
     }
 }
 
-/// Nobody has set it.
+/// Treats the clock as never having been adjusted.
 impl From<WallMs> for Clocks {
     fn from(wall: WallMs) -> Self {
         Self { wall, unset_wall: wall }
@@ -65,16 +67,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_set_neither_ages_nor_stops_anything() {
+    fn adjusting_the_clock_neither_speeds_up_nor_stops_aging() {
         let since = |wall, unset_wall, then| {
             Clocks { wall: WallMs(wall), unset_wall: WallMs(unset_wall) }.ms_since(then)
         };
         assert_eq!(since(100, 100, 90), Some(10));
-        // Set forward: written before that, and since.
+        // The clock was set forward. One timestamp is from before the adjustment and one from after it.
         assert_eq!((since(1_100, 100, 90), since(1_100, 100, 1_095)), (Some(10), Some(5)));
-        // Set back: the same.
+        // The same, with a clock that was set back.
         assert_eq!((since(100, 1_100, 1_090), since(100, 1_100, 95)), (Some(10), Some(5)));
-        // By a clock that nobody here knows.
+        // The timestamp is in the future on both clocks.
         assert_eq!(since(100, 200, 201), None);
         assert_eq!((since(0, 0, i64::MIN), since(0, 0, i64::MAX)), (Some(i64::MAX), None));
     }

@@ -1,10 +1,11 @@
-//! Reads a stored batch's records and writes the batch again without some of them: for the
-//! cleaner.
+//! Reads the records of a stored batch and rewrites the batch without some of them. The log cleaner uses
+//! this.
 //!
-//! Records that stay keep their bytes; only a delete horizon (KIP-534), which takes the
-//! place of the base timestamp, changes their timestamp deltas. Base offset, last offset,
-//! producer and sequence stay, whatever goes. What it deliberately does not do: check CRCs,
-//! or decide which records stay.
+//! Retained records keep their bytes. The only exception is a delete horizon (KIP-534), which replaces the
+//! base timestamp and therefore changes their timestamp deltas. The base offset, last offset, producer and
+//! sequence are preserved whichever records are removed.
+//!
+//! This module deliberately neither checks CRCs nor decides which records to retain.
 
 use std::ops::Range;
 
@@ -15,53 +16,54 @@ use super::scratch::Scratch;
 use super::varint;
 use crate::records::TimestampType;
 
-/// Why a stored batch's records cannot be read.
+/// An error from reading the records of a stored batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoredBatchError {
-    /// The codec does not exist.
-    #[error("compression type {0} does not exist")]
+    /// The compression type number does not belong to any codec.
+    #[error("unknown compression type {0}")]
     UnknownCodec(u8),
-    /// The compressed bytes are not what the codec writes, or expand too far.
+    /// The compressed bytes are invalid or decompress to more than the limit.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// The records are not what the header promises.
+    /// The records are malformed or do not match the header.
     #[error(transparent)]
     Records(#[from] RecordError),
 }
 
-/// What [`BatchRewriter::select`] found.
+/// A summary of the records that [`BatchRewriter::select`] retained and removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// Records that stay.
+    /// The number of retained records.
     pub kept_count: u32,
-    /// Records that go.
+    /// The number of removed records.
     pub removed_count: u32,
-    /// True if a record that stays has no value.
+    /// True if a retained record has a null value.
     pub has_tombstone: bool,
-    /// The largest timestamp of those that stay; -1 if none does.
+    /// The largest timestamp among the retained records, or -1 if there are none.
     pub max_timestamp: i64,
 }
 
-/// Reads and rewrites one batch after the other; keeps its buffers between them.
+/// Reads and rewrites batches one at a time, reusing its buffers.
 #[derive(Debug, Default)]
 pub struct BatchRewriter {
     scratch: Scratch,
-    /// Runs of records that stay, as they lie in the uncompressed payload.
+    /// The byte ranges of consecutive retained records in the uncompressed payload.
     kept: Vec<Range<usize>>,
     records: Vec<u8>,
 }
 
 impl BatchRewriter {
-    /// Holds nothing until a batch comes.
+    /// Creates a rewriter. It allocates nothing until the first batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Iterates over the records of `batch`, whose payload expands to at most `bytes_max`.
+    /// Returns an iterator over the records of `batch`, whose payload may decompress to at most `bytes_max`
+    /// bytes.
     ///
     /// # Errors
-    /// [`StoredBatchError`] for a codec or a stream that cannot be read.
+    /// Returns a [`StoredBatchError`] if the codec is unknown or the payload cannot be decompressed.
     pub fn records<'a>(
         &'a mut self,
         header: &BatchHeader,
@@ -72,10 +74,10 @@ impl BatchRewriter {
         Ok(RecordIter::new(header, self.plain(header, batch)))
     }
 
-    /// Asks `keep` for every record, and remembers the answers for [`BatchRewriter::write`].
+    /// Calls `keep` for every record and stores the results for [`BatchRewriter::write`].
     ///
     /// # Errors
-    /// [`StoredBatchError`] where the batch cannot be read to its end.
+    /// Returns a [`StoredBatchError`] if the batch cannot be read to its end.
     pub fn select(
         &mut self,
         header: &BatchHeader,
@@ -109,8 +111,8 @@ impl BatchRewriter {
         Ok(found)
     }
 
-    /// Appends the batch of the last [`BatchRewriter::select`] to `out`, with the records
-    /// that stay, in its own codec; with `horizon_ms` as delete horizon, if one is given.
+    /// Appends the batch from the last [`BatchRewriter::select`] call to `out`, with only the retained
+    /// records and in its original codec. If `horizon_ms` is given, it becomes the batch's delete horizon.
     pub fn write(
         &mut self,
         header: &BatchHeader,
@@ -132,7 +134,8 @@ impl BatchRewriter {
             self.records = records;
         }
         let mut header = *header;
-        header.record_count = i32::try_from(selection.kept_count).expect("no more than there were");
+        header.record_count = i32::try_from(selection.kept_count)
+            .expect("the retained count is at most the original record count");
         if header.attributes.timestamp_type() == TimestampType::CreateTime {
             header.max_timestamp = selection.max_timestamp;
         }
@@ -144,7 +147,7 @@ impl BatchRewriter {
         self.scratch.trim();
     }
 
-    /// Appends the records that stay, uncompressed.
+    /// Appends the retained records to `out`, uncompressed.
     fn copy_kept(&self, header: &BatchHeader, batch: &[u8], horizon_ms: Option<i64>, out: &mut Vec<u8>) {
         let plain = self.plain(header, batch);
         for run in &self.kept {
@@ -179,7 +182,7 @@ impl BatchRewriter {
     }
 }
 
-/// Appends `header`'s batch without any record to `out`: offsets, producer and sequence stay.
+/// Appends an empty batch to `out` that has the offsets, producer and sequence of `header`.
 pub fn write_empty_batch(header: &BatchHeader, out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + BATCH_HEADER_BYTES, 0);
@@ -188,25 +191,27 @@ pub fn write_empty_batch(header: &BatchHeader, out: &mut Vec<u8>) {
     seal_at(header, out, start);
 }
 
-/// Size and CRC for the batch that begins at `start`, whose header's place is free.
+/// Writes the header, including the size and CRC, into the space reserved for it at `start`.
 fn seal_at(mut header: BatchHeader, out: &mut [u8], start: usize) {
-    let (head, body) = out[start..].split_first_chunk_mut().expect("the header's place was left free");
-    let batch_bytes = i32::try_from(BATCH_HEADER_BYTES + body.len()).expect("a batch is below 2 GiB");
+    let (head, body) =
+        out[start..].split_first_chunk_mut().expect("the buffer has space for the header at `start`");
+    let batch_bytes = i32::try_from(BATCH_HEADER_BYTES + body.len()).expect("a batch is smaller than 2 GiB");
     header.batch_bytes = batch_bytes as u32;
     header.crc = header.crc_of(body);
     header.write_to(head);
 }
 
-/// Records that have been read, with timestamps counted from `to` instead of `from`.
+/// Copies validated records to `out`, making their timestamp deltas relative to `to` instead of `from`.
 fn shift_timestamps(mut records: &[u8], from: i64, to: i64, out: &mut Vec<u8>) {
-    const READ: &str = "these records have been read";
+    const READ: &str = "these records have already been validated";
     while !records.is_empty() {
         let (length, length_bytes) = varint::read_i32(records).expect(READ);
         let (record, behind) = records[length_bytes..].split_at(length as usize);
         let (delta, delta_bytes) = varint::read_i64(&record[1..]).expect(READ);
         let delta = delta.wrapping_add(from).wrapping_sub(to);
         let rest = &record[1 + delta_bytes..];
-        let length = i32::try_from(1 + varint::size_i64(delta) + rest.len()).expect("below 2 GiB");
+        let length =
+            i32::try_from(1 + varint::size_i64(delta) + rest.len()).expect("a record is smaller than 2 GiB");
         varint::write_i32(out, length);
         out.push(record[0]);
         varint::write_i64(out, delta);
@@ -253,7 +258,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(60))]
         #[test]
-        fn what_stays_is_what_it_was(
+        fn retained_records_are_unchanged(
             codec in 0u8..5,
             timestamps in proptest::collection::vec(0i64..1_000_000, 1..40),
             seed: u64,
@@ -303,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_cannot_be_read_is_refused() {
+    fn an_unreadable_batch_is_an_error() {
         let mut bytes = batch(Codec::None, &[5, 9, 7]).to_vec();
         let header = BatchHeader::parse(&bytes).unwrap();
         bytes.truncate(bytes.len() - 1);

@@ -1,15 +1,18 @@
-//! Walks the batches of a region without copying: a log segment, or the records of a request.
+//! Iterates over the batches in a region without copying. A region is part of a log segment or the records of
+//! a request.
 //!
-//! Structure only: sizes, magic and that each batch lies whole within the region. No CRC,
-//! no order of offsets, no records: the caller knows which of them it needs. Entries of
-//! magic 0 and 1 may lie in old segments; they are told apart and sized, not decoded.
+//! The scan checks only the structure: sizes, magic, and that each batch lies completely within the region.
+//! It does not check CRCs, offset order or records, because the caller knows which of those checks it needs.
+//! Old segments may contain entries with magic 0 or 1. The scan recognizes them and finds their size, but
+//! does not decode them.
 
 use std::ops::Range;
 
 use super::header::{BYTES_UP_TO_MAGIC, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, i32_at, i64_at};
 use crate::ids::Offset;
 
-/// Smallest length field of an entry of magic 0: CRC, magic, attributes, key and value length.
+/// The smallest length of a magic 0 entry, which covers the CRC, magic, attributes, key length and value
+/// length.
 const LEGACY_V0_LENGTH_MIN: i32 = 14;
 /// Magic 1 adds a timestamp.
 const LEGACY_V1_LENGTH_MIN: i32 = 22;
@@ -17,59 +20,62 @@ const LEGACY_V1_LENGTH_MIN: i32 = 22;
 /// One entry of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scanned<'a> {
-    /// A batch of magic 2.
+    /// A magic 2 batch.
     Batch(BatchSlice<'a>),
-    /// An entry of magic 0 or 1.
+    /// An entry with magic 0 or 1.
     Legacy(LegacyEntry),
 }
 
-/// A batch of magic 2 within a region.
+/// A magic 2 batch within a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchSlice<'a> {
-    /// Its header.
+    /// The batch header.
     pub header: BatchHeader,
-    /// Where it lies in the region.
+    /// The batch's byte range in the region.
     pub range: Range<usize>,
     /// The whole batch, header included.
     pub bytes: &'a [u8],
 }
 
-/// An entry of the formats before Kafka 0.11.
+/// An entry in one of the formats that predate Kafka 0.11.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LegacyEntry {
-    /// The offset field: of the record, or of the last one in a compressed set.
+    /// The offset of the record, or of the last record if the entry is a compressed message set.
     pub offset: Offset,
-    /// 0 or 1.
+    /// The magic byte, which is 0 or 1.
     pub magic: i8,
-    /// Where it lies in the region.
+    /// The entry's byte range in the region.
     pub range: Range<usize>,
 }
 
-/// The bytes at `position` are no whole entry.
+/// The error for bytes at `position` that are not a complete entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScanError {
-    /// The region ends within an entry; what is there of it may be right.
-    #[error("the entry at byte {position} is cut: {needed_bytes} bytes needed, {available_bytes} there")]
+    /// The region ends in the middle of an entry. The bytes that are present may be valid.
+    #[error(
+        "the entry at byte {position} is truncated: it needs {needed_bytes} bytes, but only \
+         {available_bytes} are available"
+    )]
     Torn {
-        /// Where the entry begins.
+        /// The position at which the entry starts.
         position: usize,
-        /// What it needs, as far as is known.
+        /// The number of bytes that the entry needs, as far as is known.
         needed_bytes: usize,
-        /// What is there.
+        /// The number of bytes from `position` to the end of the region.
         available_bytes: usize,
     },
-    /// These bytes cannot begin an entry.
-    #[error("no entry begins at byte {position}: {error}")]
+    /// The bytes are not a valid start of an entry.
+    #[error("invalid entry at byte {position}: {error}")]
     Invalid {
-        /// Where an entry should begin.
+        /// The position at which an entry was expected.
         position: usize,
-        /// What is wrong.
+        /// The reason that the bytes are invalid.
         error: BatchError,
     },
 }
 
 impl ScanError {
-    /// Where the first byte lies that is no part of a whole entry.
+    /// Returns the position of the first byte that is not part of a complete entry.
     #[must_use]
     pub fn position(&self) -> usize {
         match self {
@@ -78,7 +84,7 @@ impl ScanError {
     }
 }
 
-/// Iterates over the entries of a region; ends at its end or behind the first error.
+/// An iterator over the entries of a region. It ends at the end of the region or after the first error.
 #[derive(Clone, Debug)]
 pub struct BatchIter<'a> {
     region: &'a [u8],
@@ -86,14 +92,14 @@ pub struct BatchIter<'a> {
     is_done: bool,
 }
 
-/// The entries of `region`, from its first byte.
+/// Returns an iterator over the entries of `region`, starting at its first byte.
 #[must_use]
 pub fn scan_batches(region: &[u8]) -> BatchIter<'_> {
     BatchIter { region, position: 0, is_done: false }
 }
 
 impl BatchIter<'_> {
-    /// Where the next entry begins; behind an error, where the bad one does.
+    /// Returns the position of the next entry or, after an error, of the invalid entry.
     #[must_use]
     pub fn position(&self) -> usize {
         self.position
@@ -165,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_all_formats_are_told_apart() {
+    fn entries_of_all_formats_are_recognized() {
         let mut bytes = vec![0; 12 + 14];
         bytes[..8].copy_from_slice(&3i64.to_be_bytes());
         bytes[8..12].copy_from_slice(&14i32.to_be_bytes());
@@ -184,14 +190,14 @@ mod tests {
             found[1],
             Scanned::Legacy(LegacyEntry { offset: Offset(4), magic: 1, range: v0_end..v1_end })
         );
-        let Scanned::Batch(last) = &found[4] else { panic!("a batch") };
+        let Scanned::Batch(last) = &found[4] else { panic!("expected a magic 2 batch") };
         assert_eq!((last.header.base_offset, last.header.last_offset()), (Offset(11), Offset(12)));
         assert_eq!(last.range.end, bytes.len());
         assert!(check_crc(last.bytes));
     }
 
     #[test]
-    fn a_cut_at_every_byte_is_torn_behind_the_whole_batches() {
+    fn truncation_at_any_byte_is_reported_as_torn_after_the_complete_batches() {
         let region = region();
         let ends: Vec<usize> = scan_batches(&region)
             .map(|e| match e.unwrap() {

@@ -1,14 +1,14 @@
-//! Buffers and codec contexts that outlive one batch.
+//! Buffers and codec contexts that are reused across batches.
 //!
-//! One per thread or connection. What a batch may leave behind is bounded: a buffer
-//! or context that grew past [`KEPT_BYTES_MAX`] is given back after use.
+//! Each thread or connection has its own. The memory retained after a batch is bounded, because a buffer or
+//! context that grew past [`RETAINED_BYTES_MAX`] is released after use.
 
 use super::codec::Contexts;
 
-/// What one buffer or codec context may keep between two batches.
+/// The memory that one buffer or codec context may retain between batches.
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
 
-/// Reused memory of decompression and compression; starts empty.
+/// Reusable memory for compression and decompression. It starts empty.
 #[derive(Default)]
 pub struct Scratch {
     pub(super) window: Window,
@@ -22,13 +22,13 @@ impl std::fmt::Debug for Scratch {
 }
 
 impl Scratch {
-    /// Holds nothing until a compressed batch comes.
+    /// Creates an empty `Scratch`. It allocates nothing until the first compressed batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Gives back what grew too large.
+    /// Releases buffers and contexts that have grown too large.
     pub(super) fn trim(&mut self) {
         self.window.clear();
         if self.window.buffer.len() > KEPT_BYTES_MAX {
@@ -38,8 +38,8 @@ impl Scratch {
     }
 }
 
-/// Decompressed bytes that wait to be read. Grows with what arrives, never ahead of it
-/// by more than the space asked for.
+/// A buffer of decompressed bytes that have not been read yet. It grows as data arrives, and never further
+/// ahead of the data than the requested space.
 #[derive(Default)]
 pub(super) struct Window {
     buffer: Vec<u8>,
@@ -49,7 +49,8 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn clear(&mut self) {
-        (self.start, self.end) = (0, 0);
+        self.start = 0;
+        self.end = 0;
     }
 
     pub(super) fn unread(&self) -> &[u8] {
@@ -57,15 +58,16 @@ impl Window {
     }
 
     pub(super) fn consume(&mut self, len: usize) {
-        assert!(len <= self.end - self.start, "only what is there can be read");
+        assert!(len <= self.end - self.start, "cannot consume more than the unread bytes");
         self.start += len;
     }
 
-    /// Room for at least `len` bytes behind the unread ones.
+    /// Returns writable space for at least `len` bytes after the unread bytes.
     pub(super) fn space(&mut self, len: usize) -> &mut [u8] {
         if self.buffer.len() - self.end < len {
             self.buffer.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
             let needed = self.end + len;
             if self.buffer.len() < needed {
                 self.buffer.resize(needed.max(self.end * 2), 0);
@@ -74,9 +76,9 @@ impl Window {
         &mut self.buffer[self.end..]
     }
 
-    /// The first `len` bytes of the space are filled.
+    /// Marks the first `len` bytes of the writable space as filled.
     pub(super) fn commit(&mut self, len: usize) {
-        assert!(len <= self.buffer.len() - self.end, "only the space can be filled");
+        assert!(len <= self.buffer.len() - self.end, "cannot commit more than the writable space");
         self.end += len;
     }
 }

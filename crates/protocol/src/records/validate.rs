@@ -1,13 +1,15 @@
-//! The checks of a produce, in Kafka's order, and what the leader changes in a batch.
+//! Validates produced batches, in the same order as Kafka, and applies the changes that a leader makes to
+//! them.
 //!
-//! Uncompressed records are read in place: no allocation, no copy. Compressed ones stream
-//! through the window of a [`Scratch`] and are not kept. Deliberately absent: what depends
-//! on the partition's state (sequences, epochs, transactions, segment size) and offsets.
+//! Uncompressed records are read in place, without allocating or copying. Compressed records stream through
+//! the window of a [`Scratch`] and are not retained. This module deliberately does not assign offsets or run
+//! the checks that depend on the partition's state (sequences, epochs, transactions and segment size).
 //!
-//! Stricter than Kafka in three places, all of which would otherwise be stored and break
-//! readers: an uncompressed batch whose inner offsets are not 0, 1, 2, .. is rebuilt like a
-//! compressed one; negative lengths other than -1 are no null; bytes behind the end of a
-//! compressed stream are refused.
+//! Validation is stricter than Kafka's in three cases, each of which would otherwise be stored and break
+//! readers:
+//! - An uncompressed batch whose offset deltas are not 0, 1, 2 and so on is rebuilt, like a compressed one.
+//! - A negative length other than -1 is not treated as null.
+//! - Bytes after the end of a compressed stream are rejected.
 
 use bytes::Bytes;
 
@@ -27,20 +29,20 @@ use crate::time::WallMs;
 /// A topic's `compression.type` and level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum TopicCompression {
-    /// Batches stay as the producer compressed them.
+    /// Batches keep the producer's compression.
     #[default]
     Producer,
-    /// Every batch is stored in this codec; the level counts as in Kafka's
-    /// `compression.<codec>.level`. `Codec::None` is Kafka's `uncompressed`.
+    /// Every batch is stored with this codec and level. The level uses the scale of Kafka's
+    /// `compression.<codec>.level`, and `Codec::None` is Kafka's `uncompressed`.
     To(Codec, i32),
 }
 
-/// What the topic and the request demand of a batch.
+/// The requirements that the topic and the request place on a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProduceRules {
-    /// `max.message.bytes`: the largest batch, header included.
+    /// `max.message.bytes`, the maximum size of a batch including its header.
     pub max_message_bytes: u32,
-    /// `cleanup.policy` contains `compact`: every record needs a key.
+    /// True if `cleanup.policy` contains `compact`, in which case every record needs a key.
     pub is_compacted: bool,
     /// `message.timestamp.type`.
     pub timestamp_type: TimestampType,
@@ -50,39 +52,40 @@ pub struct ProduceRules {
     pub timestamp_after_max_ms: i64,
     /// `compression.type`.
     pub compression: TopicCompression,
-    /// The broker's time.
+    /// The broker's current time.
     pub now: WallMs,
-    /// What one batch may decompress to; Kafka has no such limit.
+    /// The maximum decompressed size of one batch. Kafka has no such limit.
     pub decompressed_bytes_max: usize,
-    /// `max.decompressed.message.bytes`: what one record of a compressed batch may unpack to.
+    /// `max.decompressed.message.bytes`, the maximum decompressed size of one record in a compressed batch.
     pub decompressed_record_bytes_max: i32,
-    /// Version of the Produce request.
+    /// The version of the Produce request.
     pub api_version: i16,
 }
 
 /// A batch that may be appended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidatedBatch {
-    /// The whole batch as it came (a slice of the request), or rebuilt.
+    /// The whole batch. It is a slice of the request unless the batch had to be rebuilt.
     pub bytes: Bytes,
-    /// The header to store. It differs from the one in `bytes` where the leader rewrites
-    /// timestamp type or max timestamp, and its `crc` is then the new one. Only base offset
-    /// and leader epoch remain to be set; the CRC covers neither.
+    /// The header to store. It differs from the one in `bytes` if the leader changed the timestamp type or
+    /// the max timestamp, and its `crc` is then recomputed. Only the base offset and the leader epoch remain
+    /// to be set, and the CRC covers neither.
     pub header: BatchHeader,
-    /// The largest timestamp: the records', or now under LogAppendTime; -1 if no record has one.
+    /// The largest record timestamp, or -1 if no record has one. With `LogAppendTime`, it is the current
+    /// time.
     pub max_timestamp: i64,
-    /// The first record with that timestamp; the last record under LogAppendTime.
+    /// The offset delta of the first record with that timestamp, or of the last record with `LogAppendTime`.
     pub offset_delta_of_max_timestamp: i32,
 }
 
-/// Validates `records`, what a producer sent for one partition.
+/// Validates `records`, the bytes that a producer sent for one partition.
 ///
-/// The CPU time is bounded by `decompressed_bytes_max`. A caller that must not be held up
-/// long looks at [`super::decompressed_bytes_hint`] first, or passes a small cap and repeats
-/// the call elsewhere on [`Kind::DecompressedTooLarge`].
+/// The CPU time is bounded by `decompressed_bytes_max`. A caller that must not block for long can check
+/// [`super::decompressed_bytes_hint`] first. Alternatively, it can pass a small limit and repeat the call
+/// elsewhere on [`Kind::DecompressedTooLarge`].
 ///
 /// # Errors
-/// [`ProduceReject`]: the batch is refused as a whole.
+/// Returns a [`ProduceReject`] if the batch is invalid. The whole batch is rejected.
 pub fn validate_produce(
     records: &Bytes,
     rules: &ProduceRules,
@@ -127,25 +130,25 @@ fn reject(kind: Kind, message: impl Into<String>) -> ProduceReject {
     ProduceReject::new(kind, message)
 }
 
-/// Check 1: exactly one batch of magic 2. Bytes behind it that are too few for another
-/// batch are dropped, as Kafka drops them.
+/// Step 1: checks that `records` is exactly one magic 2 batch. As in Kafka, trailing bytes that are too few
+/// for another batch are dropped.
 fn only_batch(records: &Bytes, api_version: i16) -> Result<Bytes, ProduceReject> {
     let invalid =
-        |what: &str| Err(reject(Kind::InvalidRecord, format!("a Produce request must carry {what}")));
+        |what: &str| Err(reject(Kind::InvalidRecord, format!("a Produce request must contain {what}")));
     let Some((magic, batch_bytes)) = whole_entry(records)? else {
         return invalid("at least one record batch for each partition");
     };
     if magic != MAGIC_V2 {
-        return invalid("record batches of magic 2 only");
+        return invalid("only record batches with magic 2");
     }
     let batch = records.slice(..batch_bytes);
-    // A batch too short for its header is found corrupt in the next step.
+    // A batch that is too short for its header is rejected as corrupt in the next step.
     if api_version < 7
         && BatchHeader::parse(&batch).is_ok_and(|h| h.attributes.compression() == Ok(Codec::Zstd))
     {
         return Err(reject(
             Kind::UnsupportedCompressionType,
-            format!("zstd needs version 7 of Produce, this is version {api_version}"),
+            format!("zstd requires Produce version 7 or later, but the request uses version {api_version}"),
         ));
     }
     if whole_entry(&records[batch_bytes..])?.is_some() {
@@ -154,16 +157,16 @@ fn only_batch(records: &Bytes, api_version: i16) -> Result<Bytes, ProduceReject>
     Ok(batch)
 }
 
-/// Magic and size of the entry at the start of `bytes`; None if it is not all there.
+/// Returns the magic and size of the entry at the start of `bytes`, or `None` if the entry is incomplete.
 fn whole_entry(bytes: &[u8]) -> Result<Option<(i8, usize)>, ProduceReject> {
-    /// The least that any magic needs behind its length.
+    /// The smallest valid length field for any magic.
     const LENGTH_MIN: i32 = 14;
     if bytes.len() < LOG_OVERHEAD_BYTES {
         return Ok(None);
     }
     let length = i32_at(bytes, 8);
     if length < LENGTH_MIN {
-        return Err(reject(Kind::CorruptMessage, format!("a record batch cannot have the length {length}")));
+        return Err(reject(Kind::CorruptMessage, format!("invalid record batch length {length}")));
     }
     if bytes.len() < BYTES_UP_TO_MAGIC {
         return Ok(None);
@@ -176,13 +179,13 @@ fn whole_entry(bytes: &[u8]) -> Result<Option<(i8, usize)>, ProduceReject> {
     Ok((bytes.len() >= batch_bytes).then_some((magic, batch_bytes)))
 }
 
-/// Checks 2 and 3: what the header alone tells, and the CRC.
+/// Steps 2 and 3: checks the header fields and the CRC.
 fn check_batch(batch: &[u8], rules: &ProduceRules) -> Result<BatchHeader, ProduceReject> {
     let header = BatchHeader::parse(batch).map_err(|e| reject(Kind::CorruptMessage, e.to_string()))?;
     let invalid = |message: String| Err(reject(Kind::InvalidRecord, message));
     if header.base_offset.0 != 0 {
         return invalid(format!(
-            "the base offset of a produced batch must be 0, it is {}",
+            "the base offset of a produced batch must be 0, but it is {}",
             header.base_offset
         ));
     }
@@ -190,7 +193,7 @@ fn check_batch(batch: &[u8], rules: &ProduceRules) -> Result<BatchHeader, Produc
     if !check_crc(batch) {
         return Err(reject(
             Kind::CorruptMessage,
-            format!("the record batch does not have the CRC it declares, {:#010x}", header.crc),
+            format!("the record batch does not match its CRC {:#010x}", header.crc),
         ));
     }
     let offset_count = i64::from(header.last_offset_delta) + 1;
@@ -205,7 +208,7 @@ fn check_batch(batch: &[u8], rules: &ProduceRules) -> Result<BatchHeader, Produc
     }
     if header.has_producer_id() && header.base_sequence < 0 {
         return invalid(format!(
-            "producer {} sent the sequence number {}",
+            "producer {} sent the invalid sequence number {}",
             header.producer_id, header.base_sequence
         ));
     }
@@ -218,20 +221,23 @@ fn check_size(batch_bytes: usize, rules: &ProduceRules) -> Result<(), ProduceRej
     }
     Err(reject(
         Kind::MessageTooLarge,
-        format!("the record batch has {batch_bytes} bytes, the topic allows {}", rules.max_message_bytes),
+        format!(
+            "the record batch is {batch_bytes} bytes, but the topic allows only {}",
+            rules.max_message_bytes
+        ),
     ))
 }
 
-/// What the records of an acceptable batch say.
+/// A summary of the records of a valid batch.
 struct RecordFacts {
     max_timestamp: i64,
     offset_delta_of_max_timestamp: i32,
     are_offsets_dense: bool,
-    /// Bytes of the records, uncompressed.
+    /// The uncompressed size of the records.
     payload_bytes: u64,
 }
 
-/// Check 4: every record.
+/// Step 4: checks every record.
 fn check_records(
     header: &BatchHeader,
     codec: Codec,
@@ -263,7 +269,7 @@ fn check_records(
         Ok(payload_bytes) => checker.finish(payload_bytes),
         Err(StreamError::Codec(error)) => Err(codec_reject(error, index)),
         Err(StreamError::Record(error)) => {
-            Err(reject(Kind::InvalidRecord, format!("record {index} of the batch: {error}")))
+            Err(reject(Kind::InvalidRecord, format!("record {index} of the batch is invalid: {error}")))
         }
     }
 }
@@ -275,10 +281,10 @@ fn codec_reject(error: CodecError, index: i32) -> ProduceReject {
             Kind::InvalidRecord
         }
     };
-    reject(kind, format!("the records cannot be decompressed at record {index}: {error}"))
+    reject(kind, format!("failed to decompress the batch at record {index}: {error}"))
 }
 
-/// Collects what the records of one batch say, and what is wrong with them.
+/// Builds the summary of one batch's records and collects their errors.
 struct Checker<'a> {
     header: &'a BatchHeader,
     rules: &'a ProduceRules,
@@ -310,7 +316,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Reads the header's count of records; `index` is the record at hand.
+    /// Checks as many records as the header declares. `index` tracks the current record, so that the caller
+    /// can report it on an error.
     fn check_all<S: Source>(&mut self, source: &mut S, index: &mut i32) -> Result<(), S::Error> {
         while *index < self.header.record_count {
             let record = parse_record(source)?;
@@ -329,14 +336,15 @@ impl<'a> Checker<'a> {
         }
         self.are_offsets_dense &= record.offset_delta == index;
         if self.rules.is_compacted && record.key.is_none() {
-            self.refuse(index, "a compacted topic takes no record without a key".to_owned());
+            self.refuse(index, "a compacted topic does not accept records without a key".to_owned());
             return;
         }
         let is_checked = self.rules.timestamp_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP;
         if is_checked && (timestamp < self.timestamp_min || timestamp > self.timestamp_max) {
-            let (min, max) = (self.timestamp_min, self.timestamp_max);
+            let min = self.timestamp_min;
+            let max = self.timestamp_max;
             self.has_timestamp_error = true;
-            self.refuse(index, format!("the timestamp {timestamp} is not within {min} and {max}"));
+            self.refuse(index, format!("the timestamp {timestamp} is not between {min} and {max}"));
         } else if !is_checked && self.is_type_refused {
             self.has_timestamp_error = true;
             self.refuse(index, "a producer may not set the timestamp type LogAppendTime".to_owned());
@@ -361,12 +369,12 @@ impl<'a> Checker<'a> {
             });
         };
         let (kind, what) = if self.has_timestamp_error {
-            (Kind::InvalidTimestamp, "an invalid timestamp among them")
+            (Kind::InvalidTimestamp, "at least one has an invalid timestamp")
         } else {
-            (Kind::InvalidRecord, "no key")
+            (Kind::InvalidRecord, "missing key")
         };
         let message = format!(
-            "{} of {} records are refused, {what}; record {index}: {first}",
+            "{} of {} records are invalid ({what}); record {index}: {first}",
             self.error_count, self.header.record_count
         );
         Err(ProduceReject { kind, message, record_errors: self.record_errors })
@@ -384,7 +392,7 @@ impl From<RecordError> for StreamError {
     }
 }
 
-/// Reads records out of a decompressor; keeps no more than a window of them.
+/// Reads records from a decompressor, holding at most one window of them in memory.
 struct StreamSource<'a> {
     stream: Stream<'a>,
     window: &'a mut Window,
@@ -407,14 +415,15 @@ impl<'a> StreamSource<'a> {
         self.stream.fill(self.window).map_err(StreamError::Codec)
     }
 
-    /// At least `len` bytes, fewer only at the end of the stream.
+    /// Returns at least `len` unread bytes, or fewer at the end of the stream.
     #[inline]
     fn peek(&mut self, len: usize) -> Result<&[u8], StreamError> {
         while self.window.unread().len() < len && self.fill()? {}
         Ok(self.window.unread())
     }
 
-    /// Nothing may follow the last record, and the stream must end whole.
+    /// Checks that nothing follows the last record and that the stream is complete. Returns the decompressed
+    /// size.
     fn finish(&mut self) -> Result<u64, StreamError> {
         if !self.window.unread().is_empty() || self.fill()? {
             return Err(RecordError::TrailingBytes.into());

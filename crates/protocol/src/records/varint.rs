@@ -1,23 +1,23 @@
-//! Zigzag varints of 32 and 64 bits, as records carry them.
+//! The 32-bit and 64-bit zigzag varints used in records.
 //!
-//! Strict: a varint that runs past its 5 or 10 bytes, or whose last byte holds bits
-//! that the type has no room for, is an error. Padding with zero groups is accepted,
-//! because some encoders reserve a fixed width and patch the value in.
+//! Decoding is strict. A varint is an error if it is longer than 5 or 10 bytes, or if its last byte holds
+//! bits that do not fit in the type. Padding with zero groups is accepted, because some encoders reserve a
+//! fixed width and patch the value in later.
 
-/// Bytes the longest 64-bit varint takes.
+/// The size of the longest 64-bit varint.
 pub(super) const VARINT_BYTES_MAX: usize = 10;
 
-/// Why no varint could be read.
+/// An error from reading a varint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VarintError {
     Truncated,
     TooLong,
 }
 
-/// Reads a signed varint; gives the value and the bytes it took.
+/// Reads a signed varint. Returns the value and the number of bytes read.
 #[inline]
 pub(super) fn read_i32(bytes: &[u8]) -> Result<(i32, usize), VarintError> {
-    // One and two bytes cover nearly every field of a record.
+    // Nearly every field of a record fits in one or two bytes.
     let (raw, read) = match *bytes {
         [a, ..] if a < 0x80 => (u32::from(a), 1),
         [a, b, ..] if b < 0x80 => (u32::from(a & 0x7f) | u32::from(b) << 7, 2),
@@ -29,7 +29,7 @@ pub(super) fn read_i32(bytes: &[u8]) -> Result<(i32, usize), VarintError> {
     Ok(((raw >> 1) as i32 ^ -((raw & 1) as i32), read))
 }
 
-/// Reads a signed varlong; gives the value and the bytes it took.
+/// Reads a signed varlong. Returns the value and the number of bytes read.
 #[inline]
 pub(super) fn read_i64(bytes: &[u8]) -> Result<(i64, usize), VarintError> {
     let (raw, read) = match *bytes {
@@ -64,12 +64,12 @@ pub(super) fn write_i64(out: &mut Vec<u8>, value: i64) {
     write_raw(out, (value << 1 ^ value >> 63) as u64);
 }
 
-/// Bytes [`write_i32`] takes for `value`.
+/// Returns the number of bytes that [`write_i32`] writes for `value`.
 pub(super) fn size_i32(value: i32) -> usize {
     size_raw(u64::from((value << 1 ^ value >> 31) as u32))
 }
 
-/// Bytes [`write_i64`] takes for `value`.
+/// Returns the number of bytes that [`write_i64`] writes for `value`.
 pub(super) fn size_i64(value: i64) -> usize {
     size_raw((value << 1 ^ value >> 63) as u64)
 }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn truncated_and_oversized_varints_are_rejected() {
         assert_eq!(read_i32(&[]), Err(VarintError::Truncated));
         assert_eq!(read_i32(&[0x80, 0x80]), Err(VarintError::Truncated));
         assert_eq!(read_i32(&[0xff; 5]), Err(VarintError::TooLong));
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(read_i64(&widest), Ok((i64::MIN, 10)));
         widest[9] = 2;
         assert_eq!(read_i64(&widest), Err(VarintError::TooLong));
-        // A padded zero, as encoders that patch a fixed width write it.
+        // A padded zero, as written by encoders that reserve a fixed width.
         assert_eq!(read_i32(&[0x80, 0x80, 0]), Ok((0, 3)));
     }
 

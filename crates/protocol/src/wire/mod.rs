@@ -1,16 +1,16 @@
-//! How Kafka's messages lie on the wire.
+//! The wire encoding of Kafka's messages.
 //!
-//! A [`Source`] yields values and a [`Sink`] takes them; every generated structure
-//! reads from the one and writes to the other, field by field, for one version.
-//! [`Decoder`] is the source for bytes from outside, [`Sizer`] and [`Encoder`] are
-//! the sinks: a message is measured first, then written into one buffer of exactly
-//! that size. Record bytes are slices on the way in and travel beside the buffer
-//! on the way out.
+//! A [`Source`] yields values and a [`Sink`] accepts them. Every generated structure reads from a source and
+//! writes to a sink, field by field, for a given version. [`Decoder`] is the source for untrusted bytes.
+//! [`Sizer`] and [`Encoder`] are the sinks: a message is measured first and then written into one buffer of
+//! exactly that size. Record bytes are decoded as slices of the input, and are passed alongside the buffer
+//! when encoding.
 //!
-//! Not here: record batches, sockets, which error code answers a bad request.
+//! This module does not deal with record batches or sockets, and it does not choose the error code for a bad
+//! request.
 //!
-//! **Invariant:** no length from the wire sizes an allocation. A count has to fit
-//! into the bytes that are left, and what it would expand to is charged to a budget.
+//! **Invariant:** no length from the wire sizes an allocation. An element count must fit in the remaining
+//! bytes, and the memory needed for the elements is charged to a budget.
 
 mod decoder;
 mod encoder;
@@ -41,41 +41,43 @@ use std::ops::RangeInclusive;
 
 use crate::api_key::ApiKey;
 
-/// A whole message: the body of a request or response, or the value of a record.
+/// A complete message, which is the body of a request or response or the value of a record.
 pub trait Message: Structure {
-    /// Kafka's name, for logs and errors.
+    /// Kafka's name for the message, used in logs and errors.
     const NAME: &'static str;
-    /// Every version the schema knows, unstable ones too; what is served is [`ApiKey::versions`].
+    /// All versions in the schema, including unstable ones. [`ApiKey::versions`] gives the versions that are
+    /// served.
     const VERSIONS: RangeInclusive<i16>;
 
-    /// Reads one message and leaves `d` behind it.
+    /// Reads one message and advances `d` past it.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are not such a message; never a panic.
+    /// Returns a [`DecodeError`] if the bytes are not a valid message of this type. Decoding never panics.
     fn decode(d: &mut Decoder, version: i16) -> Result<Self, DecodeError>;
 
-    /// The exact size in `version`.
+    /// Returns the exact encoded size in `version`.
     ///
     /// # Errors
-    /// [`EncodeError`] when `version` cannot carry the values.
+    /// Returns an [`EncodeError`] if `version` cannot represent the values.
     fn size(&self, version: i16) -> Result<MessageSize, EncodeError>;
 
     /// Writes a message that [`Message::size`] has accepted for this version.
     ///
     /// # Panics
-    /// When it was not accepted.
+    /// Panics if [`Message::size`] would reject the message.
     fn encode(&self, e: &mut Encoder, version: i16);
 }
 
-/// The body of a request, with what answers it.
+/// The body of a request, linked to its response type.
 pub trait Request: Message {
-    /// The API it belongs to.
+    /// The API that the request belongs to.
     const API_KEY: ApiKey;
-    /// The body of the answer, in the same version.
+    /// The body of the response, which uses the same version.
     type Response: Message;
 }
 
-/// Makes a generated structure a [`Message`]; here, so that its code is compiled in this crate.
+/// Implements [`Message`] for a generated structure. This is a macro so that the code is compiled in this
+/// crate.
 macro_rules! message {
     ($name:ident, $versions:expr) => {
         impl $crate::wire::Message for $name {

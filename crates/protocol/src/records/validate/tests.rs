@@ -1,5 +1,5 @@
-//! Each check of a produce, both sides of it, and what is rewritten; expectations are what
-//! Kafka 4.3.1 answers, save where the module says otherwise.
+//! Tests the passing and failing side of each produce check, and the changes made to a batch. The expected
+//! results are those of Kafka 4.3.1, except where the module documentation says otherwise.
 
 use super::*;
 use crate::ids::{Offset, ProducerEpoch, ProducerId};
@@ -30,7 +30,7 @@ fn batch(codec: Codec) -> Bytes {
     builder.build()
 }
 
-/// `batch` with its header changed and the CRC made right again.
+/// Returns `batch` with a modified header and a recomputed CRC.
 fn altered(batch: &Bytes, change: impl FnOnce(&mut BatchHeader)) -> Bytes {
     let mut header = BatchHeader::parse(batch).unwrap();
     change(&mut header);
@@ -71,18 +71,22 @@ fn records(validated: &ValidatedBatch) -> Vec<Plain> {
 }
 
 #[test]
-fn a_good_batch_stays_the_bytes_it_came_as() {
+fn a_valid_batch_is_not_copied_or_changed() {
     for codec in Codec::ALL {
         let bytes = batch(codec);
         let validated = validate(&bytes, &rules()).unwrap();
-        assert_eq!(validated.bytes.as_ptr(), bytes.as_ptr(), "{codec:?}: a slice, not a copy");
+        assert_eq!(
+            validated.bytes.as_ptr(),
+            bytes.as_ptr(),
+            "{codec:?}: the batch should be a slice, not a copy"
+        );
         assert_eq!(validated.header, BatchHeader::parse(&bytes).unwrap());
         assert_eq!((validated.max_timestamp, validated.offset_delta_of_max_timestamp), (NOW + 7, 1));
     }
 }
 
 #[test]
-fn exactly_one_batch_of_magic_two() {
+fn a_request_must_contain_exactly_one_magic_2_batch() {
     let one = batch(Codec::None);
     refused(&Bytes::new(), &rules(), Kind::InvalidRecord);
     refused(&Bytes::from([&one[..], &one[..]].concat()), &rules(), Kind::InvalidRecord);
@@ -103,7 +107,7 @@ fn exactly_one_batch_of_magic_two() {
 }
 
 #[test]
-fn the_start_of_another_batch_is_dropped() {
+fn a_trailing_partial_batch_is_dropped() {
     let one = batch(Codec::None);
     for extra in [1, 11, 60, one.len() - 1] {
         let longer = Bytes::from([&one[..], &one[..extra]].concat());
@@ -121,7 +125,7 @@ fn zstd_needs_version_seven() {
 }
 
 #[test]
-fn the_header_must_be_a_producers() {
+fn headers_that_a_producer_may_not_send_are_rejected() {
     let one = batch(Codec::None);
     refused(&altered(&one, |h| h.base_offset = Offset(1)), &rules(), Kind::InvalidRecord);
     for delta in [-1, 0, 1, 3, i32::MAX, i32::MIN] {
@@ -137,7 +141,9 @@ fn the_header_must_be_a_producers() {
     );
     let idempotent = |sequence| {
         altered(&one, |h| {
-            (h.producer_id, h.producer_epoch, h.base_sequence) = (ProducerId(4), ProducerEpoch(0), sequence);
+            h.producer_id = ProducerId(4);
+            h.producer_epoch = ProducerEpoch(0);
+            h.base_sequence = sequence;
         })
     };
     refused(&idempotent(-1), &rules(), Kind::InvalidRecord);
@@ -148,7 +154,7 @@ fn the_header_must_be_a_producers() {
 }
 
 #[test]
-fn count_and_records_must_agree() {
+fn the_record_count_must_match_the_records() {
     for codec in Codec::ALL {
         let one = batch(codec);
         for count in [1, 2, 4, 1_000_000] {
@@ -159,7 +165,7 @@ fn count_and_records_must_agree() {
 }
 
 #[test]
-fn every_flipped_bit_behind_the_crc_is_found_and_none_panics() {
+fn every_bit_flip_covered_by_the_crc_is_detected_and_none_panics() {
     for codec in Codec::ALL {
         let one = batch(codec);
         let mut scratch = Scratch::new();
@@ -169,12 +175,12 @@ fn every_flipped_bit_behind_the_crc_is_found_and_none_panics() {
             let flipped = Bytes::from(flipped);
             let result = validate_produce(&flipped, &rules(), &mut scratch);
             match bit / 8 {
-                // The leader writes its own epoch over it.
+                // The leader overwrites this field with its own epoch.
                 12..=15 => assert!(result.is_ok()),
                 17.. => assert_eq!(result.unwrap_err().kind, Kind::CorruptMessage, "{codec:?} bit {bit}"),
                 _ => assert!(result.is_err(), "{codec:?} bit {bit}"),
             }
-            // With a matching CRC the bytes behind it are read: whatever they say, nothing panics.
+            // With a matching CRC, validation goes on to parse the corrupted bytes. It must not panic.
             if bit / 8 >= 21 {
                 let _ = validate_produce(&altered(&flipped, |_| ()), &rules(), &mut scratch);
             }
@@ -183,7 +189,7 @@ fn every_flipped_bit_behind_the_crc_is_found_and_none_panics() {
 }
 
 #[test]
-fn a_compacted_topic_wants_keys_and_names_the_records() {
+fn a_compacted_topic_requires_keys_and_reports_the_invalid_records() {
     let compacted = ProduceRules { is_compacted: true, ..rules() };
     for codec in Codec::ALL {
         let reject = refused(&batch(codec), &compacted, Kind::InvalidRecord);
@@ -200,7 +206,7 @@ fn a_compacted_topic_wants_keys_and_names_the_records() {
 }
 
 #[test]
-fn timestamps_lie_within_the_topics_limits() {
+fn timestamps_must_be_within_the_topic_limits() {
     let strict = ProduceRules { timestamp_before_max_ms: 5, timestamp_after_max_ms: 7, ..rules() };
     assert!(validate(&batch(Codec::Lz4), &strict).is_ok());
     let early = ProduceRules { timestamp_before_max_ms: 4, ..strict.clone() };
@@ -212,32 +218,32 @@ fn timestamps_lie_within_the_topics_limits() {
         .map(|e| e.0)
         .collect();
     assert_eq!(places, [1, 2], "the third record lacks a key");
-    // No timestamp is not checked, and neither is any under LogAppendTime.
+    // A missing timestamp is not checked, and no timestamp is checked with `LogAppendTime`.
     let mut builder = BatchBuilder::new();
     builder.push(NO_TIMESTAMP, None, None, &[]);
     let none = validate(&builder.build(), &strict).unwrap();
     assert_eq!((none.max_timestamp, none.offset_delta_of_max_timestamp), (NO_TIMESTAMP, 0));
     let append = ProduceRules { timestamp_type: TimestampType::LogAppendTime, ..late };
     assert!(validate(&batch(Codec::None), &ProduceRules { is_compacted: false, ..append }).is_ok());
-    // Sums that overflow.
+    // The base timestamp plus a delta overflows.
     let huge = altered(&batch(Codec::None), |h| (h.base_timestamp, h.max_timestamp) = (i64::MAX, 0));
     refused(&huge, &strict, Kind::InvalidTimestamp);
 }
 
 #[test]
-fn a_wrong_max_timestamp_is_put_right_with_its_crc() {
+fn a_wrong_max_timestamp_is_corrected_and_the_crc_recomputed() {
     for codec in Codec::ALL {
         let wrong = altered(&batch(codec), |h| h.max_timestamp = NOW + 1_000);
         let validated = validate(&wrong, &rules()).unwrap();
         assert_eq!(validated.header.max_timestamp, NOW + 7);
-        assert_eq!(validated.bytes, wrong, "the bytes stay");
+        assert_eq!(validated.bytes, wrong, "the bytes should be unchanged");
         assert_eq!(validated.header.crc, validated.header.crc_of(&wrong[BATCH_HEADER_BYTES..]));
         assert_ne!(validated.header.crc, BatchHeader::parse(&wrong).unwrap().crc);
     }
 }
 
 #[test]
-fn under_log_append_time_the_header_carries_the_brokers_time() {
+fn with_log_append_time_the_header_has_the_broker_time() {
     let append = ProduceRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
     let validated = validate(&batch(Codec::Zstd), &append).unwrap();
     assert_eq!(validated.header.attributes.timestamp_type(), TimestampType::LogAppendTime);
@@ -248,14 +254,14 @@ fn under_log_append_time_the_header_carries_the_brokers_time() {
         h.attributes = h.attributes.with_timestamp_type(TimestampType::LogAppendTime);
     });
     assert_eq!(refused(&set, &append, Kind::InvalidTimestamp).record_errors.len(), 3);
-    // A CreateTime topic takes the records' own times and clears the type.
+    // A `CreateTime` topic uses the records' own timestamps and clears the timestamp type bit.
     let cleared = validate(&set, &rules()).unwrap();
     assert_eq!(cleared.header.attributes.timestamp_type(), TimestampType::CreateTime);
     assert_eq!(cleared.max_timestamp, NOW + 7);
 }
 
 #[test]
-fn the_topics_codec_wins() {
+fn the_topic_codec_overrides_the_producer_codec() {
     for source in Codec::ALL {
         let bytes = batch(source);
         let expected = records(&validate(&bytes, &rules()).unwrap());
@@ -273,7 +279,7 @@ fn the_topics_codec_wins() {
 }
 
 #[test]
-fn a_batch_that_grows_past_the_limit_is_refused() {
+fn a_batch_that_exceeds_the_limit_after_recompression_is_rejected() {
     let mut builder = BatchBuilder::new().codec(Codec::Zstd);
     builder.push(NOW, None, Some(&[0; 2_000_000]), &[]);
     let bytes = builder.build();
@@ -283,7 +289,7 @@ fn a_batch_that_grows_past_the_limit_is_refused() {
 }
 
 #[test]
-fn inner_offsets_with_gaps_are_made_dense() {
+fn offset_deltas_with_gaps_are_made_consecutive() {
     for codec in Codec::ALL {
         let mut builder = BatchBuilder::new().codec(codec).producer(ProducerId(1), ProducerEpoch(2), 30);
         builder.push_at(0, NOW, Some(b"a"), Some(b"one"), &[(b"h", Some(b"x")), (b"h", None)]);
@@ -306,7 +312,7 @@ fn inner_offsets_with_gaps_are_made_dense() {
 }
 
 #[test]
-fn a_bomb_is_refused_with_a_small_window() {
+fn a_decompression_bomb_is_rejected_with_little_memory() {
     let mut builder = BatchBuilder::new();
     builder.push(NOW, None, Some(&vec![0; 64 << 20]), &[]);
     let plain = builder.build();
@@ -331,12 +337,15 @@ fn a_bomb_is_refused_with_a_small_window() {
         assert_eq!(reject.kind, Kind::DecompressedTooLarge, "{codec:?}: {reject}");
         let enough = ProduceRules { decompressed_bytes_max: 65 << 20, ..roomy };
         assert!(validate_produce(&bomb, &enough, &mut scratch).is_ok(), "{codec:?}");
-        assert!(scratch.window.space(0).len() < 1 << 20, "{codec:?}: the value streams past");
+        assert!(
+            scratch.window.space(0).len() < 1 << 20,
+            "{codec:?}: the value should be streamed, not buffered"
+        );
     }
 }
 
 #[test]
-fn garbage_for_compressed_records_is_an_invalid_record() {
+fn an_invalid_compressed_payload_is_an_invalid_record() {
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
         let garbage = altered(&batch(Codec::None), |h| h.attributes = h.attributes.with_compression(codec));
         refused(&garbage, &rules(), Kind::InvalidRecord);
@@ -344,16 +353,17 @@ fn garbage_for_compressed_records_is_an_invalid_record() {
 }
 
 #[test]
-fn the_crc_is_looked_at_before_the_rest() {
+fn the_crc_is_checked_before_the_other_fields() {
     let mut bytes = batch(Codec::None).to_vec();
     bytes[59] ^= 0xff;
     assert_ne!(crc32c(&bytes[21..]), BatchHeader::parse(&bytes).unwrap().crc);
     refused(&Bytes::from(bytes), &rules(), Kind::CorruptMessage);
 }
 
-/// The length that a record declares, as Kafka 4.4 counts it; uncompressed ones are as large as the batch shows.
+/// As in Kafka 4.4, the limit applies to the length that a record declares. Uncompressed records are exempt,
+/// because the batch size already shows how large they are.
 #[test]
-fn a_compressed_record_that_unpacks_to_too_much_is_refused() {
+fn a_compressed_record_over_the_decompressed_size_limit_is_rejected() {
     for codec in [Codec::None, Codec::Gzip, Codec::Lz4, Codec::Snappy, Codec::Zstd] {
         for (value_bytes, is_taken) in [(993, true), (994, codec == Codec::None)] {
             let mut builder = BatchBuilder::new().codec(codec);
