@@ -1,5 +1,6 @@
-//! The runs against a model that keeps one state for each offset, under everything that can happen to a share partition.
-//! What is written goes through a real share coordinator, and a reload comes from there.
+//! Checks the run-length encoded share partition against a model that keeps one state per offset, under every
+//! operation that a share partition supports. Writes go through a real share coordinator, and reloads read
+//! from it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -24,12 +25,14 @@ const WINDOW: usize = 14;
 #[derive(Clone, Debug)]
 enum Step {
     Acquire(usize, i64, bool),
-    /// From the so-manyth offset that the member has, or from so far behind the start.
+    /// Acknowledges from the member's n-th acquired offset, or from an offset relative to the start of the
+    /// window.
     Acknowledge(usize, usize, bool, Vec<i8>),
     Pass(u64),
     Close(usize),
     Retention(usize),
-    /// Begins a write, or ends it: with success, in failure, or in failure though it has happened.
+    /// Begins a write, or ends the one in flight. A write succeeds, fails, or is reported as failed although
+    /// it was stored.
     Write(u8),
     Copy,
     Reload,
@@ -50,16 +53,16 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// One offset.
+/// The model of one offset.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cell {
     state: i8,
     count: u8,
-    /// Whose it is, and until when.
+    /// The member that holds the offset, and the lock's deadline.
     lock: Option<(usize, u64)>,
     next: Option<i8>,
     is_in_write: bool,
-    /// Count and state as the coordinator has them.
+    /// The delivery count and state that the share coordinator has stored.
     stored: Option<(u8, i8)>,
 }
 
@@ -90,7 +93,7 @@ struct Both {
     runs: SharePartition,
     store: Store,
     under_way: Option<Progress>,
-    /// From offset 0 to the window's end.
+    /// The cells from offset 0 to the end of the window.
     cells: Vec<Cell>,
     stored_start: usize,
     now_ms: u64,
@@ -100,7 +103,8 @@ fn each(offsets: &Range<Offset>) -> Range<usize> {
     offsets.start.0 as usize..offsets.end.0 as usize
 }
 
-/// Up to three batches from `from` on. Of every seven one is compacted away, and one aborted, which is read alone.
+/// Returns up to three batches starting at `from`. Of every seven batches, one is compacted away and one is
+/// aborted. An aborted batch is read alone.
 fn read(from: usize) -> Vec<LogBatch> {
     let first = from / BATCH + usize::from(from / BATCH % 7 == 4);
     let numbers = (first..first + 3).take_while(|n| *n == first || first % 7 < 4 && n % 7 < 4);
@@ -135,7 +139,8 @@ impl Both {
 
     fn acquire(&mut self, member: usize, records_max: i64, is_strict: bool) {
         let Some(from) = self.first_free() else { return };
-        let (log, demand) = (read(from), Demand { records_max, is_strict, batch_size: 4 });
+        let log = read(from);
+        let demand = Demand { records_max, is_strict, batch_size: 4 };
         let acquired = self.runs.acquire(
             MonoMs(self.now_ms),
             &MEMBERS[member].into(),
@@ -147,7 +152,7 @@ impl Both {
         self.pass_over(from..if log[0].passed_over.is_some() { first.end } else { first.start.max(from) });
         assert!(
             !acquired.is_empty() || self.first_free().is_none_or(|free| free >= first.end),
-            "it is withheld"
+            "an available record was not delivered"
         );
 
         let slack = if is_strict { 0 } else { BATCH - 1 };
@@ -158,11 +163,12 @@ impl Both {
                 assert_eq!(
                     offset,
                     self.first_free().unwrap_or(self.cells.len()),
-                    "in order, and only what is free"
+                    "only free offsets are acquired, and in order"
                 );
                 assert!(offset < self.cells.len().max(self.start() + WINDOW + slack));
                 let cell = &mut self.cells(offset..offset + 1)[0];
-                (cell.count, cell.lock) = (cell.count + 1, lock);
+                cell.count += 1;
+                cell.lock = lock;
                 assert_eq!(delivery_count, cell.count);
                 assert!(delivery_count <= self.runs.rules.delivery_count_limit);
             }
@@ -212,7 +218,7 @@ impl Both {
     }
 
     fn end_write(&mut self, written: Progress, has_happened: bool, has_succeeded: bool) {
-        assert_eq!(self.runs.begin_write(), None, "one at a time");
+        assert_eq!(self.runs.begin_write(), None, "only one write may be in flight");
         if has_happened {
             self.stored_start = self.stored_start.max(written.start_offset.0 as usize);
             self.store.write(written);
@@ -245,12 +251,16 @@ impl Both {
     }
 
     fn reload(&mut self) {
-        (self.runs, self.under_way) = (SharePartition::load(self.runs.rules, &self.store.read()), None);
+        self.runs = SharePartition::load(self.runs.rules, &self.store.read());
+        self.under_way = None;
         while self.cells.pop_if(|cell| cell.stored.is_none()).is_some() {}
         for (offset, cell) in self.cells.iter_mut().enumerate() {
             let (count, state) =
                 if offset < self.stored_start { (0, ARCHIVED) } else { cell.stored.unwrap_or_default() };
-            assert!(cell.state == AVAILABLE || state != AVAILABLE, "{offset} was done with, and comes again");
+            assert!(
+                cell.state == AVAILABLE || state != AVAILABLE,
+                "offset {offset} was complete but is available again"
+            );
             *cell = Cell { state, count, stored: cell.stored, ..Cell::default() };
         }
     }
@@ -309,7 +319,7 @@ impl Both {
 
 proptest! {
     #[test]
-    fn runs_do_what_one_state_for_each_offset_does(
+    fn share_partition_matches_a_model_with_one_state_per_offset(
         delivery_count_limit in 2..6u8,
         has_dead_letters: bool,
         steps in prop::collection::vec(step(), 0..200),

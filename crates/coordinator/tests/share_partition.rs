@@ -1,4 +1,5 @@
-//! What is in flight, rule by rule (D1 to D18). Those that need a log or a connection are in the broker's simulation.
+//! Tests of a share partition's in-flight state. The cases that need a log or a connection are in the
+//! broker's simulation.
 
 use std::ops::Range;
 
@@ -23,7 +24,7 @@ pub const RELEASE: i8 = 2;
 pub const REJECT: i8 = 3;
 pub const RENEW: i8 = 4;
 
-/// First offset, last offset, types.
+/// Acknowledgement batches, as `(first offset, last offset, types)`.
 pub type Said<'a> = [(i64, i64, &'a [i8])];
 
 pub fn checked(said: &Said<'_>, is_renewal: bool) -> Result<Acknowledgements, AcknowledgeError> {
@@ -39,7 +40,7 @@ pub fn offsets(range: Range<i64>) -> Range<Offset> {
     Offset(range.start)..Offset(range.end)
 }
 
-/// A share partition over an endless log with batches of four.
+/// A share partition on an endless log with four records per batch.
 struct Queue {
     it: SharePartition,
     now: MonoMs,
@@ -68,21 +69,21 @@ impl Queue {
     }
 
     fn write(&mut self) -> Progress {
-        let written = self.it.begin_write().expect("something has changed");
+        let written = self.it.begin_write().expect("there are changes to write");
         self.it.write_succeeded();
         written
     }
 }
 
 #[test]
-fn d1_d13_holes_between_written_batches_are_available_and_the_others_keep_their_count() {
+fn after_a_load_gaps_are_available_and_batches_keep_their_delivery_count() {
     let mut queue = Queue::new(&[batch(0..1, 2, 1), batch(3..5, 4, 1), batch(5..6, 0, 2)]);
     assert_eq!(queue.it.window(), offsets(1..6));
     assert_eq!(queue.take("a", 5), [(1..3, 1), (5..6, 3), (6..8, 1)]);
 }
 
 #[test]
-fn d2_a_full_window_delivers_only_what_is_inside_until_its_start_is_written() {
+fn a_full_window_only_redelivers_until_its_new_start_is_written() {
     let mut queue = Queue::new(&[]);
     assert_eq!(queue.take("a", 99), [(0..40, 1)]);
     queue.say("a", &[(1, 2, &[ACCEPT, RELEASE])]).unwrap();
@@ -96,13 +97,13 @@ fn d2_a_full_window_delivers_only_what_is_inside_until_its_start_is_written() {
 }
 
 #[test]
-fn d3_one_record_that_came_back_is_not_sent_with_all_that_lies_behind_it() {
+fn a_redelivered_record_is_not_read_with_a_long_completed_range() {
     let queue = Queue::new(&[batch(1..30, 2, 1)]);
     assert_eq!([5, 29].map(|count| queue.it.wanted(count).unwrap()), [offsets(0..1), offsets(0..40)]);
 }
 
 #[test]
-fn d4_the_last_batch_is_whole_unless_the_limit_is_strict() {
+fn the_last_batch_is_acquired_whole_unless_the_limit_is_strict() {
     let mut queue = Queue::new(&[]);
     let soft = Demand { records_max: 9, is_strict: false, batch_size: 5 };
     assert_eq!(queue.take_as("a", soft), [(0..8, 1), (8..12, 1)]);
@@ -111,7 +112,7 @@ fn d4_the_last_batch_is_whole_unless_the_limit_is_strict() {
 }
 
 #[test]
-fn d5_records_that_came_back_often_are_delivered_apart_and_in_the_end_alone() {
+fn often_redelivered_records_come_in_smaller_groups_and_finally_alone() {
     for (count, expected) in [(5, 8), (6, 4), (7, 2), (9, 1)] {
         let mut queue = Queue::new(&[batch(0..2, 0, 4), batch(2..18, 0, count)]);
         queue.it.rules.delivery_count_limit = 10;
@@ -122,8 +123,9 @@ fn d5_records_that_came_back_often_are_delivered_apart_and_in_the_end_alone() {
 }
 
 #[test]
-fn d5_a_record_that_kills_its_members_takes_no_other_with_it() {
-    let (mut queue, mut archived) = (Queue::new(&[]), Vec::new());
+fn a_poison_record_is_archived_without_its_neighbours() {
+    let mut queue = Queue::new(&[]);
+    let mut archived = Vec::new();
     while queue.it.window().start < Offset(40) {
         let taken = queue.take("a", 40);
         if taken.iter().any(|(offsets, _)| offsets.contains(&13)) {
@@ -139,7 +141,7 @@ fn d5_a_record_that_kills_its_members_takes_no_other_with_it() {
 }
 
 #[test]
-fn d6_malformed_batches_are_refused() {
+fn malformed_batches_are_rejected() {
     let malformed: [&Said<'_>; 9] = [
         &[(3, 2, &[ACCEPT])],
         &[(0, 3, &[ACCEPT]), (2, 5, &[ACCEPT])],
@@ -158,12 +160,12 @@ fn d6_malformed_batches_are_refused() {
 }
 
 #[test]
-fn d7_all_batches_count_or_none() {
+fn acknowledgements_are_all_or_nothing() {
     let mut queue = Queue::new(&[batch(0..2, 2, 1), batch(5..6, 2, 1)]);
     assert_eq!([queue.take("a", 2), queue.take("b", 1)], [[(2..4, 1)], [(4..5, 1)]]);
     queue.say("a", &[(3, 3, &[ACCEPT])]).unwrap();
     queue.it.begin_write();
-    // Named twice, in a write, another's, done.
+    // The offsets are, in order: a duplicate, part of a write, held by another member, and complete.
     for offset in 2..6 {
         assert_eq!(
             queue.say("a", &[(2, 2, &[ACCEPT]), (offset, offset, &[ACCEPT])]),
@@ -173,12 +175,12 @@ fn d7_all_batches_count_or_none() {
     for last in [6, i64::MAX] {
         assert_eq!(queue.say("a", &[(0, last, &[ACCEPT])]), Err(AcknowledgeError::NeverDelivered));
     }
-    assert_eq!(queue.say("c", &[(0, 1, &[REJECT])]), Ok(false), "below the start");
+    assert_eq!(queue.say("c", &[(0, 1, &[REJECT])]), Ok(false), "offsets below the start are ignored");
     assert!(!queue.it.has_changes());
 }
 
 #[test]
-fn d8_a_failed_write_gives_records_back_unless_their_lock_has_ended() {
+fn a_failed_write_returns_records_unless_their_lock_has_expired() {
     let mut queue = Queue::new(&[]);
     queue.take("a", 2);
     for now in [99, 100] {
@@ -192,10 +194,11 @@ fn d8_a_failed_write_gives_records_back_unless_their_lock_has_ended() {
 }
 
 #[test]
-fn d9_one_deadline_stands_for_all_locks_and_a_renewal_moves_its_own() {
+fn one_deadline_covers_all_locks_and_a_renewal_extends_only_its_records() {
     let mut queue = Queue::new(&[]);
     queue.take("a", 3);
-    (queue.now, queue.it.rules.lock_duration_ms) = (MonoMs(50), 200);
+    queue.now = MonoMs(50);
+    queue.it.rules.lock_duration_ms = 200;
     assert_eq!(queue.say("a", &[(1, 1, &[RENEW])]), Ok(false));
     assert_eq!(queue.it.next_deadline(), Some(MonoMs(100)));
     assert_eq!((queue.it.expire(MonoMs(100)), queue.it.next_deadline()), (2, Some(MonoMs(250))));
@@ -204,7 +207,7 @@ fn d9_one_deadline_stands_for_all_locks_and_a_renewal_moves_its_own() {
 }
 
 #[test]
-fn d10_a_closed_session_costs_an_attempt() {
+fn closing_a_session_uses_up_a_delivery_attempt() {
     let mut queue = Queue::new(&[]);
     queue.take("a", 2);
     queue.take("b", 2);
@@ -213,7 +216,7 @@ fn d10_a_closed_session_costs_an_attempt() {
 }
 
 #[test]
-fn d12_the_window_follows_the_log_start_however_far() {
+fn the_window_follows_the_log_start_over_any_distance() {
     let mut queue = Queue::new(&[]);
     queue.take("a", 2);
     queue.it.follow_log_start(Offset(1 << 62));
@@ -223,12 +226,12 @@ fn d12_the_window_follows_the_log_start_however_far() {
 }
 
 #[test]
-fn d16_d17_what_is_archiving_holds_the_start_until_it_is_copied() {
+fn archiving_records_hold_back_the_start_until_they_are_copied() {
     let mut queue = Queue::new(&[]);
     queue.it.rules.has_dead_letters = true;
     queue.take("a", 2);
     queue.say("a", &[(0, 1, &[REJECT, GAP])]).unwrap();
-    assert!(!queue.it.has_dead_letters(), "not before it is written");
+    assert!(!queue.it.has_dead_letters(), "dead letters are only reported after the write");
     assert_eq!(queue.write(), progress(0, 1, &[batch(0..1, 3, 1), batch(1..2, 4, 1)]));
     assert_eq!(
         queue.it.take_dead_letters(),
@@ -239,13 +242,13 @@ fn d16_d17_what_is_archiving_holds_the_start_until_it_is_copied() {
 }
 
 #[test]
-fn d18_a_load_takes_up_what_is_archiving_also_without_dead_letters() {
+fn a_load_resumes_archiving_even_if_dead_letters_are_disabled() {
     let letters = Queue::new(&[batch(0..1, 3, 4), batch(1..2, 3, 5)]).it.take_dead_letters();
     assert!(letters.iter().map(|it| it.reason).eq([Reason::Rejected, Reason::DeliveryCountExceeded]));
 }
 
 #[test]
-fn d4_a_huge_batch_is_not_taken_whole_for_its_state_must_fit_a_snapshot() {
+fn a_huge_batch_is_split_so_that_its_state_fits_a_snapshot() {
     let demand = Demand { records_max: 1, is_strict: false, batch_size: 1 };
     let log = [LogBatch { offsets: offsets(0..100_000), passed_over: None }];
     let acquired = Queue::new(&[]).it.acquire(MonoMs(0), &"a".into(), demand, Offset(0), &log);

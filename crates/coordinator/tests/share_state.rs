@@ -1,4 +1,5 @@
-//! The share coordinator, rule by rule (T2 to T7). After every operation its log is cut and replayed, and must say the same.
+//! Tests of the share coordinator. After every operation, its log is pruned and replayed, which must produce
+//! the same state.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use crate::world::World;
 
 const COLD_MS: u64 = 300_000;
 
-/// A share coordinator with its log, in a cluster with one topic of two partitions.
+/// A share coordinator and its log, in a cluster with one topic of two partitions.
 pub struct Store {
     machine: ShareCoordinator,
     log: Vec<(Bytes, Option<Bytes>)>,
@@ -43,7 +44,8 @@ fn initialize(state_epoch: i32, start: i64) -> Operation {
 }
 
 impl Store {
-    /// Partition 0 is initialized at offset 0, with state epoch 1; each fourth write is a snapshot.
+    /// Creates a store in which partition 0 is initialized at offset 0 with state epoch 1. Every fourth write
+    /// is a snapshot.
     pub fn new() -> Self {
         let mut world = World::new();
         world.create_topic("t", 2);
@@ -81,7 +83,8 @@ impl Store {
         &mut self,
         job: impl FnOnce(&mut ShareCoordinator, &Ctx<'_, ShareStateSettings>, &mut Outcome<ShareCoordinator>),
     ) -> Outcome<ShareCoordinator> {
-        let (wall, mut out) = (WallMs(0).plus_ms(self.now_ms), Outcome::default());
+        let wall = WallMs(0).plus_ms(self.now_ms);
+        let mut out = Outcome::default();
         let cx = Ctx {
             mono: MonoMs(self.now_ms),
             wall,
@@ -105,7 +108,7 @@ impl Store {
         ShareRecord::decode(Some(key), value).unwrap().unwrap()
     }
 
-    /// How many records the next round of cold snapshots writes.
+    /// Runs the next round of cold snapshots and returns the number of records written.
     fn cool(&mut self) -> usize {
         self.now_ms += COLD_MS;
         let out = self.turn(|machine, cx, out| machine.expire(cx, ColdSnapshots, out));
@@ -119,7 +122,7 @@ fn at(index: usize) -> At {
 }
 
 #[test]
-fn t2_a_key_is_read_from_the_right() {
+fn a_key_is_parsed_from_the_right() {
     assert_eq!(key(7).to_string(), "a:b:AAAAAAAAAAAAAAAAAAAAAQ:7");
     assert_eq!(ShareKey::parse(&key(7).to_string()), Some(key(7)));
     for text in ["", "g", "g:x:7", ":AAAAAAAAAAAAAAAAAAAAAQ:7", "g:AAAAAAAAAAAAAAAAAAAAAQ:"] {
@@ -128,10 +131,10 @@ fn t2_a_key_is_read_from_the_right() {
 }
 
 #[test]
-fn t3_updates_hold_what_changed_and_snapshots_everything() {
+fn updates_hold_changes_and_snapshots_hold_the_full_state() {
     let mut store = Store::new();
     (0..5).for_each(|n| store.write(progress(0, 0, &[batch(2 * n..2 * n + 1, 0, 1)])));
-    assert_eq!([store.cool(), store.cool()], [1, 0], "what is cold is written again once");
+    assert_eq!([store.cool(), store.cool()], [1, 0], "a cold partition is snapshotted only once");
     store.operate(0, initialize(1, 9)).unwrap();
     store.operate(0, Operation::Delete).unwrap();
     let told = (0..store.log.len()).map(|index| match store.record(index) {
@@ -142,14 +145,15 @@ fn t3_updates_hold_what_changed_and_snapshots_everything() {
     });
     assert_eq!(told.collect::<Vec<_>>().join(" "), "S0:0 u0:1 u0:1 u0:1 S1:4 u1:1 S2:5 S3:0 end");
 
-    let [snapshot, update] = [0, 1].map(|index| store.log[index].0.to_vec());
-    assert!(ShareRecord::replaced_keys(&update).is_empty(), "no update makes up for a damaged one");
+    let snapshot = store.log[0].0.to_vec();
+    let update = store.log[1].0.to_vec();
+    assert!(ShareRecord::replaced_keys(&update).is_empty(), "an update cannot replace a corrupt record");
     assert_eq!(ShareRecord::replaced_keys(&snapshot), [snapshot, update]);
 }
 
 proptest! {
     #[test]
-    fn t4_the_higher_count_wins_then_the_higher_state_in_any_order(
+    fn the_higher_count_and_then_the_higher_state_wins_in_any_order(
         writes in prop::collection::vec((0..8i64, -2..20i64, -2..20i64, 0..5i8, 0..3i16), 1..10)
     ) {
         let mut store = Store::new();
@@ -167,14 +171,14 @@ proptest! {
 }
 
 #[test]
-fn t5_older_epochs_are_fenced_and_nothing_is_written_to_an_unknown_key() {
+fn older_epochs_are_fenced_and_unknown_keys_are_not_written() {
     let read = |epoch| Operation::Read(LeaderEpoch(epoch));
     let write = |state_epoch, epoch| {
         Operation::Write(ShareState { state_epoch, leader_epoch: LeaderEpoch(epoch), ..Default::default() })
     };
     let mut store = Store::new();
     for operation in [read(3), write(9, 9), write(1, 3)] {
-        store.operate(0, operation).expect("writes set neither epoch");
+        store.operate(0, operation).expect("writes do not change either epoch");
     }
     let written = store.log.len();
     for (partition, operation, error) in [
@@ -197,7 +201,7 @@ fn t5_older_epochs_are_fenced_and_nothing_is_written_to_an_unknown_key() {
 }
 
 #[test]
-fn t6_neither_an_idle_key_nor_a_deleted_topic_holds_the_log() {
+fn idle_keys_and_deleted_topics_do_not_block_pruning() {
     for was_running in [true, false] {
         let mut store = Store::new();
         store.operate(1, initialize(1, 0)).unwrap();
@@ -216,7 +220,7 @@ fn t6_neither_an_idle_key_nor_a_deleted_topic_holds_the_log() {
 }
 
 #[test]
-fn t7_a_start_falls_only_by_an_initialization_and_a_count_belongs_to_its_start() {
+fn only_initialization_lowers_the_start_and_a_count_stays_with_its_start() {
     let mut store = Store::new();
     for ((start, count), kept) in [((5, 3), (5, 3)), ((5, 2), (5, 3)), ((4, 9), (5, 3)), ((6, 1), (6, 1))] {
         store.write(progress(start, count, &[]));

@@ -1,4 +1,4 @@
-//! Members of streams groups, their tasks and offsets: rules K1, K3 and K6 to K10.
+//! Tests of streams group membership, task assignment and offsets.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;
@@ -15,7 +15,7 @@ use crate::world::{World, client};
 
 const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 
-/// `a` has task 0 and `b` task 1, in epoch 3.
+/// Returns a group at epoch 3 in which `a` owns task 0 and `b` owns task 1.
 fn pair() -> World {
     let mut world = world();
     for request in [join("a"), join("b"), owning("a", 2, &[0], &[]), beat("b", 3)] {
@@ -47,7 +47,7 @@ fn has_offsets(world: &mut World) -> bool {
 }
 
 #[test]
-fn k1_what_makes_no_sense_is_refused() {
+fn invalid_heartbeats_are_rejected() {
     let world = &mut pair();
     for request in [
         join(" "),
@@ -80,7 +80,7 @@ fn k1_what_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn k1_a_static_member_comes_back_without_a_rebalance() {
+fn a_static_member_rejoins_without_a_rebalance() {
     let world = &mut world();
     world.set_config("group.streams.max.size", "1");
     say(world, of_instance(join("a1")));
@@ -96,7 +96,7 @@ fn k1_a_static_member_comes_back_without_a_rebalance() {
 }
 
 #[test]
-fn k1_of_ten_thousand_that_join_and_vanish_nothing_stays() {
+fn ten_thousand_members_that_join_and_vanish_leave_no_state() {
     let world = &mut world();
     world.set_config("group.streams.initial.rebalance.delay.ms", "3000");
     for number in 0..10_000 {
@@ -104,7 +104,8 @@ fn k1_of_ten_thousand_that_join_and_vanish_nothing_stays() {
     }
     world.advance(3_000);
     assert_eq!(state(world), "Reconciling");
-    // Most say goodbye: the world looks through all timers for each that fires.
+    // Most members leave explicitly to keep the test fast, since the harness scans all timers each time one
+    // fires.
     for number in 2_000..10_000 {
         say(world, beat(&number.to_string(), -1));
     }
@@ -114,7 +115,7 @@ fn k1_of_ten_thousand_that_join_and_vanish_nothing_stays() {
 }
 
 #[test]
-fn k3_a_shutdown_is_told_until_all_have_gone() {
+fn a_shutdown_is_reported_until_all_members_have_left() {
     let world = &mut pair();
     say(world, Request { shutdown_application: true, ..beat("a", -1) });
     assert_eq!(told(world, beat("b", 3)), "4 [0, 1] [] !4");
@@ -123,7 +124,7 @@ fn k3_a_shutdown_is_told_until_all_have_gone() {
 }
 
 #[test]
-fn k3_a_shutdown_ends_with_the_session_of_the_last_who_had_not_stopped() {
+fn a_shutdown_ends_when_the_last_running_member_expires() {
     let world = &mut world();
     say(world, join("killed"));
     world.advance(20_000);
@@ -134,7 +135,7 @@ fn k3_a_shutdown_ends_with_the_session_of_the_last_who_had_not_stopped() {
 }
 
 #[test]
-fn k3_missing_tags_are_told_from_version_1() {
+fn missing_tags_are_reported_from_version_1() {
     let world = &mut world();
     world.set_group_config("streams.rack.aware.assignment.tags", "zone");
     assert_eq!(told(world, join("a")), "2 [0, 1] [] !6");
@@ -145,7 +146,7 @@ fn k3_missing_tags_are_told_from_version_1() {
 }
 
 #[test]
-fn k6_an_empty_group_waits_for_more_and_gives_tasks_to_their_state() {
+fn the_first_assignment_is_delayed_and_prefers_members_with_local_state() {
     let world = &mut world();
     world.set_group_config("streams.initial.rebalance.delay.ms", "3000");
     world.set_group_config("streams.assignment.interval.ms", "1000");
@@ -163,7 +164,7 @@ fn k6_an_empty_group_waits_for_more_and_gives_tasks_to_their_state() {
 }
 
 #[test]
-fn k6_settings_of_a_group_count_from_the_next_heartbeat() {
+fn group_settings_apply_from_the_next_heartbeat() {
     let world = &mut pair();
     world.set_group_config("streams.num.standby.replicas", "2");
     world.set_group_config("streams.heartbeat.interval.ms", "6000");
@@ -180,13 +181,13 @@ fn k6_settings_of_a_group_count_from_the_next_heartbeat() {
 }
 
 #[test]
-fn k7_a_task_is_revoked_before_it_is_given_and_changes_its_role_in_place() {
+fn a_task_is_revoked_before_reassignment_and_changes_role_in_place() {
     let world = &mut world();
     world.set_config("group.streams.num.standby.replicas", "1");
     assert_eq!(told(world, join("a")), "2 [0, 1] []");
     assert_eq!(told(world, join("b")), "3 [] [0]");
     assert_eq!(told(world, beat("a", 2)), "2 [0] [1]");
-    assert_eq!(told(world, owning("a", 2, &[0, 1], &[])), "2 [0] [1]", "the answer was lost");
+    assert_eq!(told(world, owning("a", 2, &[0, 1], &[])), "the response was lost", "the answer was lost");
     assert_eq!((told(world, beat("b", 3)), state(world)), ("3".into(), "Reconciling".into()));
     assert_eq!(told(world, owning("a", 2, &[0], &[1])), "3");
     assert_eq!((told(world, beat("b", 3)), state(world)), ("3 [1] [0]".into(), "Stable".into()));
@@ -194,7 +195,8 @@ fn k7_a_task_is_revoked_before_it_is_given_and_changes_its_role_in_place() {
     assert_eq!(told(world, beat("b", 3)), "4 [0, 1] []");
 }
 
-/// `a` has not begun tasks 0 and 1 yet, so that it loses 1 at once. It misses the answer that says so.
+/// Returns a group in which `a` has not started tasks 0 and 1 yet, so it loses task 1 immediately. It misses
+/// the response that reports this.
 fn slow_starter(standby_count: &str) -> World {
     let mut world = world();
     world.set_config("group.streams.num.standby.replicas", standby_count);
@@ -205,12 +207,12 @@ fn slow_starter(standby_count: &str) -> World {
 }
 
 #[test]
-fn k7_who_has_missed_an_answer_is_told_its_tasks_again() {
+fn a_member_that_missed_a_response_gets_its_tasks_again() {
     assert_eq!(told(&mut slow_starter("0"), owning("a", 2, &[0], &[])), "3 [0] []");
 }
 
 #[test]
-fn k7_who_begins_a_task_that_it_has_lost_gets_no_epoch_to_commit_it_with() {
+fn a_member_that_starts_a_lost_task_cannot_commit_for_it() {
     for standby_count in ["0", "1"] {
         let world = &mut slow_starter(standby_count);
         assert_eq!(refusal(world, owning("a", 2, &[0, 1], &[])), ErrorCode::FencedMemberEpoch);
@@ -219,7 +221,7 @@ fn k7_who_begins_a_task_that_it_has_lost_gets_no_epoch_to_commit_it_with() {
 }
 
 #[test]
-fn k7_who_does_not_revoke_in_time_is_fenced_also_after_a_load() {
+fn a_member_that_does_not_revoke_in_time_is_fenced_after_a_load() {
     let world = &mut world();
     for request in [join("a"), join("b"), beat("a", 2)] {
         say(world, request);
@@ -232,7 +234,7 @@ fn k7_who_does_not_revoke_in_time_is_fenced_also_after_a_load() {
 }
 
 #[test]
-fn k8_a_late_commit_counts_for_tasks_that_the_member_had_then() {
+fn an_older_epoch_can_commit_for_tasks_owned_since_then() {
     let world = &mut pair();
     assert_eq!(commit(world, "a", 2, 1, 9), ErrorCode::StaleMemberEpoch);
     say(world, beat("b", -1));
@@ -242,7 +244,11 @@ fn k8_a_late_commit_counts_for_tasks_that_the_member_had_then() {
         [(4, 1, true), (3, 1, false), (2, 0, true), (1, 0, false), (5, 0, false)]
     {
         let expected = if counts { ErrorCode::None } else { ErrorCode::StaleMemberEpoch };
-        assert_eq!(commit(world, "a", epoch, partition, 9), expected, "{partition} in {epoch}");
+        assert_eq!(
+            commit(world, "a", epoch, partition, 9),
+            expected,
+            "partition {partition} at epoch {epoch}"
+        );
     }
     assert_eq!(commit(world, "a", 4, 0, 8), ErrorCode::UnsupportedVersion);
     assert_eq!(commit(world, "", -1, 0, 9), ErrorCode::UnknownMemberId);
@@ -269,7 +275,7 @@ fn k8_a_late_commit_counts_for_tasks_that_the_member_had_then() {
 }
 
 #[test]
-fn k9_endpoints_are_told_when_they_change_also_across_a_load() {
+fn endpoints_are_sent_only_when_they_change_even_across_a_load() {
     let world = &mut world();
     world.create_topic("narrow", 1);
     let at = |id: &str| Request {
@@ -295,7 +301,7 @@ fn k9_endpoints_are_told_when_they_change_also_across_a_load() {
 }
 
 #[test]
-fn k9_the_threads_of_an_instance_are_one_endpoint() {
+fn the_threads_of_an_instance_share_one_endpoint() {
     let world = &mut world();
     let at = |id: &str| Request {
         user_endpoint: Some(RequestEndpoint { host: "h".into(), port: 80 }),
@@ -306,9 +312,10 @@ fn k9_the_threads_of_an_instance_are_one_endpoint() {
     assert_eq!(Vec::from_iter(told.iter().map(|it| it.active_partitions[0].partitions.len())), [2]);
 }
 
-/// With KAFKA-20254: compaction leaves the old commits before the records of the group that took the id.
+/// Covers KAFKA-20254: after compaction, the old commits precede the records of the group that took over the
+/// id.
 #[test]
-fn k10_an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
+fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
     let world = &mut world();
     world.set_config("group.initial.rebalance.delay.ms", "0");
     let type_after_load = |world: &mut World| {
@@ -333,21 +340,21 @@ fn k10_an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
 }
 
 #[test]
-fn k10_a_refused_change_of_protocol_leaves_no_records_of_the_old_one() {
+fn a_rejected_protocol_change_leaves_no_records_of_the_old_protocol() {
     let world = &mut world();
     world.set_config("group.initial.rebalance.delay.ms", "0");
     say(world, join("a"));
     say(world, beat("a", -1));
     world.refusals_left = 1;
     world.join("early", classic_client::consumer());
-    // Until nobody waits for it any more.
+    // Wait until the pending member id has expired.
     world.advance(60_000);
     world.stable(&["old"]);
     world.compact();
     assert_eq!(world.log.len(), 1);
 }
 
-/// With KAFKA-19372: the topology keeps no offsets alive.
+/// Covers KAFKA-19372: the topology does not keep offsets from expiring.
 #[test]
 fn an_empty_group_expires_or_is_deleted_with_its_offsets() {
     for is_deleted in [false, true] {

@@ -1,8 +1,9 @@
-//! Drawn histories of a streams group: threads that come, dawdle, miss answers and die, a coordinator that crashes and
-//! whose records are refused, topics and settings that change.
+//! A randomized simulation of a streams group. Threads join, reconcile late, miss responses and die. The
+//! coordinator crashes and has its appends rejected, and topics and settings change.
 //!
-//! Always: no task runs on two members, no process has one twice, and a load changes nothing. In the end: the group is
-//! stable, every task runs and has its standbys, and heartbeats write nothing.
+//! After every step, no task is active on two members, no process has a task twice, and a reload changes
+//! nothing. At the end, the group is stable, every task is running with its standbys, and heartbeats write
+//! nothing.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use proptest::prelude::*;
 use crate::streams_client::*;
 use crate::world::World;
 
-/// The process of each thread. The first two are static members.
+/// The process of each thread. The first two threads are static members.
 const PROCESSES: [char; 5] = ['a', 'b', 'a', 'b', 'c'];
 
 #[derive(Clone, Debug)]
@@ -26,9 +27,11 @@ enum Op {
     Crash,
 }
 
-/// `diligence` is how often a thread does what it was told, hears an answer, and says that it stops.
+/// `reliability` is the probability that a thread applies its assignment, receives a response, or leaves the
+/// group when it stops.
 fn op(diligence: f64) -> impl Strategy<Value = Op> {
-    let (thread, mostly) = (|| 0..PROCESSES.len(), || prop::bool::weighted(diligence));
+    let thread = || 0..PROCESSES.len();
+    let mostly = || prop::bool::weighted(diligence);
     prop_oneof![
         30 => (thread(), mostly(), mostly()).prop_map(|(thread, reconciles, hears)| Op::Beat { thread, reconciles, hears }),
         4 => (thread(), mostly()).prop_map(|(thread, says_so)| Op::Stop { thread, says_so }),
@@ -44,13 +47,15 @@ fn op(diligence: f64) -> impl Strategy<Value = Op> {
 struct Thread {
     start_count: u32,
     epoch: i32,
-    /// Active tasks and standbys.
+    /// The active and standby tasks.
     running: [Vec<i32>; 2],
     told: [Vec<i32>; 2],
-    /// What the coordinator is known to have heard.
+    /// The tasks that the coordinator is known to have received in a report.
     reported: Option<[Vec<i32>; 2]>,
-    /// Its last heartbeat was fenced, and it has not heard so. It may have begun a task late that it had said it had not:
-    /// no coordinator can tell that from a task given up, and only refuse its commits.
+    /// Whether its last heartbeat was fenced and it missed the response.
+    ///
+    /// Such a thread may have started a task after reporting that it did not own it. No coordinator can
+    /// distinguish that from a revoked task; it can only reject the thread's commits.
     is_fenced: bool,
 }
 
@@ -123,7 +128,7 @@ impl Simulation {
             _ if !hears => {}
             ErrorCode::None => {
                 thread.epoch = response.member_epoch;
-                // Like Java's, it says what it has after every assignment.
+                // Like the Java client, the thread reports its tasks after every assignment.
                 match tasks(&response) {
                     Some(told) => thread.told = told,
                     None => thread.reported = Some(thread.running.clone()),
@@ -137,15 +142,22 @@ impl Simulation {
         }
     }
 
-    /// The numbers of active tasks and of all that members run. Who is fenced runs on, but can commit nothing.
+    /// Checks for duplicate tasks, and returns the number of active tasks and of all tasks. Fenced threads
+    /// are ignored: they keep running but cannot commit.
     fn check(&mut self) -> (usize, usize) {
         let members = describe(&mut self.world).members;
         let (mut active, mut by_process) = (BTreeSet::new(), BTreeSet::new());
         for (index, thread) in self.threads.iter().enumerate() {
             if !thread.is_fenced && members.iter().any(|member| *member.member_id == self.id(index)) {
-                assert!(thread.running[0].iter().all(|task| active.insert(*task)), "runs twice");
+                assert!(
+                    thread.running[0].iter().all(|task| active.insert(*task)),
+                    "a task is active on two members"
+                );
                 let mut all = thread.running.iter().flatten();
-                assert!(all.all(|task| by_process.insert((PROCESSES[index], *task))), "twice in a process");
+                assert!(
+                    all.all(|task| by_process.insert((PROCESSES[index], *task))),
+                    "a process has the same task twice"
+                );
             }
         }
         (active.len(), by_process.len())
@@ -157,7 +169,7 @@ impl Simulation {
     }
 }
 
-/// The history, and then calm.
+/// Runs the operations, and then lets the group settle without faults.
 fn run(ops: &[Op], delay_ms: &str) {
     let mut simulation =
         Simulation { world: world(), threads: Default::default(), task_count: 2, standby_count: 0 };
@@ -172,7 +184,8 @@ fn run(ops: &[Op], delay_ms: &str) {
         simulation.round();
         simulation.check();
     }
-    let (written, task_count) = (simulation.world.log.len(), simulation.task_count as usize);
+    let written = simulation.world.log.len();
+    let task_count = simulation.task_count as usize;
     simulation.round();
     assert_eq!(simulation.world.log.len(), written);
     assert_eq!(state(&mut simulation.world), "Stable");
@@ -180,11 +193,11 @@ fn run(ops: &[Op], delay_ms: &str) {
 }
 
 proptest! {
-    // `PROPTEST_CASES` asks for more.
+    // Set `PROPTEST_CASES` to run more cases.
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn k7_no_task_runs_twice_and_in_the_end_all_run(
+    fn no_task_runs_twice_and_eventually_all_run(
         ops in prop_oneof![prop::collection::vec(op(0.8), 1..120), prop::collection::vec(op(0.5), 1..120)],
         delay_ms in prop::sample::select(vec!["0", "0", "1000"]),
     ) {

@@ -1,4 +1,4 @@
-//! Topologies of streams groups beside the cluster's topics: rules K2 to K5.
+//! Tests of how a streams group's topology is checked against the cluster's topics.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use crate::streams_client::*;
 
-/// The topics that are to be created, or the status; `t` has 2 partitions and `wide` 5.
+/// Returns the topics to create, or else the status code. `t` has 2 partitions and `wide` has 5.
 fn layout(parts: &[&str]) -> String {
     let world = &mut world();
     world.create_topic("wide", 5);
@@ -27,7 +27,7 @@ fn changed(parts: &[&str], change: impl FnOnce(&mut Topology)) -> Request {
 }
 
 #[test]
-fn k2_the_first_topology_is_the_groups() {
+fn the_group_adopts_the_first_topology() {
     let world = &mut world();
     say(world, join_with("a", &["t", "log"]));
     assert_eq!(refusal(world, join("b")), ErrorCode::InvalidRequest);
@@ -41,7 +41,7 @@ fn k2_the_first_topology_is_the_groups() {
 }
 
 #[test]
-fn k2_k4_what_can_never_run_is_refused() {
+fn topologies_that_can_never_run_are_rejected() {
     let world = &mut world();
     let topologies: [&[&str]; 11] = [
         &["t t"],
@@ -68,9 +68,10 @@ fn k2_k4_what_can_never_run_is_refused() {
     assert_eq!(refusal(world, by_expression), ErrorCode::InvalidRequest);
 }
 
-/// With KAFKA-19661: the state is not NotReady after a load, before any heartbeat has looked at the topics.
+/// Covers KAFKA-19661: after a load, the state is not `NotReady` just because no heartbeat has checked the
+/// topics yet.
 #[test]
-fn k3_k5_tasks_come_and_go_with_their_topics() {
+fn tasks_are_added_and_removed_with_their_topics() {
     let world = &mut world();
     assert_eq!(told(world, join_with("a", &["in +store"])), "2 [] [] !1");
     world.create_topic("in", 1);
@@ -87,7 +88,7 @@ fn k3_k5_tasks_come_and_go_with_their_topics() {
 }
 
 #[test]
-fn k4_internal_topics_get_their_partitions() {
+fn partition_counts_of_internal_topics_are_derived() {
     assert_eq!(layout(&["t wide +s >r", "<r +u"]), "r:5 s:5 u:5");
     assert_eq!(layout(&["<y +s", "<x >y", "wide >x"]), "s:5 x:5 y:5");
     assert_eq!(layout(&["t >x", "<x:7 >y", "<y"]), "x:7 y:7");
@@ -101,7 +102,7 @@ fn k4_internal_topics_get_their_partitions() {
 }
 
 #[test]
-fn k5_a_failed_creation_is_told_for_two_heartbeat_intervals() {
+fn a_failed_topic_creation_is_reported_for_two_heartbeat_intervals() {
     let world = &mut world();
     let config = KeyValue { key: "cleanup.policy".into(), value: "compact".into() };
     let request =
@@ -125,7 +126,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn k4_any_topology_is_refused_or_asks_once_for_topics_with_partitions(
+    fn any_topology_is_rejected_or_requests_its_missing_topics_once(
         parts in prop::collection::vec("(t|wide|<[xy]) ((t|wide|<[xyt](:3)?|>[xy]|\\+[sx]|=) ){0,4}", 1..4),
     ) {
         let world = &mut world();

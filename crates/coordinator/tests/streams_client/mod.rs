@@ -1,4 +1,4 @@
-//! What the threads of a Streams application send to the group `g`, in few words.
+//! Helpers that send the requests of a Streams application's threads to group `g`.
 
 use klamm_coordinator::group::questions;
 use klamm_coordinator::group::streams::StreamsHeartbeat;
@@ -13,7 +13,8 @@ use super::world::{World, client};
 
 pub const REBALANCE_TIMEOUT_MS: i32 = 20_000;
 
-/// With topics `t` and `log` of two partitions; assignments are computed at once.
+/// Returns a world with the two-partition topics `t` and `log`, in which assignments are computed without
+/// delay.
 pub fn world() -> World {
     let mut world = World::with_configs(&[
         ("group.streams.assignment.interval.ms", "0"),
@@ -25,8 +26,10 @@ pub fn world() -> World {
     world
 }
 
-/// Subtopologies, numbered from 0, as words: `source`, `<repartition source`, `>repartition sink`, `+changelog`; `:N`
-/// behind a name fixes its partitions, and `=` joins all sources.
+/// Builds a topology with one subtopology per string, numbered from 0.
+///
+/// Each word names a topic: `source`, `<repartition-source`, `>repartition-sink` or `+changelog`. A `:N`
+/// suffix fixes the partition count, and the word `=` copartitions all sources.
 pub fn topology(parts: &[&str]) -> Topology {
     let part = |(id, words): (usize, &&str)| {
         let mut part = Subtopology { subtopology_id: id.to_string().into(), ..Default::default() };
@@ -54,7 +57,8 @@ pub fn topology(parts: &[&str]) -> Topology {
     Topology { epoch: 1, subtopologies: parts.iter().enumerate().map(part).collect() }
 }
 
-/// Reads `t` and has state. The first letter of its id names its process.
+/// Returns a join request for a stateful topology that reads `t`. The first letter of the member id is the
+/// process id.
 pub fn join(member_id: &str) -> Request {
     join_with(member_id, &["t +log"])
 }
@@ -68,7 +72,7 @@ pub fn join_with(member_id: &str, parts: &[&str]) -> Request {
     }
 }
 
-/// A heartbeat that says nothing new.
+/// Returns a heartbeat with no changes.
 pub fn beat(member_id: &str, member_epoch: i32) -> Request {
     Request {
         group_id: "g".into(),
@@ -78,7 +82,7 @@ pub fn beat(member_id: &str, member_epoch: i32) -> Request {
     }
 }
 
-/// A heartbeat that says which tasks of subtopology 0 the member has.
+/// Returns a heartbeat that reports the member's tasks in subtopology 0.
 pub fn owning(member_id: &str, member_epoch: i32, active: &[i32], standby: &[i32]) -> Request {
     let [active_tasks, standby_tasks, warmup_tasks] = [active, standby, &[]].map(|partitions| {
         let ids = RequestTaskIds { subtopology_id: "0".into(), partitions: partitions.to_vec() };
@@ -91,7 +95,7 @@ pub fn ask(world: &mut World, request: Request) -> StreamsHeartbeat {
     world.answer(questions::streams_group_heartbeat(request, 1, client("c")))
 }
 
-/// What is not refused.
+/// Sends a heartbeat that must succeed.
 #[track_caller]
 pub fn say(world: &mut World, request: Request) -> Response {
     let response = ask(world, request).response;
@@ -99,7 +103,7 @@ pub fn say(world: &mut World, request: Request) -> Response {
     response
 }
 
-/// The error of what writes nothing.
+/// Sends a heartbeat that must not write any records, and returns its error code.
 #[track_caller]
 pub fn refusal(world: &mut World, request: Request) -> ErrorCode {
     let written = world.log.len();
@@ -108,13 +112,13 @@ pub fn refusal(world: &mut World, request: Request) -> ErrorCode {
     error
 }
 
-/// The partitions of the active tasks and of the standbys, if the answer tells them.
+/// Returns the partitions of the active and standby tasks, if the response includes them.
 pub fn tasks(response: &Response) -> Option<[Vec<i32>; 2]> {
     let lists = [response.active_tasks.as_ref()?, response.standby_tasks.as_ref()?];
     Some(lists.map(|list| list.iter().flat_map(|ids| ids.partitions.clone()).collect()))
 }
 
-/// As `epoch [active] [standby] !status`.
+/// Sends a heartbeat and formats the response as `epoch [active] [standby] !status`.
 #[track_caller]
 pub fn told(world: &mut World, request: Request) -> String {
     let response = say(world, request);

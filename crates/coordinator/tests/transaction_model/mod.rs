@@ -1,5 +1,5 @@
-//! What a log checks of transactions, as a naive model: a partition of values and markers, and what it knows of each
-//! producer.
+//! A naive model of the transaction checks in a log: a partition of values and markers, with the state of
+//! each producer.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use klamm_coordinator::contract::ReplyKey;
 use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, Ending, Producer};
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 
-/// A value as its client numbered it: the transaction, and its place there.
+/// A value, identified by the number of its transaction and its index within that transaction.
 pub type Value = (usize, usize);
 
 enum Entry {
@@ -15,14 +15,14 @@ enum Entry {
     Marker(ProducerId, Ending),
 }
 
-/// What a log knows of a producer.
+/// The log's state for one producer.
 #[derive(Default)]
 struct Known {
     epoch: ProducerEpoch,
     is_open: bool,
-    /// The coordinator is asked, and no marker has come since.
+    /// The verification request that was sent to the coordinator since the last marker.
     asked: Option<ReplyKey>,
-    /// It said yes, and no marker has come since.
+    /// The epoch that the coordinator has verified since the last marker.
     verified: Option<ProducerEpoch>,
 }
 
@@ -37,12 +37,12 @@ impl Partition {
         !self.known.get(&producer.id).is_some_and(|known| known.is_open && known.epoch == producer.epoch)
     }
 
-    /// The coordinator is asked.
+    /// Records that a verification request was sent to the coordinator.
     pub fn begin_verification(&mut self, producer: Producer, key: ReplyKey) {
         self.known.entry(producer.id).or_default().asked = Some(key);
     }
 
-    /// It said yes; what came before a marker is worth nothing.
+    /// Records a successful verification. It is ignored if a marker was written since the request.
     pub fn confirm_verification(&mut self, producer: Producer, key: ReplyKey) {
         let known = self.known.entry(producer.id).or_default();
         if known.asked.take() == Some(key) {
@@ -50,12 +50,12 @@ impl Partition {
         }
     }
 
-    /// Somebody whose transaction has not ended.
+    /// Returns a producer that has an open transaction.
     pub fn open_producer(&self) -> Option<ProducerId> {
         self.known.iter().find(|(_, known)| known.is_open).map(|(id, _)| *id)
     }
 
-    /// Whether the log takes it.
+    /// Appends the value and returns whether the log accepted it.
     pub fn append(&mut self, producer: Producer, value: Value) -> bool {
         let known = self.known.entry(producer.id).or_default();
         let is_open = known.is_open && known.epoch == producer.epoch;
@@ -81,7 +81,7 @@ impl Partition {
         self.entries.push(Entry::Marker(producer.id, ending));
     }
 
-    /// What a reader of committed data sees.
+    /// Returns the values that a `read_committed` consumer sees.
     pub fn committed(&self) -> Vec<Value> {
         let mut open: BTreeMap<ProducerId, Vec<(usize, Value)>> = BTreeMap::new();
         let mut seen = Vec::new();
