@@ -1,4 +1,4 @@
-//! The world outside, as whatever runs in it sees it.
+//! The [`Host`] trait, which is a node's interface to its environment.
 
 use std::future::Future;
 use std::io;
@@ -11,63 +11,67 @@ use klamm_protocol::time::{MonoMs, WallMs};
 use crate::pressure::DirPressure;
 use crate::transport::{Listener, Transport};
 
-/// Where an offloaded job runs. A slow disk never holds up a network worker.
+/// The thread pool that an offloaded job runs on. Offloading keeps a slow disk from blocking a network
+/// worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pool {
     /// Flushes and other writes that must reach the disk.
     Flush,
     /// Reads that are expected to touch the disk.
     ColdRead,
-    /// Work that keeps a core busy for long, such as large decompressions.
+    /// Long CPU-bound work, such as large decompressions.
     Cpu,
 }
 
-/// The world outside: clocks, randomness, tasks, network, disk.
+/// A node's environment: clocks, randomness, tasks, the network and the disk.
 pub trait Host: Clone + Send + Sync + 'static {
-    /// A connection as this host makes it.
+    /// This host's connection type.
     type Transport: Transport;
-    /// A listening socket as this host makes it.
+    /// This host's listening socket type.
     type Listener: Listener<Transport = Self::Transport>;
-    /// How many times smaller than on a real machine what fills up over time is: a simulated history is short.
+    /// The factor by which capacities that fill up over time are scaled down from a real machine, because
+    /// simulation runs are short.
     const SMALLER_BY: u32 = 1;
 
-    /// Now, on the clock that never goes back.
+    /// The current time on the monotonic clock.
     fn mono(&self) -> MonoMs;
-    /// The same in microseconds, for measuring.
+    /// The current monotonic time in microseconds, for measurements.
     fn mono_us(&self) -> u64 {
         self.mono().0.saturating_mul(1_000)
     }
-    /// Now, on the wall's clock.
+    /// The current wall-clock time.
     fn wall(&self) -> WallMs;
-    /// 128 random bits; in the simulation they follow from the seed.
+    /// Returns 128 random bits. In a simulation they are derived from the seed.
     fn random(&self) -> u128;
     /// The disk.
     fn disk(&self) -> Arc<dyn Disk>;
-    /// Runs `task` beside the caller. `name` appears in traces.
+    /// Runs `task` concurrently with the caller. `name` appears in traces.
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static);
-    /// Waits until the monotonic clock shows `at`.
+    /// Waits until the monotonic clock reaches `at`.
     fn sleep_until(&self, at: MonoMs) -> impl Future<Output = ()> + Send + 'static;
-    /// Runs `job` where it may block.
+    /// Runs `job` on a thread that may block.
     fn offload<T: Send + 'static>(
         &self,
         pool: Pool,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send;
-    /// Runs `work` on up to `threads` threads at once and returns when all are done. Blocks:
-    /// only from within [`Host::offload`].
+    /// Runs `work` on up to `threads` threads at once and returns when all have finished. This blocks, so
+    /// call it only from within [`Host::offload`].
     fn run_parallel(&self, work: &(dyn Fn() + Sync), threads: usize);
-    /// Runs `job`, a write, here and now, and notes how slow its directory is; while it is slow, in a way that lets this
-    /// thread's other tasks go on elsewhere. That costs two changes of threads, and maybe a new one: what many do at
-    /// once goes to the directory's work queue instead.
+    /// Runs the write `job` on the calling thread and records its duration in `pressure`.
+    ///
+    /// While the directory is slow, this thread's other tasks are first moved to another thread. That costs
+    /// two thread switches and possibly a new thread, so writes that many tasks do at once should use the
+    /// directory's work queue instead.
     fn maybe_slow<T>(&self, pressure: &DirPressure, job: impl FnOnce() -> T) -> T;
-    /// Takes a port on every address of a host's name that this machine has; an empty one is every interface.
+    /// Binds `port` on every local address that `name` resolves to. An empty name means all interfaces.
     fn bind(&self, name: &str, port: u16) -> impl Future<Output = io::Result<Self::Listener>> + Send;
-    /// Connects to a port of a host's name: to the first of its addresses that takes the connection. One that does not
-    /// answer holds it up for 10 seconds; who cannot wait so long drops the future.
+    /// Connects to `port` on the first address of `name` that accepts the connection. An unresponsive address
+    /// delays this by 10 seconds; drop the future to give up earlier.
     ///
     /// # Errors
-    /// What the last address, or the look-up of the name, failed with.
+    /// Returns the error from the last address, or from resolving the name.
     fn connect(&self, name: &str, port: u16) -> impl Future<Output = io::Result<Self::Transport>> + Send;
-    /// The addresses of a name.
+    /// Resolves a host name to its addresses.
     fn look_up(&self, name: &str) -> impl Future<Output = io::Result<Vec<IpAddr>>> + Send;
 }

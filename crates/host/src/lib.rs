@@ -1,11 +1,11 @@
-//! The host: everything that is not pure comes from here.
+//! The host abstraction, through which all side effects go.
 //!
-//! Time, randomness, tasks, the network and slow jobs are reached through [`Host`] and [`Transport`] only, so that a
-//! whole node also runs on one thread with a simulated clock, network and disk. This crate deliberately knows no
-//! request, no topic and no partition.
+//! Time, randomness, tasks, the network and blocking jobs are accessed only through [`Host`] and
+//! [`Transport`], so that a whole node can also run on one thread with a simulated clock, network and disk.
+//! This crate deliberately knows nothing about requests, topics or partitions.
 //!
-//! **Invariant:** what runs on a host names no `tokio::spawn`, `tokio::time`, `tokio::net`, thread, clock or random
-//! source (clippy's `disallowed-methods`).
+//! **Invariant:** code that runs on a host does not directly use `tokio::spawn`, `tokio::time`, `tokio::net`,
+//! threads, clocks or random sources. Clippy's `disallowed-methods` enforces this.
 
 mod host;
 mod out_queue;

@@ -1,4 +1,4 @@
-//! What a connection still has to send: bytes in memory, and parts of files.
+//! A connection's send queue, which holds in-memory bytes and file regions.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ pub enum OutPart {
     File(FileRegion),
 }
 
-/// What a connection still has to send, in order.
+/// The data that a connection has yet to send, in order.
 #[derive(Debug, Default)]
 pub struct OutQueue {
     parts: VecDeque<OutPart>,
@@ -31,7 +31,7 @@ impl OutQueue {
         }
     }
 
-    /// Bytes still to send.
+    /// The number of bytes left to send.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -48,13 +48,13 @@ impl OutQueue {
         self.parts.iter()
     }
 
-    /// How many parts wait.
+    /// The number of queued parts.
     #[must_use]
     pub fn len(&self) -> usize {
         self.parts.len()
     }
 
-    /// Takes `count` bytes off the front.
+    /// Removes `count` bytes from the front.
     pub fn advance(&mut self, mut count: usize) {
         self.bytes -= count;
         while count > 0 {
@@ -76,7 +76,7 @@ impl OutQueue {
         }
     }
 
-    /// Gives the queue's memory back once it is empty.
+    /// Frees the queue's memory if the queue is empty.
     pub fn shrink(&mut self) {
         if self.parts.is_empty() && self.parts.capacity() > 16 {
             self.parts = VecDeque::new();

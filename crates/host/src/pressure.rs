@@ -1,16 +1,17 @@
-//! How slow a directory's writes are, learnt from how long they take.
+//! Detects slow log directories from the duration of their writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use klamm_protocol::time::MonoMs;
 
-/// How slow a log directory's writes are. Slowness belongs to a directory, not to a partition.
+/// Tracks whether a log directory's writes are slow. Slowness is a property of a directory, not of a
+/// partition.
 ///
-/// A write may also take long because its thread lost the CPU, which says nothing of the directory: after
-/// the first long one it is looked at whether the thread waited in the kernel.
+/// A write can also take long because its thread was preempted, which says nothing about the directory. After
+/// the first long write, later writes are therefore watched to see whether the thread blocked in the kernel.
 #[derive(Debug, Default)]
 pub struct DirPressure {
-    /// So long it counts as slow at least.
+    /// The minimum time for which the directory is considered slow after a slow write.
     slow_ms_min: u64,
     is_never_watched: bool,
     slow_until_ms: AtomicU64,
@@ -18,31 +19,34 @@ pub struct DirPressure {
 }
 
 impl DirPressure {
-    /// A write that held its thread longer than this marks the directory slow (measured: an
-    /// append takes 5 to 50 us; a stalled one 5 ms and more).
+    /// A write that blocks its thread for this long marks the directory as slow. In measurements, an append
+    /// takes 5 to 50 us, and a stalled one takes 5 ms or more.
     pub const SLOW_WRITE_MS: u64 = 3;
-    /// So many times as long as the slow write took the directory is still treated as slow: a stall is rare
-    /// again by then, or a next one has prolonged it, and each append costs two changes of threads until then.
+    /// The directory is considered slow for this multiple of the slow write's duration. By then, either
+    /// stalls are rare again or another one has extended the period. Until then, each append costs two thread
+    /// switches.
     pub const SLOW_FACTOR: u64 = 10;
-    /// But no longer than this.
+    /// The maximum time for which one write marks the directory as slow.
     pub const SLOW_MS_MAX: u64 = 1_000;
-    /// How long after a long write it is looked at why the next ones take long.
+    /// How long after a long write the following writes are watched for the cause.
     const WATCHED_FOR_MS: u64 = 10_000;
 
-    /// Of flushes: each takes longer than two changes of threads anyway, so that one slow flush is enough.
+    /// Creates a tracker for flushes. A flush always takes longer than two thread switches, so one slow flush
+    /// marks the directory for the maximum time.
     #[must_use]
     pub fn of_flushes() -> Self {
         Self { slow_ms_min: Self::SLOW_MS_MAX, ..Self::default() }
     }
 
-    /// Of a directory in memory: a busy machine cannot make it slow, only who notes a write that has waited.
+    /// Creates a tracker for an in-memory directory. A busy machine cannot make it slow; only explicitly
+    /// recording a write that blocked can.
     #[must_use]
     pub fn never_watched() -> Self {
         Self { is_never_watched: true, ..Self::default() }
     }
 
-    /// Notes that a write took from `began` to `ended`, and whether its thread waited in the kernel, if
-    /// that was looked at.
+    /// Records a write that ran from `began` to `ended`. `has_waited` says whether its thread blocked in the
+    /// kernel, if that was measured.
     pub fn note_write(&self, began: MonoMs, ended: MonoMs, has_waited: Option<bool>) {
         let took_ms = ended.since_ms(began);
         if took_ms < Self::SLOW_WRITE_MS {
@@ -61,7 +65,7 @@ impl DirPressure {
         now.0 < self.slow_until_ms.load(Ordering::Relaxed)
     }
 
-    /// True while it is worth knowing why a write takes long.
+    /// Returns true while writes should measure why they take long.
     #[must_use]
     pub fn is_watched(&self, now: MonoMs) -> bool {
         !self.is_never_watched && now.0 < self.watched_until_ms.load(Ordering::Relaxed)
@@ -85,12 +89,12 @@ mod tests {
         assert!(of_flushes.is_slow(MonoMs(1_019)) && !of_flushes.is_slow(MonoMs(1_020)));
         pressure.note_write(MonoMs(1_000), MonoMs(61_000), Some(true));
         pressure.note_write(MonoMs(61_000), MonoMs(61_005), Some(true));
-        assert!(pressure.is_slow(MonoMs(61_999)), "a short stall does not end what a long one began");
+        assert!(pressure.is_slow(MonoMs(61_999)), "a short stall does not shorten the period of a long one");
         assert!(!pressure.is_slow(MonoMs(62_000)));
     }
 
     #[test]
-    fn a_thread_that_lost_its_cpu_makes_no_directory_slow() {
+    fn a_preempted_thread_does_not_mark_the_directory_slow() {
         let pressure = DirPressure::default();
         pressure.note_write(MonoMs(10), MonoMs(20), None);
         assert!(pressure.is_watched(MonoMs(21)) && !pressure.is_slow(MonoMs(21)));

@@ -1,4 +1,4 @@
-//! Segments that have left a log's view, on their way to retention, which ends their files.
+//! A queue of segments that were removed from a log's view. The retention task deletes their files.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -7,14 +7,14 @@ use tokio::sync::Notify;
 
 use crate::partition::Partition;
 
-/// Where segments that left a log are left for their files' end. Holds at most what logs held.
+/// The segments whose files are waiting to be deleted. The queue is bounded by what the logs held.
 #[derive(Default)]
 pub struct Removals {
     left: Mutex<Vec<Leaving>>,
     arrived: Notify,
 }
 
-/// Segments of one partition that are out of its view.
+/// Segments of one partition that have been removed from its view.
 pub(crate) struct Leaving {
     pub(crate) partition: Arc<Partition>,
     pub(crate) removal: Removal,
@@ -22,7 +22,8 @@ pub(crate) struct Leaving {
 }
 
 impl Removals {
-    /// Takes over what has left `partition`'s view; its files go `delay_ms` after they are renamed.
+    /// Queues segments that were removed from `partition`'s view. Their files are deleted `delay_ms` after
+    /// they are renamed.
     pub fn leave(&self, partition: Arc<Partition>, removal: Removal, delay_ms: u64) {
         if !removal.is_empty() {
             self.left().push(Leaving { partition, removal, delay_ms });
@@ -30,17 +31,17 @@ impl Removals {
         }
     }
 
-    /// What was left since the last time.
+    /// Takes everything that was queued since the last call.
     pub(crate) fn take(&self) -> Vec<Leaving> {
         std::mem::take(&mut *self.left())
     }
 
-    /// Returns once something has been left.
+    /// Waits until something has been queued.
     pub(crate) async fn arrived(&self) {
         self.arrived.notified().await;
     }
 
     fn left(&self) -> MutexGuard<'_, Vec<Leaving>> {
-        self.left.lock().expect("no holder panics")
+        self.left.lock().expect("the lock is not poisoned")
     }
 }

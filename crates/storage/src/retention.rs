@@ -1,18 +1,19 @@
-//! Keeps logs within their limits in the background: retention, and the end of deleted files.
+//! The background task that enforces retention and deletes segment files.
 //!
-//! Every `log.retention.check.interval.ms` each partition is looked at. What goes, by retention
-//! or by DeleteRecords, leaves the view in the partition's turn; here the new log starts are
-//! written down, the files renamed, and removed `file.delete.delay.ms` later.
+//! Each partition is checked every `log.retention.check.interval.ms`. Segments that retention or
+//! DeleteRecords deletes are removed from the view while the log is held. This task then checkpoints the new
+//! log start offsets, renames the files, and deletes them `file.delete.delay.ms` later.
 //!
-//! What it deliberately does not do: decide (that is klamm-log's), compact, finish what waits when the node stops
-//! (the next start does).
+//! This module deliberately does not decide what to delete (`klamm-log` does), compact logs, or finish
+//! pending deletions at shutdown (the next startup does).
 //!
-//! **Invariants:** a log's start moves, its segments leave the view, the checkpoint has the start, the files are
-//! renamed, they go: in this order. Where a log's start cannot be made durable before its files are renamed, each
-//! rename is before the next: a full disk does not keep retention from freeing it (`log/tests/retention.rs`:
-//! `without_a_durable_start_a_power_cut_takes_no_offset_back`; `broker/src/simulation/retention.rs`:
-//! `a_start_that_cannot_be_written_down_is_no_success_and_is_tried_again`). Files are touched only where it may
-//! block, never in a partition's turn.
+//! **Invariants:**
+//! - The steps happen in this order: the log start offset advances, the segments leave the view, the log
+//!   start offset is checkpointed, the files are renamed, and the files are deleted.
+//! - If the log start offset cannot be made durable first, each rename is made durable before the next, so
+//!   that retention can still free space on a full disk. This is tested in `log/tests/retention.rs` and
+//!   `broker/src/simulation/retention.rs`.
+//! - Files are accessed only on threads that may block, and never while a partition's log is held.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,13 +29,13 @@ use crate::removals::Leaving;
 use crate::storage::Storage;
 use klamm_host::{Host, Pool};
 
-/// Partitions looked at in one job where it may block.
+/// The number of partitions that one blocking job checks.
 const PARTITIONS_PER_JOB: usize = 256;
-/// A timestamp so far ahead keeps a segment long enough to be worth a line in the log: the
+/// A timestamp this far in the future delays its segment's deletion enough to deserve a warning. This is the
 /// default of `message.timestamp.after.max.ms`.
 const FUTURE_MS_WORTH_TELLING: i64 = 3_600_000;
 
-/// A partition with what its topic's configuration demands.
+/// A partition to check, with its topic's retention settings.
 struct Candidate {
     partition: Arc<Partition>,
     limits: RetentionLimits,
@@ -43,10 +44,10 @@ struct Candidate {
 
 struct LogManager<H: Host> {
     storage: Arc<Storage<H>>,
-    /// Renamed files, by the time of their removal; the number tells those of one time apart.
+    /// Renamed files, keyed by their deletion time and a number that makes the key unique.
     waiting: BTreeMap<(MonoMs, u64), Removal>,
     next_number: u64,
-    /// Timestamps of the future that were told.
+    /// The future timestamps that have already been reported.
     told: BTreeMap<(TopicId, PartitionIndex), i64>,
 }
 
@@ -55,7 +56,8 @@ pub fn delete_delay_ms(config: &TopicConfig) -> u64 {
     u64::try_from(config.file_delete_delay_ms).unwrap_or(0)
 }
 
-/// Where topics are compacted as well, Kafka leaves retention to its cleaners, which look more often.
+/// The check interval for topics that are also compacted. Kafka leaves their retention to its cleaner
+/// threads, which run more often.
 fn compacted_interval_ms(layers: &ConfigLayers) -> u64 {
     layers.integer("log.cleaner.backoff.ms").and_then(|ms| u64::try_from(ms).ok()).unwrap_or(0).max(1)
 }
@@ -66,12 +68,13 @@ fn limits_of(config: &TopicConfig) -> RetentionLimits {
             bytes_max: u64::try_from(config.retention_bytes).ok(),
             age_ms_max: (config.retention_ms >= 0).then_some(config.retention_ms),
         },
-        // What lies below the log start goes all the same.
+        // Segments below the log start offset are still deleted.
         false => RetentionLimits::default(),
     }
 }
 
-/// Checks first after `initial_delay_ms`, then every `interval_ms`; runs until the broker stops.
+/// Runs the retention task until the broker stops. The first check is after `initial_delay_ms`, and later
+/// ones are every `interval_ms`.
 pub async fn run<H: Host>(
     storage: Arc<Storage<H>>,
     initial_delay_ms: u64,
@@ -109,7 +112,7 @@ pub async fn run<H: Host>(
 }
 
 impl<H: Host> LogManager<H> {
-    /// Of all topics, or only of those that are compacted as well.
+    /// Applies retention to all topics, or only to those that are also compacted.
     async fn check(&mut self, is_of_all: bool, stop: &watch::Receiver<bool>) {
         let mut candidates = Vec::new();
         for topic in self.storage.topics.load().topics() {
@@ -118,7 +121,8 @@ impl<H: Host> LogManager<H> {
             if !is_of_all && !is_both {
                 continue;
             }
-            let (limits, delay_ms) = (limits_of(&config), delete_delay_ms(&config));
+            let limits = limits_of(&config);
+            let delay_ms = delete_delay_ms(&config);
             let partitions = topic.partitions.load();
             let of =
                 |partition: &Arc<Partition>| Candidate { partition: partition.clone(), limits, delay_ms };
@@ -150,13 +154,15 @@ impl<H: Host> LogManager<H> {
         }
     }
 
-    async fn cut(&self, candidate: Candidate, cut: HeadCut, now: WallMs) {
+    async fn cut(&self, candidate: Candidate, truncation: HeadCut, now: WallMs) {
         let Candidate { partition, delay_ms, .. } = candidate;
-        let (of, removals) = (partition.clone(), self.storage.removals.clone());
+        let of = partition.clone();
+        let removals = self.storage.removals.clone();
         let job = move |log: &mut klamm_log::Log| {
-            // A new active segment comes before the old one goes.
+            // This may need disk space, because a new active segment is created before the old one is
+            // deleted.
             let reserve = &of.dir().reserve;
-            let removal = reserve.with_room(LogError::is_full, || log.cut_head(&cut, now))?;
+            let removal = reserve.with_room(LogError::is_full, || log.cut_head(&truncation, now))?;
             let gone = (removal.segment_count(), removal.size_bytes());
             removals.leave(of, removal, delay_ms);
             Ok::<_, LogError>(gone)
@@ -165,8 +171,8 @@ impl<H: Host> LogManager<H> {
             None => {}
             Some(Ok((segments, bytes))) => tracing::info!(
                 topic = %partition.topic, partition = %partition.index, segments, bytes,
-                log_start = cut.log_start.0, by_size = cut.by_size, by_age = cut.by_age,
-                "retention lets segments go"
+                log_start = truncation.log_start.0, by_size = truncation.by_size, by_age = truncation.by_age,
+                "retention is deleting segments"
             ),
             Some(Err(error)) => {
                 partition.dir().note(&error);
@@ -175,7 +181,7 @@ impl<H: Host> LogManager<H> {
         }
     }
 
-    /// Writes the log starts down, then renames.
+    /// Checkpoints the log start offsets, then renames the segment files for deletion.
     async fn mark(&mut self, all: Vec<Leaving>) {
         for one in &all {
             self.storage.metrics.deleted_segments.inc_by(one.removal.segment_count() as u64);
@@ -190,10 +196,11 @@ impl<H: Host> LogManager<H> {
                     Ok(()) => Some((one.removal, one.delay_ms)),
                     Err(error) => {
                         one.partition.dir().note(&error);
-                        let (topic, partition) = (&one.partition.topic, one.partition.index);
+                        let topic = &one.partition.topic;
+                        let partition = one.partition.index;
                         tracing::error!(
                             %topic, %partition, %error,
-                            "cannot rename deleted segments; the next start removes them"
+                            "cannot rename deleted segments; the next startup will remove them"
                         );
                         None
                     }
@@ -218,7 +225,7 @@ impl<H: Host> LogManager<H> {
         let job = move || {
             for removal in due.into_values() {
                 if let Err(error) = removal.unlink() {
-                    tracing::warn!(%error, "cannot remove a deleted segment; the next start tries again");
+                    tracing::warn!(%error, "cannot remove a deleted segment; the next startup will try again");
                 }
             }
         };
@@ -231,8 +238,9 @@ fn decide(job: Vec<Candidate>, now: WallMs) -> Vec<(Candidate, HeadCut)> {
         match candidate.partition.view.decide_retention(&candidate.limits, now) {
             Ok(cut) => Some((candidate, cut)),
             Err(error) => {
-                let (topic, partition) = (&candidate.partition.topic, candidate.partition.index);
-                tracing::error!(%topic, %partition, %error, "retention cannot tell a segment's age");
+                let topic = &candidate.partition.topic;
+                let partition = candidate.partition.index;
+                tracing::error!(%topic, %partition, %error, "retention cannot determine a segment's age");
                 None
             }
         }
@@ -244,8 +252,8 @@ fn tell_of_future(partition: &Partition, timestamp: i64, now: WallMs) {
     if timestamp.saturating_sub(now.0) > FUTURE_MS_WORTH_TELLING {
         tracing::warn!(
             topic = %partition.topic, partition = %partition.index, timestamp_ms = timestamp,
-            "a record's timestamp lies in the future: its segment and all behind it stay until retention.ms \
-             after that; message.timestamp.after.max.ms refuses such records"
+            "a record's timestamp is in the future, so its segment and all later ones are kept until \
+             retention.ms after that time; set message.timestamp.after.max.ms to reject such records"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! The partitions that other brokers have, too: which of them are led here, and from whom the others are copied. Written by
-//! who follows the metadata.
+//! Tracks the partitions that also have replicas on other brokers: which of them this node leads, and which
+//! leader it fetches each of the others from. The metadata applier keeps this up to date.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,12 +10,12 @@ use tokio::sync::Notify;
 
 use crate::partition::{Part, Partition};
 
-/// A partition's identity.
+/// A topic id and a partition index.
 pub type Key = (TopicId, PartitionIndex);
-/// Partitions; cheap to clone.
+/// A map of partitions that is cheap to clone.
 pub type Partitions = OrdMap<Key, Arc<Partition>>;
 
-/// All of them.
+/// The replicated partitions on this node, grouped by role.
 #[derive(Default)]
 pub struct SharedPartitions {
     all: Mutex<All>,
@@ -40,7 +40,7 @@ impl All {
 }
 
 impl SharedPartitions {
-    /// This is the node's part in `partition` from now on.
+    /// Sets this node's replication role for `partition`.
     pub fn set(&self, partition: &Arc<Partition>, part: Part) {
         let key = (partition.topic_id, partition.index);
         let mut all = self.all();
@@ -61,28 +61,28 @@ impl SharedPartitions {
         self.changed.notify_waiters();
     }
 
-    /// What this node leads and others follow.
+    /// The partitions that this node leads and that have followers.
     pub fn led(&self) -> Partitions {
         self.all().led.clone()
     }
 
-    /// Who leads something that is copied here.
+    /// The brokers that lead a partition that this node follows.
     pub fn leaders(&self) -> Vec<NodeId> {
         let all = self.all();
         all.by_leader.iter().filter(|(_, of)| !of.is_empty()).map(|(leader, _)| *leader).collect()
     }
 
-    /// What is copied from `leader`.
+    /// The partitions that this node fetches from `leader`.
     pub fn copied_from(&self, leader: NodeId) -> Partitions {
         self.all().by_leader.get(&leader).cloned().unwrap_or_default()
     }
 
-    /// Resolves at the next change; what came before this was called is not waited for.
+    /// Resolves at the next change. Changes before this call are not reported.
     pub fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.changed.notified()
     }
 
     fn all(&self) -> MutexGuard<'_, All> {
-        self.all.lock().expect("nothing panics in here")
+        self.all.lock().expect("the lock is not poisoned")
     }
 }

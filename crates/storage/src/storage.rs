@@ -1,4 +1,4 @@
-//! What the tasks that keep this node's logs have in common.
+//! The state shared by the background tasks that maintain this node's logs.
 
 use std::sync::Arc;
 
@@ -11,18 +11,18 @@ use crate::metrics::StorageMetrics;
 use crate::partition::registry::TopicIndex;
 use crate::removals::Removals;
 
-/// The logs of one node, and what is needed to keep them.
+/// One node's logs, and everything that is needed to maintain them.
 pub struct Storage<H: Host> {
-    /// The world outside.
+    /// The host, which provides clocks, tasks and the disk.
     pub host: H,
-    /// Where partitions lie.
+    /// The log directories.
     pub dirs: Arc<LogDirs>,
-    /// The partitions that are served.
+    /// The topics and partitions that this node serves.
     pub topics: Arc<ArcSwap<TopicIndex>>,
-    /// The settings in force.
+    /// The effective broker configuration.
     pub layers: Arc<ArcSwap<ConfigLayers>>,
-    /// Segments on their way out.
+    /// The segments that are waiting to be deleted.
     pub removals: Arc<Removals>,
-    /// What is counted.
+    /// The storage metrics.
     pub metrics: Arc<StorageMetrics>,
 }

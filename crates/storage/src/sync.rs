@@ -1,3 +1,3 @@
-//! What `turn` locks with. Its model (`storage/tests/turn.rs`) puts loom's mutex in the place of this module.
+//! The mutex that `turn` uses. The model in `storage/tests/turn.rs` replaces this module with loom's.
 
 pub(crate) use std::sync::{Mutex, MutexGuard};

@@ -1,4 +1,5 @@
-//! Partitions and log directories on a disk in memory, for tests; other crates' ask for the feature `sim`.
+//! Test helpers that create partitions and log directories on an in-memory disk. Other crates enable them
+//! with the `sim` feature.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,24 +18,24 @@ use crate::partition::acks::AppendOwner;
 use crate::partition::waker::ProduceWaker;
 use crate::partition::{Append, AppendGroup, FlushPolicy, Partition, Role, Ticket};
 
-/// Makes the directory slow for longer than any test takes.
+/// Marks the directory as slow for longer than any test runs.
 pub fn slow_down(dir: &DirState, host: &RealHost) {
     let now = host.mono();
     dir.pressure.note_write(now, now.plus_ms(3_600_000), Some(true));
     assert!(dir.is_slow(host));
 }
 
-/// A log directory `/d`, which only [`slow_down`] makes slow.
+/// Creates the log directory `/d`, which only [`slow_down`] can make slow.
 pub fn directory_on(disk: &MemoryDisk) -> Arc<DirState> {
     let path = Path::new("/d");
     let reserve = Arc::new(Reserve::find(Arc::new(disk.clone()), path));
     let mut dir =
         DirState::new(path, DirectoryId(Uuid(1)), Arc::default(), DirFlusher::new(disk, path), reserve);
-    Arc::get_mut(&mut dir).expect("just made").pressure = DirPressure::never_watched();
+    Arc::get_mut(&mut dir).expect("the directory is not shared yet").pressure = DirPressure::never_watched();
     dir
 }
 
-/// A new partition in it, whose directory is `/d/t-<index>`.
+/// Creates a partition in `dir`, at `/d/t-<index>`.
 pub fn partition_in(
     dir: &Arc<DirState>,
     disk: &MemoryDisk,
@@ -53,18 +54,19 @@ pub fn partition_in(
         journaled: JournaledBatches::default(),
         now: WallMs(1),
     })
-    .expect("a log");
+    .expect("the log can be created");
     let policy = FlushPolicy::from(&TopicConfig { durability, ..TopicConfig::default() });
-    let (topic, role) = (TopicId(Uuid(7)), Role::alone(LeaderEpoch(1)));
+    let topic = TopicId(Uuid(7));
+    let role = Role::alone(LeaderEpoch(1));
     Partition::new("t".into(), topic, PartitionIndex(index), &role, log, policy, dir.clone())
 }
 
-/// Appends one batch with acks=all; true if its answer waits for a flush.
+/// Appends one batch with `acks=all`. Returns true if its acknowledgement is waiting for a flush.
 pub fn append_one(host: &RealHost, partition: &Arc<Partition>, waker: &Arc<ProduceWaker>) -> bool {
     append_value(host, partition, waker, b"one")
 }
 
-/// As [`append_one`], with a value of any size.
+/// Like [`append_one`], with the given record value.
 pub fn append_value(
     host: &RealHost,
     partition: &Arc<Partition>,
@@ -86,6 +88,6 @@ pub fn append_value(
     let owner: Arc<dyn AppendOwner> = waker.clone();
     match partition.append_here(host, group, &owner) {
         Append::Done(results) => results.iter().any(Option::is_none),
-        Append::Queued => panic!("nobody else appends"),
+        Append::Queued => panic!("the append was queued, but no other thread should hold the log"),
     }
 }

@@ -1,23 +1,23 @@
-//! Bounds how much is done a second: what the cleaners read and write, what a move copies, connections that begin. Pure.
+//! A rate limiter without I/O or a clock, used for cleaner I/O, partition moves and new connections.
 //!
-//! What is done before its time pushes the next permitted moment back; time in which nothing was done is not saved up.
+//! Work that is done ahead of the rate delays the next permitted time. Idle time does not accumulate credit.
 
 use klamm_protocol::time::MonoMs;
 
-/// The rate of one kind of work.
+/// Limits the rate of one kind of work.
 #[derive(Debug, Default)]
 pub struct Throttle {
-    /// When what was done so far may have been done, in milliseconds.
+    /// The time, in milliseconds, by which the work so far would have been finished at the permitted rate.
     free_at_ms: f64,
 }
 
 impl Throttle {
-    /// Notes that so much was done; when to go on.
+    /// Records `amount` of work and returns the time at which the caller may continue.
     pub fn note(&mut self, amount: u64, amount_per_second: f64, now: MonoMs) -> MonoMs {
         let now_ms = now.0 as f64;
         let took_ms = amount as f64 * 1000.0 / amount_per_second.max(1.0);
         self.free_at_ms = self.free_at_ms.max(now_ms) + took_ms;
-        // Not worth a pause.
+        // A delay of less than a millisecond is not worth a pause.
         if self.free_at_ms < now_ms + 1.0 { now } else { MonoMs(self.free_at_ms as u64) }
     }
 }
@@ -27,14 +27,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_take_their_time_and_idle_time_is_lost() {
+    fn work_is_delayed_to_the_rate_and_idle_time_gives_no_credit() {
         let mut throttle = Throttle::default();
         assert_eq!(throttle.note(500, 1000.0, MonoMs(0)), MonoMs(500));
-        assert_eq!(throttle.note(500, 1000.0, MonoMs(100)), MonoMs(1000), "another cleaner waits behind");
+        assert_eq!(
+            throttle.note(500, 1000.0, MonoMs(100)),
+            MonoMs(1000),
+            "a second cleaner waits for the first"
+        );
         assert_eq!(throttle.note(1000, 1000.0, MonoMs(9000)), MonoMs(10_000));
         assert_eq!(throttle.note(1 << 40, f64::MAX, MonoMs(20_000)), MonoMs(20_000));
         let mut throttle = Throttle::default();
         let small = (0..1000).map(|_| throttle.note(1, 1000.0, MonoMs(0)).0).max();
-        assert_eq!(small, Some(1000), "pieces below a millisecond add up");
+        assert_eq!(small, Some(1000), "delays of less than a millisecond add up");
     }
 }

@@ -1,55 +1,58 @@
-//! A state that many threads want and one has at a time, without anybody waiting for it.
+//! A combining lock: one thread at a time holds a shared state, and no thread ever waits for it.
 //!
-//! Who finds it free takes it and works with it on its own thread. Who finds it taken leaves its work there and goes
-//! away. Who has it does what was left before it gives the state back, or closes the turn, and then nothing is left
-//! there until the state comes back, if it ever does.
+//! A thread that finds the state free takes it and works on it. A thread that finds it taken queues its work
+//! and returns. The holder does the queued work before it releases the state. Alternatively, the holder
+//! closes the lock, and no work can be queued until the state is released, if it ever is.
 //!
-//! What it deliberately does not do: run the work, answer for it, or wake anybody; that is for whoever has the state.
+//! The lock deliberately does not run work, deliver results or wake tasks. The holder does that.
 //!
-//! **Invariants** (`storage/tests/turn.rs` tries all interleavings): at most one has the state; when it becomes free,
-//! no work is left; work is taken in the order in which it was left.
+//! **Invariants** (`storage/tests/turn.rs` checks all interleavings):
+//! - At most one thread holds the state.
+//! - The queue is empty whenever the state becomes free.
+//! - Work is taken in the order in which it was queued.
 
 use std::collections::VecDeque;
 
 use super::sync::{Mutex, MutexGuard};
 
-/// Whose turn it is to work with a `State`, and the `Work` for who has it.
+/// A lock around a `State`, with a queue of `Work` for the thread that holds it.
 pub struct Turn<State, Work>(Mutex<Inner<State, Work>>);
 
 struct Inner<State, Work> {
-    /// `None` while somebody has it.
+    /// `None` while a thread holds the state.
     state: Option<State>,
     is_closed: bool,
     left: VecDeque<Work>,
 }
 
-/// How [`Turn::take`] found the state.
+/// The result of [`CombiningLock::take`].
 pub enum Found<'a, State, Work> {
-    /// Whoever asked has it now, and ends with [`Turn::give_back`] or [`Turn::close`].
+    /// The caller now holds the state, and must finish with [`CombiningLock::release`] or
+    /// [`CombiningLock::close`].
     Free(State),
-    /// Somebody else has it, and does what is left here.
+    /// Another thread holds the state and will do the work that is queued here.
     Taken(Left<'a, State, Work>),
-    /// Somebody else has it, or had it, and does nothing for others.
+    /// Another thread holds or held the state, and accepts no work.
     Closed,
 }
 
-/// The work that was left to who has the state, who cannot give it back as long as this lives.
+/// Access to the holder's work queue. The holder cannot release the state while this guard exists.
 pub struct Left<'a, State, Work>(MutexGuard<'a, Inner<State, Work>>);
 
 impl<State, Work> Left<'_, State, Work> {
-    /// Leaves `work` behind all other.
+    /// Adds `work` to the back of the queue.
     pub fn push(mut self, work: Work) {
         self.0.left.push_back(work);
     }
 }
 
 impl<State, Work> Turn<State, Work> {
-    /// A free `state`.
+    /// Creates a lock whose `state` is free.
     pub fn new(state: State) -> Self {
         Self::with(Some(state))
     }
 
-    /// Closed, until whoever makes the state gives it.
+    /// Creates a lock that is closed until a state is provided with [`CombiningLock::release`].
     pub fn closed() -> Self {
         Self::with(None)
     }
@@ -68,8 +71,9 @@ impl<State, Work> Turn<State, Work> {
         }
     }
 
-    /// Frees the state if no work was left. Else whoever had it has it still, and does that work first.
-    #[must_use = "nobody else does the work that was left"]
+    /// Releases the state if the queue is empty. Otherwise returns the state with the queued work, which the
+    /// caller must do before it tries again.
+    #[must_use = "the caller must do the queued work"]
     pub fn give_back(&self, state: State) -> Option<(State, VecDeque<Work>)> {
         let mut inner = self.locked();
         if !inner.left.is_empty() {
@@ -77,33 +81,33 @@ impl<State, Work> Turn<State, Work> {
         }
         inner.is_closed = false;
         let other = inner.state.replace(state);
-        assert!(other.is_none(), "there is one state, and who gives it back has it");
+        assert!(other.is_none(), "only the holder can release the state");
         None
     }
 
-    /// Leaves `work` in front of all other, for who has the state next: it was taken and not done, or came with the
-    /// state. Only for who has the state.
+    /// Adds `work` to the front of the queue, for the next holder. This is for work that was taken but not
+    /// done, or that came with the state. Only the holder may call this.
     pub fn put_back(&self, mut work: VecDeque<Work>) {
         let mut inner = self.locked();
         work.append(&mut inner.left);
         inner.left = work;
     }
 
-    /// From now on no work is left here until the state is given back; gives what was left before, which nobody else
-    /// does. Only for who has the state, or has lost it in a panic.
-    #[must_use = "nobody else does the work that was left"]
+    /// Rejects new work until the state is released, and returns the queued work, which the caller must
+    /// handle. Only the holder, or a thread that lost the state in a panic, may call this.
+    #[must_use = "the caller must handle the queued work"]
     pub fn close(&self) -> VecDeque<Work> {
         let mut inner = self.locked();
         inner.is_closed = true;
         std::mem::take(&mut inner.left)
     }
 
-    /// True while no work may be left here.
+    /// Returns true while no work can be queued.
     pub fn is_closed(&self) -> bool {
         self.locked().is_closed
     }
 
     fn locked(&self) -> MutexGuard<'_, Inner<State, Work>> {
-        self.0.lock().expect("nothing panics while the state changes hands")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }

@@ -1,7 +1,7 @@
-//! A model of `Turn`: loom runs every interleaving of a few threads.
+//! A loom model of `CombiningLock`, which runs every interleaving of a few threads.
 //!
-//! Each thread has work for a state that notes what was done with it. In the end all work was done or refused, once,
-//! and each thread's in its order.
+//! Each thread submits work to a state that records the work done. At the end, every item has been done or
+//! rejected exactly once, and each thread's items were done in order.
 
 use loom::sync::{self, Arc};
 use loom::thread;
@@ -10,15 +10,15 @@ use turn::{Found, Turn};
 #[path = "../src/turn.rs"]
 mod turn;
 
-/// A thread, and the how manieth of its works it is.
+/// A work item: the thread's index and the item's sequence number within that thread.
 type Work = (usize, usize);
 
-/// What was done.
+/// The work items that have been done.
 type Done = Vec<Work>;
 
 type OfThreads = Arc<Turn<Done, Work>>;
 
-/// Does `work`, or leaves it to who has the state; false if that does nothing for others.
+/// Does `work`, or queues it for the holder. Returns false if the lock is closed.
 fn do_or_leave(turn: &OfThreads, work: Work, end: fn(&OfThreads, Done)) -> bool {
     match turn.take() {
         Found::Free(mut done) => {
@@ -31,7 +31,7 @@ fn do_or_leave(turn: &OfThreads, work: Work, end: fn(&OfThreads, Done)) -> bool 
     true
 }
 
-/// Does all that was left, and gives the state back.
+/// Does all queued work, then releases the state.
 fn give_back(turn: &OfThreads, mut done: Done) {
     while let Some((state, left)) = turn.give_back(done) {
         done = state;
@@ -39,7 +39,7 @@ fn give_back(turn: &OfThreads, mut done: Done) {
     }
 }
 
-/// The same, but one work at a time.
+/// Like `drain_and_release`, but does one item at a time and requeues the rest.
 fn give_back_slowly(turn: &OfThreads, mut done: Done) {
     while let Some((state, mut left)) = turn.give_back(done) {
         done = state;
@@ -48,18 +48,20 @@ fn give_back_slowly(turn: &OfThreads, mut done: Done) {
     }
 }
 
-/// Closes the turn, and opens it again.
+/// Closes the lock and reopens it.
 fn close_for_a_while(turn: &OfThreads, mut done: Done) {
     done.extend(turn.close());
     assert!(turn.is_closed());
-    assert!(turn.give_back(done).is_none(), "work was left at a closed turn");
+    assert!(turn.give_back(done).is_none(), "work was queued while the lock was closed");
 }
 
-/// Lets threads do so many works each, which end as `end` says; gives the turn, and what was refused.
+/// Runs one thread for each entry of `counts`, which submits that many items. A thread that gets the state
+/// finishes with `end`. Returns the lock and the rejected items.
 fn contend(turn: Turn<Done, Work>, counts: &[usize], end: fn(&OfThreads, Done)) -> (OfThreads, Done) {
     let turn = Arc::new(turn);
     let of_thread = |(thread, count): (usize, &usize)| {
-        let (turn, count) = (turn.clone(), *count);
+        let turn = turn.clone();
+        let count = *count;
         move || {
             let works = (0..count).map(|work| (thread, work));
             works.filter(|work| !do_or_leave(&turn, *work, end)).collect::<Done>()
@@ -79,7 +81,7 @@ fn assert_all_once(counts: &[usize], mut done: Done) {
     done.sort_unstable();
     let all =
         counts.iter().enumerate().flat_map(|(thread, count)| (0..*count).map(move |work| (thread, work)));
-    assert_eq!(done, all.collect::<Done>(), "all work once");
+    assert_eq!(done, all.collect::<Done>(), "every item is handled exactly once");
 }
 
 fn assert_in_order(done: &Done) {
@@ -91,11 +93,11 @@ fn assert_in_order(done: &Done) {
 fn free(turn: &OfThreads) -> Done {
     match turn.take() {
         Found::Free(done) => done,
-        Found::Taken(_) | Found::Closed => panic!("nobody is there any more who could have it"),
+        Found::Taken(_) | Found::Closed => panic!("the state should be free after all threads have finished"),
     }
 }
 
-/// Two threads that leave several works, and three that meet.
+/// The items per thread: two threads with several items, and three threads that contend.
 const COUNTS: [&[usize]; 3] = [&[2, 2], &[1, 3], &[1, 1, 1]];
 
 fn explore(end: fn(&OfThreads, Done)) {
@@ -111,22 +113,22 @@ fn explore(end: fn(&OfThreads, Done)) {
 }
 
 #[test]
-fn no_work_is_left_behind() {
+fn no_queued_work_is_lost() {
     explore(give_back);
 }
 
 #[test]
-fn what_is_put_back_is_done_in_its_order() {
+fn requeued_work_is_done_in_order() {
     explore(give_back_slowly);
 }
 
 #[test]
-fn a_closed_turn_refuses_work_until_the_state_is_back() {
+fn a_closed_lock_rejects_work_until_the_state_is_released() {
     explore(close_for_a_while);
 }
 
 #[test]
-fn work_is_refused_until_there_is_a_state() {
+fn work_is_rejected_until_there_is_a_state() {
     loom::model(|| {
         let turn = Arc::new(Turn::closed());
         let others = [0, 1].map(|thread| {

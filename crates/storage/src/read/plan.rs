@@ -1,14 +1,16 @@
-//! What one fetch request reads: partition by partition, within its limits.
+//! Determines what a fetch request reads, partition by partition, within the request's limits.
 //!
-//! Reading finds regions of segment files and copies nothing of what lies in memory. What lies cold,
-//! the index on the way to it included, or came from the disk and was not checked since, is left to
-//! [`read_from_disk`], which may block. So is everything behind a partition of which nobody knows yet how much there is:
-//! what is left for the others depends on it. What it deliberately does not do: wait (that is the handler's), or decode records.
+//! A read locates regions of segment files and does not copy data that is in the page cache. Some reads are
+//! deferred to [`read_from_disk`], which may block: those whose data or index is cold, and those whose data
+//! came from the disk and has not been verified since. Every partition after a deferred one is deferred too,
+//! because its byte budget depends on the earlier result. This module deliberately does not wait for new
+//! records, which is the handler's job, and does not decode records.
 //!
-//! **Invariants:** limits are loaded before segments; nothing above the limit of the
-//! isolation level is returned; the first partition with records gives at least one
-//! whole batch, however small the limits; a region that is answered was written or
-//! checked by this process since it was last seen cold.
+//! **Invariants:**
+//! - Limits are loaded before segments.
+//! - Nothing above the limit of the isolation level is returned.
+//! - The first partition that has records returns at least one complete batch, however small the limits are.
+//! - A returned region was written or verified by this process since it was last seen to be cold.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,111 +25,112 @@ use super::buffers::{BUFFERS_PER_REQUEST_MAX, ReadBuffers};
 use crate::partition::Partition;
 use crate::partition::registry::{Missing, TopicIndex};
 
-/// Regions up to this size are copied into the response: one system call less than sendfile
-/// (measured: sendfile pays from about 16 KiB).
+/// Regions up to this size are copied into the response, which takes one system call less than `sendfile`. In
+/// measurements, `sendfile` pays off from about 16 KiB.
 pub const COPY_BYTES_MAX: u32 = 16 * 1024;
-/// Up to so much of a request that lies in memory unchecked is checked on this thread: 1 MiB takes
-/// about as long as sending it (0.1 ms).
+/// The most cached but unverified data per request that is verified on the calling thread. Verifying 1 MiB
+/// takes about as long as sending it (0.1 ms).
 const CHECK_HERE_BYTES_MAX: u64 = 1024 * 1024;
-/// This close to the end of the log a region was just written and is taken to be in memory.
+/// A region this close to the end of the log was written recently and is assumed to be in the page cache.
 const RECENT_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Names a partition: by id since Fetch 13, by name before.
+/// Identifies a partition, by topic id from Fetch version 13 on and by topic name in earlier versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FetchKey {
-    /// The topic's id, if the request names one.
+    /// The topic's id, if the request has one.
     pub topic_id: TopicId,
-    /// The topic's name, if the request names one.
+    /// The topic's name, if the request has one.
     pub topic: Arc<str>,
-    /// The partition's number.
+    /// The partition index.
     pub partition: PartitionIndex,
 }
 
-/// What a client wants of one partition.
+/// A client's fetch parameters for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchWanted {
-    /// Where to read from.
+    /// The offset to read from.
     pub fetch_offset: i64,
-    /// At most so much of this partition.
+    /// The maximum number of bytes to return for this partition.
     pub bytes_max: i32,
-    /// The leader epoch that the client knows; -1 for none (KIP-320).
+    /// The leader epoch that the client knows, or -1 if it knows none (KIP-320).
     pub current_leader_epoch: i32,
-    /// The epoch of the last record that a replica has; -1 for none (KIP-595).
+    /// The epoch of the last record that the replica has, or -1 if it has none (KIP-595).
     pub last_fetched_epoch: i32,
-    /// Where a follower's log starts.
+    /// The follower's log start offset.
     pub log_start_offset: i64,
 }
 
-/// Up to where a reader may read.
+/// The offset up to which a reader may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolation {
-    /// To the high watermark.
+    /// Up to the high watermark.
     ReadUncommitted,
-    /// To the last stable offset, with the aborted transactions on the way.
+    /// Up to the last stable offset. The aborted transactions in the range are returned too.
     ReadCommitted,
-    /// To the log's end: Kafka's debugging consumer (replica id -2).
+    /// Up to the log end offset, as for Kafka's debugging consumer (replica id -2).
     LogEnd,
 }
 
-/// The limits of a whole request.
+/// The limits that apply to a whole request.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
-    /// Up to where.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// At most so much in all.
+    /// The maximum number of bytes across all partitions.
     pub bytes_max: u64,
-    /// Topics are named by id.
+    /// True if the request identifies topics by id.
     pub uses_topic_ids: bool,
-    /// `klamm.fetch.check.crcs=always`: also what was checked before.
+    /// True for `klamm.fetch.check.crcs=always`, which verifies data even if it was verified before.
     pub checks_always: bool,
 }
 
-/// What one partition gave.
+/// The result of reading one partition.
 #[derive(Debug)]
 pub struct PartitionRead {
-    /// Why there is nothing, if so.
+    /// The error that prevented the read, if any.
     pub error: ErrorCode,
     /// The partition's limits when it was read.
     pub limits: Option<Limits>,
-    /// Where the records lie.
+    /// The file region that holds the records.
     pub region: Option<FileRegion>,
-    /// What the region holds, if it was read past the page cache.
+    /// The region's contents, if it was read with direct I/O.
     pub bytes: Option<Bytes>,
-    /// (producer id, first offset), for read committed.
+    /// The aborted transactions as (producer id, first offset), for `read_committed`.
     pub aborted: Option<Vec<(i64, i64)>>,
-    /// Where the reader's log parts from this one.
+    /// The point at which the reader's log diverges from this one.
     pub diverging: Option<EpochEnd>,
 }
 
-/// What a request's partitions gave, in their order.
+/// The result of reading all partitions of a request.
 #[derive(Default)]
 pub struct ReadResult {
-    /// In the order of the request.
+    /// The result for each partition, in request order.
     pub partitions: Vec<PartitionRead>,
-    /// What was found.
+    /// The total number of bytes found.
     pub bytes: u64,
-    /// An error, a diverging epoch, or records that others follow in a newer segment: answered at once.
+    /// True if the response must be sent immediately, because of an error, a diverging epoch, or more records
+    /// in a newer segment.
     pub is_urgent: bool,
-    /// Partitions that are not here. They alone hurry nobody, or a consumer with a deleted topic
-    /// in its assignment would ask in a loop (as in Kafka).
+    /// The number of unknown partitions. As in Kafka, they do not make the response urgent, because a
+    /// consumer with a deleted topic in its assignment would then fetch in a tight loop.
     pub unknown_count: usize,
-    /// What must come from the disk, or be checked, before it is answered.
+    /// The partitions that must be read from disk or verified before the response is sent.
     pub from_disk: Vec<FromDisk>,
-    /// What the request has room for yet.
+    /// The request's remaining byte budget.
     pub bytes_left: u64,
 }
 
-/// A partition that is to be read where that may block.
+/// A partition read that is deferred to a thread that may block.
 #[derive(Clone)]
 pub struct FromDisk {
-    /// Its place in the request.
+    /// The partition's position in the request.
     place: usize,
     partition: Arc<Partition>,
     want: FetchWanted,
 }
 
 impl ReadResult {
-    /// Gives nothing of the partition at `place`, and says why at once.
+    /// Replaces the result of the partition at `position` with an error, and makes the response urgent.
     pub fn refuse(&mut self, place: usize, error: ErrorCode) {
         self.from_disk.retain(|one| one.place != place);
         let read = std::mem::replace(&mut self.partitions[place], failed(error, None));
@@ -135,7 +138,7 @@ impl ReadResult {
         self.is_urgent = true;
     }
 
-    /// Takes the next partition's answer into account.
+    /// Adds one partition's result to the totals.
     fn note(&mut self, read: &PartitionRead, isolation: Isolation) {
         let len = read.region.as_ref().map_or(0, |region| u64::from(region.len_bytes));
         self.bytes += len;
@@ -152,7 +155,7 @@ impl ReadResult {
 }
 
 impl Isolation {
-    /// Up to where that is.
+    /// Returns the log position up to which this isolation level may read.
     pub fn limit(self, limits: &Limits) -> LogPosition {
         match self {
             Self::ReadUncommitted => limits.high_watermark,
@@ -162,7 +165,7 @@ impl Isolation {
     }
 }
 
-/// The partition that a key names.
+/// Looks up the partition that a key identifies.
 pub fn find(index: &TopicIndex, key: &FetchKey, uses_topic_ids: bool) -> Result<Arc<Partition>, ErrorCode> {
     let topic = if uses_topic_ids {
         index.by_id(key.topic_id).ok_or(ErrorCode::UnknownTopicId)?
@@ -172,7 +175,7 @@ pub fn find(index: &TopicIndex, key: &FetchKey, uses_topic_ids: bool) -> Result<
     topic.partition(key.partition).map_err(Missing::error_code)
 }
 
-/// Reads all partitions, as far as that needs no wait.
+/// Reads all partitions as far as that is possible without blocking.
 pub fn read_all(index: &TopicIndex, wanted: &[(FetchKey, FetchWanted)], limits: ReadLimits) -> ReadResult {
     let mut result = ReadResult {
         partitions: Vec::with_capacity(wanted.len()),
@@ -206,7 +209,7 @@ pub fn read_all(index: &TopicIndex, wanted: &[(FetchKey, FetchWanted)], limits: 
                 });
                 if is_ready { Some(read) } else { None }
             }
-            // Nothing of it would fit: nobody need look.
+            // Nothing more fits into the response, so there is no need to read from disk.
             Err(MustLook { is_urgent: false })
                 if result.from_disk.is_empty() && result.bytes_left == 0 && !at_least_one =>
             {
@@ -233,8 +236,8 @@ pub fn read_all(index: &TopicIndex, wanted: &[(FetchKey, FetchWanted)], limits: 
     result
 }
 
-/// Reads what [`read_all`] left over, into `buffers` what lies cold, checks all of it, and tells the log of what
-/// is corrupt. Blocks.
+/// Performs the reads that [`read_all`] deferred, using `buffers` for cold data. Verifies all data and logs
+/// any corruption. This blocks.
 pub fn read_from_disk(
     buffers: &Arc<ReadBuffers>,
     mut result: ReadResult,
@@ -242,7 +245,8 @@ pub fn read_from_disk(
 ) -> ReadResult {
     let mut buffers_left = BUFFERS_PER_REQUEST_MAX;
     for FromDisk { place, partition, want } in std::mem::take(&mut result.from_disk) {
-        let (mut found, mut repaired) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut repaired = Vec::new();
         let read = read_one(
             &partition,
             &want,
@@ -272,9 +276,9 @@ pub fn read_from_disk(
         );
         found.iter().for_each(|corruption| report(&partition, corruption));
         for path in repaired {
-            tracing::warn!(path = %path.display(), "aborted transactions were not listed: listed anew");
+            tracing::warn!(path = %path.display(), "rebuilt a transaction index that was missing aborted transactions");
         }
-        // Looked for and not found: as unreadable as before.
+        // If even the blocking read did not find the batches, report a storage error.
         let read = read.unwrap_or_else(|MustLook { .. }| failed(ErrorCode::KafkaStorageError, None));
         result.note(&read, isolation);
         result.partitions[place] = read;
@@ -287,13 +291,15 @@ fn report(partition: &Partition, Corruption { path, range }: &Corruption) {
         topic = %partition.topic, partition = %partition.index, path = %path.display(),
         position = range.position, len_bytes = range.len_bytes(), offset = %range.offset,
         readable_from = %range.end_offset, cause = range.cause,
-        "corrupt: these offsets are answered with CORRUPT_MESSAGE; seek behind them, or restore the file"
+        "found corrupt data; fetches of these offsets return CORRUPT_MESSAGE, so seek past them or \
+         restore the file"
     );
 }
 
-/// The disk must be looked at where that may block.
+/// Indicates that the read must be repeated on a thread that may block.
 struct MustLook {
-    /// Batches are not where they should be: looking for them may take a while, waiting is over.
+    /// True if batches are not where they should be. Locating them may take a while, so the fetch stops
+    /// waiting.
     is_urgent: bool,
 }
 
@@ -308,7 +314,7 @@ fn look(
     Ok(region.map(|region| (region, None)))
 }
 
-/// A region, and what it holds if it was read past the page cache.
+/// A region, and its contents if it was read with direct I/O.
 type Found = (FileRegion, Option<Bytes>);
 
 fn read_one(
@@ -343,7 +349,7 @@ fn read_one(
         }
     }
     let up_to = isolation.limit(&limits);
-    // A negative limit of the client's reads as 0.
+    // A negative limit from the client is treated as 0.
     let bytes_max = u64::try_from(want.bytes_max).unwrap_or(0).min(bytes_left);
     let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
     if want.fetch_offset < 0 {
@@ -351,7 +357,8 @@ fn read_one(
     }
     let from = Offset(want.fetch_offset);
     match by(partition, from, up_to, bytes_max, at_least_one) {
-        // A region of no bytes: the first batch exceeds what is left, and others were found before.
+        // An empty region means that the first batch exceeds the remaining budget and that an earlier
+        // partition already returned records.
         Ok(found) => {
             (read.region, read.bytes) = found
                 .filter(|(region, _)| region.len_bytes > 0)
@@ -362,7 +369,7 @@ fn read_one(
         Err(error) => {
             let code = error_code(&error);
             if code == ErrorCode::KafkaStorageError {
-                tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "cannot read");
+                tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "cannot read the partition");
             }
             return Ok(failed(code, Some(limits).filter(|_| code != ErrorCode::OffsetOutOfRange)));
         }
@@ -381,7 +388,7 @@ fn read_one(
     Ok(read)
 }
 
-/// Fences a client that knows another leader epoch than this broker leads in (KIP-320).
+/// Fences a client whose leader epoch differs from this broker's (KIP-320).
 pub fn check_leader_epoch(partition: &Partition, current_leader_epoch: i32) -> Result<(), ErrorCode> {
     let ours = partition.leader_epoch().0;
     match current_leader_epoch {
@@ -396,7 +403,7 @@ fn failed(error: ErrorCode, limits: Option<Limits>) -> PartitionRead {
     PartitionRead { error, limits, region: None, bytes: None, aborted: None, diverging: None }
 }
 
-/// True if the region may be answered as it is: in memory, and checked.
+/// Returns true if the region can be sent as it is, because it is in memory and verified.
 fn is_ready(
     partition: &Partition,
     region: &FileRegion,
@@ -431,7 +438,7 @@ fn error_code(error: &ReadError) -> ErrorCode {
     match error {
         ReadError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
         ReadError::Io { .. } => ErrorCode::KafkaStorageError,
-        // Clients stop at it and say so; a storage error they would ask again, silently and for ever.
+        // Clients stop and report this error, whereas they would silently retry a storage error forever.
         ReadError::Corrupt { .. } | ReadError::Quarantined { .. } => ErrorCode::CorruptMessage,
         ReadError::Truncated { .. } => ErrorCode::OffsetNotAvailable,
     }
@@ -450,10 +457,11 @@ mod tests {
     use crate::partition::registry::{LocalReplica, Topic};
     use crate::testing::{append_one, directory_on, partition_in};
 
-    /// A follower takes over what it is told of the log's limits.
+    /// This matters because a follower adopts the log limits in the response.
     #[test]
-    fn what_is_refused_of_one_partition_says_nothing_of_another() {
-        let (disk, host) = (MemoryDisk::new(), RealHost::new());
+    fn rejecting_one_partition_does_not_affect_another() {
+        let disk = MemoryDisk::new();
+        let host = RealHost::new();
         let dir = directory_on(&disk);
         let partitions = [0, 1].map(|index| {
             let partition = partition_in(&dir, &disk, index, Durability::PageCache);
@@ -489,7 +497,7 @@ mod tests {
         let mut result = read_all(&index, &wanted, limits);
         let bytes = result.bytes;
         result.refuse(0, ErrorCode::UnknownLeaderEpoch);
-        let [refused, other] = &result.partitions[..] else { panic!("two") };
+        let [refused, other] = &result.partitions[..] else { panic!("expected two partitions") };
         assert_eq!(refused.error, ErrorCode::UnknownLeaderEpoch);
         assert!(refused.region.is_none() && result.is_urgent);
         assert!(

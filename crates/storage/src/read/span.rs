@@ -1,8 +1,10 @@
-//! The batches that hold some offsets, each known by its header: for share groups, which hand out offsets and not bytes.
+//! Reads the batches that contain a range of offsets and parses their headers. Share groups need this because
+//! they hand out offsets rather than bytes.
 //!
-//! Limits, checks and cold reads are those of a fetch ([`super::plan`]). The index says beforehand where the last offset
-//! lies, so that one record costs one batch, however much room the request has. What it deliberately does not do: decode
-//! records, or copy a region that is worth sending from its file.
+//! Limits, verification and cold reads work as for a fetch ([`super::plan`]). The index is first used to
+//! locate the last offset, so that reading one record costs one batch however large the request's byte budget
+//! is. This module deliberately does not decode records, and does not copy a region that is large enough to
+//! send from its file.
 
 use std::io;
 use std::ops::Range;
@@ -21,63 +23,64 @@ use super::plan::{self, COPY_BYTES_MAX, FetchKey, FetchWanted, Isolation, ReadLi
 use crate::partition::Partition;
 use crate::partition::registry::TopicIndex;
 
-/// Behind a batch below this size headers are read many at once: a system call costs more than copying it.
+/// After a batch smaller than this, headers are read ahead in bulk, because a system call costs more than the
+/// copy.
 const SMALL_BATCH_BYTES: u32 = 2 * 1024;
 const READ_AHEAD_BYTES: u32 = 32 * 1024;
-/// What is read where the index cannot say how much is needed.
+/// The number of bytes to read when the index cannot determine how many are needed.
 const BLIND_BYTES: u64 = 1024 * 1024;
-/// Where every format has its number.
+/// The position of the magic byte, which is the same in every message format.
 const MAGIC_AT: usize = 16;
 
-/// What is wanted of a partition that is led here.
+/// A request for a range of offsets from a partition that this node leads.
 #[derive(Clone)]
 pub struct SpanWanted {
-    /// Of which.
+    /// The partition to read.
     pub partition: Arc<Partition>,
-    /// Not empty.
+    /// The offsets to read. The range must not be empty.
     pub offsets: Range<Offset>,
-    /// With topic ids. The first batch comes whole in any case.
+    /// The limits, which must use topic ids. The first batch is always returned in full.
     pub limits: ReadLimits,
 }
 
-/// Whole batches that follow each other in one segment.
+/// Complete, consecutive batches from one segment.
 pub struct Span {
-    /// At least one.
+    /// The batches. There is at least one.
     pub batches: Vec<SpanBatch>,
     region: FileRegion,
     bytes: Option<Bytes>,
 }
 
-/// One of them.
+/// One batch of a [`Span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpanBatch {
-    /// From its base offset to behind its last one.
+    /// The batch's offsets, from its base offset to one past its last offset.
     pub offsets: Range<Offset>,
-    /// Its bytes within the span.
+    /// The batch's byte range within the span.
     pub place: Range<u32>,
-    /// It is a transaction's marker.
+    /// True if the batch is a transaction marker.
     pub is_control: bool,
-    /// Its transaction was aborted; known only to who reads committed records.
+    /// True if the batch's transaction was aborted. This is known only for `read_committed`.
     pub is_aborted: bool,
 }
 
-/// `None` where the log has nothing from there on.
+/// The result of reading a span. It is `None` if the log has no records at or after the first offset.
 pub type SpanRead = Result<Option<Span>, ErrorCode>;
 
 impl SpanWanted {
-    /// Reads what lies in memory; `None` if it takes [`SpanWanted::read_from_disk`].
+    /// Reads the span from memory. Returns `None` if [`SpanRequest::read_from_disk`] is needed.
     pub fn read(&self, index: &TopicIndex) -> Option<SpanRead> {
         let result = self.plan(index, self.needed_bytes(Patience::OnlyMemory)?);
         result.from_disk.is_empty().then(|| self.scan(result))
     }
 
-    /// Blocks.
+    /// Reads the span, from disk if necessary. This blocks.
     pub fn read_from_disk(&self, index: &TopicIndex, buffers: &Arc<ReadBuffers>) -> SpanRead {
         let result = self.plan(index, self.needed_bytes(Patience::Waits).unwrap_or(BLIND_BYTES));
         self.scan(plan::read_from_disk(buffers, result, self.limits.isolation))
     }
 
-    /// `None` if the index cannot tell.
+    /// Returns the number of bytes that cover the offsets, or `None` if the index lookup fails.
     fn needed_bytes(&self, patience: Patience) -> Option<u64> {
         let view = &self.partition.view;
         let up_to = self.limits.isolation.limit(&view.limits());
@@ -107,19 +110,20 @@ impl SpanWanted {
     }
 
     fn scan(&self, mut result: ReadResult) -> SpanRead {
-        let read = result.partitions.pop().expect("one was asked for");
+        let read = result.partitions.pop().expect("one partition was requested");
         ErrorCode::check(read.error.code())?;
         let Some(region) = read.region else { return Ok(None) };
         let mut span = Span { batches: Vec::new(), region, bytes: read.bytes };
         span.find_batches(&self.offsets, read.aborted.unwrap_or_default()).map_err(|error| {
-            tracing::error!(topic = %self.partition.topic, partition = %self.partition.index, %error, "cannot read");
+            tracing::error!(topic = %self.partition.topic, partition = %self.partition.index, %error, "cannot read the partition");
             ErrorCode::KafkaStorageError
         })?;
         if span.batches.is_empty() { Err(ErrorCode::CorruptMessage) } else { Ok(Some(span)) }
     }
 }
 
-/// How many bytes a reader finds from `from` on; `u64::MAX` if they are so old that waiting for more makes no sense.
+/// Returns the number of readable bytes starting at `from`, or `u64::MAX` if they are so old that there is no
+/// point in waiting for more.
 pub fn bytes_from(partition: &Partition, from: Offset, isolation: Isolation) -> u64 {
     let up_to = isolation.limit(&partition.view.limits());
     match partition.view.read_as(Patience::OnlyMemory, from, up_to, u32::MAX, true) {
@@ -130,7 +134,7 @@ pub fn bytes_from(partition: &Partition, from: Offset, isolation: Isolation) -> 
 }
 
 impl Span {
-    /// The batches that overlap `offsets`, ready to be sent, and their size in bytes.
+    /// Returns the batches that overlap `offsets`, ready to be sent, and their size in bytes.
     pub fn cut_to(self, offsets: &Range<Offset>) -> (OutPart, u32) {
         let mut kept =
             self.batches.iter().filter(|it| it.offsets.start < offsets.end && offsets.start < it.offsets.end);
@@ -150,37 +154,43 @@ impl Span {
         part
     }
 
-    /// `aborted` has producers with the first offsets of their aborted transactions.
+    /// Parses the batch headers. `aborted` lists aborted transactions as (producer id, first offset).
     fn find_batches(&mut self, wanted: &Range<Offset>, mut aborted: Vec<(i64, i64)>) -> io::Result<()> {
         let len_bytes = self.region.len_bytes;
         if self.bytes.is_none() && len_bytes <= COPY_BYTES_MAX {
             self.bytes = Some(self.region.read()?.into());
         }
-        let (mut held_at, mut held) = (0, self.bytes.clone().unwrap_or_default());
-        let (mut at, mut next, mut is_small) = (0, wanted.start, false);
+        let mut held_at = 0;
+        let mut held = self.bytes.clone().unwrap_or_default();
+        let mut at = 0;
+        let mut next = wanted.start;
+        let mut is_small = false;
         while at < len_bytes && next < wanted.end {
             let header_end = len_bytes.min(at + BATCH_HEADER_BYTES as u32);
             if (header_end - held_at) as usize > held.len() {
                 let end = if is_small { len_bytes.min(at + READ_AHEAD_BYTES) } else { header_end };
-                (held_at, held) = (at, self.part(&(at..end)).read()?.into());
+                held = self.part(&(at..end)).read()?.into();
+                held_at = at;
             }
             let batch = batch_of(&held[(at - held_at) as usize..], at, next, &mut aborted);
-            // The last one may be cut.
+            // The last batch may be incomplete.
             let Some(batch) = batch.filter(|batch| batch.place.end <= len_bytes) else { break };
-            (is_small, at, next) =
-                (batch.place.end - at < SMALL_BATCH_BYTES, batch.place.end, batch.offsets.end);
+            is_small = batch.place.end - at < SMALL_BATCH_BYTES;
+            at = batch.place.end;
+            next = batch.offsets.end;
             self.batches.push(batch);
         }
         Ok(())
     }
 }
 
-/// The batch that `head` begins with, which lies `at` bytes into its span and behind the offsets below `next`.
+/// Parses the batch at the start of `head`. It is `at` bytes into its span, and `next` is the offset after
+/// the previous batch.
 fn batch_of(head: &[u8], at: u32, next: Offset, aborted: &mut Vec<(i64, i64)>) -> Option<SpanBatch> {
     let (offset, rest) = head.split_first_chunk()?;
     let place = at..(at + LOG_OVERHEAD_BYTES as u32).checked_add(u32::from_be_bytes(*rest.first_chunk()?))?;
     if head.get(MAGIC_AT)?.cast_signed() < MAGIC_V2 {
-        // An entry from before Kafka 0.11 tells its last offset alone.
+        // A message from before Kafka 0.11 stores only its last offset.
         let offsets = next..Offset(i64::from_be_bytes(*offset).checked_add(1)?);
         return Some(SpanBatch { offsets, place, is_control: false, is_aborted: false });
     }
