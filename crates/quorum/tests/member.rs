@@ -1,4 +1,4 @@
-//! What a controller answers, rule by rule.
+//! Tests of how a controller responds to requests.
 
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
 use klamm_protocol::error_code::ErrorCode;
@@ -23,7 +23,7 @@ pub fn key(node: i32) -> ReplicaKey {
     ReplicaKey { node: NodeId(node), directory: DirectoryId(Uuid(100 + node as u128)) }
 }
 
-/// A log of 10 records, the last of epoch 3, and three voters.
+/// A log with 10 records, the last of which is in epoch 3, and three voters.
 pub fn log() -> LogFacts {
     let MemberSettings { endpoints, .. } = settings(0, 3);
     let voter =
@@ -41,7 +41,7 @@ pub fn started(election: Election) -> Start {
     Start { election, committed: Offset(0), has_joined: true }
 }
 
-/// Controller 0, which last heard of epoch 5.
+/// Controller 0, whose latest known epoch is 5.
 fn member(leader: Option<i32>, voted: Option<i32>) -> Member {
     let election = Election { epoch: LeaderEpoch(5), leader: leader.map(NodeId), voted: voted.map(key) };
     Member::new(settings(0, 3), started(election), &log(), MonoMs(0), 1)
@@ -61,7 +61,7 @@ fn vote(candidate: i32, epoch: i32, last_epoch: i32, end: i64) -> Vote {
 fn ask(member: &mut Member, request: Request) -> (Reply, Vec<Action>) {
     let mut actions = member.handle(MonoMs(1), &log(), Event::Asked(AskerId(9), request));
     let at = actions.iter().position(|action| matches!(action, Action::Answer(AskerId(9), _)));
-    match actions.remove(at.expect("an answer")) {
+    match actions.remove(at.expect("a response")) {
         Action::Answer(_, Response::Reply(reply)) => (reply, actions),
         other => panic!("{other:?}"),
     }
@@ -73,7 +73,7 @@ fn judged(member: &mut Member, vote: Vote) -> (ErrorCode, bool) {
 }
 
 #[test]
-fn q8_a_question_for_a_vote_is_checked_in_kafkas_order() {
+fn vote_request_is_validated_in_kafkas_order() {
     let request = vote(1, 6, 3, 10).request(CLUSTER);
     assert_eq!(Vote::read(&request, CLUSTER), Ok(vote(1, 6, 3, 10)));
     assert_eq!(Vote::read(&request, "another"), Err(ErrorCode::InconsistentClusterId));
@@ -85,29 +85,29 @@ fn q8_a_question_for_a_vote_is_checked_in_kafkas_order() {
     );
 
     let refused = |vote| judged(&mut member(None, None), vote);
-    assert_eq!(refused(vote(1, 4, 4, 10)), (ErrorCode::InvalidRequest, false), "impossible, and old");
+    assert_eq!(refused(vote(1, 4, 4, 10)), (ErrorCode::InvalidRequest, false), "both inconsistent and stale");
     assert_eq!(refused(vote(1, 4, 3, 10)), (ErrorCode::FencedLeaderEpoch, false));
     let to_another = Vote { voter: Some(key(2)), ..vote(1, 6, 3, 10) };
     let mut asked = member(None, None);
     assert_eq!(judged(&mut asked, to_another), (ErrorCode::InvalidVoterKey, false));
-    assert_eq!(asked.leader().0, LeaderEpoch(6), "the epoch is taken over all the same");
+    assert_eq!(asked.leader().0, LeaderEpoch(6), "the epoch is adopted even so");
 }
 
 #[test]
-fn q9_q11_one_vote_an_epoch_and_none_for_a_shorter_log() {
+fn member_votes_once_per_epoch_and_never_for_a_shorter_log() {
     let granted = |leader, voted, vote| judged(&mut member(leader, voted), vote).1;
     assert!(granted(None, None, vote(1, 5, 3, 10)));
     assert!(!granted(None, None, vote(1, 5, 3, 9)), "a shorter log");
-    assert!(!granted(None, None, vote(1, 5, 2, 50)), "an older one");
-    assert!(granted(None, Some(1), vote(1, 5, 3, 10)), "asked again");
-    assert!(!granted(None, Some(2), vote(1, 5, 3, 10)), "somebody else has it");
+    assert!(!granted(None, None, vote(1, 5, 2, 50)), "an older last epoch");
+    assert!(granted(None, Some(1), vote(1, 5, 3, 10)), "a repeated request");
+    assert!(!granted(None, Some(2), vote(1, 5, 3, 10)), "already voted for another candidate");
     assert!(!granted(Some(2), None, vote(1, 5, 3, 10)), "there is a leader");
-    assert!(granted(Some(2), Some(2), vote(1, 6, 3, 10)), "another epoch");
-    assert!(granted(None, None, vote(7, 6, 3, 10)), "q11: whom this log does not name");
+    assert!(granted(Some(2), Some(2), vote(1, 6, 3, 10)), "a later epoch");
+    assert!(granted(None, None, vote(7, 6, 3, 10)), "a candidate that is not a voter in this log");
 }
 
 #[test]
-fn q6_a_vote_is_written_before_it_is_told() {
+fn vote_is_persisted_before_the_response_is_sent() {
     let request = Request::Vote(vote(1, 6, 3, 10));
     let actions = member(None, None).handle(MonoMs(1), &log(), Event::Asked(AskerId(9), request));
     let election = Election { epoch: LeaderEpoch(6), leader: None, voted: Some(key(1)) };
@@ -115,11 +115,11 @@ fn q6_a_vote_is_written_before_it_is_told() {
 }
 
 #[test]
-fn q10_a_pre_vote_is_for_those_who_miss_a_leader_and_changes_nothing() {
+fn pre_vote_is_granted_only_without_a_live_leader_and_persists_nothing() {
     let pre = |epoch| Vote { is_pre: true, ..vote(1, epoch, 3, 10) };
     let mut follower = member(Some(2), None);
     let (reply, actions) = ask(&mut follower, Request::Vote(pre(5)));
-    assert!(reply.is_granted, "it has not heard of its leader yet");
+    assert!(reply.is_granted, "the leader has not responded yet");
     assert!(!actions.iter().any(|action| matches!(action, Action::Persist(_))));
 
     let (question, ..) = actions
@@ -128,17 +128,17 @@ fn q10_a_pre_vote_is_for_those_who_miss_a_leader_and_changes_nothing() {
             Action::Ask(question, address, _) => Some((*question, address)),
             _ => None,
         })
-        .expect("it fetches");
+        .expect("a fetch request");
     let mut answer = empty_partition();
     answer.current_leader.leader_epoch = 5;
     answer.current_leader.leader_id = 2;
     let response = Response::Follow(Answer::Fetch(fetch_response(answer)));
     follower.handle(MonoMs(2), &log(), Event::Answered(question, Ok(response)));
-    assert!(!ask(&mut follower, Request::Vote(pre(5))).0.is_granted, "its leader answers");
+    assert!(!ask(&mut follower, Request::Vote(pre(5))).0.is_granted, "the leader is live");
 
     let end = EndEpoch { leader: NodeId(2), epoch: LeaderEpoch(5), successors: vec![key(1), key(0)] };
     assert_eq!(ask(&mut follower, Request::EndEpoch(end)).0.error, ErrorCode::None);
-    assert!(ask(&mut follower, Request::Vote(pre(5))).0.is_granted, "its leader goes");
+    assert!(ask(&mut follower, Request::Vote(pre(5))).0.is_granted, "the leader has resigned");
 }
 
 fn empty_partition() -> PartitionData {
@@ -153,7 +153,7 @@ fn fetch_response(partition: PartitionData) -> klamm_protocol::messages::fetch::
 }
 
 #[test]
-fn q26_an_empty_disk_votes_for_nobody_who_has_records() {
+fn empty_disk_does_not_vote_for_a_candidate_with_records() {
     let election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
     let empty = LogFacts { voters: log().voters, ..LogFacts::default() };
     let start = Start { election, committed: Offset(0), has_joined: false };
@@ -165,12 +165,12 @@ fn q26_an_empty_disk_votes_for_nobody_who_has_records() {
             .any(|action| matches!(action, Action::Answer(_, Response::Reply(reply)) if reply.is_granted));
         (is_granted, actions.contains(&Action::Joined))
     };
-    assert_eq!(asked(vote(1, 6, 3, 10)), (false, false), "a lost disk may have had more");
-    assert_eq!(asked(vote(1, 1, 0, 0)), (true, true), "a quorum is founded");
+    assert_eq!(asked(vote(1, 6, 3, 10)), (false, false), "a lost disk may have had more records");
+    assert_eq!(asked(vote(1, 1, 0, 0)), (true, true), "a new quorum is bootstrapped");
 }
 
 #[test]
-fn q26_an_empty_disk_founds_nothing_before_all_were_asked() {
+fn empty_disk_does_not_bootstrap_until_all_voters_respond() {
     let election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
     let empty = LogFacts { voters: log().voters, ..LogFacts::default() };
     let start = Start { election, committed: Offset(0), has_joined: false };
@@ -194,7 +194,7 @@ fn q26_an_empty_disk_founds_nothing_before_all_were_asked() {
         Ok(Response::Reply(Reply { error: ErrorCode::None, is_granted, leader: told }))
     };
     let others = new.handle(now, &empty, Event::Answered(questions[0], reply(true, -1)));
-    assert!(others.is_empty(), "two of three are a majority, and the third may know a leader: {others:?}");
+    assert!(others.is_empty(), "two of three are a majority, but the third may know a leader: {others:?}");
     new.handle(now, &empty, Event::Answered(questions[1], reply(false, 2)));
     assert_eq!(new.leader(), (LeaderEpoch(7), Some(NodeId(2))));
 }
@@ -216,12 +216,12 @@ fn an_empty_controller_lets_only_one_node_bootstrap_a_quorum() {
 }
 
 #[test]
-fn a_copy_cannot_continue_at_a_negative_offset() {
+fn follower_cannot_continue_at_a_negative_offset() {
     assert_ne!(log().continuation(Offset(-1), LeaderEpoch(3)), Continuation::Records);
 }
 
 #[test]
-fn q7_who_led_an_epoch_does_not_lead_it_again_and_is_not_named() {
+fn restarted_leader_does_not_resume_or_advertise_its_epoch() {
     let mut earlier = member(Some(0), Some(0));
     assert_eq!(earlier.leader(), (LeaderEpoch(5), None));
     assert!(!judged(&mut earlier, vote(1, 5, 3, 10)).1);
@@ -231,7 +231,7 @@ fn q7_who_led_an_epoch_does_not_lead_it_again_and_is_not_named() {
 }
 
 #[test]
-fn q12_questions_for_a_leader_are_refused_with_who_leads() {
+fn non_leader_rejects_fetches_and_reports_the_leader() {
     let fetch = |epoch| {
         let partition = FetchPartition {
             current_leader_epoch: epoch,
@@ -260,7 +260,7 @@ fn q12_questions_for_a_leader_are_refused_with_who_leads() {
             Action::Answer(_, Response::Follow(Answer::Fetch(response))) => Some(response),
             _ => None,
         });
-        let response = answered.expect("an answer");
+        let response = answered.expect("a response");
         assert_eq!(&*response.node_endpoints[0].host, "controller-2");
         let partition = &response.responses[0].partitions[0];
         assert_eq!((partition.current_leader.leader_id, partition.current_leader.leader_epoch), (2, 5));
@@ -272,7 +272,7 @@ fn q12_questions_for_a_leader_are_refused_with_who_leads() {
 }
 
 #[test]
-fn q20_an_epoch_opens_with_its_leader_and_voters_that_no_record_names() {
+fn epoch_starts_with_a_leader_change_and_any_unrecorded_voters() {
     let mut log = log();
     log.voters.all.truncate(1);
     log.voters.end = None;
@@ -292,10 +292,11 @@ fn q20_an_epoch_opens_with_its_leader_and_voters_that_no_record_names() {
     };
     assert_eq!((change.leader, voters.len()), (NodeId(0), 1));
     assert_eq!(change.granting_voters, [NodeId(0)]);
-    assert_eq!(alone.watermark(), None, "q19: nothing of this epoch is committed");
-    (log.epochs, log.end) = (vec![(LeaderEpoch(3), Offset(0)), (LeaderEpoch(6), Offset(10))], Offset(13));
+    assert_eq!(alone.watermark(), None, "no record of this epoch is committed");
+    log.epochs = vec![(LeaderEpoch(3), Offset(0)), (LeaderEpoch(6), Offset(10))];
+    log.end = Offset(13);
     alone.handle(MonoMs(1), &log, Event::Woken);
-    assert_eq!(alone.watermark(), None, "it is not on the disk");
+    assert_eq!(alone.watermark(), None, "the records are not flushed");
     log.durable_end = log.end;
     alone.handle(MonoMs(1), &log, Event::Woken);
     assert_eq!(alone.watermark(), Some(Offset(13)));

@@ -1,9 +1,14 @@
-//! Controllers among themselves, on one clock: kills, power cuts, lost disks, cut links, late and lost answers, nodes that
-//! stand still, slow disks, snapshots, and voters that change during all of it. One leader an epoch; what is committed is
-//! the same everywhere and on a majority's disks; nothing is sent that would stop a node of Kafka's (Q21); and once it is
-//! quiet they agree.
+//! A simulation of a quorum of controllers on one virtual clock. It injects kills, power losses, lost disks,
+//! broken links, late and lost responses, process pauses, slow disks and snapshots, and changes the voter set
+//! throughout.
 //!
-//! `KLAMM_QUORUM_SEEDS` (400) asks for more.
+//! It checks that:
+//! - Each epoch has at most one leader.
+//! - Committed records are the same on every node, and are on the disks of a majority.
+//! - No node sends anything that would make a Kafka node shut down.
+//! - All nodes agree once the faults stop.
+//!
+//! `KLAMM_QUORUM_SEEDS` sets the number of seeds (default 400).
 
 mod voters;
 
@@ -23,9 +28,9 @@ use klamm_quorum::observer::{Address, Answer, ObserverSettings, Unfit};
 use crate::controllers::{Log, Record, snapshot_file};
 use crate::observer_simulation::Random;
 
-/// So long there are faults, in virtual time.
+/// How long faults are injected, in virtual time.
 const FAULTS_MS: u64 = 60_000;
-/// So long it is quiet afterwards.
+/// How long the simulation continues without faults afterwards.
 const QUIET_MS: u64 = 30_000;
 /// `controller.quorum.request.timeout.ms`.
 const REQUEST_MS_MAX: u64 = 2_000;
@@ -34,31 +39,31 @@ const LISTENER: &str = "CONTROLLER";
 struct Node {
     member: Member,
     log: Log,
-    /// What a power cut leaves.
+    /// The log that would remain after a power loss.
     durable: Log,
     election: Election,
     has_joined: bool,
     directory: DirectoryId,
     download: Vec<u8>,
-    /// Rises with each start: what is meant for an earlier life does not arrive.
+    /// Increases with each restart. Events for an earlier incarnation are dropped.
     life: u64,
     is_up: bool,
-    /// It stands still until then.
+    /// The node is paused until this time.
     stands_until: u64,
     committed: i64,
 }
 
-/// What happens next, and to whom.
+/// A scheduled event and the node that it is for.
 enum Due {
-    /// A node wakes up.
+    /// The node wakes up.
     Wake(usize, u64),
-    /// Its disk has everything up to here.
+    /// The node's log is flushed up to this length.
     Flushed(usize, u64, usize),
     Arrives(usize, Envelope),
     Answered(usize, u64, QuestionId, Result<Response, Lost>),
 }
 
-/// A question on its way, and how the answer finds back.
+/// A request in transit, with what is needed to route its response.
 struct Envelope {
     from: usize,
     life: u64,
@@ -66,33 +71,33 @@ struct Envelope {
     request: Request,
 }
 
-/// A rule that the nodes are made to break: the simulation must notice.
+/// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sabotage {
-    /// A restart forgets the vote (Q6).
+    /// A restart loses the vote.
     VoteNotPersisted,
-    /// A leader counts its own copy before the flush (Q19).
+    /// A leader counts its own log before it is flushed.
     CountsBeforeFlush,
-    /// Voters change while the change before is not committed (Q28).
+    /// The voter set changes while the previous change is uncommitted.
     ChangesAtOnce,
-    /// An empty disk votes as any other (Q26).
+    /// A node with an empty disk votes without restrictions.
     EmptyDiskVotes,
 }
 
 struct World {
     nodes: Vec<Node>,
-    /// Who votes before any record says so.
+    /// The voter set that applies before any voters record.
     first_voters: Voters,
-    /// The records that name voters, by their value.
+    /// The voter set of each voters record, keyed by the record's value.
     voter_records: BTreeMap<u64, Vec<Voter>>,
     sabotage: Option<Sabotage>,
     now: u64,
     agenda: BTreeMap<(u64, u64), Due>,
     sequence: u64,
     random: Random,
-    /// Who waits for an answer of whom.
+    /// For each request that a node has not responded to yet, where the response goes.
     askers: BTreeMap<(usize, AskerId), (usize, u64, QuestionId)>,
-    /// From whom to whom nothing goes.
+    /// The broken links, as pairs of sender and receiver.
     cut: Vec<(usize, usize)>,
     is_quiet: bool,
     leaders: BTreeMap<i32, usize>,
@@ -127,7 +132,7 @@ impl World {
     fn new(seed: u64, sabotage: Option<Sabotage>) -> Self {
         let mut random = Random(seed);
         let voters = 1 + random.below(5);
-        // Some only follow, as brokers do.
+        // Some nodes only observe, as brokers do.
         let count = voters + random.below(3);
         let first_voters = voters::first(voters, random.below(2) == 0);
         let election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
@@ -183,7 +188,7 @@ impl World {
         LogFacts { voters, earlier_voters, durable_end, ..node.log.facts() }
     }
 
-    /// Hands an event to a node, and does what it says.
+    /// Passes an event to a node and performs the resulting actions.
     fn handle(&mut self, index: usize, event: Event) {
         let mut event = Some(event);
         while let Some(next) = event.take() {
@@ -198,7 +203,8 @@ impl World {
             self.check(index);
         }
         let node = &self.nodes[index];
-        let (life, wait_ms) = (node.life, node.member.deadline().0.saturating_sub(self.now));
+        let life = node.life;
+        let wait_ms = node.member.deadline().0.saturating_sub(self.now);
         if wait_ms < 1 << 40 {
             self.plan(wait_ms.max(1), Due::Wake(index, life));
         }
@@ -210,14 +216,14 @@ impl World {
             Action::Persist(election) => {
                 assert!(election.epoch >= node.election.epoch);
                 if election.epoch == node.election.epoch && node.election.voted.is_some() {
-                    assert_eq!(election.voted, node.election.voted, "two votes in an epoch");
+                    assert_eq!(election.voted, node.election.voted, "two votes in one epoch");
                 }
                 node.election = election;
             }
             Action::Joined => node.has_joined = true,
             Action::Change(change) => {
                 node.log.change(change, &mut node.download);
-                // A controller flushes before it asks again (Q18).
+                // A controller flushes before it fetches again.
                 node.durable = node.log.clone();
             }
             Action::Lead(epoch, records) => {
@@ -230,8 +236,9 @@ impl World {
             Action::AnswerChange(..) => {}
             Action::Ask(question, whom, request) => {
                 let envelope = Envelope { from: index, life: node.life, question, request };
-                let to = (0..self.nodes.len()).find(|to| address(*to) == whom).expect("an address of theirs");
-                assert_ne!(to, index, "it asks itself");
+                let to =
+                    (0..self.nodes.len()).find(|to| address(*to) == whom).expect("the address of a node");
+                assert_ne!(to, index, "the node sent a request to itself");
                 self.send(index, to, envelope);
             }
             Action::Answer(asker, response) => self.answer(index, asker, response),
@@ -242,7 +249,8 @@ impl World {
             }
             Action::AnswerSnapshot(asker, mut response, bytes_max) => {
                 let partition = &mut response.topics[0].partitions[0];
-                let (end, from) = (partition.snapshot_id.end_offset, partition.position as usize);
+                let end = partition.snapshot_id.end_offset;
+                let from = partition.position as usize;
                 if node.log.snapshot.is_some_and(|snapshot| snapshot.end_offset.0 == end) {
                     let file = snapshot_file(&node.log.records[..end as usize]);
                     partition.size = file.len() as i64;
@@ -253,18 +261,20 @@ impl World {
                 }
                 self.answer(index, asker, Response::Follow(Answer::FetchSnapshot(response)));
             }
-            // A late answer about a lost disk, to who has since cut away the record that named it.
+            // A late response about a lost disk can reach a node that has since truncated the record that
+            // listed that disk.
             Action::Tell(_, Unfit::OtherVoter) if !self.voter_records.is_empty() => {}
-            Action::Tell(_, unfit) => panic!("node {index} was sent what no controller sends: {unfit}"),
+            Action::Tell(_, unfit) => panic!("node {index} received an invalid response: {unfit}"),
         }
     }
 
-    /// A record of the leader's, which its disk has a little later.
+    /// Appends a record to the leader's log and schedules its flush.
     fn append(&mut self, index: usize, epoch: LeaderEpoch) {
         self.next_value += 1;
         let node = &mut self.nodes[index];
         node.log.records.push(Record { epoch: epoch.0, value: self.next_value });
-        let (life, length) = (node.life, node.log.records.len());
+        let life = node.life;
+        let length = node.log.records.len();
         let slow = if self.random.below(50) == 0 { 3_000 } else { 3 };
         let after_ms = self.random.below(slow) as u64;
         self.plan(after_ms, Due::Flushed(index, life, length));
@@ -286,7 +296,8 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: usize, envelope: Envelope) {
-        let (life, question) = (envelope.life, envelope.question);
+        let life = envelope.life;
+        let question = envelope.question;
         if self.nodes[to].is_up && !self.cut.contains(&(from, to)) {
             let delay = self.delay();
             self.plan(delay, Due::Arrives(to, envelope));
@@ -301,7 +312,8 @@ impl World {
     }
 
     fn answer(&mut self, index: usize, asker: AskerId, response: Response) {
-        let (to, life, question) = self.askers.remove(&(index, asker)).expect("it is answered once");
+        let (to, life, question) =
+            self.askers.remove(&(index, asker)).expect("each request gets only one response");
         check_answer(&response);
         if !self.cut.contains(&(index, to)) {
             let delay = self.delay();
@@ -316,7 +328,7 @@ impl World {
         let node = &mut self.nodes[index];
         node.is_up = true;
         node.download.clear();
-        // Only what a snapshot stands for is known to be committed.
+        // After a restart, only the records in the snapshot are known to be committed.
         let committed = Offset(node.log.start());
         let seed = self.random.below(1 << 30) as u64;
         let mut start = Start { election: node.election, committed, has_joined: node.has_joined };
@@ -344,13 +356,15 @@ impl World {
         self.askers.retain(|(of, _), _| *of != index);
     }
 
-    /// The node comes back empty under its old id, if the others are a majority that has begun.
+    /// Wipes the node's disk but keeps its node id, provided that the other voters form a majority with
+    /// non-empty logs.
     fn lose_disk(&mut self, index: usize) {
         if !self.can_do_without(index) {
             return;
         }
         let node = &mut self.nodes[index];
-        (node.log, node.durable) = (Log::default(), Log::default());
+        node.log = Log::default();
+        node.durable = Log::default();
         node.election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
         node.has_joined = false;
         self.sequence += 1;
@@ -385,7 +399,8 @@ impl World {
         }
     }
 
-    /// Writes a snapshot of what a node knows to be committed, which takes the log's place up to there.
+    /// Writes a snapshot of the records that the node knows to be committed. It replaces the log up to that
+    /// offset.
     fn snapshot(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         if node.is_up && node.committed > node.log.start() {
@@ -402,20 +417,24 @@ impl World {
     fn check(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         let committed = node.member.committed().0;
-        assert!(committed >= node.committed, "what is committed fell");
+        assert!(committed >= node.committed, "the committed offset decreased");
         node.committed = committed;
         let own = &node.log.records[..committed as usize];
         let known = own.len().min(self.committed.len());
-        assert_eq!(own[..known], self.committed[..known], "node {index} has other committed records");
+        assert_eq!(own[..known], self.committed[..known], "node {index} has different committed records");
         if own.len() > known {
             self.committed = own.to_vec();
-            // Or a lost disk did.
+            // A voter whose disk is lost counts as having stored the records.
             let holds = |voter: &&Voter| {
                 self.disk_of(voter).is_none_or(|node| node.durable.records.starts_with(&self.committed))
             };
             let voters = self.facts(index).voters.all;
             let holders = voters.iter().filter(holds).count();
-            assert!(holders > voters.len() / 2, "{holders} of {} hold what is committed", voters.len());
+            assert!(
+                holders > voters.len() / 2,
+                "only {holders} of {} voters store the committed records",
+                voters.len()
+            );
         }
     }
 
@@ -441,7 +460,7 @@ impl World {
         }
         match due {
             Due::Wake(..) => {
-                // Earlier alarms than the last one set are for nothing.
+                // A timer that was set before the latest deadline is stale.
                 if self.nodes[index].member.deadline().0 <= self.now {
                     self.handle(index, Event::Woken);
                 }
@@ -466,7 +485,7 @@ impl World {
         }
     }
 
-    /// The leader decides something now and then.
+    /// Makes each running leader append a record.
     fn propose(&mut self) {
         for index in 0..self.nodes.len() {
             let node = &self.nodes[index];
@@ -492,15 +511,20 @@ impl World {
     }
 }
 
-/// What our own nodes put up with, and Kafka's stop for (Q21); the rest they tell of themselves.
+/// Checks for responses that Klamm's nodes tolerate but that would shut a Kafka node down. The nodes report
+/// all other invalid responses themselves.
 fn check_answer(response: &Response) {
     match response {
         Response::Reply(reply) => assert_ne!(reply.error, ErrorCode::InvalidRequest),
         Response::Follow(Answer::Fetch(response)) => {
             let partition = &response.responses[0].partitions[0];
             let has_leader = partition.current_leader.leader_id >= 0;
-            assert!(has_leader || partition.error_code != 0, "a success names no leader");
-            assert_eq!(has_leader, !response.node_endpoints.is_empty(), "a leader comes with its endpoint");
+            assert!(has_leader || partition.error_code != 0, "a successful response has no leader");
+            assert_eq!(
+                has_leader,
+                !response.node_endpoints.is_empty(),
+                "a leader must come with its endpoint"
+            );
         }
         Response::Follow(Answer::FetchSnapshot(_)) => {}
     }
@@ -525,7 +549,7 @@ fn run(seed: u64, sabotage: Option<Sabotage>) {
     let epoch = world.nodes[0].member.leader().0;
     for (index, node) in world.nodes.iter().enumerate() {
         let (known, leader) = node.member.leader();
-        assert_eq!(known, epoch, "node {index} knows another epoch");
+        assert_eq!(known, epoch, "node {index} is in a different epoch");
         assert!(leader.is_some(), "node {index} knows no leader");
         assert_eq!(node.committed, node.log.end(), "node {index} has not caught up");
         assert_eq!(node.committed as usize, world.committed.len(), "node {index} has not caught up");
@@ -533,7 +557,7 @@ fn run(seed: u64, sabotage: Option<Sabotage>) {
 }
 
 #[test]
-fn q1_q3_q9_q18_q19_q21_q27_one_leads_an_epoch_and_what_is_committed_stays() {
+fn each_epoch_has_one_leader_and_committed_records_survive() {
     let asked = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let first = std::env::var("KLAMM_QUORUM_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
     for seed in first..first + asked.unwrap_or(400) {
@@ -543,12 +567,12 @@ fn q1_q3_q9_q18_q19_q21_q27_one_leads_an_epoch_and_what_is_committed_stays() {
 }
 
 #[test]
-fn each_rule_is_needed() {
+fn simulation_detects_each_injected_bug() {
     use Sabotage::{ChangesAtOnce, CountsBeforeFlush, EmptyDiskVotes, VoteNotPersisted};
     for sabotage in [VoteNotPersisted, CountsBeforeFlush, ChangesAtOnce, EmptyDiskVotes] {
         let noticed =
             (0..5_000).find(|seed| std::panic::catch_unwind(|| run(*seed, Some(sabotage))).is_err());
         println!("{sabotage:?}: seed {noticed:?}");
-        assert!(noticed.is_some(), "{sabotage:?} goes unnoticed");
+        assert!(noticed.is_some(), "{sabotage:?} was not detected");
     }
 }

@@ -1,4 +1,4 @@
-//! Rules for who follows, each by its number.
+//! Tests of the observer's behaviour.
 
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
@@ -11,7 +11,7 @@ use crate::observer_simulation::settings;
 
 const NOW: MonoMs = MonoMs(10_000);
 
-/// Three controllers, of which the one at 0 leads two committed records.
+/// Three controllers. Controller 0 is the leader and has two committed records.
 fn quorum() -> Quorum {
     let mut quorum = Quorum::new(3);
     quorum.elect(0);
@@ -23,7 +23,7 @@ fn quorum() -> Quorum {
 fn ask(observer: &mut Observer, log: &Log) -> (Address, Question) {
     match observer.next(NOW, &log.facts()) {
         Step::Ask(to, question) => (to, question),
-        Step::Wait(at) => panic!("waits until {at:?}"),
+        Step::Wait(at) => panic!("the observer waits until {at:?}"),
     }
 }
 
@@ -46,29 +46,31 @@ fn caught_up(quorum: &Quorum) -> (Observer, Log) {
     (observer, log)
 }
 
-/// What comes of a fetch whose answer is bent.
+/// Returns the result of a fetch whose response is modified by `tamper`.
 fn bent(bend: impl FnOnce(&mut klamm_protocol::messages::fetch::FetchResponse)) -> Result<Change, Unfit> {
     let quorum = quorum();
     let (mut observer, log) = caught_up(&quorum);
     let (to, question) = ask(&mut observer, &log);
-    assert_eq!(to, Quorum::address(0), "the leader");
-    let Answer::Fetch(mut response) = quorum.answer(0, &question) else { panic!("a fetch") };
+    assert_eq!(to, Quorum::address(0), "the request goes to the leader");
+    let Answer::Fetch(mut response) = quorum.answer(0, &question) else {
+        panic!("expected a fetch response")
+    };
     bend(&mut response);
     let change = observer.answered(NOW, &log.facts(), Some(Answer::Fetch(response)));
     if change.is_err() {
-        assert!(matches!(observer.next(NOW, &log.facts()), Step::Wait(_)), "it is not asked again at once");
+        assert!(matches!(observer.next(NOW, &log.facts()), Step::Wait(_)), "the observer must back off");
     }
     change
 }
 
 #[test]
-fn q5_without_a_leader_the_bootstrap_servers_are_asked_in_turn() {
+fn without_a_leader_bootstrap_servers_are_tried_in_turn() {
     let mut observer = Observer::new(settings(3), LeaderEpoch(0), Offset(0), 1);
     let log = Log::default();
     let mut asked = Vec::new();
     for round in 0..3 {
         let now = MonoMs(10_000 * round);
-        let Step::Ask(to, _) = observer.next(now, &log.facts()) else { panic!("waits") };
+        let Step::Ask(to, _) = observer.next(now, &log.facts()) else { panic!("expected a request") };
         asked.push(to);
         assert_eq!(observer.answered(now, &log.facts(), None), Ok(Change::None));
     }
@@ -76,14 +78,14 @@ fn q5_without_a_leader_the_bootstrap_servers_are_asked_in_turn() {
 }
 
 #[test]
-fn q5_a_leader_that_is_silent_for_a_fetch_timeout_is_one_among_others() {
+fn after_the_fetch_timeout_the_leader_is_tried_in_turn_with_the_others() {
     let quorum = quorum();
     let (mut observer, log) = caught_up(&quorum);
     let mut now = NOW;
     let mut asked = Vec::new();
     for _ in 0..8 {
         now = now.plus_ms(1_000);
-        let Step::Ask(to, _) = observer.next(now, &log.facts()) else { panic!("waits") };
+        let Step::Ask(to, _) = observer.next(now, &log.facts()) else { panic!("expected a request") };
         asked.push(quorum.at(&to));
         observer.answered(now, &log.facts(), None).unwrap();
     }
@@ -92,7 +94,7 @@ fn q5_a_leader_that_is_silent_for_a_fetch_timeout_is_one_among_others() {
 }
 
 #[test]
-fn q13_a_second_leader_of_an_epoch_counts_for_nothing() {
+fn second_leader_of_an_epoch_is_rejected() {
     let refused = bent(|response| response.responses[0].partitions[0].current_leader.leader_id = 101);
     let second = Unfit::SecondLeader { epoch: LeaderEpoch(1), known: NodeId(100), named: NodeId(101) };
     assert_eq!(refused, Err(second));
@@ -101,21 +103,23 @@ fn q13_a_second_leader_of_an_epoch_counts_for_nothing() {
 }
 
 #[test]
-fn q17_nothing_committed_is_cut() {
+fn committed_records_are_never_truncated() {
     let refused = bent(|response| {
         let diverging = &mut response.responses[0].partitions[0].diverging_epoch;
-        (diverging.epoch, diverging.end_offset) = (1, 1);
+        diverging.epoch = 1;
+        diverging.end_offset = 1;
     });
     assert_eq!(refused, Err(Unfit::CutsCommitted { to: Offset(1), committed: Offset(2) }));
     let refused = bent(|response| {
         let snapshot = &mut response.responses[0].partitions[0].snapshot_id;
-        (snapshot.epoch, snapshot.end_offset) = (1, 2);
+        snapshot.epoch = 1;
+        snapshot.end_offset = 2;
     });
     assert_eq!(refused, Err(Unfit::CutsCommitted { to: Offset(2), committed: Offset(2) }));
 }
 
 #[test]
-fn q17_records_follow_the_log_whole_and_in_its_epochs() {
+fn only_complete_contiguous_batches_of_valid_epochs_are_appended() {
     let send = |bytes: Vec<u8>| {
         bent(|response| response.responses[0].partitions[0].records = Some(Bytes::from(bytes).into()))
     };
@@ -133,11 +137,13 @@ fn q17_records_follow_the_log_whole_and_in_its_epochs() {
 }
 
 #[test]
-fn who_refuses_teaches_no_epoch() {
+fn epoch_in_a_rejected_fetch_is_ignored() {
     let quorum = quorum();
     let (mut observer, log) = caught_up(&quorum);
     let (_, question) = ask(&mut observer, &log);
-    let Answer::Fetch(mut response) = quorum.answer(0, &question) else { panic!("a fetch") };
+    let Answer::Fetch(mut response) = quorum.answer(0, &question) else {
+        panic!("expected a fetch response")
+    };
     let partition = &mut response.responses[0].partitions[0];
     partition.error_code = ErrorCode::InvalidRequest.code();
     partition.current_leader.leader_epoch = 99;
@@ -147,7 +153,7 @@ fn who_refuses_teaches_no_epoch() {
 }
 
 #[test]
-fn another_cluster_is_named() {
+fn response_from_another_cluster_is_reported() {
     let refused = bent(|response| response.error_code = ErrorCode::InconsistentClusterId.code());
     assert_eq!(refused, Err(Unfit::OtherCluster("kLaMmPeErKaFkA0000000A".to_owned())));
 }

@@ -1,7 +1,8 @@
-//! An observer through elections, truncations, snapshots, lost answers and its own restarts: what it takes for committed is
-//! what the quorum committed, and in the end it has all of it.
+//! A simulation of an observer through elections, truncations, snapshots, lost responses and its own
+//! restarts. It checks that every record that the observer considers committed was committed by the quorum,
+//! and that the observer catches up in the end.
 //!
-//! `KLAMM_QUORUM_SEEDS` (400) asks for more.
+//! `KLAMM_QUORUM_SEEDS` sets the number of seeds (default 400).
 
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset, Uuid};
 use klamm_protocol::time::MonoMs;
@@ -28,7 +29,7 @@ pub fn settings(controllers: usize) -> ObserverSettings {
 struct Node {
     observer: Observer,
     log: Log,
-    /// Behind the last record that it ever took for committed.
+    /// The offset after the last record that the node has considered committed.
     committed: i64,
     download: Vec<u8>,
     controllers: usize,
@@ -40,7 +41,7 @@ impl Node {
         Self { observer, log: Log::default(), committed: 0, download: Vec::new(), controllers }
     }
 
-    /// Only what a snapshot stands for is known to be committed.
+    /// After a restart, only the records in the snapshot are known to be committed.
     fn restart(&mut self, turn: usize) {
         let epoch = LeaderEpoch(self.log.last_epoch());
         let committed = Offset(self.log.start());
@@ -60,8 +61,9 @@ impl Node {
         let committed = self.observer.committed().0;
         assert!(committed >= self.committed, "{committed} after {}", self.committed);
         self.committed = committed;
-        let (own, theirs) = (&self.log.records[..committed as usize], &quorum.committed);
-        assert!(theirs.starts_with(own), "{own:?} is not the beginning of {theirs:?}");
+        let own = &self.log.records[..committed as usize];
+        let theirs = &quorum.committed;
+        assert!(theirs.starts_with(own), "{own:?} is not a prefix of {theirs:?}");
     }
 }
 
@@ -74,7 +76,7 @@ impl Random {
     }
 }
 
-/// Asks once, if it is time; the answer may be lost.
+/// Sends one request if it is due. The response may be lost.
 fn step(node: &mut Node, quorum: &Quorum, now: &mut u64, is_lost: impl FnOnce(&Address) -> bool) {
     let facts = node.log.facts();
     match node.observer.next(MonoMs(*now), &facts) {
@@ -86,7 +88,7 @@ fn step(node: &mut Node, quorum: &Quorum, now: &mut u64, is_lost: impl FnOnce(&A
             }
             *now += if answer.is_some() { 5 } else { 2_000 };
             let change = node.observer.answered(MonoMs(*now), &facts, answer);
-            node.change(change.expect("these controllers send nothing unfit"));
+            node.change(change.expect("the model controllers send only valid responses"));
         }
     }
     node.check(quorum);
@@ -112,7 +114,7 @@ fn run(seed: u64) {
             _ => step(&mut node, &quorum, &mut now, |_| random.below(8) == 0),
         }
     }
-    // Quiet: somebody leads, all follow, nothing is lost.
+    // The faults stop: there is a leader, all others follow it, and no response is lost.
     while quorum.leader.is_none() {
         quorum.elect(random.below(count));
     }
@@ -122,12 +124,12 @@ fn run(seed: u64) {
     for _ in 0..200 {
         step(&mut node, &quorum, &mut now, |_| false);
     }
-    assert_eq!(node.committed as usize, quorum.committed.len(), "it has not caught up");
+    assert_eq!(node.committed as usize, quorum.committed.len(), "the observer has not caught up");
     assert_eq!(node.observer.lag(), 0);
 }
 
 #[test]
-fn what_it_takes_for_committed_is_and_it_catches_up() {
+fn observer_commits_only_committed_records_and_catches_up() {
     let asked = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..asked.unwrap_or(400) {
         let result = std::panic::catch_unwind(|| run(seed));

@@ -1,5 +1,5 @@
-//! An observer beside Kafka's controllers, as it was recorded: it asks the same in the same bytes, and has the metadata that
-//! the controllers' other answers told of.
+//! Replays a recorded conversation between an observer and Kafka's controllers. The observer must send the
+//! same requests byte for byte, and its metadata must agree with the controllers' other responses.
 
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::batches::{BatchContent, decode_batches};
@@ -21,7 +21,8 @@ fn address(exchange: &Exchange) -> Address {
     Address { host: "127.0.0.1".to_owned(), port: exchange.port }
 }
 
-/// Of the node that sent `fetch`, which knows the controller that it asked first.
+/// The settings of the node that sent `fetch`. Its only bootstrap server is the controller that it contacted
+/// first.
 fn settings(first: &Exchange, fetch: &FetchRequest) -> ObserverSettings {
     ObserverSettings {
         cluster_id: fetch.cluster_id.as_ref().expect("a cluster").to_string(),
@@ -35,13 +36,13 @@ fn settings(first: &Exchange, fetch: &FetchRequest) -> ObserverSettings {
     }
 }
 
-/// The node's log, kept as its image.
+/// The node's log, stored only as the image that it replays to.
 #[derive(Default)]
 struct Log {
     facts: LogFacts,
     snapshot: Vec<u8>,
     replay: Replay,
-    /// After each change.
+    /// The image after each change.
     images: Vec<MetadataImage>,
 }
 
@@ -49,7 +50,7 @@ impl Log {
     fn change(&mut self, change: Change) {
         match change {
             Change::None => return,
-            Change::Truncate(to) => panic!("nothing was to be cut, and it is to {to}"),
+            Change::Truncate(to) => panic!("unexpected truncation to offset {to}"),
             Change::Append(batches) => {
                 for batch in decode_batches(&batches).map(|batch| batch.expect("a batch of metadata")) {
                     if self.facts.last_epoch() < batch.epoch || self.facts.epochs.is_empty() {
@@ -77,7 +78,7 @@ impl Log {
     }
 }
 
-/// The images that an observer has had after the recorded answers.
+/// The images that an observer goes through as it handles the recorded responses.
 fn observe(exchanges: &[Exchange]) -> Vec<MetadataImage> {
     let client = format!("raft-client-{KLAMM}");
     let asked = || exchanges.iter().filter(|exchange| exchange.client() == client);
@@ -99,13 +100,14 @@ fn observe(exchanges: &[Exchange]) -> Vec<MetadataImage> {
         };
         assert_eq!(to, address(exchange));
         let header = exchange.header();
-        let (version, id) = (header.api_version, header.correlation_id);
+        let version = header.api_version;
+        let id = header.correlation_id;
         let frame = match &question {
             Question::Fetch(request) => encode_request(request, version, id, Some(&client)),
             Question::FetchSnapshot(request) => encode_request(request, version, id, Some(&client)),
         };
         assert_eq!(frame.expect("a frame")[4..], exchange.request, "{question:?}");
-        let change = observer.answered(now, &log.facts, Some(answer)).expect("what a controller sends");
+        let change = observer.answered(now, &log.facts, Some(answer)).expect("a valid response");
         log.change(change);
         observer.log_changed(log.facts.end);
     }
@@ -114,12 +116,12 @@ fn observe(exchanges: &[Exchange]) -> Vec<MetadataImage> {
 }
 
 #[test]
-fn an_observer_has_what_kafkas_controllers_told_a_broker() {
+fn observer_metadata_matches_recorded_kafka_responses() {
     let exchanges = joining();
     let images = observe(&exchanges);
     let registered = exchanges.iter().filter(|exchange| exchange.is_by_klamm());
     let registered = registered.filter_map(|exchange| exchange.decode::<BrokerRegistrationRequest>());
-    let (_, registered) = registered.last().expect("it registered");
+    let (_, registered) = registered.last().expect("a registration");
     let own = |image: &MetadataImage| image.broker(NodeId(KLAMM)).cloned();
     let own: Vec<_> = images.iter().filter_map(own).collect();
     assert!(own.iter().all(|own| own.epoch == BrokerEpoch(registered.broker_epoch)));
@@ -128,7 +130,7 @@ fn an_observer_has_what_kafkas_controllers_told_a_broker() {
     let changes = exchanges.iter().filter(|exchange| exchange.is_by_klamm());
     let changes = changes.filter_map(|exchange| exchange.decode::<AlterPartitionRequest>());
     let changes: Vec<_> = changes.map(|(_, answer)| answer.topics[0].clone()).collect();
-    assert_eq!(changes.len(), 2, "an ISR was to shrink and to grow");
+    assert_eq!(changes.len(), 2, "expected one ISR shrink and one expansion");
     for change in changes {
         let told = &change.partitions[0];
         let key = (TopicId(change.topic_id), PartitionIndex(told.partition_index));

@@ -1,27 +1,31 @@
-//! A log that is copied from its leader's: where the two part, and which of the leader's batches are whole.
+//! Checks for a log that replicates its leader's: where the two logs diverge, and which of the fetched
+//! batches can be appended.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::{BatchHeader, ScanError, Scanned, check_crc, scan_batches};
 
-/// Where to cut a log that has these `epochs`, each with its start, and this `end`, when its leader says that `theirs` is an
-/// epoch and where it ends there (Q17, R16).
+/// Returns the offset to truncate a log to. `epochs` lists the log's epochs with their start offsets, and
+/// `end` is its log end offset. `diverging` is the epoch that the leader reported, with its end offset in the
+/// leader's log.
 #[must_use]
 pub fn common_end(epochs: &[(LeaderEpoch, Offset)], end: Offset, theirs: (LeaderEpoch, Offset)) -> Offset {
     let (epoch, their_end) = theirs;
     let above = epochs.partition_point(|(known, _)| *known <= epoch);
     let own_end = epochs.get(above).map_or(end, |(_, start)| *start);
     let is_known = above > 0 && epochs[above - 1].0 == epoch;
-    // If every epoch here is later than the leader's, the logs diverge before this one starts. That happens after an unclean
-    // election, when the start was moved past the new leader's end.
+    // If every local epoch is later than the leader's, the logs diverge before the local log starts. That
+    // happens after an unclean election, when the log start offset had moved past the new leader's log end
+    // offset.
     if is_known || above == 0 { own_end.min(their_end) } else { own_end }
 }
 
-/// The whole batches at the start of `region` with an epoch up to `asked_epoch`: a leader may send more of a newer one than
-/// who asked can know of, and cut the last batch (R17). `check` says what is wrong with a batch where it stands.
+/// Returns the complete batches at the start of `region` whose epoch is at most `request_epoch`. A leader may
+/// send batches of a newer epoch than the follower knows, and may send only part of the last batch. `check`
+/// validates each batch against its position in the log.
 ///
 /// # Errors
-/// What is wrong with one of them.
+/// Returns a description of the first invalid batch.
 pub fn whole_batches(
     region: &Bytes,
     asked_epoch: LeaderEpoch,
@@ -31,7 +35,9 @@ pub fn whole_batches(
     for scanned in scan_batches(region) {
         let batch = match scanned {
             Ok(Scanned::Batch(batch)) => batch,
-            Ok(Scanned::Legacy(entry)) => return Err(format!("a batch of magic {}", entry.magic)),
+            Ok(Scanned::Legacy(entry)) => {
+                return Err(format!("a batch has the unsupported magic {}", entry.magic));
+            }
             Err(ScanError::Torn { .. }) => break,
             Err(error) => return Err(error.to_string()),
         };
@@ -40,7 +46,10 @@ pub fn whole_batches(
             break;
         }
         if header.last_offset_delta < 0 {
-            return Err(format!("the batch at offset {} ends before it begins", header.base_offset));
+            return Err(format!(
+                "the batch at offset {} has a negative last offset delta",
+                header.base_offset
+            ));
         }
         check(header)?;
         if !check_crc(batch.bytes) {
@@ -56,14 +65,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn q17_r16_a_log_is_cut_where_it_parted_from_its_leaders() {
+    fn log_is_truncated_where_it_diverged_from_the_leader() {
         let epochs = [(1, 0), (3, 10), (4, 20)].map(|(epoch, start)| (LeaderEpoch(epoch), Offset(start)));
         let cut = |epoch, end| common_end(&epochs, Offset(25), (LeaderEpoch(epoch), Offset(end))).0;
-        assert_eq!(cut(3, 15), 15, "the leader's end");
-        assert_eq!(cut(3, 22), 20, "the own one");
-        assert_eq!(cut(2, 12), 10, "the epoch is not known here: the one before it ends there");
-        assert_eq!(cut(2, 8), 10, "and where the leader's ends says nothing of that one");
-        assert_eq!(cut(0, 5), 0, "none before it");
+        assert_eq!(cut(3, 15), 15, "the epoch ends earlier on the leader");
+        assert_eq!(cut(3, 22), 20, "the epoch ends earlier locally");
+        assert_eq!(cut(2, 12), 10, "the epoch is unknown locally, so the end of the previous one counts");
+        assert_eq!(cut(2, 8), 10, "the leader's end offset says nothing about the previous epoch");
+        assert_eq!(cut(0, 5), 0, "there is no previous epoch");
         assert_eq!(cut(4, 30), 25);
     }
 

@@ -1,6 +1,7 @@
-//! What a follower does with what its leader answers to a fetch.
+//! Decides what a follower does with its leader's response to a fetch.
 //!
-//! It never cuts to the watermark, only where its log and the leader's part by epochs (KIP-101, KIP-279, KIP-320).
+//! A follower never truncates to the high watermark. It truncates only where leader epochs show that its log
+//! diverges from the leader's (KIP-101, KIP-279, KIP-320).
 
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
@@ -8,61 +9,62 @@ use klamm_protocol::ids::{LeaderEpoch, Offset};
 
 use crate::copying::{common_end, whole_batches};
 
-/// What was asked for: an answer counts for nothing else (R15).
+/// The position that a fetch requested. The response is valid only for this position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// The epoch of the leader.
+    /// The leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The end of the own log.
+    /// The follower's log end offset.
     pub offset: Offset,
 }
 
-/// What the own log is.
+/// The state of the follower's log.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnLog<'a> {
-    /// Where each epoch begins, rising.
+    /// The start offset of each epoch, in ascending order.
     pub epochs: &'a [(LeaderEpoch, Offset)],
     /// The log start offset.
     pub start: Offset,
-    /// Behind the last record.
+    /// The log end offset.
     pub end: Offset,
 }
 
-/// What the leader says of a partition.
+/// The leader's response for one partition.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// Its error, if any.
+    /// The partition's error code.
     pub error: ErrorCode,
-    /// An epoch and where it ends there, if the logs part.
+    /// If the logs diverge, an epoch and its end offset in the leader's log.
     pub diverging: Option<(LeaderEpoch, Offset)>,
     /// The leader's log start offset.
     pub log_start: Offset,
-    /// Records, the last of them maybe cut.
+    /// The records. The last batch may be incomplete.
     pub records: Bytes,
 }
 
-/// What follows from it.
+/// What the follower must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// These batches follow the log's end; none if there is nothing new.
+    /// Append these batches, which are empty if there is nothing new.
     Append(Bytes),
-    /// The leader's log starts inside its first batch: reset the log to this offset, where that batch begins, and append
-    /// the batches.
+    /// The leader's log starts inside its first batch. Reset the log to this offset, where that batch starts,
+    /// and append the batches.
     ResetAndAppend(Offset, Bytes),
-    /// The log ends here, and the same is asked again (R16).
+    /// Truncate the log to this offset and fetch again.
     Truncate(Offset),
-    /// What was asked for is not there: where the leader's log begins and ends decides ([`out_of_range`]).
+    /// The fetch offset is out of range. Request the leader's log start and end offsets, and pass them to
+    /// [`out_of_range`].
     AskForRange,
-    /// The leader is another one, or in another epoch, and the metadata will tell which.
+    /// The leader or its epoch has changed. Wait for the metadata to catch up.
     Wait,
-    /// Something went wrong there; it may pass.
+    /// The leader returned an error that may be transient.
     Retry(ErrorCode),
 }
 
-/// What to do with an answer.
+/// Decides what to do with the leader's response.
 ///
 /// # Errors
-/// What no leader would send.
+/// Returns a description of the problem if no correct leader would send this response.
 pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, String> {
     match answer.error {
         ErrorCode::None => {}
@@ -77,14 +79,15 @@ pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, St
     }
     if let Some(theirs) = answer.diverging {
         let to = common_end(own.epochs, own.end, theirs);
-        // An epoch that begins at the end has no records, and is given up by a cut there (R20).
+        // An epoch that starts at the log end offset has no records. Truncating to that offset removes the
+        // epoch.
         let has_idle_epoch = own.epochs.last().is_some_and(|(_, start)| *start >= own.end);
         return match to < own.end || has_idle_epoch {
             true => Ok(Step::Truncate(to)),
-            false => Err("it says that the logs part, and they do not".to_owned()),
+            false => Err("the leader reports a diverging epoch, but the logs do not diverge".to_owned()),
         };
     }
-    // A batch may begin before the log's end only if the log holds nothing that the leader still has.
+    // A batch may start before the log end offset only if the log holds nothing that the leader still has.
     let may_reset = own.start == own.end || answer.log_start >= own.end;
     let mut next = asked.offset;
     let mut reset_to = None;
@@ -94,7 +97,10 @@ pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, St
             reset_to = Some(header.base_offset).filter(|base| *base < next);
         } else if header.base_offset < next {
             // Compaction leaves gaps, but batches never overlap.
-            return Err(format!("a batch begins at offset {}", header.base_offset));
+            return Err(format!(
+                "a batch starts at offset {}, which overlaps earlier records",
+                header.base_offset
+            ));
         }
         next = header.next_offset();
         Ok(())
@@ -105,18 +111,19 @@ pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, St
     })
 }
 
-/// What to do when the leader does not have what was asked for (R23).
+/// What to do when the fetch offset is outside the leader's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutOfRange {
-    /// Its log ends before the own one: cut to there.
+    /// The leader's log ends before the follower's. Truncate to the leader's log end offset.
     Truncate(Offset),
-    /// Its log begins behind the own one: drop all, and begin there.
+    /// The leader's log starts after the follower's ends. Delete all records and restart at the leader's log
+    /// start offset.
     BeginAnew(Offset),
-    /// It has grown meanwhile: go on.
+    /// The leader's log has grown since the fetch. Keep fetching from the same offset.
     GoOn,
 }
 
-/// Compares the own log's end with where the leader's log begins and ends.
+/// Compares the follower's log end offset with the start and end offsets of the leader's log.
 #[must_use]
 pub fn out_of_range(own_end: Offset, leader_start: Offset, leader_end: Offset) -> OutOfRange {
     if leader_end < own_end {

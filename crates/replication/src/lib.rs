@@ -1,8 +1,10 @@
-//! Copies of a partition on several brokers; pure: no I/O, clock, threads or randomness.
+//! Replication of a partition across brokers. This crate has no I/O, clock, threads or source of randomness.
 //!
-//! What a leader knows of its followers, and up to where records are committed: [`leader`]. What a follower does with what
-//! its leader answers: [`follower`], and how it asks: [`session`]. What any copy of a log checks in what it is sent:
-//! [`copying`], which the metadata log's observers share. Rules by number are those of the tests that name them.
+//! - [`leader`] tracks the followers, the ISR and the high watermark.
+//! - [`follower`] decides what a follower does with a fetch response.
+//! - [`session`] is the follower's side of an incremental fetch session.
+//! - [`copying`] has the checks that any replica applies to the data that it receives. Observers of the
+//!   metadata log use them too.
 
 pub mod copying;
 pub mod follower;

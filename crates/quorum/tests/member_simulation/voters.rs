@@ -1,4 +1,5 @@
-//! Who votes in the simulated quorum, and an operator who changes that at any moment, as long as a majority has its disks.
+//! The voter set of the simulated quorum, and an operator who changes it at any time, provided that a
+//! majority keeps its disks.
 
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::ids::{DirectoryId, NodeId, Offset};
@@ -12,7 +13,7 @@ fn voter(index: usize, directory: DirectoryId) -> Voter {
     Voter { node: NodeId(index as i32), directory, endpoints: settings(index, 0).endpoints }
 }
 
-/// The voters of configuration, or those that formatting left.
+/// The initial voters, which come from the configuration or, in a dynamic quorum, from formatting.
 pub(super) fn first(count: usize, is_dynamic: bool) -> Voters {
     let directory =
         |index| if is_dynamic { settings(index, 0).observer.directory } else { DirectoryId::UNASSIGNED };
@@ -20,7 +21,7 @@ pub(super) fn first(count: usize, is_dynamic: bool) -> Voters {
 }
 
 impl World {
-    /// The latest voters of a log, and those before them.
+    /// The latest voter set in a log, and the one before it.
     pub(super) fn voters_of(&self, records: &[Record]) -> (Voters, Vec<Voter>) {
         let mut named = self.voter_records.iter().rev().filter_map(|(value, all)| {
             let at = records.binary_search_by_key(value, |record| record.value).ok()?;
@@ -30,7 +31,7 @@ impl World {
         (next(), next().all)
     }
 
-    /// The node that has this voter's disk, unless that is lost.
+    /// The node that has this voter's disk, or `None` if the disk is lost.
     pub(super) fn disk_of(&self, voter: &Voter) -> Option<&Node> {
         Some(&self.nodes[voter.node.0 as usize]).filter(|node| match voter.directory {
             DirectoryId::UNASSIGNED => node.has_joined,
@@ -38,23 +39,23 @@ impl World {
         })
     }
 
-    /// How many of `voters`, beside node `index`, have their disk with something on it.
+    /// The number of `voters`, other than node `index`, that still have their disk and a non-empty log on it.
     fn sound_beside(&self, voters: &[Voter], index: usize) -> usize {
         let others = voters.iter().filter(|voter| voter.node.0 as usize != index);
         others.filter_map(|voter| self.disk_of(voter)).filter(|node| node.durable.end() > 0).count()
     }
 
-    /// Whether every set of voters that anybody knows has a majority without this node.
+    /// Whether the latest voter set of every log has a majority without this node.
     pub(super) fn can_do_without(&self, index: usize) -> bool {
         let logs = self.nodes.iter().map(|node| &node.log.records).chain([&self.committed]);
-        // An empty disk goes by its configuration, whatever the log has come to say.
+        // A node with an empty disk uses the configured voters, whatever the log says.
         let configured = (!self.first_voters.is_dynamic).then(|| self.first_voters.all.clone());
         logs.map(|records| self.voters_of(records).0.all)
             .chain(configured)
             .all(|all| self.sound_beside(&all, index) > all.len() / 2)
     }
 
-    /// Whoever takes itself for the leader is asked to add node `index`, or to remove it.
+    /// Requests every node that considers itself the leader to add or remove node `index`.
     pub(super) fn change_voters(&mut self, index: usize) {
         for leader in 0..self.nodes.len() {
             let node = &self.nodes[leader];
@@ -63,7 +64,7 @@ impl World {
             let Voters { all, is_dynamic, .. } = self.facts(leader).voters;
             let as_it_is = |index: usize| voter(index, self.nodes[index].directory);
             let changes = match all.iter().find(|voter| voter.node.0 as usize == index) {
-                // Seldom, so that static quorums have their time.
+                // Upgrade rarely, so that static quorums get tested too.
                 _ if !is_dynamic && !self.now.is_multiple_of(16) => continue,
                 _ if !is_dynamic && all.iter().any(|voter| self.disk_of(voter).is_none()) => continue,
                 _ if !is_dynamic => (0..all.len())
