@@ -26,7 +26,7 @@ use crate::limits::fair::FairBudget;
 use crate::limits::ip_overrides::IpOverrides;
 use crate::limits::memory::MemoryBudget;
 use crate::metadata::applier::Published;
-use crate::metadata::parts::MetadataTasks;
+use crate::metadata::member::MemberHandle;
 use crate::metrics::Metrics;
 use crate::net::listener::accept_loop;
 use crate::producer_ids::ProducerIds;
@@ -56,7 +56,7 @@ pub struct Running<H: Host> {
     addresses: Vec<(String, SocketAddr)>,
     identity: BrokerIdentity,
     stop: watch::Sender<bool>,
-    metadata: MetadataTasks<H>,
+    member: MemberHandle,
     lost: watch::Receiver<Option<String>>,
 }
 
@@ -94,7 +94,8 @@ impl<H: Host> Broker<H> {
         let bound: Vec<_> = sockets.iter().map(|(name, _, address)| (name.to_string(), *address)).collect();
         let booted =
             boot::boot(&host, &config, &security, &bound, progress).await.map_err(StartError::with_advice)?;
-        let Booted { published, metadata, identity, dirs, coordinators, membership } = booted;
+        let Booted { published, member, follower, controller, identity, dirs, coordinators, membership } =
+            booted;
         let Published { image, topics, layers, shared } = published;
         let count_of = |value: i32| usize::try_from(value).unwrap_or(0);
         let broker = Arc::new(Self {
@@ -102,7 +103,7 @@ impl<H: Host> Broker<H> {
             image,
             topics,
             layers,
-            controller: metadata.client(),
+            controller,
             brokers: Brokers::new(
                 host.clone(),
                 config.node_id,
@@ -111,7 +112,7 @@ impl<H: Host> Broker<H> {
                 config.controller_quorum.as_ref().map_or(0, |quorum| quorum.answer_timeout_ms),
             ),
             membership,
-            follower: metadata.follower(),
+            follower,
             producer_ids: ProducerIds::new(identity),
             read_buffers: Arc::default(),
             in_flight: Arc::default(),
@@ -208,7 +209,7 @@ impl<H: Host> Broker<H> {
         for (name, socket, _) in sockets {
             broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopping.clone()));
         }
-        Ok(Running { broker, addresses: bound, identity, stop, metadata, lost })
+        Ok(Running { broker, addresses: bound, identity, stop, member, lost })
     }
 }
 
@@ -291,12 +292,12 @@ impl<H: Host> Running<H> {
                 logs.push((partition.clone(), partition.close(&broker.host).await));
             }
         }
-        let Some(store) = self.metadata.close().await else { return false };
+        let Ok(metadata_log) = self.member.stop().await else { return false };
         let dirs = broker.dirs.clone();
         let identity = self.identity;
         let closed = broker.host.offload(Pool::Flush, move || {
             dirs.open_reserves();
-            let closed = store.close().and_then(|()| Ok(dirs.close(logs, identity.epoch)?));
+            let closed = metadata_log.close().and_then(|()| Ok(dirs.close(logs, identity.epoch)?));
             dirs.fill_reserves();
             closed
         });

@@ -96,7 +96,7 @@ impl<H: Host> RunningController<H> {
 
     /// Has others lead, and closes the log. True if that was done cleanly.
     pub async fn stop(self) -> bool {
-        let Some(replica) = self.member.stop().await else { return false };
+        let Ok(replica) = self.member.stop().await else { return false };
         let closed = self.host.offload(Pool::Flush, move || replica.close()).await;
         if let Err(error) = &closed {
             tracing::error!(%error, "not stopped cleanly: the next start will recover");

@@ -28,9 +28,9 @@ use crate::config::{BrokerConfig, ControllerQuorum};
 use crate::membership::Membership;
 use crate::metadata::client::ControllerClient;
 use crate::metadata::error::Unanswered;
+use crate::metadata::follower::follow_observer;
 use crate::metadata::member::{MemberHandle, observing};
 use crate::metadata::observed::Observed;
-use crate::metadata::parts::MetadataTasks;
 use crate::metadata::remote::RemoteController;
 use crate::peer::within;
 use crate::security::Security;
@@ -146,9 +146,10 @@ pub(super) async fn join<H: Host>(
     let image = wait_for_image(host, quorum, &mut observed, deadline, knows_this).await?;
     progress.set("opening the partitions");
     let (published, coordinators, applier) = open_partitions(host, config, &dirs, &image).await;
-    let metadata = MetadataTasks::observe(host, controller.clone(), member, applier, &image);
-    let membership = Membership::start(host, controller, metadata.follower(), dirs.clone(), identity, quorum);
-    Ok(Booted { published, metadata, identity, dirs, coordinators, membership: Some(membership) })
+    let follower = follow_observer(host, applier, &image, observed);
+    let membership =
+        Some(Membership::start(host, controller, follower.clone(), dirs.clone(), identity, quorum));
+    Ok(Booted { published, member, follower, controller: client, identity, dirs, coordinators, membership })
 }
 
 /// The replicas that have no log here, after a start with other log directories than `image` knows. The controller finds

@@ -13,7 +13,9 @@ use crate::coordinator::{
 };
 use crate::membership::Membership;
 use crate::metadata::applier::{Applier, Published, values};
-use crate::metadata::parts::MetadataTasks;
+use crate::metadata::client::ControllerClient;
+use crate::metadata::follower::FollowerHandle;
+use crate::metadata::member::MemberHandle;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 use klamm_storage::partition::registry::TopicIndex;
@@ -21,7 +23,9 @@ use klamm_storage::partition::registry::TopicIndex;
 /// What is ready when booting is done.
 pub(crate) struct Booted<H: Host> {
     pub(crate) published: Published,
-    pub(crate) metadata: MetadataTasks<H>,
+    pub(crate) member: MemberHandle,
+    pub(crate) follower: FollowerHandle,
+    pub(crate) controller: ControllerClient<H>,
     pub(crate) identity: BrokerIdentity,
     pub(crate) dirs: Arc<LogDirs>,
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,

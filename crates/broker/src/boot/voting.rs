@@ -100,6 +100,7 @@ pub(super) async fn vote<H: Host>(
         voters,
         settings: controller_settings(config),
         first_users: config.first_users.of_new_cluster.clone(),
+        standalone: None,
     };
     let (member, observed) =
         MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), Some(part)).await?;

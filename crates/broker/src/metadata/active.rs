@@ -1,6 +1,6 @@
 //! The controller of a quorum, as long as this node leads it.
 //!
-//! It decides at the end of the log, as that of a single node does; [`super::member`] writes its decisions and says what is
+//! It decides at the end of the log; [`super::member`] writes its decisions and says what is
 //! committed. With the epoch it ends, and whoever waits hears that another controller has to be asked.
 
 use klamm_cluster::controller::questions::Question;
@@ -9,7 +9,7 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use tokio::sync::{mpsc, oneshot};
 
-use super::controller_host::{ControllerHost, ControllerMessage};
+use super::controller_host::{Answer, ControllerHost, ControllerMessage};
 use super::error::Unanswered;
 use super::log::MetadataLog;
 use klamm_host::Host;
@@ -45,7 +45,7 @@ impl ActiveController {
         ];
         for command in first {
             let (asker, _) = oneshot::channel();
-            let _ = commands.try_send(ControllerMessage::Command { command, asker });
+            let _ = commands.try_send(ControllerMessage { command, asker });
         }
         host.spawn("controller", ControllerHost::new(host.clone(), log.clone(), controller).run(asked));
         Self { epoch, log, commands }
@@ -53,15 +53,22 @@ impl ActiveController {
 
     /// This node leads no more.
     pub(crate) fn has_ended(&self) -> bool {
-        self.log.has_ended()
+        self.log.has_ended() || self.commands.is_closed()
     }
 
     /// The answer to `question`, once what it wrote is committed.
     pub(crate) async fn ask<A>(&self, question: Question<A>) -> Result<A, Unanswered> {
-        let (asker, answer) = oneshot::channel();
-        let command = ControllerMessage::Command { command: question.command, asker };
-        self.commands.send(command).await.map_err(|_| Unanswered::NotController)?;
-        let answer = answer.await.map_err(|_| Unanswered::NotController)??;
+        let answer = self.decide(question.command).await?;
         Ok((question.answer)(answer.reply))
+    }
+
+    /// Submits `command`, and returns its result once its records are committed.
+    pub(super) async fn decide(&self, command: ControllerCommand) -> Result<Answer, Unanswered> {
+        let (asker, answer) = oneshot::channel();
+        self.commands
+            .send(ControllerMessage { command, asker })
+            .await
+            .map_err(|_| Unanswered::NotController)?;
+        answer.await.map_err(|_| Unanswered::NotController)?
     }
 }

@@ -7,22 +7,20 @@ use std::sync::Arc;
 
 use klamm_cluster::controller::questions::Question;
 use klamm_cluster::controller::{ControllerCommand, ControllerReply};
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch};
 use klamm_protocol::time::MonoMs;
-use tokio::sync::{mpsc, oneshot};
 
 use super::active::ActiveController;
-use super::controller_host::{Answer, ControllerMessage};
+use super::controller_host::Answer;
 use super::error::Unanswered;
 use super::follower::FollowerHandle;
-use super::log::MetadataLog;
 use super::remote::RemoteController;
-use super::store::QuorumLeadership;
 use klamm_host::Host;
 
 /// Asks the controller.
 #[derive(Clone)]
 pub(crate) enum ControllerClient<H: Host> {
-    /// The one of this process.
+    /// The controller of a single node, which is called directly instead of over a listener.
     Local(LocalController),
     /// That of the cluster that this broker has joined: it is told what a broker says of itself, and asked for topics that
     /// clients use. What clients ask of a controller is forwarded instead.
@@ -75,39 +73,40 @@ impl<H: Host> ControllerClient<H> {
     /// The part in the quorum that this node leads, if it does.
     pub(crate) fn leadership(&self) -> Option<QuorumLeadership> {
         match self {
-            Self::Local(controller) => Some(controller.leadership),
+            Self::Local(controller) => Some(QuorumLeadership {
+                epoch: controller.active.epoch,
+                voter_directory: controller.voter_directory,
+            }),
             Self::Remote(_) | Self::Active(_) => None,
         }
     }
 }
 
-/// The controller of this process, with what it writes to and who follows that.
+/// A single node's position in its quorum of one, which it leads for as long as it runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QuorumLeadership {
+    pub(crate) epoch: LeaderEpoch,
+    /// Unassigned in a static quorum.
+    pub(crate) voter_directory: DirectoryId,
+}
+
+/// The controller of a single node, together with the follower that applies its decisions to the broker.
 #[derive(Clone)]
 pub(crate) struct LocalController {
-    pub(super) commands: mpsc::Sender<ControllerMessage>,
-    pub(super) log: MetadataLog,
-    pub(super) follower: FollowerHandle,
-    pub(super) leadership: QuorumLeadership,
+    pub(crate) active: ActiveController,
+    pub(crate) follower: FollowerHandle,
+    pub(crate) voter_directory: DirectoryId,
 }
 
 impl LocalController {
     async fn ask(&self, command: ControllerCommand) -> Result<ControllerReply, Unanswered> {
-        let (asker, answer) = oneshot::channel();
-        self.commands
-            .send(ControllerMessage::Command { command, asker })
-            .await
-            .map_err(|_| self.why_closed())?;
-        let Answer { reply, upto } = answer.await.map_err(|_| self.why_closed())??;
+        let Answer { reply, upto } = self.active.decide(command).await?;
         self.follower.reached(upto).await.map_err(|_| Unanswered::Stopped)?;
         Ok(reply)
     }
 
-    fn why_closed(&self) -> Unanswered {
-        if self.log.has_ended() { Unanswered::NotController } else { Unanswered::Stopped }
-    }
-
     fn has_failed(&self) -> bool {
-        self.log.has_ended() || self.commands.is_closed() || self.follower.has_ended()
+        self.active.has_ended() || self.follower.has_ended()
     }
 }
 

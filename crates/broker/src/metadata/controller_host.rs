@@ -19,14 +19,10 @@ use klamm_host::Host;
 /// Commands that are decided before what they write is on its way.
 const ROUND_COMMANDS_MAX: usize = 128;
 
-/// What the controller's task hears.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "`Close` is sent once, and a box would cost every command an allocation"
-)]
-pub(super) enum ControllerMessage {
-    Command { command: ControllerCommand, asker: Asker },
-    Close,
+/// A command, and the channel for its result.
+pub(super) struct ControllerMessage {
+    pub(super) command: ControllerCommand,
+    pub(super) asker: Asker,
 }
 
 pub(super) type Asker = oneshot::Sender<Result<Answer, Unanswered>>;
@@ -58,11 +54,12 @@ impl<H: Host> ControllerHost<H> {
         Self { host, log, controller, waiting: VecDeque::new() }
     }
 
+    #[cfg(test)]
     pub(super) fn controller(&self) -> &Controller {
         &self.controller
     }
 
-    /// Answers until it is closed, or the log has ended.
+    /// Handles commands until all senders are dropped, or the log has ended.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<ControllerMessage>) {
         let mut round = Vec::new();
         let mut is_closing = false;
@@ -72,11 +69,8 @@ impl<H: Host> ControllerHost<H> {
                 _ = commands.recv_many(&mut round, ROUND_COMMANDS_MAX), if !is_closing => {
                     // Nothing comes any more if nobody is left to ask.
                     is_closing = round.is_empty();
-                    for asked in round.drain(..) {
-                        match asked {
-                            ControllerMessage::Command { command, asker } => self.decide(command, asker),
-                            ControllerMessage::Close => is_closing = true,
-                        }
+                    for ControllerMessage { command, asker } in round.drain(..) {
+                        self.decide(command, asker);
                     }
                     self.log.write();
                 }

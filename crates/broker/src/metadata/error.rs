@@ -75,16 +75,6 @@ pub enum MetadataError {
         /// Where its first segment begins.
         first: Offset,
     },
-    /// Opening the log found another end than reading it did.
-    #[error("{} ends at offset {opened}, but was read up to {read}; is something else writing to it?", path.display())]
-    OtherEnd {
-        /// The log's directory.
-        path: PathBuf,
-        /// As opened.
-        opened: Offset,
-        /// As read.
-        read: Offset,
-    },
     /// The quorum was rebuilt from an older copy of the log than this node has.
     #[error(
         "{} ends at offset {end}, but the quorum at {leader} was rebuilt from a copy that ended at offset {rebuilt_at}. \
@@ -123,6 +113,9 @@ pub enum MetadataError {
     /// A record that this metadata version cannot carry.
     #[error("cannot encode a metadata record: {0}")]
     Encode(#[from] EncodeError),
+    /// The disk was full, and nothing was written.
+    #[error("cannot write the metadata log: no space left on the device")]
+    NoSpace,
     /// An earlier write failed.
     #[error("an earlier write to the metadata log failed")]
     Gone,
@@ -160,6 +153,7 @@ impl MetadataError {
         match self {
             Self::Log(error) => error.is_full(),
             Self::Append(error) => error.is_full(),
+            Self::NoSpace => true,
             _ => false,
         }
     }

@@ -3,12 +3,10 @@
 //! Whoever committed them: it knows no controller. What came meanwhile is followed in one step.
 
 use klamm_cluster::image::MetadataImage;
-use klamm_cluster::replay::Replay;
 use klamm_protocol::ids::Offset;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::applier::Applier;
-use super::log::{Committed, MetadataLog, Snapshot};
 use super::observed::Observed;
 use klamm_host::Host;
 
@@ -59,7 +57,7 @@ impl FollowerHandle {
 }
 
 /// Makes this broker follow what an observer sees, from `image` on, which `applier` follows already. Ends with the observer.
-pub(super) fn follow_observer<H: Host>(
+pub(crate) fn follow_observer<H: Host>(
     host: &H,
     applier: Applier<H>,
     image: &MetadataImage,
@@ -92,66 +90,4 @@ pub(super) fn follow_observer<H: Host>(
         }
     });
     FollowerHandle { followed, reopenings }
-}
-
-/// The image that follows the log, and who makes this broker follow the image.
-pub(super) struct Follower<H: Host> {
-    log: MetadataLog,
-    replay: Replay,
-    applier: Applier<H>,
-}
-
-impl<H: Host> Follower<H> {
-    /// Goes on from `replay`, which `applier` follows already.
-    pub(super) fn new(log: MetadataLog, replay: Replay, applier: Applier<H>) -> Self {
-        Self { log, replay, applier }
-    }
-
-    /// Starts the task. It ends with the log.
-    pub(super) fn start(mut self, host: &H, mut committed: mpsc::Receiver<Committed>) -> FollowerHandle {
-        let (reached, followed) = watch::channel(self.replay.image().next_offset());
-        let (reopenings, mut to_reopen) = mpsc::channel::<oneshot::Sender<()>>(1);
-        host.spawn("metadata follower", async move {
-            loop {
-                let mut reopened = None;
-                let mut snapshot_due = None;
-                tokio::select! { biased;
-                    next = committed.recv() => {
-                        let Some(mut next) = next else { return };
-                        loop {
-                            snapshot_due = next.is_snapshot_due.then_some(next.written_at);
-                            self.take_in(&next);
-                            match committed.try_recv() {
-                                Ok(later) => next = later,
-                                Err(_) => break,
-                            }
-                        }
-                    }
-                    Some(asker) = to_reopen.recv() => reopened = Some(asker),
-                }
-                self.applier.follow(self.image()).await;
-                if let Some(written_at) = snapshot_due {
-                    self.log.give_snapshot(Snapshot { image: self.image().clone(), written_at });
-                }
-                reached.send_replace(self.replay.image().next_offset());
-                if let Some(asker) = reopened {
-                    let _ = asker.send(());
-                }
-            }
-        });
-        FollowerHandle { followed, reopenings }
-    }
-
-    /// What brokers may see.
-    fn image(&self) -> &MetadataImage {
-        self.replay.stable_image()
-    }
-
-    fn take_in(&mut self, committed: &Committed) {
-        let records = committed.batches.iter().flatten();
-        for (at, record) in (committed.first.0..).map(Offset).zip(records) {
-            self.replay.apply(at, record);
-        }
-        self.replay.advance_to(committed.end);
-    }
 }

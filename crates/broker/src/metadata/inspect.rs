@@ -1,7 +1,7 @@
 //! Reads the metadata log at start, before anything is written.
 //!
 //! Snapshot, segments, `quorum-state`, and what formatting left for the first leader to write: what they say
-//! together, or why this build must not touch them. What [`super::store`] then opens is what was read here.
+//! together, or why this build must not touch them. A single node opens its log only after this check.
 //!
 //! Kafka 4.4 leaves its bootstrap records in the first snapshot, earlier ones in `bootstrap.checkpoint`. In
 //! neither are they state: Kafka believes them only once they stand in the log.
@@ -41,21 +41,20 @@ const NAME_DIGITS: usize = 20;
 
 /// What the directory says, and how far it goes.
 pub(crate) struct Inspected {
-    pub(super) dir: PathBuf,
+    dir: PathBuf,
     /// Snapshot and log.
-    pub(super) replay: Replay,
+    replay: Replay,
     pub(super) quorum: Quorum,
-    pub(super) quorum_state: Option<QuorumState>,
+    quorum_state: Option<QuorumState>,
     /// The snapshot's end.
-    pub(super) start: Offset,
+    start: Offset,
     /// The log's.
     pub(super) end: Offset,
     /// The latest that anything names.
     pub(super) epoch: LeaderEpoch,
-    pub(super) replayed_bytes: u64,
-    pub(super) has_torn_tail: bool,
+    pub(crate) has_torn_tail: bool,
     /// Nobody has formatted this directory.
-    pub(super) is_new: bool,
+    pub(crate) is_new: bool,
     /// What formatting left for the first leader, if no leader has written it yet.
     bootstrap: Option<Vec<MetadataRecord>>,
 }
@@ -95,7 +94,6 @@ impl Inspected {
             end: id.end_offset,
             epoch: quorum_state.as_ref().map_or(id.epoch, |state| id.epoch.max(state.epoch)),
             quorum_state,
-            replayed_bytes: 0,
             has_torn_tail: false,
             is_new: false,
             bootstrap: None,
@@ -126,9 +124,9 @@ impl Inspected {
         self.replay.stable_image()
     }
 
-    /// What the log still lacks of what formatting left.
-    pub(crate) fn take_bootstrap(&mut self) -> Option<Vec<MetadataRecord>> {
-        self.bootstrap.take()
+    /// Returns the voters that the log names. A static quorum has none.
+    pub(crate) fn voters(&self) -> &[Voter] {
+        self.quorum.voters.as_deref().unwrap_or_default()
     }
 
     fn admit(&self, own: &Voter, has_authorizer: bool) -> Result<(), MetadataError> {
@@ -247,7 +245,6 @@ impl Inspected {
         if batch.end_offset <= self.start {
             return;
         }
-        self.replayed_bytes += batch.size_bytes as u64;
         match &batch.content {
             BatchContent::Records(records) => {
                 // A batch may begin below the snapshot's end.

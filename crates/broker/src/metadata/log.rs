@@ -1,7 +1,7 @@
-//! The metadata log between who decides and who follows.
+//! The queue of records between the controller, which decides them, and the task that writes them.
 //!
-//! The controller decides at the end of the log and leaves its records there; a task writes all that came meanwhile with
-//! one flush, which commits them, and hands them on. Of a quorum it is [`super::member`] that writes and commits.
+//! The controller appends the records of each decision here. [`super::member`] writes everything that has accumulated with
+//! one flush, and reports back how far the log is committed.
 //!
 //! **Invariants:** records are committed in the order decided, those of one decision together. After a failed write
 //! nothing more is taken: what is on disk is no longer known. Only a full disk that took nothing is no such failure: all
@@ -10,21 +10,11 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_cluster::features::MetadataVersion;
-use klamm_cluster::image::MetadataImage;
 use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::ids::Offset;
-use klamm_protocol::time::WallMs;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::Notify;
 
-use super::error::MetadataError;
-use super::store::MetadataStore;
-use klamm_host::{Host, Pool};
-use klamm_storage::log_dirs::LogDirs;
-
-/// Rounds that the follower may be behind; then writing waits for it.
-pub(super) const ROUNDS_BEHIND_MAX: usize = 16;
-
-/// The log as the controller and the follower see it.
+/// The log as the controller sees it.
 #[derive(Clone)]
 pub(super) struct MetadataLog {
     shared: Arc<Shared>,
@@ -32,7 +22,7 @@ pub(super) struct MetadataLog {
 
 struct Shared {
     state: Mutex<State>,
-    /// There is something to write, or nothing will come any more.
+    /// There is something to write.
     work: Notify,
     /// More is committed, or nothing that is not will be.
     settled: Notify,
@@ -48,8 +38,6 @@ struct State {
     decided: Vec<Vec<MetadataRecord>>,
     /// In whose formats.
     version: MetadataVersion,
-    /// A snapshot that was asked for.
-    snapshot: Option<Snapshot>,
 }
 
 /// Why the log takes no decisions.
@@ -57,27 +45,8 @@ struct State {
 pub(super) enum NotTaken {
     /// It had no room. It takes some again once the controller has gone back to what is committed.
     Full,
-    /// A write failed, or it is closed.
+    /// A write failed, or this node is no longer the leader.
     Ended,
-}
-
-/// Records that are committed.
-pub(super) struct Committed {
-    /// The offset of the first record.
-    pub(super) first: Offset,
-    pub(super) batches: Vec<Vec<MetadataRecord>>,
-    /// Behind all that is committed with them.
-    pub(super) end: Offset,
-    pub(super) written_at: WallMs,
-    /// A snapshot of what they lead to is wanted: see [`MetadataLog::give_snapshot`].
-    pub(super) is_snapshot_due: bool,
-}
-
-/// An image that stands for everything below its end.
-pub(super) struct Snapshot {
-    pub(super) image: MetadataImage,
-    /// When the last of it was written.
-    pub(super) written_at: WallMs,
 }
 
 impl MetadataLog {
@@ -89,7 +58,6 @@ impl MetadataLog {
             end,
             decided: Vec::new(),
             version: MetadataVersion::MIN,
-            snapshot: None,
         };
         let shared = Shared { state: Mutex::new(state), work: Notify::new(), settled: Notify::new() };
         Self { shared: Arc::new(shared) }
@@ -133,28 +101,18 @@ impl MetadataLog {
         self.state().standing = Ok(());
     }
 
-    /// Has a snapshot written.
-    pub(super) fn give_snapshot(&self, snapshot: Snapshot) {
-        self.state().snapshot = Some(snapshot);
-        self.shared.work.notify_one();
-    }
-
     pub(super) fn has_ended(&self) -> bool {
         self.progress().1 == Err(NotTaken::Ended)
     }
 
-    /// Ends the log once all that was asked of it is done.
-    pub(super) fn close(&self) {
-        self.state().standing = Err(NotTaken::Ended);
-        self.shared.work.notify_one();
-    }
-
     /// Ends the log at once: somebody else leads it, and what is not committed may never be.
     pub(super) fn abandon(&self) {
-        self.settle(|state| {
+        // This also runs while a panic unwinds, when the lock may be poisoned.
+        if let Ok(mut state) = self.shared.state.lock() {
             state.decided.clear();
             state.standing = Err(NotTaken::Ended);
-        });
+        }
+        self.shared.settled.notify_one();
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -172,11 +130,6 @@ impl MetadataLog {
         let mut state = self.state();
         state.end = state.end.plus(count as i64);
         (std::mem::take(&mut state.decided), state.version)
-    }
-
-    fn take_snapshot(&self) -> (Option<Snapshot>, Result<(), NotTaken>) {
-        let mut state = self.state();
-        (state.snapshot.take(), state.standing)
     }
 
     /// Everything below `end` is committed.
@@ -201,115 +154,6 @@ impl MetadataLog {
     fn settle(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state());
         self.shared.settled.notify_one();
-    }
-}
-
-/// Writes the log.
-pub(super) struct LogWriter<H: Host> {
-    host: H,
-    log: MetadataLog,
-    /// `None` after a failed write.
-    store: Option<MetadataStore>,
-}
-
-impl<H: Host> LogWriter<H> {
-    pub(super) fn new(host: H, log: MetadataLog, store: MetadataStore) -> Self {
-        Self { host, log, store: Some(store) }
-    }
-
-    /// Writes what is decided, with one flush; `None` if that is nothing.
-    pub(super) async fn write_round(&mut self) -> Result<Option<Committed>, MetadataError> {
-        let (batches, version, first) = self.log.take_decided();
-        if batches.is_empty() {
-            return Ok(None);
-        }
-        let mut store = self.store.take().ok_or(MetadataError::Gone)?;
-        let written_at = self.host.wall();
-        let append = move || {
-            let written = store.append(&batches, version, written_at);
-            (store, batches, written)
-        };
-        let (store, batches, written) = self.host.offload(Pool::Flush, append).await;
-        if let Err(error) = written {
-            if error.is_full() && store.ends_at(first) {
-                self.store = Some(store);
-                self.log.refuse();
-            }
-            return Err(error);
-        }
-        let (end, is_snapshot_due) = (store.next_offset(), store.is_snapshot_due());
-        self.store = Some(store);
-        self.log.commit(end);
-        Ok(Some(Committed { first, batches, end, written_at, is_snapshot_due }))
-    }
-
-    /// Writes until the log is closed, and then gives the store back; or until a write fails.
-    pub(super) async fn run(
-        mut self,
-        dirs: Arc<LogDirs>,
-        follower: mpsc::Sender<Committed>,
-        closed: oneshot::Sender<MetadataStore>,
-    ) {
-        loop {
-            match self.write_round().await {
-                // Without a follower there are no answers, and the node reports itself not ready.
-                Ok(Some(committed)) => drop(follower.send(committed).await),
-                Ok(None) => {
-                    let (snapshot, standing) = self.log.take_snapshot();
-                    if let Some(snapshot) = snapshot {
-                        self.write_snapshot(snapshot).await;
-                    } else if standing == Err(NotTaken::Ended) {
-                        break;
-                    } else {
-                        self.log.decided().await;
-                    }
-                }
-                Err(error) if self.store.is_some() => tracing::error!(
-                    %error,
-                    "no topic or configuration can change: the disk is full, and so is what was kept for this. Make \
-                     room beside the log directories"
-                ),
-                Err(error) => {
-                    if let Some(error) = error.of_files() {
-                        dirs.note_metadata_error(error);
-                    }
-                    tracing::error!(
-                        %error,
-                        "the metadata log failed: no topic or configuration can change until a restart"
-                    );
-                    break;
-                }
-            }
-        }
-        if let Some(store) = self.store.take() {
-            let _ = closed.send(store);
-        }
-    }
-
-    /// Bounds the replay of the next start.
-    async fn write_snapshot(&mut self, Snapshot { image, written_at }: Snapshot) {
-        let Some(mut store) = self.store.take_if(|store| store.is_snapshot_due()) else { return };
-        let now = self.host.wall();
-        let write = move || {
-            let written = store.write_snapshot(&image, written_at, now);
-            (store, written)
-        };
-        let (store, written) = self.host.offload(Pool::Flush, write).await;
-        self.store = Some(store);
-        if let Err(error) = written {
-            // The log holds everything; the next start replays more of it.
-            tracing::warn!(%error, "cannot write a metadata snapshot");
-        }
-    }
-}
-
-impl<H: Host> Drop for LogWriter<H> {
-    /// However it ended, nobody waits for it.
-    fn drop(&mut self) {
-        if let Ok(mut state) = self.log.shared.state.lock() {
-            state.standing = Err(NotTaken::Ended);
-        }
-        self.log.shared.settled.notify_one();
     }
 }
 

@@ -40,6 +40,7 @@ use crate::peer::IdlePeers;
 use crate::security::Caller;
 use asking::{Asking, Missing, Told};
 use klamm_host::{Host, Pool};
+use klamm_storage::log_dirs::LogDirs;
 pub(crate) use standing::{QuorumStanding, ReplicaStanding};
 
 /// `controller.quorum.request.timeout.ms`.
@@ -71,6 +72,17 @@ pub(crate) struct ControllerPart {
     pub(crate) settings: ControllerSettings,
     /// Who is there from the beginning, if this node is the first to lead.
     pub(crate) first_users: Vec<ScramChange>,
+    /// Set if this controller is a single node.
+    pub(crate) standalone: Option<Standalone>,
+}
+
+/// What a single node adds to a controller: its log is the only copy, so it has no quorum to join or to take over.
+#[derive(Clone)]
+pub(crate) struct Standalone {
+    /// True if the log was closed cleanly and has no torn tail, so that it opens without recovery.
+    pub(crate) was_clean: bool,
+    /// Receives the error of a failed write, which may take the log directory offline.
+    pub(crate) dirs: Arc<LogDirs>,
 }
 
 /// Follows the quorum that `settings` names, with its log in `dir`. Ends when nobody looks at what is published.
@@ -90,7 +102,7 @@ pub async fn observe<H: Host>(
     let (published, closing) = (member.published.clone(), host.clone());
     let (_, asked) = mpsc::channel(1);
     host.spawn("metadata observer", async move {
-        let Some(replica) = member.run(asked, published.closed()).await else { return };
+        let Ok(replica) = member.run(asked, published.closed()).await else { return };
         if let Err(error) = closing.offload(Pool::Flush, move || replica.close()).await {
             tracing::error!(%error, "cannot close the metadata log");
         }
@@ -118,7 +130,7 @@ type Changer = oneshot::Sender<Result<(), ApiError>>;
 /// The task, until it is told to stop.
 pub(crate) struct MemberHandle {
     stop: oneshot::Sender<()>,
-    replica: oneshot::Receiver<Replica>,
+    replica: oneshot::Receiver<Result<Replica, MetadataError>>,
     asked: mpsc::Sender<Asked>,
     active: watch::Receiver<Option<ActiveController>>,
 }
@@ -137,9 +149,7 @@ impl MemberHandle {
         let (asked, to_answer) = mpsc::channel(QUESTIONS_MAX);
         host.spawn("metadata log", async move {
             let stopped = async move { drop(stopped.await) };
-            if let Some(replica) = member.run(to_answer, stopped).await {
-                let _ = give.send(replica);
-            }
+            let _ = give.send(member.run(to_answer, stopped).await);
         });
         Ok((Self { stop, replica, asked, active }, observed))
     }
@@ -154,10 +164,10 @@ impl MemberHandle {
         self.active.clone()
     }
 
-    /// Gives the log back, unless a write to it failed.
-    pub(crate) async fn stop(self) -> Option<Replica> {
+    /// Stops the task, and returns the log or the error that ended the task earlier.
+    pub(crate) async fn stop(self) -> Result<Replica, MetadataError> {
         drop(self.stop);
-        self.replica.await.ok()
+        self.replica.await.unwrap_or(Err(MetadataError::Gone))
     }
 }
 
@@ -190,6 +200,17 @@ struct MemberTask<H: Host> {
     published: watch::Sender<Observed>,
 }
 
+/// Ends the active controller when the task ends, for whatever reason, so that no caller waits for it forever.
+struct EndsController(watch::Receiver<Option<ActiveController>>);
+
+impl Drop for EndsController {
+    fn drop(&mut self) {
+        if let Some(active) = &*self.0.borrow() {
+            active.log.abandon();
+        }
+    }
+}
+
 /// What is done beside the disk.
 enum Message {
     Ask(QuestionId, Address, Request),
@@ -209,18 +230,20 @@ impl<H: Host> MemberTask<H> {
         let (disk, now, dir) = (host.disk(), host.wall(), log.dir.clone());
         let is_controller = controller.is_some();
         let voters = controller.as_ref().map(|controller| controller.voters.clone());
+        let standalone = controller.as_ref().and_then(|controller| controller.standalone.as_ref());
+        let may_join = is_controller && standalone.is_none();
+        let was_clean = standalone.is_some_and(|standalone| standalone.was_clean);
         let reserve = log.reserve.clone();
         let open = move || {
             let history = history::read(&*disk, &dir)?;
-            let (mut replica, image) = Replica::open(disk, dir, reserve, voters, now)?;
-
+            let (mut replica, image) = Replica::open(disk, dir, reserve, voters, was_clean, now)?;
             let election = replica.election()?;
-            let is_new = is_controller && election.is_none() && replica.end() == Offset(0);
+            let is_new = election.is_none() && replica.end() == Offset(0);
             let nothing = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
             let start = Start {
                 election: election.unwrap_or(nothing),
                 committed: image.next_offset(),
-                has_joined: !is_controller || replica.has_joined(is_new)?,
+                has_joined: !may_join || replica.has_joined(is_new)?,
             };
             let bootstrap = replica.take_bootstrap();
             Ok::<_, MetadataError>((replica, image, start, bootstrap, history))
@@ -261,7 +284,9 @@ impl<H: Host> MemberTask<H> {
         mut self,
         mut asked: mpsc::Receiver<Asked>,
         stopped: impl Future<Output = ()>,
-    ) -> Option<Replica> {
+    ) -> Result<Replica, MetadataError> {
+        let _controller = EndsController(self.active.subscribe());
+        let standalone = self.controller.as_ref().and_then(|controller| controller.standalone.clone());
         let mut stopped = std::pin::pin!(stopped);
         let mut event = Event::Woken;
         let mut leaves_by = None;
@@ -270,20 +295,23 @@ impl<H: Host> MemberTask<H> {
             self = match self.handle(event).await {
                 Ok(this) => this,
                 Err(error) => {
+                    if let Some((standalone, error)) = standalone.zip(error.of_files()) {
+                        standalone.dirs.note_metadata_error(error);
+                    }
                     tracing::error!(%error, "the metadata log failed: no change of the cluster is followed until a restart");
                     published.send_modify(|observed| {
                         observed.failure = Some(format!(
                             "the metadata log failed: {error}; look at the disk, then start again"
                         ))
                     });
-                    return None;
+                    return Err(error);
                 }
             };
             // Who led votes for a successor before it goes.
             let has_others = || self.published.borrow().voters.all.len() > 1;
             let is_needed = self.member.has_resigned() && has_others() && leaves_by > Some(self.host.mono());
             if leaves_by.is_some() && !is_needed {
-                return Some(self.replica);
+                return Ok(self.replica);
             }
             let deadline = leaves_by.map_or(self.member.deadline(), |by| self.member.deadline().min(by));
             let log = self.active.borrow().as_ref().map(|active| active.log.clone());
@@ -302,7 +330,7 @@ impl<H: Host> MemberTask<H> {
                     Ok(answer) => self.answered(question, from, answer),
                     Err(error) => {
                         published.send_modify(|observed| observed.failure = Some(error.to_string()));
-                        return None;
+                        return Err(error);
                     }
                 },
                 Some(asked) = asked.recv() => match asked {
@@ -510,7 +538,9 @@ impl<H: Host> MemberTask<H> {
             let image = this.replay.stable_image().clone();
             match this.replica.write_snapshot(&image, this.last_written_at, this.host.wall()) {
                 // The log holds everything; the next start replays more of it.
-                Err(error) if error.is_full() => tracing::warn!(%error, "cannot write a metadata snapshot"),
+                Err(error) if this.replica.is_intact() => {
+                    tracing::warn!(%error, "cannot write a metadata snapshot")
+                }
                 written => written?,
             }
             Ok(())
@@ -521,7 +551,9 @@ impl<H: Host> MemberTask<H> {
 
 fn apply(replay: &mut Replay, batch: &DecodedBatch) {
     if let BatchContent::Records(records) = &batch.content {
-        records.iter().for_each(|(at, record)| replay.apply(*at, record));
+        // A batch may begin below the end of the snapshot.
+        let start = replay.image().next_offset();
+        records.iter().filter(|(at, _)| *at >= start).for_each(|(at, record)| replay.apply(*at, record));
     }
     replay.advance_to(batch.end_offset);
 }

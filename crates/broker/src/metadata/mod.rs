@@ -1,9 +1,11 @@
-//! The cluster's metadata on this node: the [`log`], the controller that decides what is written there, and the
-//! [`follower`] that makes partitions follow. Everybody else asks through [`client`]; [`parts`] puts them together.
+//! The cluster's metadata on this node.
 //!
-//! A node that founds a cluster is its own quorum: a record is committed once it is flushed. Nothing but the log knows.
-//! One of several follows or leads a quorum ([`member`]); it asks the controller that leads as any other node
-//! ([`remote`]), also where that is itself ([`active`]).
+//! Every node runs a [`member`] of the KRaft quorum, which keeps the metadata log, and a [`follower`], which applies the
+//! committed metadata to the broker's partitions. While the member leads the quorum, it also runs the [`active`]
+//! controller. The rest of the broker reaches the controller through [`client`].
+//!
+//! A single node is a quorum of one. It opens no controller port, and calls its controller directly. In a cluster, a
+//! broker reaches the controller over the network ([`remote`]), even when that is its own process.
 
 pub(crate) mod active;
 pub(crate) mod applier;
@@ -17,14 +19,12 @@ pub(crate) mod inspect;
 mod log;
 pub mod member;
 pub mod observed;
-pub(crate) mod parts;
 pub(crate) mod past;
 pub(crate) mod recovery;
 pub(crate) mod remote;
 mod remote_commands;
 mod replica;
 mod snapshots;
-pub(crate) mod store;
 
 #[cfg(test)]
 mod moving_in_tests;

@@ -416,11 +416,18 @@ fn a_directory_formatted_for_a_static_quorum_stays_static() {
     assert!(names.iter().all(|name| !name.ends_with(".checkpoint")), "{names:?}");
     assert_eq!(
         String::from_utf8(read(&disk, QUORUM_STATE)).unwrap(),
-        r#"{"clusterId":"","leaderId":1,"leaderEpoch":1,"votedId":-1,"appliedOffset":0,"currentVoters":[{"voterId":1}],"data_version":0}"#
+        r#"{"clusterId":"","leaderId":1,"leaderEpoch":1,"votedId":1,"appliedOffset":0,"currentVoters":[{"voterId":1}],"data_version":0}"#
     );
     // Again, now with a log.
     starts(&disk);
     assert!(String::from_utf8(read(&disk, QUORUM_STATE)).unwrap().contains(r#""leaderEpoch":2"#));
+}
+
+#[test]
+fn a_damaged_bootstrap_checkpoint_does_not_matter_once_the_cluster_exists() {
+    let disk = directory();
+    write(&disk, "/data/bootstrap.checkpoint", b"not a snapshot");
+    assert_eq!(starts(&disk), ["a"]);
 }
 
 #[test]

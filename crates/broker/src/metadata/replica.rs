@@ -67,12 +67,13 @@ pub(crate) struct Replica {
 
 impl Replica {
     /// Opens or creates the log in `dir`; also gives the image that its newest snapshot stands for. A controller has
-    /// `configured`: the voters of a quorum whose log names none.
+    /// `configured`: the voters of a quorum whose log names none. With `was_clean`, the log opens without recovery.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         reserve: Arc<Reserve>,
         configured: Option<Vec<Voter>>,
+        was_clean: bool,
         now: WallMs,
     ) -> Result<(Self, MetadataImage), MetadataError> {
         disk.create_dir_all(&dir).map_err(|source| io_error("make", &dir, source))?;
@@ -97,7 +98,7 @@ impl Replica {
             recovery_point: Offset(0),
             log_start: Offset(0),
             high_watermark: None,
-            was_clean: false,
+            was_clean,
             journaled: JournaledBatches::default(),
             now,
         };
@@ -128,10 +129,6 @@ impl Replica {
             Some((all, end)) => Voters { all, end, is_dynamic: true },
             None => Voters { all: configured.unwrap_or_default(), end: None, is_dynamic: false },
         };
-        let bootstrap = match formatted.records.is_empty() {
-            false => Some(formatted.records),
-            true => read_bootstrap(&*disk, &dir)?,
-        };
         let mut this = Self {
             disk,
             dir,
@@ -141,12 +138,17 @@ impl Replica {
             reserve,
             quorum: Quorum::of_checkpoint(&checkpoint),
             voters: vec![voters],
-            bootstrap,
+            bootstrap: None,
             durable_end: Offset(0),
             uncommitted: VecDeque::new(),
             bytes_since_snapshot: 0,
         };
         this.read_uncommitted(start)?;
+        if !formatted.records.is_empty() {
+            this.bootstrap = Some(formatted.records);
+        } else if !this.has_served() {
+            this.bootstrap = read_bootstrap(&*this.disk, &this.dir)?;
+        }
         // What a process that was killed had written may be nowhere but in memory.
         this.flush()?;
         Ok((this, snapshot::image_of(start, &checkpoint.records)))
@@ -289,6 +291,17 @@ impl Replica {
     /// False if a write that failed may have left anything.
     pub(crate) fn is_intact(&self) -> bool {
         !self.log.is_poisoned()
+    }
+
+    /// Returns true if the log shows that the cluster is past its bootstrap, which makes `bootstrap.checkpoint` obsolete.
+    fn has_served(&self) -> bool {
+        let registers_broker = |batch: &DecodedBatch| match &batch.content {
+            BatchContent::Records(records) => {
+                records.iter().any(|(_, record)| matches!(record, MetadataRecord::RegisterBroker(_)))
+            }
+            BatchContent::Control(_) => false,
+        };
+        self.snapshot.is_some() || self.uncommitted.iter().any(registers_broker)
     }
 
     fn take_in(&mut self, batch: DecodedBatch) {

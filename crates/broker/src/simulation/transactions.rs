@@ -308,7 +308,12 @@ fn what_was_committed_survives_a_power_cut_and_what_was_not_is_never_seen() {
                 let mut reader = Client::connect(&host, &running);
                 // Nobody knows whether the marker was written before the cut: it comes again.
                 assert_eq!(read_beyond(&host, &mut reader, 0, 4).await.0, ["b"]);
-                assert_eq!(committed(&host, &mut reader, "g").await, Ok(5));
+                // The group's marker may still be on its way, and only a stable fetch waits for it.
+                while committed(&host, &mut reader, "g").await == Ok(-1) {
+                    assert_ne!(stable_offset(&mut reader, "g").await, (0, -1), "seed {seed}");
+                    host.sleep_until(host.mono().plus_ms(5)).await;
+                }
+                assert_eq!(stable_offset(&mut reader, "g").await, (0, 5));
                 // A new instance ends what the other one left open.
                 let mut other = TransactionalClient::begin(&host, &running, "y", level).await;
                 assert_eq!(other.write("t", 1, &["d"]).await, 0);

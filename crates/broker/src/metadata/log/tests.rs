@@ -9,6 +9,7 @@ use klamm_cluster::controller::{
 use klamm_cluster::image::FeatureRange;
 use klamm_cluster::replay::Replay;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, Uuid};
+use tokio::sync::oneshot;
 
 use super::super::controller_host::Answer;
 use super::super::controller_host::ControllerHost;

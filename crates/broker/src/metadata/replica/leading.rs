@@ -96,10 +96,11 @@ impl Replica {
         if self.log.view().latest_epoch() != Some(epoch) {
             self.reserve.with_room(LogError::is_full, || self.log.assign_leader_epoch(epoch))?;
         }
-        self.append(&batch.bytes, now)
+        self.append_as_leader(&batch.bytes, now)
     }
 
-    /// Writes decisions of this epoch's controller, each as one batch or a metadata transaction; they are not flushed.
+    /// Writes decisions of this epoch's controller. They share one batch if they fit; otherwise each is one batch or a
+    /// metadata transaction. The last batch is not flushed.
     pub(crate) fn write(
         &mut self,
         epoch: LeaderEpoch,
@@ -107,12 +108,22 @@ impl Replica {
         version: MetadataVersion,
         now: WallMs,
     ) -> Result<(), MetadataError> {
+        if let [batch] = &encode_records(self.end(), epoch, now, version, &decisions.concat())?[..] {
+            return self.append_as_leader(&batch.bytes, now);
+        }
         for records in decisions {
             for batch in encode_records(self.end(), epoch, now, version, records)? {
-                self.append(&batch.bytes, now)?;
+                self.append_as_leader(&batch.bytes, now)?;
             }
         }
         Ok(())
+    }
+
+    /// Flushes the previous batch first, so that a power cut can tear only the last one. Recovery can then treat an
+    /// invalid batch that is followed by a valid one as corruption.
+    fn append_as_leader(&mut self, batch: &Bytes, now: WallMs) -> Result<(), MetadataError> {
+        self.flush()?;
+        self.append(batch, now)
     }
 
     /// Behind the last record.

@@ -47,7 +47,7 @@ fn value(image: &MetadataImage) -> Option<u32> {
 
 fn open(disk: Arc<MemoryDisk>) -> Result<(Replica, MetadataImage), MetadataError> {
     let reserve = Arc::new(Reserve::find(disk.clone(), Path::new("/metadata")));
-    Replica::open(disk, DIR.into(), reserve, Some(Vec::new()), NOW)
+    Replica::open(disk, DIR.into(), reserve, Some(Vec::new()), false, NOW)
 }
 
 /// Opens the log and follows `leader` to its end, which is committed.
