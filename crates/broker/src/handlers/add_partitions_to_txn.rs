@@ -28,7 +28,7 @@ use klamm_protocol::messages::add_partitions_to_txn::{
 
 use super::context::Context;
 use crate::broker::Broker;
-use crate::topic_names::is_internal;
+use crate::kraft::topic_names::is_internal;
 use crate::transactions::{add, verify};
 use klamm_host::Host;
 

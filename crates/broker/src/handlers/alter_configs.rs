@@ -19,7 +19,7 @@ use klamm_protocol::messages::incremental_alter_configs::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
-use crate::metadata::client::ControllerClient;
+use crate::kraft::client::ControllerClient;
 use crate::request::told;
 use klamm_host::Host;
 

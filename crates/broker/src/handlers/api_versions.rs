@@ -20,9 +20,9 @@ use klamm_protocol::messages::api_versions::{
 use super::context::Context;
 use super::{FORWARDED, served};
 use crate::broker::Broker;
-use crate::exposition::label;
+use crate::observability::exposition::label;
+use crate::observability::telemetry;
 use crate::request::{Frame, Handled, Meta};
-use crate::telemetry;
 use klamm_host::Host;
 
 /// A client that does not yet know whom it speaks to.

@@ -12,13 +12,13 @@ use klamm_protocol::wire::WireStr;
 use klamm_security::acl::Asker;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::account::Account;
 use crate::broker::Broker;
+use crate::broker::account::Account;
+use crate::broker::share_partitions::SessionOwner;
 use crate::config::BrokerConfig;
-use crate::in_flight::SessionOwner;
-use crate::limits::fair::Holding;
-use crate::limits::{PATIENCE_MS, RETRY_MS};
-use crate::metadata::client::ControllerClient;
+use crate::kraft::client::ControllerClient;
+use crate::request::limits::fair::Holding;
+use crate::request::limits::{PATIENCE_MS, RETRY_MS};
 use crate::request::{CloseReason, Frame};
 use crate::security::{Access, Security, Session};
 use klamm_host::Host;

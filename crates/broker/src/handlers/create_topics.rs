@@ -19,7 +19,7 @@ use klamm_protocol::messages::create_topics::{
 
 use super::context::AdminContext;
 use crate::broker::Broker;
-use crate::metadata::client::ControllerClient;
+use crate::kraft::client::ControllerClient;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(

@@ -27,9 +27,9 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::Context;
 use crate::broker::Broker;
-use crate::loggers;
-use crate::metadata::applier::values;
-use crate::topic_names::is_valid;
+use crate::kraft::applier::values;
+use crate::kraft::topic_names::is_valid;
+use crate::observability::loggers;
 use klamm_host::Host;
 
 /// The resource type of a broker's loggers.

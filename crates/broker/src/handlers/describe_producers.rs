@@ -21,7 +21,7 @@ use klamm_protocol::wire::WireStr;
 use super::context::Context;
 use super::distinct::distinct_partitions;
 use crate::broker::Broker;
-use crate::topic_names::is_valid;
+use crate::kraft::topic_names::is_valid;
 use klamm_host::Host;
 use klamm_storage::partition::registry::Missing;
 

@@ -13,8 +13,8 @@ use klamm_protocol::messages::describe_topic_partitions::{
 
 use super::authorized;
 use super::context::Context;
+use crate::kraft::topic_names::{is_internal, is_valid};
 use crate::request::CloseReason;
-use crate::topic_names::{is_internal, is_valid};
 use klamm_host::Host;
 
 /// Kafka's `max.request.partition.size.limit`.

@@ -28,16 +28,17 @@ use klamm_protocol::wire::Records;
 
 use super::context::Context;
 use super::{leader_hints, replica_fetch};
-use crate::account::FetchPayment;
 use crate::broker::Broker;
-use crate::config::FetchCheckCrcs;
-use crate::fetch_sessions::{
+use crate::broker::account::FetchPayment;
+use crate::broker::fetch_sessions::{
     Answer, FetchContext, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX, each_once,
 };
-use crate::limits::FREE_BYTES;
-use crate::limits::fair::Holding;
+use crate::config::FetchCheckCrcs;
+use crate::kraft::topic_names;
+use crate::request::limits::FREE_BYTES;
+use crate::request::limits::fair::Holding;
 use crate::request::{Frame, Handled, Meta};
-use crate::{rights, topic_names};
+use crate::security::authorization as rights;
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
 use klamm_storage::read::plan::{

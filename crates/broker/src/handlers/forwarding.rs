@@ -16,7 +16,7 @@ use klamm_protocol::messages::security_data::DefaultPrincipalData;
 use klamm_protocol::wire::encode_versioned;
 
 use super::context::Context;
-use crate::metadata::remote::RemoteController;
+use crate::kraft::remote::RemoteController;
 use crate::request::{CloseReason, Frame, Handled, Meta, Response};
 
 macro_rules! forwarded {

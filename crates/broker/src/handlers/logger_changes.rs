@@ -12,7 +12,7 @@ use klamm_protocol::messages::incremental_alter_configs::{
 
 use super::context::Context;
 use super::describe_configs::BROKER_LOGGER;
-use crate::loggers;
+use crate::observability::loggers;
 use crate::request::{Frame, Handled, told};
 
 /// Answers for loggers, also while no controller does, and has `alter` answer for other resources.

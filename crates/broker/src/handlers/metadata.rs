@@ -22,7 +22,7 @@ use klamm_protocol::wire::WireStr;
 use super::context::Context;
 use super::{authorized, create_topics, find_coordinator};
 use crate::broker::Broker;
-use crate::topic_names::{is_internal, is_valid};
+use crate::kraft::topic_names::{is_internal, is_valid};
 use klamm_host::Host;
 
 /// From here on a client knows LISTENER_NOT_FOUND.

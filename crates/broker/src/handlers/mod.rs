@@ -89,8 +89,8 @@ use klamm_protocol::wire::Message;
 use crate::broker::Broker;
 
 use crate::request::{CloseReason, Frame, Handled};
-use crate::rights::Guarded;
 use crate::security::Access;
+use crate::security::authorization::Guarded;
 use context::{AdminContext, Context};
 pub(crate) use forwarding::FORWARDED;
 use klamm_host::Host;

@@ -29,10 +29,12 @@ use klamm_protocol::wire::Records;
 use super::context::Context;
 use super::leader_hints;
 use super::share_requests::{by_topic, member, said};
-use crate::fetch_sessions::UNKNOWN_PARTITIONS_MAX;
-use crate::in_flight::sessions::{INITIAL_EPOCH, Member, Resolved, SessionRequest, TopicPartition};
+use crate::broker::fetch_sessions::UNKNOWN_PARTITIONS_MAX;
+use crate::broker::share_partitions::sessions::{
+    INITIAL_EPOCH, Member, Resolved, SessionRequest, TopicPartition,
+};
 use crate::request::{Frame, Handled, Meta, told};
-use crate::rights::Guarded;
+use crate::security::authorization::Guarded;
 use crate::share::acknowledge::Said;
 use crate::share::fetch::{Delivered, Fetched, Room, ShareFetch};
 use crate::share::lookup;

@@ -22,7 +22,7 @@ use klamm_protocol::wire::Request;
 
 use super::context::Context;
 use super::share_requests::by_topic;
-use crate::in_flight::sessions::TopicPartition;
+use crate::broker::share_partitions::sessions::TopicPartition;
 use crate::request::told;
 use crate::share::persister;
 use crate::transactions::chunks::in_chunks;

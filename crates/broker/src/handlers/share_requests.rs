@@ -6,7 +6,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 
 use crate::broker::Broker;
-use crate::in_flight::sessions::{Member, TopicPartition};
+use crate::broker::share_partitions::sessions::{Member, TopicPartition};
 
 /// That of a UUID as people write it.
 const MEMBER_ID_LENGTH_MAX: usize = 36;
@@ -43,7 +43,8 @@ macro_rules! said {
                 batches.entry(of).or_default().extend(said);
             }
         }
-        let is_final = $request.share_session_epoch == $crate::in_flight::sessions::FINAL_EPOCH;
+        let is_final =
+            $request.share_session_epoch == $crate::broker::share_partitions::sessions::FINAL_EPOCH;
         $crate::share::acknowledge::Said { batches, is_renewal: $request.is_renew_ack, is_final }
     }};
 }

@@ -13,7 +13,7 @@ use klamm_protocol::messages::push_telemetry::{PushTelemetryRequest, PushTelemet
 use klamm_protocol::records::{Codec, CodecError, Scratch, decompress};
 
 use super::context::Context;
-use crate::telemetry::{Report, Wanted};
+use crate::observability::telemetry::{Report, Wanted};
 
 /// The best first.
 const CODECS: [Codec; 4] = [Codec::Zstd, Codec::Lz4, Codec::Gzip, Codec::Snappy];

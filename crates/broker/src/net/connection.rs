@@ -7,7 +7,7 @@
 //! Kafka handles one at a time.
 //!
 //! **Invariants:** a turn handles at most [`TURN_FRAMES_MAX`] frames and sends at most [`TURN_SENT_BYTES_MAX`];
-//! nothing is read while [`SLOTS_MAX`](crate::slots::SLOTS_MAX) requests are under way or responses are queued faster
+//! nothing is read while [`SLOTS_MAX`](crate::request::slots::SLOTS_MAX) requests are under way or responses are queued faster
 //! than the peer takes them; nothing is handled while a quota has the client wait (KIP-219);
 //! the task ends with a reason.
 
@@ -28,21 +28,21 @@ use tokio::sync::watch;
 
 use self::budget::Deferred;
 use super::rare_events::RareEvents;
-use crate::audit;
 use crate::broker::Broker;
 use crate::handlers;
 use crate::handlers::context::{ConnectionContext, Context};
 use crate::handlers::produce::{Collected, ParkedProduce, ProduceGroup, UnverifiedProduce};
-use crate::input::Input;
-use crate::limits::RETRY_MS;
-use crate::limits::connections::ConnectionPermit;
-use crate::limits::fair::Holding;
-use crate::limits::memory::MemoryClaim;
-use crate::limits::unfinished::{Dismissal, UnfinishedRequest};
+use crate::net::input::Input;
+use crate::observability::audit;
 use crate::request::CloseReason;
+use crate::request::limits::RETRY_MS;
+use crate::request::limits::connections::ConnectionPermit;
+use crate::request::limits::fair::Holding;
+use crate::request::limits::memory::MemoryClaim;
+use crate::request::limits::unfinished::{Dismissal, UnfinishedRequest};
+use crate::request::slots::Slots;
 use crate::request::{Frame, Handled, Response};
 use crate::security::{Channel, Entrance, Lease, Session};
-use crate::slots::Slots;
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::waker::ProduceWaker;

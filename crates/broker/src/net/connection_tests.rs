@@ -9,9 +9,9 @@ use klamm_protocol::records::{BatchBuilder, Codec};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{self, Request};
 
-use crate::node::Running;
+use crate::node::running::Running;
+use crate::request::slots::SLOTS_MAX;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, start_with, values};
-use crate::slots::SLOTS_MAX;
 use klamm_host::Host;
 use klamm_host::sim::{self, SimHost};
 use klamm_storage::partition::Partition;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::connection;
 use crate::broker::Broker;
-use crate::limits::connections::{Allowed, ConnectionLimits, ConnectionPermit, Full};
+use crate::request::limits::connections::{Allowed, ConnectionLimits, ConnectionPermit, Full};
 use klamm_host::{Host, Listener};
 use klamm_storage::throttle::Throttle;
 

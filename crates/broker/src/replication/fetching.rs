@@ -27,7 +27,7 @@ use klamm_replication::session::Session;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
-use crate::peer::{Peer, PeerError, within};
+use crate::peers::connection::{Peer, PeerError, within};
 use klamm_host::Host;
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;

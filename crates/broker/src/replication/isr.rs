@@ -17,7 +17,7 @@ use klamm_replication::leader::{Assignment, IsrChange};
 use tokio::sync::watch;
 
 use crate::broker::Broker;
-use crate::metadata::remote::RemoteController;
+use crate::kraft::remote::RemoteController;
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
 

@@ -11,7 +11,7 @@ use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, Sent, Transport};
 use klamm_security::rustls::pki_types::ServerName;
 use klamm_security::rustls::{ClientConfig, ClientConnection, Connection};
 
-use crate::framing::send_all;
+use crate::request::framing::send_all;
 
 /// Sealed, or read, at once: it stays in the processor's cache between the steps.
 const PIECE_BYTES: usize = 64 << 10;
@@ -239,7 +239,7 @@ mod tests {
     use klamm_security::{authority, stores::Store};
 
     use super::*;
-    use crate::framing::read_frame;
+    use crate::request::framing::read_frame;
 
     /// One end of two pipes that give so many bytes at once, and hold few more: in a handshake both ends write at once.
     struct Narrow([Arc<Mutex<VecDeque<u8>>>; 2], usize);

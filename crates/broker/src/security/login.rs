@@ -24,9 +24,9 @@ use super::lease::Lease;
 use super::listener::ListenerSecurity;
 use super::node::{Secured, Security};
 use crate::config::SecurityProtocol;
-use crate::framing::send_all;
-use crate::limits::FREE_BYTES;
-use crate::limits::memory::MemoryClaim;
+use crate::request::framing::send_all;
+use crate::request::limits::FREE_BYTES;
+use crate::request::limits::memory::MemoryClaim;
 use crate::request::{CloseReason, Frame, Handled};
 
 /// In the place of a mechanism.

@@ -2,6 +2,7 @@
 //! brokers and to controllers all go by this; what is computed is `klamm-security`'s.
 
 mod access;
+pub(crate) mod authorization;
 mod channel;
 mod issuer;
 mod keys;

@@ -20,8 +20,8 @@ use super::issuer::Issuer;
 use super::keys::{Keys, SecurityError};
 use super::listener::{ListenerSecurity, Uses};
 use crate::config::{BrokerConfig, Listener, SecurityProtocol};
-use crate::exposition::Exposition;
-use crate::limits::memory::MemoryBudget;
+use crate::observability::exposition::Exposition;
+use crate::request::limits::memory::MemoryBudget;
 
 /// What all together may take who have not logged in (P3).
 const STRANGERS_BYTES_MAX: usize = 32 << 20;

@@ -9,8 +9,8 @@ use klamm_protocol::error_code::ErrorCode;
 
 use super::lookup;
 use crate::broker::Broker;
-use crate::in_flight::partition::Written;
-use crate::in_flight::sessions::{Member, TopicPartition};
+use crate::broker::share_partitions::partition::Written;
+use crate::broker::share_partitions::sessions::{Member, TopicPartition};
 use crate::security::Access;
 
 /// What a member says in a ShareFetch or a ShareAcknowledge.

@@ -27,9 +27,9 @@ use klamm_storage::partition::registry::{Missing, Topic};
 use super::letter::{Letters, Written};
 use super::persister;
 use crate::broker::Broker;
-use crate::in_flight::partition::LivePartition;
+use crate::broker::share_partitions::partition::LivePartition;
+use crate::kraft::topic_names;
 use crate::request::append_error_code;
-use crate::topic_names;
 
 /// The pauses between attempts. The last one repeats.
 const PAUSES_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];

@@ -19,11 +19,11 @@ use klamm_storage::read::span::{self, Span, SpanBatch, SpanWanted};
 use tokio::sync::oneshot;
 
 use super::{keeper, lookup};
-use crate::account::Account;
 use crate::broker::Broker;
+use crate::broker::account::Account;
+use crate::broker::share_partitions::partition::{LivePartition, Place, isolation};
+use crate::broker::share_partitions::sessions::{Member, Resolved, TopicPartition};
 use crate::config::FetchCheckCrcs;
-use crate::in_flight::partition::{LivePartition, Place, isolation};
-use crate::in_flight::sessions::{Member, Resolved, TopicPartition};
 use crate::security::Access;
 
 /// So long a fetch waits for the state of partitions that are new to it, whatever its MaxWaitMs; then it goes on with the rest.

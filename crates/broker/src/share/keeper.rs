@@ -14,7 +14,7 @@ use klamm_protocol::ids::Offset;
 
 use super::{dead_letters, lookup, persister};
 use crate::broker::Broker;
-use crate::in_flight::partition::LivePartition;
+use crate::broker::share_partitions::partition::LivePartition;
 
 /// How often it asks whether it is still led here and needed.
 const LOOK_MS: u64 = 5_000;

@@ -11,7 +11,7 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, BatchHeader, BatchRewriter, Record};
 use klamm_protocol::time::WallMs;
 
-use crate::in_flight::partition::LivePartition;
+use crate::broker::share_partitions::partition::LivePartition;
 
 /// What one batch may expand to, as when it was produced.
 const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;

@@ -10,7 +10,7 @@ use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::Missing;
 
 use crate::broker::Broker;
-use crate::in_flight::sessions::TopicPartition;
+use crate::broker::share_partitions::sessions::TopicPartition;
 use crate::security::Access;
 
 /// Those of `group` now.

@@ -4,7 +4,7 @@
 //! ShareGroupHeartbeat ──> group shard ──> performer: initialize, delete ──────┐
 //!                                                                             v
 //! ShareFetch ──> fetch ─────────────┬──> share partition ──> keeper ──> persister ──> state shard, here or `remote`
-//! ShareAcknowledge ──> acknowledge ─┘    (`crate::in_flight`)   └──> dead_letters
+//! ShareAcknowledge ──> acknowledge ─┘    (`crate::broker::share_partitions`)   └──> dead_letters
 //! ```
 //!
 //! What it deliberately does not do: decide (`klamm_coordinator::share_partition` and `share_state` do), or know messages

@@ -19,7 +19,7 @@ use klamm_protocol::messages::{
 use tokio::sync::oneshot;
 
 use crate::broker::Broker;
-use crate::in_flight::outbox::{Lane, Outgoing};
+use crate::broker::share_partitions::outbox::{Lane, Outgoing};
 
 /// By topic and partition.
 type Answers = BTreeMap<(Uuid, i32), Operated>;

@@ -5,7 +5,7 @@ use klamm_protocol::messages::describe_log_dirs::{DescribableLogDirTopic, Descri
 use klamm_protocol::records::Codec;
 
 use super::*;
-use crate::limits::fair::Holding;
+use crate::request::limits::fair::Holding;
 
 /// One request may have about 2,000 items, and all connections together twice as many.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

@@ -22,9 +22,9 @@ use klamm_log::disk::MemoryDisk;
 use tokio::sync::Notify;
 
 use crate::Progress;
-use crate::boot::RunningController;
 use crate::broker::Broker;
 use crate::config::{self, BrokerConfig, Sources};
+use crate::node::boot::RunningController;
 
 const NODES: [i32; 3] = [1, 2, 3];
 /// The node that [`Cluster::use_dedicated_controller`] adds.

@@ -6,7 +6,7 @@ use klamm_protocol::messages::alter_client_quotas::{
 };
 
 use super::*;
-use crate::brokers::Brokers;
+use crate::peers::brokers::Brokers;
 use crate::security::Caller;
 
 /// For the default entity of a type; 0 removes it.

@@ -11,7 +11,7 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::records::ValidatedBatch;
 
 use crate::handlers::context::Context;
-use crate::limits::fair::Holding;
+use crate::request::limits::fair::Holding;
 use crate::request::{CloseReason, too_large};
 
 /// Growth up to here is not counted. It is also what the batches of one read may grow by on their connection's thread.

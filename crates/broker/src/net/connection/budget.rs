@@ -7,7 +7,7 @@ use klamm_host::{Host, OutPart};
 use klamm_protocol::time::MonoMs;
 
 use super::{Connection, Notice};
-use crate::limits::{FREE_BYTES, PATIENCE_MS};
+use crate::request::limits::{FREE_BYTES, PATIENCE_MS};
 use crate::request::{CloseReason, Frame};
 
 /// A request that waits for memory. Nothing more is read meanwhile, and its bytes stay in the budget for requests.

@@ -4,9 +4,9 @@ use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
 
 use super::{Connection, Notice};
-use crate::limits::PATIENCE_MS;
-use crate::limits::unfinished::UnfinishedRequest;
 use crate::request::CloseReason;
+use crate::request::limits::PATIENCE_MS;
+use crate::request::limits::unfinished::UnfinishedRequest;
 
 /// How often a throttled one looks whether the quotas have changed: a mistyped rate would else hold it for an hour.
 const QUOTAS_LOOK_MS: u64 = 1_000;

@@ -15,7 +15,7 @@ use klamm_storage::partition::copy::Copied;
 use klamm_storage::shared::Partitions;
 
 use super::{Fetcher, Want, copy};
-use crate::peer::PeerError;
+use crate::peers::connection::PeerError;
 
 /// The first version in which a follower may ask a leader that runs Kafka 4.0.
 const LIST_OFFSETS_VERSION_MIN: i16 = 4;

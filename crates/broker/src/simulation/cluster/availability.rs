@@ -4,7 +4,7 @@ use klamm_protocol::error_code::ErrorCode;
 
 use super::client::fetch;
 use super::{Cluster, NODES, STATIC, name, run};
-use crate::peer::Peer;
+use crate::peers::connection::Peer;
 use crate::security::Caller;
 use crate::simulation::share::{ACCEPT, OF_GROUP, REJECT, Session, acquired, contents, message, setting};
 

@@ -8,7 +8,7 @@ use klamm_protocol::error_code::ErrorCode;
 
 use super::client::creation;
 use super::{Cluster, DYNAMIC, NODES, Phase, STATIC, name, run};
-use crate::boot::{QuorumRecovery, RecoveryError};
+use crate::node::boot::{QuorumRecovery, RecoveryError};
 
 /// The segments and snapshots of the metadata log and of the topic.
 fn logs_on(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {

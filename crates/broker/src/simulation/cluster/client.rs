@@ -15,7 +15,7 @@ use klamm_protocol::messages::produce::PartitionProduceResponse;
 use klamm_protocol::wire::Request;
 
 use super::{Cluster, NODES, name};
-use crate::peer::{Peer, within};
+use crate::peers::connection::{Peer, within};
 use crate::security::Caller;
 use crate::simulation::{batch, fetch_request, produce_request, values};
 

@@ -5,7 +5,7 @@ use klamm_host::sim::SimTransport;
 use klamm_host::{Host, OutPart, OutQueue, Transport};
 
 use super::{Cluster, NODES, STATIC, name, run};
-use crate::framing::send_all;
+use crate::request::framing::send_all;
 
 fn is_open(transport: &mut SimTransport) -> bool {
     transport

@@ -17,7 +17,7 @@ use klamm_protocol::time::MonoMs;
 
 use super::client::{creation, fetch, look, send};
 use super::{Cluster, NODES, STATIC, name, run};
-use crate::peer::{Peer, within};
+use crate::peers::connection::{Peer, within};
 use crate::security::Caller;
 use crate::simulation::share::{
     ACCEPT, OF_GROUP, OF_TOPIC, REJECT, RELEASE, Session, acquired, altering, contents, describing, finding,

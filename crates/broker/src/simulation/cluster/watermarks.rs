@@ -9,7 +9,7 @@ use klamm_protocol::messages::metadata::MetadataRequest;
 
 use super::client::{TOPIC, creation, fetch, send};
 use super::{CONTROLLER, Cluster, name, run};
-use crate::peer::{Peer, within};
+use crate::peers::connection::{Peer, within};
 use crate::security::Caller;
 use crate::simulation::share::{OF_TOPIC, finding, message, setting};
 use crate::simulation::{batch, produce_request, values};

@@ -10,7 +10,7 @@ use klamm_protocol::messages::fetch::PartitionData;
 use klamm_protocol::wire::Request;
 
 use super::ledger::Ledger;
-use crate::peer::Peer;
+use crate::peers::connection::Peer;
 use crate::security::Caller;
 use crate::simulation::cluster::{Cluster, NODES, Phase, Presence, name};
 use crate::simulation::fetch_request;

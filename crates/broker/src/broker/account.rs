@@ -1,0 +1,227 @@
+//! What one client's requests are charged to: its quotas and its counts (ADR 0024).
+//!
+//! **Invariants:** work is done and then paid for by waiting, so nobody waits for good; only partitions are refused. The
+//! first records of a connection wait for its user's earlier debts, so reconnecting gains nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use imbl::OrdMap;
+use klamm_cluster::image::{MetadataImage, QuotaEntity};
+use klamm_cluster::quota::Quota;
+use klamm_host::{Host, Pool};
+use klamm_protocol::time::MonoMs;
+use klamm_security::acl::Asker;
+use klamm_security::quota::{Bucket, Quotas};
+
+use crate::observability::activity::ClientCounts;
+
+/// So long an acknowledgement waits behind a ShareFetch that was throttled.
+const SHARE_THROTTLE_MS_MAX: u64 = 500;
+
+/// Of one connection under one client id. The default is nobody's, and limits nothing.
+#[derive(Default)]
+pub(crate) struct Account {
+    /// What the buckets were chosen by.
+    settings: Option<OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>>,
+    buckets: [Option<Arc<Bucket>>; 4],
+    window_ms: u32,
+    is_node: AtomicBool,
+    /// When the records that it has acquired are paid for.
+    acquires_from_ms: AtomicU64,
+    /// It has been charged for records, and so has taken its place among the clients that share its quota.
+    has_fetched: AtomicBool,
+    /// Bytes that it has paid for and not received yet.
+    prepaid_bytes: AtomicU64,
+    prepaid_at_ms: AtomicU64,
+    pub(crate) counts: Arc<ClientCounts>,
+}
+
+/// How a fetch is paid for; the client waits for the throttle time in both cases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FetchPayment {
+    /// The records are sent now.
+    Afterwards { throttle_ms: u32 },
+    /// The response is empty. Unless the debt is very high, the next one brings the records at no further charge.
+    InAdvance { throttle_ms: u32 },
+}
+
+impl Account {
+    pub(crate) fn open(
+        quotas: &Quotas,
+        image: &MetadataImage,
+        asker: &Asker,
+        client_id: &str,
+        counts: Arc<ClientCounts>,
+        now: MonoMs,
+    ) -> Self {
+        let is_within = [Asker::MONITOR, Asker::REGISTRY].contains(&&*asker.principal);
+        Self {
+            settings: Some(image.quotas().clone()),
+            buckets: Quota::OF_CLIENTS.map(|quota| {
+                quotas.of_client(image, quota, asker.name(), client_id, now).filter(|_| !is_within)
+            }),
+            window_ms: quotas.window_ms,
+            is_node: false.into(),
+            acquires_from_ms: 0.into(),
+            has_fetched: false.into(),
+            prepaid_bytes: 0.into(),
+            prepaid_at_ms: 0.into(),
+            counts,
+        }
+    }
+
+    /// Whether it was opened under the quotas of `image`.
+    pub(crate) fn follows(&self, image: &MetadataImage) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.ptr_eq(image.quotas()))
+    }
+
+    /// The other end has done what only nodes may: its time is free, or a default quota would hold up replicas and
+    /// transactions.
+    pub(crate) fn note_node(&self) {
+        self.is_node.store(true, Ordering::Relaxed);
+    }
+
+    /// Gives the milliseconds that the client has to wait for it.
+    pub(crate) fn charge(&self, quota: Quota, amount: u64, now: impl FnOnce() -> MonoMs) -> u32 {
+        let Some(bucket) = self.bucket(quota) else { return 0 };
+        let owed_ms = bucket.spend(amount as f64, now());
+        // Heartbeats wait for this one, too (L3).
+        let throttle_ms = if quota == Quota::Request { owed_ms.min(self.window_ms) } else { owed_ms };
+        if throttle_ms > 0 {
+            self.counts.note_throttle(quota, throttle_ms);
+        }
+        throttle_ms
+    }
+
+    /// A thread has worked for the client since then; its next request pays (L6).
+    pub(crate) fn note_work(&self, host: &impl Host, began_us: u64) {
+        if let Some(bucket) = self.bucket(Quota::Request) {
+            let now_us = host.mono_us();
+            bucket.spend((now_us - began_us) as f64, MonoMs(now_us / 1_000));
+        }
+    }
+
+    /// Does `work` for the client, outside its connection's turns.
+    pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
+        let (began_us, done) = (self.bucket(Quota::Request).map(|_| host.mono_us()), work());
+        began_us.inspect(|began_us| self.note_work(host, *began_us));
+        done
+    }
+
+    /// The same on a thread of `pool`.
+    pub(crate) async fn offload<T: Send + 'static>(
+        self: &Arc<Self>,
+        host: &impl Host,
+        pool: Pool,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let (account, its_host) = (self.clone(), host.clone());
+        host.offload(pool, move || account.timed(&its_host, work)).await
+    }
+
+    /// What a fetch can take and have paid within a window. At least 1, for which it gets one batch.
+    pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
+        let soon = || host.mono().plus_ms(self.window_ms.into());
+        self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(soon()) as u64).max(1))
+    }
+
+    /// Charges a fetch that has found `bytes` of records.
+    pub(crate) fn pay_for_fetch(&self, bytes: u64, now: impl FnOnce() -> MonoMs) -> FetchPayment {
+        let Some(bucket) = self.bucket(Quota::Fetch) else {
+            return FetchPayment::Afterwards { throttle_ms: 0 };
+        };
+        let now = now();
+        if bytes > 0 && !self.has_fetched.load(Ordering::Relaxed) {
+            let owed_ms = bucket.spend(0.0, now);
+            if owed_ms > 0 && !bucket.is_refundable(bytes as f64, now) {
+                return FetchPayment::InAdvance { throttle_ms: self.charge(Quota::Fetch, 0, || now) };
+            }
+            self.has_fetched.store(true, Ordering::Relaxed);
+            if owed_ms > 0 {
+                self.prepaid_bytes.store(bytes, Ordering::Relaxed);
+                self.prepaid_at_ms.store(now.0, Ordering::Relaxed);
+                return FetchPayment::InAdvance { throttle_ms: self.charge(Quota::Fetch, bytes, || now) };
+            }
+        }
+        let covered_bytes = bytes.min(self.prepaid_bytes.load(Ordering::Relaxed));
+        self.prepaid_bytes.fetch_sub(covered_bytes, Ordering::Relaxed);
+        FetchPayment::Afterwards { throttle_ms: self.charge(Quota::Fetch, bytes - covered_bytes, || now) }
+    }
+
+    /// As [`Account::fetch_bytes_max`] for a ShareFetch; 0 until the last one is paid for.
+    pub(crate) fn acquired_bytes_max(&self, host: &impl Host) -> u64 {
+        if let Some(bucket) = self.bucket(Quota::Fetch)
+            && !self.has_fetched.swap(true, Ordering::Relaxed)
+        {
+            let owed_ms = bucket.spend(0.0, host.mono());
+            self.acquires_from_ms.store(host.mono().plus_ms(owed_ms.into()).0, Ordering::Relaxed);
+        }
+        let is_paid = host.mono().0 >= self.acquires_from_ms.load(Ordering::Relaxed);
+        if is_paid { self.fetch_bytes_max(host) } else { 0 }
+    }
+
+    /// Gives the throttle time of a ShareFetch. Its next records wait out the debt, and the connection does not: locks
+    /// would end with their acknowledgements unread, and records that are done would spend their attempts (F9).
+    pub(crate) fn charge_acquired(&self, bytes: u64, now: MonoMs) -> u32 {
+        if bytes > 0 {
+            let paid_at = now.plus_ms(self.charge(Quota::Fetch, bytes, || now).into());
+            self.acquires_from_ms.store(paid_at.0, Ordering::Relaxed);
+        }
+        MonoMs(self.acquires_from_ms.load(Ordering::Relaxed)).since_ms(now).min(SHARE_THROTTLE_MS_MAX) as u32
+    }
+
+    /// For a request that creates or deletes partitions. One that `may_be_refused` knows THROTTLING_QUOTA_EXCEEDED.
+    pub(crate) fn mutations(&self, may_be_refused: bool, now: MonoMs) -> Mutations<'_> {
+        Mutations { account: self, may_be_refused, now, admitted_count: 0, has_refused: false }
+    }
+
+    fn bucket(&self, quota: Quota) -> Option<&Bucket> {
+        self.buckets[quota as usize]
+            .as_deref()
+            .filter(|_| quota != Quota::Request || !self.is_node.load(Ordering::Relaxed))
+    }
+}
+
+impl Drop for Account {
+    /// Refunds the records that the connection paid for and never received.
+    fn drop(&mut self) {
+        let prepaid_bytes = *self.prepaid_bytes.get_mut();
+        let prepaid_at = MonoMs(*self.prepaid_at_ms.get_mut());
+        if let Some(bucket) = self.bucket(Quota::Fetch).filter(|_| prepaid_bytes > 0) {
+            bucket.spend(-(prepaid_bytes as f64), prepaid_at);
+        }
+    }
+}
+
+/// The partitions of one request (L7). They are paid before the controller is asked, so that many connections get no more
+/// than one, and what it refuses is given back.
+pub(crate) struct Mutations<'a> {
+    account: &'a Account,
+    may_be_refused: bool,
+    now: MonoMs,
+    admitted_count: u64,
+    has_refused: bool,
+}
+
+impl Mutations<'_> {
+    /// Whether a topic's change of so many partitions may go on.
+    pub(crate) fn admit(&mut self, count: u64) -> bool {
+        let Some(bucket) = self.account.bucket(Quota::Mutation).filter(|_| count > 0) else { return true };
+        if self.may_be_refused && bucket.spend(0.0, self.now) > 0 {
+            self.has_refused = true;
+            return false;
+        }
+        bucket.spend(count as f64, self.now);
+        self.admitted_count += count;
+        true
+    }
+
+    /// So many were changed; gives the answer's throttle time.
+    pub(crate) fn settle(self, done_count: u64) -> i32 {
+        let Some(bucket) = self.account.bucket(Quota::Mutation) else { return 0 };
+        bucket.spend(-(self.admitted_count.saturating_sub(done_count) as f64), self.now);
+        let is_told = self.has_refused || !self.may_be_refused;
+        if is_told { self.account.charge(Quota::Mutation, 0, || self.now).cast_signed() } else { 0 }
+    }
+}

@@ -1,0 +1,319 @@
+//! What the parts of one broker share. Whoever starts and stops them is [`node`](crate::node::running).
+
+pub(crate) mod account;
+pub(crate) mod fetch_sessions;
+pub(crate) mod producer_ids;
+pub(crate) mod share_partitions;
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use klamm_cluster::config::ConfigLayers;
+use klamm_cluster::image::{MetadataImage, PartitionImage};
+use klamm_protocol::ids::NodeId;
+use klamm_protocol::time::MonoMs;
+use klamm_quorum::member::ReplicaKey;
+use klamm_security::quota::Quotas;
+
+use crate::broker::fetch_sessions::FetchSessions;
+use crate::broker::producer_ids::ProducerIds;
+use crate::broker::share_partitions::InFlight;
+use crate::config::BrokerConfig;
+use crate::coordinator::BrokerCoordinators;
+use crate::kraft::client::ControllerClient;
+use crate::kraft::follower::FollowerHandle;
+use crate::kraft::membership::Membership;
+use crate::observability::activity::Activity;
+use crate::observability::exposition::Exposition;
+use crate::observability::metrics::{Metrics, TopicLabel};
+use crate::observability::telemetry::Telemetry;
+use crate::peers::brokers::Brokers;
+use crate::request::limits::connections::{Allowed, ConnectionLimits};
+use crate::request::limits::fair::FairBudget;
+use crate::request::limits::ip_overrides::IpOverrides;
+use crate::request::limits::memory::MemoryBudget;
+use crate::request::limits::turns::Turns;
+use crate::request::limits::unfinished::UnfinishedRequests;
+use crate::security::{Authorizing, Security};
+use klamm_host::Host;
+use klamm_storage::isr_changes::IsrChanges;
+use klamm_storage::log_dirs::LogDirs;
+use klamm_storage::partition::registry::TopicIndex;
+use klamm_storage::partition::{Complaints, Partition};
+use klamm_storage::read::buffers::ReadBuffers;
+use klamm_storage::removals::Removals;
+use klamm_storage::shared::SharedPartitions;
+use klamm_storage::throttle::Throttle;
+
+/// Instead of a node: there is none.
+const NO_NODE: NodeId = NodeId(-1);
+/// How long a follower's fetch confirms its leader. An idle follower fetches twice a second.
+const FOLLOWED_MS_MAX: u64 = 3_000;
+/// How often a request that waits for its followers' confirmation looks again.
+const CONFIRMATION_POLL_MS: u64 = 100;
+
+/// What the parts of one broker share.
+pub struct Broker<H: Host> {
+    pub(crate) host: H,
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) cluster_id: String,
+    pub(crate) image: Arc<ArcSwap<MetadataImage>>,
+    pub(crate) topics: Arc<ArcSwap<TopicIndex>>,
+    pub(crate) layers: Arc<ArcSwap<ConfigLayers>>,
+    pub(crate) controller: ControllerClient<H>,
+    pub(crate) security: Arc<Security>,
+    /// `None` where everybody may do everything.
+    pub(crate) authorizing: Option<Authorizing>,
+    pub(crate) brokers: Brokers<H>,
+    /// In a cluster whose controllers are other nodes.
+    pub(crate) membership: Option<Membership>,
+    pub(crate) follower: FollowerHandle,
+    pub(crate) producer_ids: ProducerIds,
+    pub(crate) fetch_sessions: FetchSessions,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) read_buffers: Arc<ReadBuffers>,
+    pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) response_memory: Arc<FairBudget>,
+    pub(crate) turns: Turns,
+    pub(crate) limits: Arc<ConnectionLimits>,
+    pub(crate) unfinished: Arc<UnfinishedRequests>,
+    pub(crate) ip_overrides: IpOverrides,
+    pub(crate) beginnings: Mutex<Throttle>,
+    pub(crate) metrics: Metrics,
+    pub(crate) quotas: Quotas,
+    pub(crate) activity: Activity,
+    pub(crate) telemetry: Telemetry,
+    pub(crate) dirs: Arc<LogDirs>,
+    pub(crate) removals: Arc<Removals>,
+    pub(crate) shared: Arc<SharedPartitions>,
+    pub(crate) isr_changes: IsrChanges,
+    pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
+    /// Of topics that clients ask for and that cannot be created.
+    pub(crate) creation_complaints: Complaints,
+    /// Of lists from which long ids are left out.
+    pub(crate) list_complaints: Complaints,
+    pub(crate) is_stopping: AtomicBool,
+}
+
+impl<H: Host> Broker<H> {
+    /// The metrics as `/metrics` answers them.
+    #[must_use]
+    pub fn render_metrics(&self) -> String {
+        let metrics = &self.metrics;
+        // Sizes are listed anew each time: of two scrapes at once one would see half of them.
+        let _turn = metrics.scrape.lock().expect("nothing panics in here");
+        let as_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        metrics.connections.set(as_gauge(self.limits.count()));
+        metrics.fetch_sessions.set(as_gauge(self.fetch_sessions.count()));
+        metrics.request_memory_bytes.set(as_gauge(self.memory.used_bytes()));
+        let image = self.image.load();
+        metrics.topics.set(as_gauge(image.topics().len()));
+        metrics.partitions.set(as_gauge(image.partition_count()));
+        if let Some(controller) = self.controller.remote() {
+            let observed = controller.observed().borrow();
+            metrics.metadata_lag.set(observed.lag);
+            metrics.quorum_epoch.set(i64::from(observed.epoch.0));
+            metrics.quorum_leads.set(i64::from(observed.leader == Some(self.config.node_id)));
+            drop(observed);
+            self.set_replication_metrics(&image);
+        }
+        metrics.metadata_offset.set(image.next_offset().0 - 1);
+        metrics.storage.cleaner.set_time(self.host.mono());
+        metrics.log_size_bytes.clear();
+        for topic in self.topics.load().topics() {
+            let partitions = topic.partitions.load();
+            let size_bytes: u64 = partitions.iter().flatten().map(|one| one.view.size_bytes()).sum();
+            let label = TopicLabel { topic: topic.name.to_string() };
+            metrics.log_size_bytes.get_or_create(&label).set(i64::try_from(size_bytes).unwrap_or(i64::MAX));
+        }
+        self.render_labelled() + &metrics.render()
+    }
+
+    /// What no registry keeps.
+    fn render_labelled(&self) -> String {
+        let mut out = Exposition::default();
+        self.activity.render(&mut out);
+        self.in_flight.render(&mut out);
+        self.security.render(&mut out, self.host.wall());
+        out.family("denials", "counter", "Rights that were asked for and refused");
+        out.sample("_total", &[], self.authorizing.as_ref().map_or(0, Authorizing::denial_count));
+        self.telemetry.series().render(&mut out, self.host.mono());
+        out.family("flush_seconds", "summary", "Flushes that somebody has waited for, and their time");
+        for dir in self.dirs.states() {
+            let [count, took_us] = dir.flushes();
+            out.timed(&[("directory", &dir.path.to_string_lossy())], count, took_us);
+        }
+        out.family(
+            "response_memory_bytes",
+            "gauge",
+            "Memory reserved by large requests or held by unread responses",
+        );
+        out.sample("", &[], self.response_memory.used());
+        out.family("log_directory_full", "gauge", "1 while a log directory's disk is full");
+        for dir in self.dirs.states() {
+            out.sample("", &[("directory", &dir.path.to_string_lossy())], u8::from(dir.is_full()));
+        }
+        out.text
+    }
+
+    /// On a node that is its own controller there is no other replica.
+    fn set_replication_metrics(&self, image: &MetadataImage) {
+        let (mut led, mut under_replicated, mut under_min_isr) = (0, 0, 0);
+        for topic in self.topics.load().topics() {
+            for partition in topic.partitions.load().iter().flatten().filter(|one| one.is_led()) {
+                let standing = partition.standing();
+                led += 1;
+                under_replicated += i64::from(standing.is_under_replicated);
+                under_min_isr += i64::from(standing.is_under_min_isr);
+            }
+        }
+        let partitions = image.topics().values().flat_map(|topic| topic.partitions.values());
+        let offline = partitions.filter(|partition| !partition.has_leader()).count();
+        self.metrics.partitions.set(led);
+        self.metrics.under_replicated_partitions.set(under_replicated);
+        self.metrics.under_min_isr_partitions.set(under_min_isr);
+        self.metrics.offline_partitions.set(i64::try_from(offline).unwrap_or(i64::MAX));
+    }
+
+    /// Nothing may wait any longer.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::SeqCst)
+    }
+
+    /// Why clients should not be sent here, if so.
+    #[must_use]
+    pub fn not_ready_because(&self) -> Option<&'static str> {
+        if self.is_stopping() {
+            Some("stopping")
+        } else if self.controller.has_failed() {
+            Some("the metadata log failed; see the log, then restart")
+        } else {
+            let why = self.membership.as_ref()?.not_ready_because()?;
+            self.controller.remote()?.observed().borrow().not_ready_because().or(Some(why))
+        }
+    }
+
+    /// Why another node should not be restarted yet, if so: this one is not ready, or has not caught up.
+    #[must_use]
+    pub fn not_synced_because(&self) -> Option<String> {
+        if let Some(reason) = self.not_ready_because() {
+            return Some(reason.to_owned());
+        }
+        let observed = self.controller.remote()?.observed().borrow().clone();
+        let node = self.config.node_id;
+        let is_controller =
+            self.config.controller_quorum.as_ref().is_some_and(|quorum| quorum.voter.is_some());
+        let voter = is_controller.then(|| ReplicaKey { node, directory: self.dirs.metadata_directory_id() });
+        if let Some(reason) = observed.not_synced_because(voter) {
+            return Some(reason.to_owned());
+        }
+        let mut behind = observed.image.topics().values().flat_map(|topic| {
+            let is_behind = |partition: &PartitionImage| {
+                let is_expected =
+                    partition.replicas.contains(&node) && !partition.adding_replicas.contains(&node);
+                is_expected && !(partition.has_leader() && partition.isr.contains(&node))
+            };
+            topic
+                .partitions
+                .iter()
+                .filter(move |(_, it)| is_behind(it))
+                .map(|(index, _)| (&topic.name, *index))
+        });
+        let (topic, index) = behind.next()?;
+        Some(format!("out of sync in {} of its partitions, such as {topic}-{index}", 1 + behind.count()))
+    }
+
+    /// Waits until this broker's own metadata lists it as unfenced.
+    pub(crate) async fn wait_until_listed(&self) {
+        let node = self.config.node_id;
+        self.follower.wait_for(|| self.image.load().broker(node).is_some_and(|own| !own.is_fenced)).await;
+    }
+
+    /// True if this broker would learn at once that `partition` has another leader. Heartbeats alone do not show that: they
+    /// continue on a full disk, where the broker hands its partitions over and cannot store the metadata that says so.
+    fn trusts_its_role(&self, partition: &Partition, now: MonoMs) -> bool {
+        let (Some(membership), Some(controller)) = (&self.membership, self.controller.remote()) else {
+            return true;
+        };
+        membership.is_in_contact(now)
+            && partition.is_writable()
+            && controller.observed().borrow().not_synced_because(None).is_none()
+    }
+
+    /// False if another broker may have taken over `partition` without this one knowing, as after a long pause.
+    pub(crate) fn is_leadership_recent(&self, partition: &Partition) -> bool {
+        if partition.is_alone() {
+            return true;
+        }
+        let now = self.host.mono();
+        // The followers vouch for it while no controller can be reached.
+        self.trusts_its_role(partition, now)
+            || partition.is_leadership_confirmed_since(now)
+            || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
+    }
+
+    /// True if no other broker led `partition` at `since`. Without the controller this waits for the followers.
+    pub(crate) async fn confirm_leadership(&self, partition: &Partition, since: MonoMs) -> bool {
+        if partition.is_alone() {
+            return true;
+        }
+        loop {
+            let now = self.host.mono();
+            if self.trusts_its_role(partition, now) || partition.is_leadership_confirmed_since(since) {
+                return true;
+            }
+            if now.since_ms(since) >= FOLLOWED_MS_MAX {
+                return false;
+            }
+            self.host.sleep_until(now.plus_ms(CONFIRMATION_POLL_MS)).await;
+        }
+    }
+
+    /// Whom clients may ask for what a controller does: any broker, as each forwards it.
+    pub(crate) fn controller_id(&self, image: &MetadataImage) -> NodeId {
+        let own = self.config.node_id;
+        let is_own = self.controller.remote().is_none() || image.is_active(own);
+        let alive = || image.brokers().values().find(|broker| !broker.is_fenced).map(|broker| broker.id);
+        if is_own { own } else { alive().unwrap_or(NO_NODE) }
+    }
+
+    /// Notes a new connection; when it may begin by `max.connection.creation.rate`, the broker's and its listener's.
+    /// A second's worth may come at once.
+    pub(crate) fn may_begin_at(
+        &self,
+        listener: &str,
+        its_beginnings: &mut Throttle,
+        its_rate: usize,
+    ) -> MonoMs {
+        let now = self.host.mono();
+        let mut on_time = its_beginnings.note(1, its_rate as f64, now);
+        if !self.is_protected(listener) {
+            let rate = self.layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
+            let mut beginnings = self.beginnings.lock().expect("nothing panics in here");
+            on_time = on_time.max(beginnings.note(1, rate as f64, now));
+        }
+        MonoMs(on_time.0.saturating_sub(1_000))
+    }
+
+    /// As in Kafka, of several listeners the brokers' own is free of the limits for all: replicas and operators get in by it.
+    fn is_protected(&self, listener: &str) -> bool {
+        self.config.listeners.len() > 1 && self.config.inter_broker_listener_name == listener
+    }
+
+    /// What `max.connections` and its kin allow now for a connection from `ip`.
+    pub(crate) fn allowed_connections(&self, listener: &str, ip: IpAddr) -> Allowed {
+        let layers = self.layers.load();
+        let count = |name| match layers.integer(name) {
+            Some(count) => usize::try_from(count).unwrap_or(0),
+            None => usize::MAX,
+        };
+        let overrides = layers.text("max.connections.per.ip.overrides").unwrap_or_default();
+        let of_ip = self.ip_overrides.count_max(&self.host, overrides, ip);
+        Allowed {
+            count_max: if self.is_protected(listener) { usize::MAX } else { count("max.connections") },
+            per_ip_max: of_ip.unwrap_or_else(|| count("max.connections.per.ip")),
+        }
+    }
+}

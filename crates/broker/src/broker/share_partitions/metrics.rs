@@ -1,0 +1,104 @@
+//! What is counted of share groups. Counters are the broker's; gauges are by group and topic, and made for each scrape.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_coordinator::share_partition::{Finished, Reason};
+use prometheus_client::metrics::counter::Counter;
+
+use super::partition::LivePartition;
+use crate::observability::exposition::{Exposition, OTHER, label};
+
+/// Pairs of group and topic with series of their own; the others are added up.
+const SERIES_MAX: usize = 1_000;
+
+const REASONS: [(Reason, &str); 5] = [
+    (Reason::Rejected, "rejected"),
+    (Reason::DeliveryCountExceeded, "delivery_limit"),
+    (Reason::LogStart, "retention"),
+    (Reason::Aborted, "aborted"),
+    (Reason::Gap, "gap"),
+];
+
+#[derive(Default)]
+pub(crate) struct ShareMetrics {
+    pub(crate) delivered: Counter,
+    acknowledged: Counter,
+    pub(crate) expired_locks: Counter,
+    /// By [`Reason`].
+    archived: [Counter; REASONS.len()],
+    pub(crate) dead_letters: Counter,
+    pub(crate) bare_dead_letters: Counter,
+    pub(crate) failed_dead_letters: Counter,
+    pub(crate) failed_writes: Counter,
+    pub(crate) fetch_wakeups: Counter,
+}
+
+impl ShareMetrics {
+    pub(crate) fn note(&self, finished: &Finished) {
+        self.acknowledged.inc_by(finished.acknowledged.unsigned_abs());
+        for (reason, count) in &finished.archived {
+            self.archived[*reason as usize].inc_by(count.unsigned_abs());
+        }
+    }
+
+    pub(super) fn render(
+        &self,
+        out: &mut Exposition,
+        session_count: usize,
+        partitions: &[Arc<LivePartition>],
+    ) {
+        for (name, help, counter) in [
+            ("share_delivered_records", "Deliveries to members of share groups", &self.delivered),
+            ("share_acknowledged_records", "Records that members have accepted", &self.acknowledged),
+            ("share_expired_locks", "Records whose lock has run out", &self.expired_locks),
+            ("share_dead_letters", "Records written to dead-letter topics", &self.dead_letters),
+            (
+                "share_bare_dead_letters",
+                "Dead letters that lack the record to be copied",
+                &self.bare_dead_letters,
+            ),
+            ("share_failed_dead_letters", "Dead letters that were given up", &self.failed_dead_letters),
+            ("share_failed_writes", "Failed writes of share partitions' state", &self.failed_writes),
+            ("share_fetch_wakeups", "Times that a waiting ShareFetch was woken", &self.fetch_wakeups),
+        ] {
+            out.family(name, "counter", help);
+            out.sample("_total", &[], counter.get());
+        }
+        out.family("share_archived_records", "counter", "Offsets that left delivery without being accepted");
+        for (reason, name) in REASONS {
+            out.sample("_total", &[("reason", name)], self.archived[reason as usize].get());
+        }
+        out.family("share_sessions", "gauge", "Share sessions now open");
+        out.sample("", &[], session_count);
+        out.family("share_partitions", "gauge", "Share partitions now loaded");
+        out.sample("", &[], partitions.len());
+        render_windows(out, partitions);
+    }
+}
+
+fn render_windows(out: &mut Exposition, partitions: &[Arc<LivePartition>]) {
+    let mut sums = BTreeMap::<_, [i64; 3]>::new();
+    for live in partitions {
+        let Some((start, census)) = live.change(|it| (it.window().start, it.census())) else { continue };
+        let lag = (live.log.view.limits().high_watermark.offset.0 - start.0 - census.complete).max(0);
+        let pair = (label(&live.key.group), &*live.log.topic);
+        let pair = if sums.len() < SERIES_MAX || sums.contains_key(&pair) { pair } else { (OTHER, OTHER) };
+        for (sum, count) in
+            sums.entry(pair).or_default().iter_mut().zip([census.acquired, census.available, lag])
+        {
+            *sum = sum.saturating_add(count);
+        }
+    }
+    let gauges = [
+        ("share_in_flight_records", "Records that are locked for a member"),
+        ("share_available_records", "Records that wait to be delivered again"),
+        ("share_lag", "Offsets that are neither acknowledged nor archived"),
+    ];
+    for (index, (name, help)) in gauges.into_iter().enumerate() {
+        out.family(name, "gauge", help);
+        for ((group, topic), sums) in &sums {
+            out.sample("", &[("group", group), ("topic", topic)], sums[index]);
+        }
+    }
+}

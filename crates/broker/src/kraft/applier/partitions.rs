@@ -1,0 +1,202 @@
+//! Partitions of this node as the metadata wants them: opened, created, led or not, deleted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use klamm_cluster::config::TopicConfig;
+use klamm_cluster::image::{MetadataImage, PartitionImage, TopicImage};
+use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, TopicId, Uuid};
+use klamm_replication::leader::Assignment;
+
+use super::Applier;
+use crate::kraft::topic_names::is_internal;
+use klamm_host::{Host, Pool};
+use klamm_storage::log_dirs::{Marked, Wanted};
+use klamm_storage::partition::registry::{LocalReplica, Topic, TopicIndex};
+use klamm_storage::partition::{FlushPolicy, Part, Role};
+
+type Opened = BTreeMap<(TopicId, PartitionIndex), LocalReplica>;
+
+impl<H: Host> Applier<H> {
+    pub(super) async fn create(&self, image: &MetadataImage, index: &mut TopicIndex, topics: &[&TopicImage]) {
+        let mut wanted = Vec::new();
+        for topic in topics {
+            let config = self.config_of(image, &topic.name);
+            for (partition, state) in &topic.partitions {
+                if state.replicas.contains(&self.node) {
+                    wanted.push(self.wanted(topic, *partition, state, &config));
+                }
+            }
+        }
+        let mut opened = self.open(wanted).await;
+        for topic in topics {
+            let of = |index: &PartitionIndex| opened.remove(&(topic.id, *index)).unwrap_or_default();
+            let partitions = topic.partitions.keys().map(of).collect();
+            index.insert(Arc::new(Topic {
+                name: topic.name.clone(),
+                id: topic.id,
+                is_internal: is_internal(&topic.name),
+                config: ArcSwap::from_pointee(self.config_of(image, &topic.name)),
+                partitions: ArcSwap::from_pointee(partitions),
+            }));
+        }
+    }
+
+    /// What the metadata says anew of partitions of a known topic.
+    pub(super) async fn change(&self, topic: &Arc<Topic>, image: &TopicImage, changed: &[PartitionIndex]) {
+        let mut partitions = Vec::clone(&topic.partitions.load());
+        partitions.resize(image.partitions.len().max(partitions.len()), LocalReplica::Elsewhere);
+        let config = TopicConfig::clone(&topic.config.load());
+        let mut wanted = Vec::new();
+        let mut marked = Vec::new();
+        for index in changed {
+            let (Some(state), Some(place)) = (image.partitions.get(index), place_of(*index)) else {
+                continue;
+            };
+            let is_here = state.replicas.contains(&self.node);
+            match &partitions[place] {
+                LocalReplica::Open(partition) if is_here && !partition.is_offline() => {
+                    let role = self.role(state);
+                    let part = role.part();
+                    partition.follow_role(&self.host, role).await;
+                    self.published.shared.set(partition, part);
+                }
+                _ if is_here => wanted.push(self.wanted(image, *index, state, &config)),
+                LocalReplica::Elsewhere => {}
+                gone => {
+                    let gone = gone.clone();
+                    partitions[place] = LocalReplica::Elsewhere;
+                    // Out of sight first: nobody finds it while its files go.
+                    topic.partitions.store(Arc::new(partitions.clone()));
+                    marked.extend(self.delete(topic, *index, gone).await);
+                }
+            }
+        }
+        for ((_, index), partition) in self.open(wanted).await {
+            if let Some(place) = place_of(index) {
+                partitions[place] = partition;
+            }
+        }
+        topic.partitions.store(Arc::new(partitions));
+        self.remove_later(marked);
+    }
+
+    /// A partition that was closed to be moved, wherever it lies now.
+    pub(super) async fn reopen(&self, topic: &Topic, image: &TopicImage, index: PartitionIndex) {
+        let Some(state) = image.partitions.get(&index).filter(|state| state.replicas.contains(&self.node))
+        else {
+            // It was reassigned to other brokers meanwhile.
+            return self.dirs.forget_unopened(topic.id, index);
+        };
+        if topic.replica(index).is_ok_and(|partition| !partition.is_closed()) {
+            // A change of its metadata has opened it already.
+            return;
+        }
+        let config = TopicConfig::clone(&topic.config.load());
+        let mut opened = self.open(vec![self.wanted(image, index, state, &config)]).await;
+        let mut partitions = Vec::clone(&topic.partitions.load());
+        if let Some(place) = place_of(index).and_then(|place| partitions.get_mut(place)) {
+            let reopened = opened.remove(&(topic.id, index)).unwrap_or_default();
+            if let (Some(closed), Some(reopened)) = (place.open(), reopened.open()) {
+                reopened.continue_from(closed, self.host.mono());
+            }
+            *place = reopened;
+        }
+        topic.partitions.store(Arc::new(partitions));
+    }
+
+    fn role(&self, state: &PartitionImage) -> Role {
+        let PartitionImage { leader_epoch, partition_epoch, .. } = *state;
+        let (replicas, isr) = (state.replicas.clone(), state.isr.clone());
+        let lag_ms_max = self.published.layers.load().integer("replica.lag.time.max.ms").unwrap_or(0);
+        Role {
+            node: self.node,
+            leader: state.leader,
+            assignment: Assignment { leader_epoch, partition_epoch, replicas, isr },
+            lag_ms_max: u64::try_from(lag_ms_max).unwrap_or(0),
+            since: self.host.mono(),
+        }
+    }
+
+    fn wanted(
+        &self,
+        topic: &TopicImage,
+        index: PartitionIndex,
+        state: &PartitionImage,
+        config: &TopicConfig,
+    ) -> Wanted {
+        Wanted {
+            topic: topic.name.clone(),
+            topic_id: topic.id,
+            index,
+            role: self.role(state),
+            directory: state.directory_of(self.node),
+            is_new: state.leader_epoch == LeaderEpoch(0) && state.partition_epoch == 0,
+            config: self.log_config(config),
+            flush_policy: FlushPolicy::from(config),
+        }
+    }
+
+    async fn open(&self, wanted: Vec<Wanted>) -> Opened {
+        if wanted.is_empty() {
+            return BTreeMap::new();
+        }
+        let parts: BTreeMap<_, _> =
+            wanted.iter().map(|one| ((one.topic_id, one.index), one.role.part())).collect();
+        let now = self.host.wall();
+        let dirs = self.dirs.clone();
+        let opened = {
+            let host = self.host.clone();
+            self.host
+                .offload(Pool::Flush, move || {
+                    dirs.open_all(wanted, now, |work, count| host.run_parallel(work, count))
+                })
+                .await
+        };
+        let mut local = BTreeMap::new();
+        for (key, partition) in opened {
+            if let Some(partition) = &partition {
+                self.published.shared.set(partition, parts[&key]);
+            }
+            local.insert(key, partition.map_or(LocalReplica::Unopened, LocalReplica::Open));
+        }
+        local
+    }
+
+    pub(super) async fn delete_all(&self, topic: &Arc<Topic>) {
+        let mut marked = Vec::new();
+        for (index, replica) in topic.partitions.load().iter().enumerate() {
+            let index = PartitionIndex(i32::try_from(index).unwrap_or(i32::MAX));
+            marked.extend(self.delete(topic, index, replica.clone()).await);
+        }
+        self.remove_later(marked);
+    }
+
+    async fn delete(
+        &self,
+        topic: &Arc<Topic>,
+        index: PartitionIndex,
+        replica: LocalReplica,
+    ) -> Option<Marked> {
+        let mut log = None;
+        // One that could not be opened has files all the same.
+        if let Some(partition) = replica.open() {
+            self.published.shared.set(partition, Part::None);
+            log = partition.close(&self.host).await;
+            partition.waiters.changed();
+        }
+        let (dirs, of) = (self.dirs.clone(), topic.clone());
+        // The suffix only has to differ from that of an earlier topic of this name.
+        let mark = Uuid(self.host.random());
+        let marked = self.host.offload(Pool::Flush, move || dirs.mark_deleted(&of, index, log, mark)).await;
+        marked.unwrap_or_else(|error| {
+            tracing::error!(topic = %topic.name, partition = %index, %error, "cannot delete a partition");
+            None
+        })
+    }
+}
+
+fn place_of(index: PartitionIndex) -> Option<usize> {
+    usize::try_from(index.0).ok()
+}

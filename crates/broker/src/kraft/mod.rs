@@ -1,0 +1,33 @@
+//! The cluster's metadata on this node.
+//!
+//! Every node runs a [`member`] of the KRaft quorum, which keeps the metadata log, and a [`follower`], which applies the
+//! committed metadata to the broker's partitions. While the member leads the quorum, it also runs the [`active`]
+//! controller. The rest of the broker reaches the controller through [`client`].
+//!
+//! A single node is a quorum of one. It opens no controller port, and calls its controller directly. In a cluster, a
+//! broker reaches the controller over the network ([`remote`]), even when that is its own process.
+
+pub(crate) mod active;
+pub(crate) mod applier;
+pub(crate) mod client;
+mod controller_host;
+mod deletions;
+pub(crate) mod error;
+pub(crate) mod follower;
+pub(crate) mod history;
+pub(crate) mod inspect;
+mod log;
+pub mod member;
+pub(crate) mod membership;
+pub mod observed;
+pub(crate) mod past;
+pub(crate) mod recovery;
+pub(crate) mod remote;
+mod remote_commands;
+mod replica;
+mod snapshots;
+pub(crate) mod topic_names;
+pub(crate) mod withdrawal;
+
+#[cfg(test)]
+mod moving_in_tests;

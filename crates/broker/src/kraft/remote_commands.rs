@@ -1,0 +1,190 @@
+//! What this broker itself asks of a controller that is another node, as the request of that API.
+//!
+//! What clients ask is not here: it goes there as it came (`handlers/forwarding.rs`).
+
+use std::collections::BTreeMap;
+
+use klamm_cluster::controller::{
+    ApiError, BrokerIdentity, ControllerCommand, ControllerReply, CreateTopics, CreatedTopic, NewTopic,
+    ProducerIdBlock, RegisterBroker, ReplicaPlace,
+};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{BrokerEpoch, ProducerId, TopicId};
+use klamm_protocol::messages::allocate_producer_ids::AllocateProducerIdsRequest;
+use klamm_protocol::messages::assign_replicas_to_dirs::{
+    AssignReplicasToDirsRequest, RequestDirectoryData, RequestPartitionData, RequestTopicData,
+};
+use klamm_protocol::messages::broker_registration::{BrokerRegistrationRequest, Feature, Listener};
+use klamm_protocol::messages::create_topics::{
+    CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreateTopicsRequest,
+};
+use klamm_protocol::time::MonoMs;
+
+use super::error::Unanswered;
+use super::remote::RemoteController;
+use crate::kraft::withdrawal;
+use klamm_host::Host;
+
+/// Places that one request names at most, as in Kafka.
+const PLACES_MAX: usize = 2_250;
+
+impl<H: Host> RemoteController<H> {
+    /// The reply to a command of this broker's own.
+    pub(super) async fn decide(&self, command: ControllerCommand) -> Result<ControllerReply, Unanswered> {
+        let deadline = self.deadline();
+        match command {
+            ControllerCommand::CreateTopics(command) => self.create_topics(deadline, command).await,
+            ControllerCommand::AllocateProducerIds(broker) => {
+                self.allocate_producer_ids(deadline, broker).await
+            }
+            ControllerCommand::RegisterBroker(broker) => self.register(deadline, &broker).await,
+            ControllerCommand::AssignReplicas(broker, places) => self.assign_replicas(broker, &places).await,
+            ControllerCommand::WithdrawReplicas(broker, partitions, _) => {
+                let response = self.ask(deadline, &withdrawal::request(broker, &partitions)).await?;
+                Ok(ControllerReply::Done(withdrawal::result(&response)))
+            }
+            ControllerCommand::OfflineDirectories(..) | ControllerCommand::CordonDirectories(..) => {
+                self.directories_changed.notify_one();
+                Ok(ControllerReply::Done(Ok(())))
+            }
+            other => {
+                tracing::error!(?other, "only the controller of this process can be asked for that");
+                Err(Unanswered::NotController)
+            }
+        }
+    }
+
+    async fn create_topics(
+        &self,
+        deadline: MonoMs,
+        command: CreateTopics,
+    ) -> Result<ControllerReply, Unanswered> {
+        let request = CreateTopicsRequest {
+            topics: command.topics.iter().map(creatable).collect(),
+            validate_only: command.validate_only,
+            ..Default::default()
+        };
+        let response = self.ask(deadline, &request).await?;
+        let created = response.topics.into_iter().map(|topic| {
+            let created = CreatedTopic {
+                id: TopicId(topic.topic_id),
+                partition_count: topic.num_partitions,
+                replication_factor: topic.replication_factor,
+                configs: BTreeMap::new(),
+            };
+            let message = topic.error_message.map(|message| message.to_string());
+            (topic.name.to_string(), checked(topic.error_code, message).map(|()| created))
+        });
+        Ok(ControllerReply::CreateTopics(created.collect()))
+    }
+
+    async fn allocate_producer_ids(
+        &self,
+        deadline: MonoMs,
+        broker: BrokerIdentity,
+    ) -> Result<ControllerReply, Unanswered> {
+        let request = AllocateProducerIdsRequest { broker_id: broker.node.0, broker_epoch: broker.epoch.0 };
+        let response = self.ask(deadline, &request).await?;
+        let block = ProducerIdBlock {
+            first: ProducerId(response.producer_id_start),
+            count: response.producer_id_len,
+        };
+        let block = checked(response.error_code, None).map(|()| block);
+        Ok(ControllerReply::AllocateProducerIds(block))
+    }
+
+    async fn register(
+        &self,
+        deadline: MonoMs,
+        broker: &RegisterBroker,
+    ) -> Result<ControllerReply, Unanswered> {
+        let node = &broker.node;
+        let request = BrokerRegistrationRequest {
+            broker_id: node.node.0,
+            cluster_id: self.cluster_id().to_owned().into(),
+            incarnation_id: node.incarnation_id,
+            listeners: node
+                .endpoints
+                .iter()
+                .map(|endpoint| Listener {
+                    name: endpoint.name.to_string().into(),
+                    host: endpoint.host.to_string().into(),
+                    port: endpoint.port,
+                    security_protocol: endpoint.security_protocol,
+                })
+                .collect(),
+            features: node
+                .features
+                .iter()
+                .map(|(name, range)| Feature {
+                    name: name.clone().into(),
+                    min_supported_version: range.level_min,
+                    max_supported_version: range.level_max,
+                })
+                .collect(),
+            rack: broker.rack.clone().map(Into::into),
+            is_migrating_zk_broker: false,
+            log_dirs: broker.directories.iter().map(|directory| directory.0).collect(),
+            previous_broker_epoch: broker.previous_epoch.map_or(-1, |epoch| epoch.0),
+        };
+        let response = self.ask(deadline, &request).await?;
+        let epoch = checked(response.error_code, None).map(|()| BrokerEpoch(response.broker_epoch));
+        Ok(ControllerReply::RegisterBroker(epoch))
+    }
+
+    async fn assign_replicas(
+        &self,
+        broker: BrokerIdentity,
+        places: &[ReplicaPlace],
+    ) -> Result<ControllerReply, Unanswered> {
+        for places in places.chunks(PLACES_MAX) {
+            let request = AssignReplicasToDirsRequest {
+                broker_id: broker.node.0,
+                broker_epoch: broker.epoch.0,
+                directories: by_directory(places),
+            };
+            let response = self.ask(self.deadline(), &request).await?;
+            if let Err(error) = checked(response.error_code, None) {
+                return Ok(ControllerReply::Done(Err(error)));
+            }
+        }
+        Ok(ControllerReply::Done(Ok(())))
+    }
+}
+
+fn checked(code: i16, message: Option<String>) -> Result<(), ApiError> {
+    ErrorCode::check(code).map_err(|code| ApiError { code, message })
+}
+
+fn by_directory(places: &[ReplicaPlace]) -> Vec<RequestDirectoryData> {
+    let mut directories: BTreeMap<_, BTreeMap<TopicId, Vec<RequestPartitionData>>> = BTreeMap::new();
+    for ReplicaPlace { topic, partition, directory } in places {
+        let partitions = directories.entry(directory.0).or_default().entry(*topic).or_default();
+        partitions.push(RequestPartitionData { partition_index: partition.0 });
+    }
+    let topics = |topics: BTreeMap<TopicId, Vec<RequestPartitionData>>| {
+        topics
+            .into_iter()
+            .map(|(topic, partitions)| RequestTopicData { topic_id: topic.0, partitions })
+            .collect()
+    };
+    directories.into_iter().map(|(id, of)| RequestDirectoryData { id, topics: topics(of) }).collect()
+}
+
+fn creatable(topic: &NewTopic) -> CreatableTopic {
+    let assignments = topic.assignments.iter().map(|(partition, brokers)| CreatableReplicaAssignment {
+        partition_index: *partition,
+        broker_ids: brokers.iter().map(|broker| broker.0).collect(),
+    });
+    let configs = topic.configs.iter().map(|(name, value)| CreatableTopicConfig {
+        name: name.clone().into(),
+        value: value.clone().map(Into::into),
+    });
+    CreatableTopic {
+        name: topic.name.clone().into(),
+        num_partitions: topic.partition_count,
+        replication_factor: topic.replication_factor,
+        assignments: assignments.collect(),
+        configs: configs.collect(),
+    }
+}

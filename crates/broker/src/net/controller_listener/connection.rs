@@ -1,0 +1,244 @@
+//! Connections to a controller: one request after the other, each answered before the next is read.
+//!
+//! Users who are not nodes may be able to log in here. So this listener has budgets like a broker's, and its connection slots
+//! are shared fairly: among addresses before the login, and among users after it.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_cluster::acl::Operation;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::ids::NodeId;
+use klamm_protocol::messages::broker_heartbeat::BrokerHeartbeatRequest;
+
+use super::{ACCEPT_RETRY_MS, CONNECTIONS_MAX, ControllerNode, PeerAddress, apis};
+use crate::net::input::Input;
+use crate::observability::audit;
+use crate::request::framing::send_all;
+use crate::request::limits::fair::Holding;
+use crate::request::limits::unfinished::{Dismissal, UnfinishedRequest};
+use crate::request::limits::{FREE_BYTES, PATIENCE_MS, RETRY_MS};
+use crate::request::{CloseReason, Frame, Handled};
+use crate::security::{Channel, Entrance, Lease, Session};
+use klamm_host::{Host, Interest, Listener, OutQueue, Transport};
+
+/// Accepts connections until the node stops.
+pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: H::Listener) {
+    loop {
+        let accepted = tokio::select! { biased;
+            () = node.asked.closed() => return,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((transport, peer)) => match take_slot(&node, peer.ip().to_string().into()) {
+                Ok(slot) => {
+                    let own = node.clone();
+                    node.host.spawn("controller connection", async move {
+                        serve(&own, transport, peer, slot).await;
+                    });
+                }
+                Err(reason) => {
+                    let listener = &node.config.controller_listeners[0].name;
+                    node.security.complain(listener, peer.ip(), node.host.mono(), &reason);
+                }
+            },
+            Err(error) => {
+                tracing::warn!(%error, "the controller cannot accept a connection; trying again");
+                node.host.sleep_until(node.host.mono().plus_ms(ACCEPT_RETRY_MS)).await;
+            }
+        }
+    }
+}
+
+fn take_slot<H: Host>(node: &ControllerNode<H>, owner: Arc<str>) -> Result<Holding, CloseReason> {
+    let mut slot = node.connection_slots.holding(owner);
+    match slot.try_grow(1, node.host.mono(), true) {
+        true => Ok(slot),
+        false => Err(CloseReason::Refused(format!("{CONNECTIONS_MAX} connections are open"))),
+    }
+}
+
+/// Runs `work` unless `holding` is evicted first.
+fn unless_evicted<T, F: Future<Output = Result<T, CloseReason>>>(
+    holding: &Holding,
+    work: F,
+) -> impl Future<Output = Result<T, CloseReason>> + use<T, F> {
+    let eviction = holding.eviction();
+    async move {
+        tokio::select! { biased;
+            done = work => done,
+            () = eviction.happened() => Err(CloseReason::Evicted),
+        }
+    }
+}
+
+async fn serve<H: Host>(
+    node: &Arc<ControllerNode<H>>,
+    socket: H::Transport,
+    peer: PeerAddress,
+    slot: Holding,
+) {
+    // Users are among a cluster's first records, which its controllers agree on by this listener.
+    let image = || {
+        let observed = node.observed.borrow();
+        (observed.has_caught_up && !observed.image.is_empty()).then(|| Arc::new(observed.image.clone()))
+    };
+    let entrance = Entrance {
+        is_within: false,
+        host: &node.host,
+        security: &node.security,
+        listener: &node.config.controller_listeners[0].name,
+        peer: peer.ip(),
+        image: &image,
+        api_versions: &|frame| apis::api_versions(node, frame),
+    };
+    let mut heard = None;
+    let work = async {
+        let (channel, session, lease) = unless_evicted(&slot, entrance.enter(socket)).await?;
+        drop(slot);
+        let slot = take_slot(node, session.owner())?;
+        let bytes_max = usize::try_from(node.config.socket_request_max_bytes).unwrap_or(0);
+        let mut connection = Connection {
+            node,
+            channel,
+            input: Input::new(node.request_memory.clone(), bytes_max),
+            memory: node.response_memory.holding(session.owner()),
+            session,
+            lease,
+            is_node: false,
+        };
+        let eviction = connection.memory.eviction();
+        tokio::select! { biased;
+            ended = unless_evicted(&slot, connection.answer_all(&entrance, &mut heard)) => ended,
+            () = eviction.happened() => Err(CloseReason::Evicted),
+        }
+    };
+    let reason = tokio::select! { biased;
+        () = node.asked.closed() => CloseReason::Stopping,
+        ended = work => ended.err().unwrap_or(CloseReason::PeerClosed),
+    };
+    if let Some(broker) = heard {
+        node.close(broker);
+    }
+    entrance.tell(&reason);
+    tracing::debug!(%peer, %reason, "connection to the controller closed");
+}
+
+struct Connection<'a, H: Host> {
+    node: &'a Arc<ControllerNode<H>>,
+    channel: Channel<H::Transport>,
+    input: Input,
+    /// Its part of the memory for responses.
+    memory: Holding,
+    session: Session,
+    lease: Option<Box<Lease>>,
+    /// The last request had a node's rights. A node's idle connection stays open, so that an election finds it usable.
+    is_node: bool,
+}
+
+impl<H: Host> Connection<'_, H> {
+    /// `heard` is the broker whose heartbeats come by this connection.
+    async fn answer_all(
+        &mut self,
+        entrance: &Entrance<'_, H>,
+        heard: &mut Option<NodeId>,
+    ) -> Result<(), CloseReason> {
+        let (node, asker) = (self.node, self.session.asker.clone());
+        while let Some(bytes) = self.read_frame().await? {
+            let frame = Frame::parse(bytes, apis::served(), node.config.response_bytes_max)?;
+            self.reserve(frame.cost_bytes).await?;
+            if let Some(lease) = &self.lease {
+                lease.check(&node.host, frame.api, (entrance.image)().as_deref())?;
+            }
+            let access = node.access(&asker, &frame)?;
+            self.is_node = access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction));
+            if frame.api == ApiKey::BrokerHeartbeat && self.is_node {
+                *heard = Some(NodeId(frame.clone().decode::<BrokerHeartbeatRequest>()?.broker_id));
+            }
+            let renewed = self.lease.as_mut().filter(|lease| lease.is_renewed_by(&node.host, frame.api));
+            let handled = match renewed {
+                Some(lease) => lease.renew(&node.host, frame, (entrance.image)())?,
+                None => audit::around(&asker, frame, |frame| apis::handle(node, &asker, access, frame)),
+            };
+            self.respond(handled).await?;
+        }
+        Ok(())
+    }
+
+    /// The next request without its length, or `None` if the peer has closed the connection.
+    async fn read_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
+        let host = &self.node.host;
+        let dismissal = Arc::<Dismissal>::default();
+        let mut unfinished: Option<UnfinishedRequest> = None;
+        let mut last_read = host.mono();
+        loop {
+            if let Some(frame) = self.input.cut()? {
+                return Ok(Some(frame));
+            }
+            let now = host.mono();
+            let mut is_starved = match self.input.room().map(|room| self.channel.try_read(room)) {
+                None => true,
+                Some(Ok(0)) => return Ok(None),
+                Some(Ok(_)) => {
+                    last_read = now;
+                    continue;
+                }
+                Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => false,
+                Some(Err(error)) => return Err(error.into()),
+            };
+            self.input.settle();
+            if self.input.is_large_and_unfinished() {
+                let request = unfinished.get_or_insert_with(|| {
+                    self.node.unfinished.begin(self.memory.owner(), now, dismissal.clone())
+                });
+                is_starved = self.input.report(request, now, is_starved);
+            }
+            if is_starved && now.since_ms(last_read) >= PATIENCE_MS {
+                last_read = now;
+                self.node.unfinished.dismiss_one(now);
+            }
+            let may_idle = self.is_node && self.input.len() == 0;
+            let idle_at = last_read.plus_ms(self.node.config.idle_ms_max());
+            tokio::select! { biased;
+                () = dismissal.told() => return Err(CloseReason::Slowest),
+                ready = self.channel.ready(Interest { read: true, write: false }), if !is_starved => ready?,
+                () = async { host.sleep_until(now.plus_ms(RETRY_MS)).await }, if is_starved => {}
+                () = async { host.sleep_until(idle_at).await }, if !may_idle => return Err(CloseReason::Idle),
+            }
+        }
+    }
+
+    /// Waits until the memory for a response is granted.
+    async fn reserve(&mut self, cost_bytes: usize) -> Result<(), CloseReason> {
+        let host = &self.node.host;
+        let since = host.mono();
+        let mut unfinished: Option<UnfinishedRequest> = None;
+        while !self.memory.try_grow(cost_bytes, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
+            // The request keeps its own memory meanwhile, which others may need.
+            let begin = || self.node.unfinished.begin(self.memory.owner(), since, Arc::default());
+            let request = unfinished.get_or_insert_with(begin);
+            self.input.report(request, host.mono(), false);
+            if request.has_to_go() {
+                return Err(CloseReason::Slowest);
+            }
+            host.sleep_until(host.mono().plus_ms(RETRY_MS)).await;
+        }
+        Ok(())
+    }
+
+    async fn respond(&mut self, handled: Handled) -> Result<(), CloseReason> {
+        let host = &self.node.host;
+        let mut output = OutQueue::default();
+        handled.finish().await?.parts.into_iter().for_each(|part| output.push(part));
+        self.input.settle();
+        self.memory.set(if output.bytes() > FREE_BYTES { output.bytes() } else { 0 }, host.mono());
+        let idle_at = host.mono().plus_ms(self.node.config.idle_ms_max());
+        tokio::select! { biased;
+            sent = send_all(&mut self.channel, output) => sent?,
+            () = async { host.sleep_until(idle_at).await } => return Err(CloseReason::Idle),
+        }
+        self.memory.set(0, host.mono());
+        Ok(())
+    }
+}

@@ -1,0 +1,317 @@
+//! What brokers and other controllers ask of the one that decides.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_cluster::controller::liveness::Heartbeat;
+use klamm_cluster::controller::questions::{self, Question};
+use klamm_cluster::controller::{
+    AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, IsrRequest, NodeRegistration,
+    RegisterBroker, ReplicaPlace,
+};
+use klamm_cluster::features::KRAFT_VERSION;
+use klamm_cluster::image::{Endpoint, FeatureRange, RecoveryState};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{
+    BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId, Uuid,
+};
+use klamm_protocol::messages::allocate_producer_ids::{
+    AllocateProducerIdsRequest, AllocateProducerIdsResponse,
+};
+use klamm_protocol::messages::alter_partition::{
+    self, AlterPartitionRequest, AlterPartitionResponse, ResponseTopicData,
+};
+use klamm_protocol::messages::assign_replicas_to_dirs::{
+    self as places, AssignReplicasToDirsRequest, AssignReplicasToDirsResponse,
+};
+use klamm_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
+use klamm_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
+use klamm_protocol::messages::controller_registration::{
+    ControllerRegistrationRequest, ControllerRegistrationResponse,
+};
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::ControllerNode;
+use super::watching::{Found, attempt};
+use crate::kraft::withdrawal;
+use klamm_host::Host;
+
+impl<H: Host> ControllerNode<H> {
+    /// The controller's answer, or NOT_CONTROLLER: another one has to be asked.
+    pub(super) async fn decide<A>(&self, question: Question<A>) -> Result<A, ErrorCode> {
+        let active = self.active().ok_or(ErrorCode::NotController)?;
+        active.ask(question).await.map_err(|_| ErrorCode::NotController)
+    }
+
+    /// True if the process that was this broker before is gone: its directories, which it would have locked, are the new
+    /// one's; no heartbeats come from it, and nobody answers where it listened. Else its session has to end first (B5).
+    async fn has_replaced_a_dead_process(&self, command: &RegisterBroker) -> bool {
+        let Some(active) = self.active() else { return false };
+        let image = self.observed.borrow().image.clone();
+        let id = command.node.node;
+        let Some(earlier) = image.broker(id).filter(|earlier| !earlier.is_fenced) else { return false };
+        let has_its_directories = !earlier.directories.is_empty()
+            && earlier.directories.iter().all(|directory| command.directories.contains(directory));
+        let is_heard = self.with_liveness(active.epoch, |liveness| {
+            !liveness.unconnected(&image).any(|unconnected| unconnected.id == id)
+        });
+        has_its_directories && !is_heard && attempt(&self.host, earlier).await != Found::Accepted
+    }
+}
+
+fn flat<A>(answer: Result<Result<A, ApiError>, ErrorCode>) -> Result<A, ErrorCode> {
+    answer.and_then(|answer| answer.map_err(|error| error.code))
+}
+
+fn code_of<A>(answer: &Result<A, ErrorCode>) -> i16 {
+    answer.as_ref().err().map_or(ErrorCode::None, |error| *error).code()
+}
+
+pub(super) async fn register_broker<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: BrokerRegistrationRequest,
+) -> BrokerRegistrationResponse {
+    let refused =
+        |error: ErrorCode| BrokerRegistrationResponse { error_code: error.code(), ..Default::default() };
+    if *request.cluster_id != *node.cluster_id {
+        return refused(ErrorCode::InconsistentClusterId);
+    }
+    let endpoints = request.listeners.iter().map(|listener| Endpoint {
+        name: listener.name.to_string().into(),
+        host: listener.host.to_string().into(),
+        port: listener.port,
+        security_protocol: listener.security_protocol,
+    });
+    let range = |min: i16, max: i16| FeatureRange { level_min: min, level_max: max };
+    let features = request.features.iter().map(|feature| {
+        (feature.name.to_string(), range(feature.min_supported_version, feature.max_supported_version))
+    });
+    let command = RegisterBroker {
+        node: NodeRegistration {
+            node: NodeId(request.broker_id),
+            incarnation_id: request.incarnation_id,
+            endpoints: endpoints.collect(),
+            features: features.collect_ordered(),
+        },
+        rack: request.rack.as_ref().map(ToString::to_string),
+        directories: request.log_dirs.iter().copied().map(DirectoryId).collect(),
+        cordoned: Vec::new(),
+        previous_epoch: (request.previous_broker_epoch >= 0)
+            .then_some(BrokerEpoch(request.previous_broker_epoch)),
+        replaces_dead: false,
+        silent_brokers: Vec::new(),
+    };
+    let knows_dynamic = command.node.features.get(KRAFT_VERSION).is_some_and(|range| range.contains(1));
+    if node.observed.borrow().voters.is_dynamic && !knows_dynamic {
+        return refused(ErrorCode::UnsupportedVersion);
+    }
+    let replaces_dead = node.has_replaced_a_dead_process(&command).await;
+    let command = RegisterBroker { replaces_dead, silent_brokers: node.silent_brokers(), ..command };
+    match flat(node.decide(questions::register_broker(command)).await) {
+        Ok(epoch) => BrokerRegistrationResponse { broker_epoch: epoch.0, ..Default::default() },
+        Err(error) => refused(error),
+    }
+}
+
+pub(super) async fn register_controller<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: ControllerRegistrationRequest,
+) -> ControllerRegistrationResponse {
+    let endpoints = request.listeners.iter().map(|listener| Endpoint {
+        name: listener.name.to_string().into(),
+        host: listener.host.to_string().into(),
+        port: listener.port,
+        security_protocol: listener.security_protocol,
+    });
+    let features: BTreeMap<String, FeatureRange> = request
+        .features
+        .iter()
+        .map(|feature| {
+            let (level_min, level_max) = (feature.min_supported_version, feature.max_supported_version);
+            (feature.name.to_string(), FeatureRange { level_min, level_max })
+        })
+        .collect_ordered();
+    let registration = NodeRegistration {
+        node: NodeId(request.controller_id),
+        incarnation_id: request.incarnation_id,
+        endpoints: endpoints.collect(),
+        features,
+    };
+    let answer = flat(node.decide(questions::register_controller(registration)).await);
+    ControllerRegistrationResponse { error_code: code_of(&answer), ..Default::default() }
+}
+
+pub(super) async fn heartbeat<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: BrokerHeartbeatRequest,
+) -> BrokerHeartbeatResponse {
+    let refused =
+        |error: ErrorCode| BrokerHeartbeatResponse { error_code: error.code(), ..Default::default() };
+    let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
+    let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
+    let image = node.observed.borrow().image.clone();
+    let known = match image.broker(broker.node) {
+        None => return refused(ErrorCode::BrokerIdNotRegistered),
+        Some(known) if known.epoch != broker.epoch => return refused(ErrorCode::StaleBrokerEpoch),
+        Some(known) => known,
+    };
+    let heartbeat = Heartbeat {
+        broker,
+        metadata_offset: Offset(request.current_metadata_offset),
+        wants_fence: request.want_fence,
+        wants_shutdown: request.want_shut_down,
+    };
+    let now = node.host.mono();
+    let verdict = node.with_liveness(active.epoch, |liveness| liveness.hear(now, &image, known, &heartbeat));
+    let directories = |ids: &[Uuid]| ids.iter().copied().map(DirectoryId).collect::<Vec<_>>();
+    let offline = directories(&request.offline_log_dirs);
+    let mut questions = Vec::new();
+    if known.directories.iter().any(|directory| offline.contains(directory)) {
+        questions.push(questions::offline_directories(broker, offline));
+    }
+    if let Some(cordoned) = &request.cordoned_log_dirs
+        && known.cordoned_directories.as_deref().unwrap_or_default() != directories(cordoned)
+    {
+        questions.push(questions::cordon_directories(broker, directories(cordoned)));
+    }
+    questions.extend(verdict.command.map(|command| match command {
+        ControllerCommand::UnfenceBroker(broker) => questions::unfence_broker(broker),
+        ControllerCommand::BeginControlledShutdown(broker) => questions::begin_controlled_shutdown(broker),
+        _ => questions::fence_broker(broker),
+    }));
+    for question in questions {
+        if let Err(error) = flat(node.decide(question).await) {
+            return refused(error);
+        }
+    }
+    BrokerHeartbeatResponse {
+        is_caught_up: verdict.is_caught_up,
+        is_fenced: verdict.is_fenced,
+        should_shut_down: verdict.may_shut_down,
+        ..Default::default()
+    }
+}
+
+pub(super) async fn alter_partition<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: AlterPartitionRequest,
+) -> AlterPartitionResponse {
+    let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
+    if let Some(partitions) = withdrawal::partitions(&request) {
+        let answer =
+            node.decide(questions::withdraw_replicas(broker, partitions, node.silent_brokers())).await;
+        return AlterPartitionResponse { error_code: code_of(&flat(answer)), ..Default::default() };
+    }
+    let isr_request = |topic: Uuid, partition: &alter_partition::RequestPartitionData| {
+        let of_version_2 = partition.new_isr.iter().map(|member| (NodeId(*member), None));
+        let with_epochs = partition.new_isr_with_epochs.iter().map(|member| {
+            let epoch = (member.broker_epoch >= 0).then_some(BrokerEpoch(member.broker_epoch));
+            (NodeId(member.broker_id), epoch)
+        });
+        IsrRequest {
+            topic: TopicId(topic),
+            partition: PartitionIndex(partition.partition_index),
+            leader_epoch: LeaderEpoch(partition.leader_epoch),
+            partition_epoch: partition.partition_epoch,
+            isr: of_version_2.chain(with_epochs).collect(),
+            recovery_state: RecoveryState::from_code(partition.leader_recovery_state),
+        }
+    };
+    let partitions = request
+        .topics
+        .iter()
+        .flat_map(|topic| topic.partitions.iter().map(|partition| isr_request(topic.topic_id, partition)));
+    let command = AlterPartitions { broker, partitions: partitions.collect() };
+    let answers = match flat(node.decide(questions::alter_partitions(command)).await) {
+        Ok(answers) => answers,
+        Err(error) => return AlterPartitionResponse { error_code: error.code(), ..Default::default() },
+    };
+    let mut topics: BTreeMap<TopicId, Vec<alter_partition::ResponsePartitionData>> = BTreeMap::new();
+    for ((topic, partition), answer) in answers {
+        let data = match answer {
+            Ok(state) => alter_partition::ResponsePartitionData {
+                partition_index: partition.0,
+                leader_id: state.leader.0,
+                leader_epoch: state.leader_epoch.0,
+                isr: state.isr.iter().map(|member| member.0).collect(),
+                leader_recovery_state: state.recovery_state.code(),
+                partition_epoch: state.partition_epoch,
+                ..Default::default()
+            },
+            Err(error) => alter_partition::ResponsePartitionData {
+                partition_index: partition.0,
+                error_code: error.code.code(),
+                ..Default::default()
+            },
+        };
+        topics.entry(topic).or_default().push(data);
+    }
+    let topics =
+        topics.into_iter().map(|(topic, partitions)| ResponseTopicData { topic_id: topic.0, partitions });
+    AlterPartitionResponse { topics: topics.collect(), ..Default::default() }
+}
+
+pub(super) async fn assign_replicas<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: AssignReplicasToDirsRequest,
+) -> AssignReplicasToDirsResponse {
+    let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
+    let mut replicas = Vec::new();
+    for directory in &request.directories {
+        for topic in &directory.topics {
+            replicas.extend(topic.partitions.iter().map(|partition| ReplicaPlace {
+                topic: TopicId(topic.topic_id),
+                partition: PartitionIndex(partition.partition_index),
+                directory: DirectoryId(directory.id),
+            }));
+        }
+    }
+    let image = node.observed.borrow().image.clone();
+    let answer = flat(node.decide(questions::assign_replicas(broker, replicas)).await);
+    let partition_error = |topic: Uuid, index: i32| {
+        let Some(topic) = image.topic(TopicId(topic)) else { return ErrorCode::UnknownTopicId };
+        match topic.partitions.get(&PartitionIndex(index)) {
+            None => ErrorCode::UnknownTopicOrPartition,
+            Some(partition) if !partition.replicas.contains(&broker.node) => ErrorCode::NotLeaderOrFollower,
+            Some(_) => ErrorCode::None,
+        }
+    };
+    let topics = |topics: &[places::RequestTopicData]| {
+        let partitions = |topic: &places::RequestTopicData| {
+            let each = topic.partitions.iter().map(|partition| places::ResponsePartitionData {
+                partition_index: partition.partition_index,
+                error_code: partition_error(topic.topic_id, partition.partition_index).code(),
+            });
+            each.collect()
+        };
+        let each = topics.iter().map(|topic| places::ResponseTopicData {
+            topic_id: topic.topic_id,
+            partitions: partitions(topic),
+        });
+        each.collect()
+    };
+    let directories = request.directories.iter().map(|directory| places::ResponseDirectoryData {
+        id: directory.id,
+        topics: topics(&directory.topics),
+    });
+    AssignReplicasToDirsResponse {
+        error_code: code_of(&answer),
+        directories: if answer.is_ok() { directories.collect() } else { Vec::new() },
+        ..Default::default()
+    }
+}
+
+pub(super) async fn allocate_producer_ids<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: AllocateProducerIdsRequest,
+) -> AllocateProducerIdsResponse {
+    let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
+    match flat(node.decide(questions::allocate_producer_ids(broker)).await) {
+        Ok(block) => AllocateProducerIdsResponse {
+            producer_id_start: block.first.0,
+            producer_id_len: block.count,
+            ..Default::default()
+        },
+        Err(error) => AllocateProducerIdsResponse { error_code: error.code(), ..Default::default() },
+    }
+}

@@ -1,0 +1,121 @@
+//! What clients ask a controller through their broker (KIP-590).
+//!
+//! Where this node does not lead, or has ceased to before the answer was certain, the envelope itself says NOT_CONTROLLER:
+//! the broker asks the next one.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use klamm_cluster::acl::Operation;
+use klamm_cluster::image::ConfigResource;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
+use klamm_protocol::messages::security_data::DefaultPrincipalData;
+use klamm_protocol::wire::decode_versioned;
+use klamm_security::acl::Asker;
+
+use super::{ControllerNode, apis};
+use crate::broker::account::Account;
+use crate::handlers::context::AdminContext;
+use crate::handlers::{ADMINISTERED, FORWARDED, administer as answer};
+use crate::kraft::applier::values;
+use crate::kraft::client::ControllerClient;
+use crate::request::{Frame, Handled};
+use crate::security::Access;
+use klamm_host::Host;
+
+pub(super) fn handle<H: Host>(
+    node: &Arc<ControllerNode<H>>,
+    access: Option<Access>,
+    mut frame: Frame,
+) -> Handled {
+    let meta = frame.meta();
+    let request: EnvelopeRequest = match frame.decode() {
+        Ok(request) => request,
+        Err(reason) => return Handled::Close(reason),
+    };
+    let refused = move |error: ErrorCode| {
+        meta.reply(&EnvelopeResponse { error_code: error.code(), ..Default::default() })
+    };
+    // Who sends an envelope says whose rights count.
+    if let Some(Err(error)) = access.map(|access| access.cluster(Operation::ClusterAction)) {
+        return refused(error);
+    }
+    let Some(asker) = asker_of(&request).map(Arc::new) else {
+        return refused(ErrorCode::PrincipalDeserializationFailure);
+    };
+    let Ok(embedded) = Frame::parse(request.request_data, apis::served(), meta.response_bytes_max) else {
+        return refused(ErrorCode::UnsupportedVersion);
+    };
+    if !FORWARDED.contains(&embedded.api) {
+        return refused(ErrorCode::InvalidRequest);
+    }
+    // The quorum's own answers hold whoever leads: a leader that is removed ends with its answer.
+    let is_decided = ADMINISTERED.contains(&embedded.api);
+    let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
+    let Ok(access) = node.access(&asker, &embedded) else {
+        return refused(ErrorCode::NotController);
+    };
+    let handled = match is_decided {
+        true => match administer(node, &asker, access, embedded, true) {
+            Some(handled) => handled,
+            None => return refused(ErrorCode::NotController),
+        },
+        false => apis::handle(node, &asker, access, embedded),
+    };
+    Handled::Later(Box::pin(async move {
+        let Ok(response) = handled.finish().await else { return refused(ErrorCode::UnknownServerError) };
+        if is_decided && active.has_ended() {
+            return refused(ErrorCode::NotController);
+        }
+        let response_data = Some(response.without_length());
+        meta.reply(&EnvelopeResponse { response_data, ..Default::default() })
+    }))
+}
+
+/// Answers what a controller decides for clients; `None` if another one does.
+pub(super) fn administer<H: Host>(
+    node: &ControllerNode<H>,
+    asker: &Arc<Asker>,
+    access: Option<Access>,
+    frame: Frame,
+    is_forwarded: bool,
+) -> Option<Handled> {
+    let image = node.observed.borrow().image.clone();
+    let mut layers = node.config.layers.clone();
+    layers.cluster = Arc::new(values(&image, &ConfigResource::broker_default()));
+    layers.broker = Arc::new(values(&image, &ConfigResource::broker(node.config.node_id)));
+    let client_id = frame.header.client_id.as_deref().unwrap_or_default();
+    let mut account = Account::open(&node.quotas, &image, asker, client_id, Arc::default(), node.host.mono());
+    if !is_forwarded
+        && access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
+    {
+        // A broker that creates a topic has charged whoever needed it.
+        account = Account::default();
+    }
+    let cx = AdminContext::<H> {
+        host: node.host.clone(),
+        security: node.security.clone(),
+        asker: asker.clone(),
+        access,
+        account: Arc::new(account),
+        controller: ControllerClient::Active(node.active()?),
+        config: node.config.clone(),
+        layers: Arc::new(layers),
+        image: Arc::new(image),
+        version: frame.header.api_version,
+    };
+    Some(answer(cx, frame))
+}
+
+fn asker_of(request: &EnvelopeRequest) -> Option<Asker> {
+    let (_, principal): (_, DefaultPrincipalData) =
+        decode_versioned(request.request_principal.clone()?).ok()?;
+    let address = &request.client_host_address[..];
+    let ip = <[u8; 4]>::try_from(address)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from));
+    let mut asker = Asker::new(format!("{}:{}", principal.r#type, principal.name), ip.ok()?);
+    asker.is_delegate = principal.token_authenticated;
+    Some(asker)
+}

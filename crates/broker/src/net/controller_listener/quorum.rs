@@ -1,0 +1,185 @@
+//! What the nodes of a quorum, and those who follow it, ask about the metadata log.
+
+use std::sync::Arc;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::begin_quorum_epoch::{BeginQuorumEpochRequest, BeginQuorumEpochResponse};
+use klamm_protocol::messages::describe_cluster::{
+    DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
+};
+use klamm_protocol::messages::describe_quorum::{
+    DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
+    ResponseTopicData,
+};
+use klamm_protocol::messages::end_quorum_epoch::{EndQuorumEpochRequest, EndQuorumEpochResponse};
+use klamm_protocol::messages::fetch::{FetchRequest, FetchResponse};
+use klamm_protocol::messages::fetch_snapshot::{FetchSnapshotRequest, FetchSnapshotResponse};
+use klamm_protocol::messages::vote::{VoteRequest, VoteResponse};
+use klamm_quorum::member::messages::{BeginEpoch, EndEpoch, Vote};
+use klamm_quorum::member::{Request, Response};
+use klamm_quorum::observer::{Answer, Question};
+use tokio::sync::oneshot;
+
+use super::ControllerNode;
+use crate::kraft::member::{Asked, ReplicaStanding};
+use crate::request::CloseReason;
+use klamm_host::Host;
+
+/// The endpoint type of a controller's listener.
+const ENDPOINT_CONTROLLER: i8 = 2;
+/// Earlier answers to DescribeQuorum have no fields for directories and endpoints.
+const DESCRIBE_ENDPOINTS_VERSION_MIN: i16 = 2;
+
+impl<H: Host> ControllerNode<H> {
+    async fn ask_member(&self, request: Request) -> Result<Response, CloseReason> {
+        let (asker, answer) = oneshot::channel();
+        let gone = || CloseReason::NoController("the metadata log failed, or this node stops".to_owned());
+        self.asked.send(Asked::Request(request, asker)).await.map_err(|_| gone())?;
+        answer.await.map_err(|_| gone())
+    }
+}
+
+/// Answers with what the task says, or with why the question is not for this cluster.
+macro_rules! reply {
+    ($node:expr, $request:expr, $kind:ident, $variant:ident, $response:ident) => {
+        match $kind::read(&$request, &$node.cluster_id) {
+            Err(error) => Ok($response { error_code: error.code(), ..Default::default() }),
+            Ok(asked) => match $node.ask_member(Request::$variant(asked)).await? {
+                Response::Reply(reply) => Ok(reply.into()),
+                Response::Follow(_) => Err(CloseReason::Malformed("another kind of answer".to_owned())),
+            },
+        }
+    };
+}
+
+pub(super) async fn vote<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: VoteRequest,
+) -> Result<VoteResponse, CloseReason> {
+    reply!(node, request, Vote, Vote, VoteResponse)
+}
+
+pub(super) async fn begin_epoch<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: BeginQuorumEpochRequest,
+) -> Result<BeginQuorumEpochResponse, CloseReason> {
+    reply!(node, request, BeginEpoch, BeginEpoch, BeginQuorumEpochResponse)
+}
+
+pub(super) async fn end_epoch<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: EndQuorumEpochRequest,
+) -> Result<EndQuorumEpochResponse, CloseReason> {
+    reply!(node, request, EndEpoch, EndEpoch, EndQuorumEpochResponse)
+}
+
+pub(super) async fn fetch<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: FetchRequest,
+) -> Result<FetchResponse, CloseReason> {
+    match node.ask_member(Request::Follow(Question::Fetch(request))).await? {
+        Response::Follow(Answer::Fetch(response)) => Ok(response),
+        _ => Err(CloseReason::Malformed("another kind of answer".to_owned())),
+    }
+}
+
+pub(super) async fn fetch_snapshot<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: FetchSnapshotRequest,
+) -> Result<FetchSnapshotResponse, CloseReason> {
+    match node.ask_member(Request::Follow(Question::FetchSnapshot(request))).await? {
+        Response::Follow(Answer::FetchSnapshot(response)) => Ok(response),
+        _ => Err(CloseReason::Malformed("another kind of answer".to_owned())),
+    }
+}
+
+/// DescribeQuorum, which the leader answers.
+pub(super) async fn describe<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: DescribeQuorumRequest,
+    version: i16,
+) -> Result<DescribeQuorumResponse, CloseReason> {
+    let (asker, answer) = oneshot::channel();
+    let gone = || CloseReason::NoController("the metadata log failed, or this node stops".to_owned());
+    node.asked.send(Asked::Describe(asker)).await.map_err(|_| gone())?;
+    let described = answer.await.map_err(|_| gone())?;
+    let Some(quorum) = described else {
+        return Ok(DescribeQuorumResponse {
+            error_code: ErrorCode::NotLeaderOrFollower.code(),
+            ..Default::default()
+        });
+    };
+    let has_endpoints = version >= DESCRIBE_ENDPOINTS_VERSION_MIN;
+    let state = |replica: &ReplicaStanding| ReplicaState {
+        replica_id: replica.key.node.0,
+        replica_directory_id: if has_endpoints { replica.key.directory.0 } else { Uuid::ZERO },
+        log_end_offset: replica.end.map_or(-1, |end| end.0),
+        last_fetch_timestamp: replica.asked_at.map_or(-1, |at| at.0),
+        last_caught_up_timestamp: replica.caught_up_at.map_or(-1, |at| at.0),
+        ..Default::default()
+    };
+    let partition = ResponsePartitionData {
+        partition_index: 0,
+        leader_id: quorum.leader.0,
+        leader_epoch: quorum.epoch.0,
+        high_watermark: quorum.watermark.map_or(-1, |watermark| watermark.0),
+        current_voters: quorum.voters.iter().map(state).collect(),
+        observers: quorum.observers.iter().map(state).collect(),
+        ..Default::default()
+    };
+    let topics = request.topics.into_iter().map(|topic| ResponseTopicData {
+        topic_name: topic.topic_name,
+        partitions: vec![partition.clone()],
+        ..Default::default()
+    });
+    let observed = node.observed.borrow();
+    let nodes = observed.voters.all.iter().filter(|_| has_endpoints).map(|voter| Node {
+        node_id: voter.node.0,
+        listeners: voter
+            .endpoints
+            .iter()
+            .map(|(name, host, port)| Listener {
+                name: name.clone().into(),
+                host: host.clone().into(),
+                port: *port,
+                ..Default::default()
+            })
+            .collect(),
+        ..Default::default()
+    });
+    Ok(DescribeQuorumResponse { topics: topics.collect(), nodes: nodes.collect(), ..Default::default() })
+}
+
+/// DescribeCluster: the controllers, and to which cluster they belong.
+pub(super) async fn describe_cluster<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: DescribeClusterRequest,
+) -> DescribeClusterResponse {
+    if request.endpoint_type != ENDPOINT_CONTROLLER {
+        let message = "The request was sent to an endpoint of type CONTROLLER, but we wanted an endpoint of type BROKER";
+        return DescribeClusterResponse {
+            error_code: ErrorCode::MismatchedEndpointType.code(),
+            error_message: Some(message.into()),
+            endpoint_type: ENDPOINT_CONTROLLER,
+            ..Default::default()
+        };
+    }
+    let observed = node.observed.borrow();
+    let controllers = observed.voters.all.iter().filter_map(|voter| {
+        let (_, host, port) = voter.endpoints.first()?;
+        Some(DescribeClusterBroker {
+            broker_id: voter.node.0,
+            host: host.clone().into(),
+            port: i32::from(*port),
+            ..Default::default()
+        })
+    });
+    DescribeClusterResponse {
+        endpoint_type: ENDPOINT_CONTROLLER,
+        cluster_id: node.cluster_id.clone().into(),
+        controller_id: observed.leader.map_or(-1, |leader| leader.0),
+        brokers: controllers.collect(),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,150 @@
+//! AddRaftVoter, RemoveRaftVoter and UpdateRaftVoter (KIP-853), and UpdateFeatures, which also carries `kraft.version`.
+
+use std::sync::Arc;
+
+use klamm_cluster::controller::{ApiError, UpdateFeatures, questions};
+use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
+use klamm_cluster::metadata_log::control::Voter;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
+use klamm_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
+use klamm_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
+use klamm_protocol::messages::update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
+use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
+use klamm_protocol::wire::WireStr;
+use klamm_quorum::member::{ReplicaKey, VoterChange};
+use tokio::sync::oneshot;
+
+use super::ControllerNode;
+use crate::handlers::update_features;
+use crate::kraft::member::Asked;
+use crate::peers::connection::{Peer, within};
+use crate::request::told;
+use klamm_host::Host;
+
+/// So long who is to vote may take to answer.
+const REACH_MS_MAX: u64 = 2_000;
+
+impl<H: Host> ControllerNode<H> {
+    /// Answered at the latest when this leader resigns for want of a majority.
+    async fn change_voters(&self, cluster_id: Option<WireStr>, change: VoterChange) -> Result<(), ApiError> {
+        if let Some(other) = cluster_id.filter(|id| **id != *self.cluster_id) {
+            let message = format!("This is cluster {}, not {other}", self.cluster_id);
+            return Err(ApiError::new(ErrorCode::InconsistentClusterId, message));
+        }
+        if let VoterChange::Add { voter, .. } = &change {
+            self.refuse_to_grow_from_a_list_of_one()?;
+            self.reach(voter).await?;
+        }
+        let (asker, answer) = oneshot::channel();
+        let _ = self.asked.send(Asked::ChangeVoters(change, asker)).await;
+        answer.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
+    }
+
+    /// A controller whose settings name no other bootstraps a new quorum whenever its disk is empty.
+    fn refuse_to_grow_from_a_list_of_one(&self) -> Result<(), ApiError> {
+        let has_list_of_one = self.config.controller_quorum.as_ref().is_some_and(|it| it.servers.len() == 1);
+        if !has_list_of_one || self.observed.borrow().voters.all.len() > 1 {
+            return Ok(());
+        }
+        let message = format!(
+            "List all controllers in controller.quorum.bootstrap.servers of node {}, and restart it. With only itself \
+             there, it would start a second cluster after losing its disk",
+            self.config.node_id
+        );
+        Err(ApiError::new(ErrorCode::InvalidRequest, message))
+    }
+
+    /// A voter that nobody can ask for its vote is found out now, not at the next election.
+    async fn reach(&self, voter: &Voter) -> Result<(), ApiError> {
+        let is_ours =
+            |name: &str| self.config.controller_listeners.first().is_some_and(|own| own.name == name);
+        // Without that listener the core refuses it.
+        let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| is_ours(name)) else {
+            return Ok(());
+        };
+        let caller = self.caller();
+        let connecting = Peer::connect(&self.host, host, *port, &caller);
+        let (code, why) = match within(&self.host, REACH_MS_MAX, connecting).await {
+            Ok(peer) if peer.feature_level(KLAMM_CONTROLLER).is_some() => return Ok(()),
+            Ok(_) => (ErrorCode::InvalidRequest, "it is no controller of Klamm's".to_owned()),
+            Err(error) => (ErrorCode::RequestTimedOut, error.to_string()),
+        };
+        Err(ApiError::new(code, format!("Node {} cannot vote at {host}:{port}: {why}", voter.node)))
+    }
+
+    async fn update_features(&self, command: UpdateFeatures) -> Result<(), ApiError> {
+        if let Some(update) = command.updates.iter().find(|update| update.name == KRAFT_VERSION) {
+            let checked = UpdateFeatures { validate_only: true, ..command.clone() };
+            self.decide(questions::update_features(checked)).await??;
+            if update.level > 0 {
+                self.change_voters(None, VoterChange::Upgrade { validate_only: command.validate_only })
+                    .await?;
+            } else if self.observed.borrow().voters.is_dynamic {
+                let message = "Invalid update version 0 for feature kraft.version. There is no way back.";
+                return Err(ApiError::new(ErrorCode::InvalidUpdateVersion, message));
+            }
+        }
+        self.decide(questions::update_features(command)).await?
+    }
+}
+
+pub(super) async fn add<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: AddRaftVoterRequest,
+) -> AddRaftVoterResponse {
+    let voter = Voter {
+        node: NodeId(request.voter_id),
+        directory: DirectoryId(request.voter_directory_id),
+        endpoints: request
+            .listeners
+            .iter()
+            .map(|at| (at.name.to_string(), at.host.to_string(), at.port))
+            .collect(),
+    };
+    let change = VoterChange::Add { voter, waits: request.ack_when_committed };
+    let deadline = node.host.mono().plus_ms(u64::try_from(request.timeout_ms).unwrap_or(0));
+    let (error_code, error_message) = told(tokio::select! { biased;
+        result = node.change_voters(request.cluster_id, change) => result,
+        () = node.host.sleep_until(deadline) => Err(ErrorCode::RequestTimedOut.into()),
+    });
+    AddRaftVoterResponse { error_code, error_message, ..Default::default() }
+}
+
+pub(super) async fn remove<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: RemoveRaftVoterRequest,
+) -> RemoveRaftVoterResponse {
+    let key =
+        ReplicaKey { node: NodeId(request.voter_id), directory: DirectoryId(request.voter_directory_id) };
+    let (error_code, error_message) =
+        told(node.change_voters(request.cluster_id, VoterChange::Remove(key)).await);
+    RemoveRaftVoterResponse { error_code, error_message, ..Default::default() }
+}
+
+pub(super) async fn update<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: UpdateRaftVoterRequest,
+) -> UpdateRaftVoterResponse {
+    let voter = Voter {
+        node: NodeId(request.voter_id),
+        directory: DirectoryId(request.voter_directory_id),
+        endpoints: request
+            .listeners
+            .iter()
+            .map(|at| (at.name.to_string(), at.host.to_string(), at.port))
+            .collect(),
+    };
+    let change = VoterChange::Update(voter, LeaderEpoch(request.current_leader_epoch));
+    let (error_code, _) = told(node.change_voters(request.cluster_id, change).await);
+    UpdateRaftVoterResponse { error_code, ..Default::default() }
+}
+
+pub(super) async fn update_features<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: UpdateFeaturesRequest,
+) -> UpdateFeaturesResponse {
+    let voters = node.observed.borrow().voters.all.iter().map(|voter| voter.node).collect();
+    let result = node.update_features(update_features::command(&request, voters)).await;
+    update_features::response(request, result)
+}

@@ -1,0 +1,232 @@
+//! `klamm quorum recover`: rebuilds the controller quorum from one surviving copy of the metadata (docs/recovery.md).
+//!
+//! Planning locks the directory and writes nothing else. The plan describes itself, and is applied only on request.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use klamm_cluster::controller::METADATA_TOPIC;
+use klamm_cluster::history::HistoryId;
+use klamm_cluster::metadata_log::METADATA_DIRECTORY;
+use klamm_cluster::metadata_log::control::Voter;
+use klamm_host::{Host, Pool};
+use klamm_log::Reserve;
+use klamm_log::directory::{
+    DirectoryKind, LogDirectory, MetaProperties, PartitionDirectory, meta_properties,
+};
+use klamm_log::disk::Disk;
+use klamm_protocol::ids::{DirectoryId, NodeId, Offset, PartitionIndex};
+use klamm_protocol::time::WallMs;
+use klamm_storage::log_dirs::LogDirsError;
+
+use super::cluster::ask_controllers;
+use super::error::StartError;
+use super::registration::draw_uuid;
+use super::seat::Seat;
+use crate::config::{BrokerConfig, HostPort};
+use crate::kraft::error::MetadataError;
+use crate::kraft::recovery::Survivor;
+use crate::security::Security;
+
+const ADVICE: &str = "\
+Metadata changes after that log end are lost, and with them the records of newer topics and leaders.
+Recover from the copy with the highest offset on any node, brokers included. A node with a more
+recent copy will refuse to join.";
+
+/// Why a quorum cannot be recovered.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    /// The settings are not those of a controller in a cluster.
+    #[error(
+        "these are not the settings of a controller in a cluster; give --config the file of the controller that is to become \
+         the first voter"
+    )]
+    NotAController,
+    /// There is nothing to recover from.
+    #[error("{} holds no cluster metadata; run this on a node that has kept its disk, or name a copy with --from", .0.display())]
+    NoMetadata(PathBuf),
+    /// The quorum works.
+    #[error(
+        "the controller at {server} follows node {leader}, so the quorum has a leader and needs no recovery. To replace a \
+         lost controller, start it with empty directories. To give up that quorum, stop all its nodes first"
+    )]
+    QuorumIsAlive {
+        /// The controller that responded.
+        server: HostPort,
+        /// The leader that it knows.
+        leader: NodeId,
+    },
+    /// The copy and the target belong to different clusters.
+    #[error("{} belongs to cluster {theirs}, but this node belongs to cluster {own}", path.display())]
+    OtherCluster {
+        /// The copy.
+        path: PathBuf,
+        /// Its cluster id.
+        theirs: String,
+        /// This node's cluster id.
+        own: String,
+    },
+    /// The settings, the lock or `meta.properties`.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The files of the metadata log.
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+}
+
+/// A planned recovery. It holds the lock on the metadata directory, so the node cannot start meanwhile.
+pub struct QuorumRecovery {
+    disk: Arc<dyn Disk>,
+    directory: LogDirectory,
+    properties: MetaProperties,
+    source: PathBuf,
+    survivor: Survivor,
+    /// Where the target's own copy ends, if that is after the source's end.
+    own_later_end: Option<Offset>,
+    voter: Voter,
+    history_id: HistoryId,
+    backup: PathBuf,
+    now: WallMs,
+}
+
+impl QuorumRecovery {
+    /// Plans to make the controller of `config` the only voter. The metadata is its own, or that in the log directory `from`.
+    pub(crate) async fn plan_on<H: Host>(
+        host: &H,
+        config: &BrokerConfig,
+        from: Option<&Path>,
+    ) -> Result<Self, RecoveryError> {
+        let quorum = config.controller_quorum.as_ref().ok_or(RecoveryError::NotAController)?;
+        let seat =
+            Seat::find(host, config, quorum, quorum.voter.as_ref().ok_or(RecoveryError::NotAController)?)
+                .await?;
+        let listener = &config.controller_listeners[0].name;
+        let caller = Security::open(host, config).await.map_err(StartError::from)?.caller(Some(listener));
+        let ask = |server| ask_controllers(host, quorum, &caller, std::slice::from_ref(server));
+        for found in join_all(seat.others.iter().map(ask)).await.into_iter().flatten() {
+            if let Some(leader) = found.leader {
+                return Err(RecoveryError::QuorumIsAlive { server: found.server, leader });
+            }
+        }
+        let endpoints = vec![(listener.clone(), seat.address.host, seat.address.port)];
+        let voter = Voter { node: config.node_id, directory: DirectoryId(draw_uuid(host)), endpoints };
+        let target = config.metadata_log_dir.clone();
+        let source = match from {
+            Some(dir) if dir.ends_with(METADATA_DIRECTORY) => dir.join(".."),
+            Some(dir) => dir.to_owned(),
+            None => target.clone(),
+        };
+        // Kafka and Klamm leave a directory with a stray partition's name alone.
+        let backup = PartitionDirectory::marked_name(
+            METADATA_TOPIC,
+            PartitionIndex(0),
+            DirectoryKind::Stray,
+            draw_uuid(host),
+        );
+        let disk = host.disk();
+        let now = host.wall();
+        let history_id = HistoryId::from_random(host.random() as u64);
+        host.offload(Pool::Flush, move || Self::read(disk, &target, source, voter, history_id, &backup, now))
+            .await
+    }
+
+    /// `voter` has the directory id for a target that has none yet.
+    fn read(
+        disk: Arc<dyn Disk>,
+        target: &Path,
+        source: PathBuf,
+        mut voter: Voter,
+        history_id: HistoryId,
+        backup: &str,
+        now: WallMs,
+    ) -> Result<Self, RecoveryError> {
+        let of_source = meta_properties::read(&*disk, &source).map_err(MetadataError::from)?;
+        let cluster_id = of_source.ok_or_else(|| RecoveryError::NoMetadata(source.clone()))?.cluster_id;
+        let directory = LogDirectory::open(disk.clone(), target).map_err(MetadataError::from)?;
+        let survivor = Survivor::read(&*disk, &source.join(METADATA_DIRECTORY))?;
+        let survivor = survivor.ok_or_else(|| RecoveryError::NoMetadata(source.clone()))?;
+        let new = MetaProperties {
+            cluster_id: cluster_id.clone(),
+            node_id: voter.node,
+            directory_id: None,
+            others: Default::default(),
+        };
+        let mut properties = directory.meta_properties().map_err(MetadataError::from)?.unwrap_or(new);
+        if properties.cluster_id != cluster_id {
+            return Err(RecoveryError::OtherCluster {
+                path: source,
+                theirs: cluster_id,
+                own: properties.cluster_id,
+            });
+        }
+        if properties.node_id != voter.node {
+            let error = LogDirsError::OtherNode {
+                path: target.to_owned(),
+                found: properties.node_id,
+                expected: voter.node,
+            };
+            return Err(StartError::from(error).into());
+        }
+        voter.directory = *properties.directory_id.get_or_insert(voter.directory);
+        let own = Survivor::read(&*disk, &target.join(METADATA_DIRECTORY)).ok().flatten();
+        let own_later_end =
+            own.map(|own| own.image.next_offset()).filter(|end| *end > survivor.image.next_offset());
+        let backup = target.join(backup);
+        Ok(Self {
+            disk,
+            directory,
+            properties,
+            source,
+            survivor,
+            own_later_end,
+            voter,
+            history_id,
+            backup,
+            now,
+        })
+    }
+
+    /// Carries out the plan. This blocks.
+    ///
+    /// # Errors
+    /// Returns [`RecoveryError::Metadata`] if a file cannot be read or written. The command can then be run again.
+    pub fn apply(self) -> Result<(), RecoveryError> {
+        // The node refills its reserve when it starts.
+        Reserve::find(self.disk.clone(), self.directory.path()).open();
+        self.directory.write_meta_properties(&self.properties).map_err(MetadataError::from)?;
+        let dir = self.directory.path().join(METADATA_DIRECTORY);
+        Ok(self.survivor.install(&*self.disk, &dir, &self.backup, self.voter, self.history_id, self.now)?)
+    }
+}
+
+/// What was found, and what applying the plan will do.
+impl fmt::Display for QuorumRecovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Survivor { image, epoch, voters } = &self.survivor;
+        let list = |nodes: &mut dyn Iterator<Item = &NodeId>| {
+            nodes.map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+        };
+        let (_, host, port) = &self.voter.endpoints[0];
+        writeln!(f, "The metadata in {}:", self.source.join(METADATA_DIRECTORY).display())?;
+        writeln!(f, "  cluster     {}", self.properties.cluster_id)?;
+        writeln!(f, "  log end     offset {}, epoch {epoch}", image.next_offset())?;
+        writeln!(f, "  voters      {}", list(&mut voters.iter()))?;
+        writeln!(f, "  brokers     {}", list(&mut image.brokers().keys()))?;
+        writeln!(f, "  topics      {}", image.topics().len())?;
+        writeln!(f, "  partitions  {}", image.partition_count())?;
+        writeln!(f, "\nThis command will:")?;
+        let dir = self.directory.path().join(METADATA_DIRECTORY);
+        writeln!(f, "  1. Copy {} to {}.", dir.display(), self.backup.display())?;
+        writeln!(
+            f,
+            "  2. Make node {}, at {host}:{port}, the only voter, with the metadata above.",
+            self.voter.node
+        )?;
+        if let Some(end) = self.own_later_end {
+            writeln!(f, "\nWARNING: this node's own metadata is more recent. It ends at offset {end}.")?;
+        }
+        writeln!(f, "\n{ADVICE}")
+    }
+}

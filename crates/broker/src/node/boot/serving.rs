@@ -1,0 +1,81 @@
+//! From the first image to open partitions: the same wherever the metadata comes from.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use klamm_cluster::config::ConfigLayers;
+use klamm_cluster::controller::BrokerIdentity;
+use klamm_cluster::image::{ConfigResource, MetadataImage};
+
+use crate::config::BrokerConfig;
+use crate::coordinator::{
+    BrokerCoordinators, GroupCoordinators, InternalTopic, ShareCoordinators, TransactionCoordinators,
+};
+use crate::kraft::applier::{Applier, Published, values};
+use crate::kraft::client::ControllerClient;
+use crate::kraft::follower::FollowerHandle;
+use crate::kraft::member::MemberHandle;
+use crate::kraft::membership::Membership;
+use klamm_host::{Host, Pool};
+use klamm_storage::log_dirs::LogDirs;
+use klamm_storage::partition::registry::TopicIndex;
+
+/// What is ready when booting is done.
+pub(crate) struct Booted<H: Host> {
+    pub(crate) published: Published,
+    pub(crate) member: MemberHandle,
+    pub(crate) follower: FollowerHandle,
+    pub(crate) controller: ControllerClient<H>,
+    pub(crate) identity: BrokerIdentity,
+    pub(crate) dirs: Arc<LogDirs>,
+    pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
+    /// In a cluster whose controllers are other nodes.
+    pub(crate) membership: Option<Membership>,
+}
+
+/// The configuration with what is dynamic for this broker, before anything is published.
+pub(super) fn layers_of(config: &BrokerConfig, image: &MetadataImage) -> ConfigLayers {
+    let mut layers = config.layers.clone();
+    layers.broker = Arc::new(values(image, &ConfigResource::broker(config.node_id)));
+    layers
+}
+
+/// What follows the metadata of `image`, with its partitions open.
+pub(super) async fn open_partitions<H: Host>(
+    host: &H,
+    config: &BrokerConfig,
+    dirs: &Arc<LogDirs>,
+    image: &MetadataImage,
+) -> (Published, Arc<BrokerCoordinators<H>>, Applier<H>) {
+    let published = Published {
+        image: Arc::new(ArcSwap::from_pointee(MetadataImage::default())),
+        topics: Arc::new(ArcSwap::from_pointee(TopicIndex::default())),
+        layers: Arc::new(ArcSwap::from_pointee(config.layers.clone())),
+        shared: Arc::default(),
+    };
+    let layers = &published.layers.load_full();
+    let of_image = || published.image.clone();
+    let coordinators = BrokerCoordinators {
+        groups: GroupCoordinators::new(host.clone(), &InternalTopic::of_groups(layers), of_image(), layers),
+        shares: ShareCoordinators::new(host.clone(), &InternalTopic::of_shares(layers), of_image(), layers),
+        transactions: TransactionCoordinators::new(
+            host.clone(),
+            &InternalTopic::of_transactions(layers),
+            of_image(),
+            layers,
+        ),
+    };
+    let coordinators = Arc::new(coordinators);
+    let applier =
+        Applier::new(host.clone(), config.node_id, dirs.clone(), published.clone(), coordinators.clone());
+    applier.load(image).await;
+    let opened = dirs.clone();
+    let settle = move || {
+        opened.set_strays_aside();
+        opened.settle_journals();
+        // Appends begin behind this, and would take what is left.
+        opened.fill_reserves();
+    };
+    host.offload(Pool::Flush, settle).await;
+    (published, coordinators, applier)
+}

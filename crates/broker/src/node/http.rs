@@ -1,0 +1,161 @@
+//! The HTTP port: `/metrics`, `/livez`, `/readyz`, `/syncedz`, and on `/` a page that says what this is.
+//!
+//! A router only: who starts the broker binds the socket and serves it, so that this
+//! crate stays free of sockets outside its host.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::response::Html;
+use axum::routing::get;
+use klamm_protocol::ids::NodeId;
+use klamm_quorum::member::ReplicaKey;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::sync::{Mutex, watch};
+
+use crate::broker::Broker;
+use crate::kraft::observed::Observed;
+use crate::observability::process;
+use klamm_host::{Host, Pool};
+
+/// The media type of Prometheus' OpenMetrics text.
+const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The routes over a running broker.
+pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
+    let of_metrics = Arc::new(Mutex::new(broker.clone()));
+    let of_page = broker.clone();
+    let of_synced = broker.clone();
+    let of_ready = broker;
+    Router::new()
+        .route("/", get(move || async move { Html(page(&of_page)) }))
+        .route(
+            "/metrics",
+            get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(of_metrics).await) }),
+        )
+        // Answering at all is being alive.
+        .route("/livez", get(|| async { "live\n" }))
+        .route("/readyz", get(move || async move { readiness(of_ready.not_ready_because()) }))
+        .route("/syncedz", get(move || async move { sync_state(of_synced.not_synced_because().as_deref()) }))
+}
+
+/// The routes of a node that waits for its cluster; `waits_for` says for what. Each answer ends its connection, so that
+/// the next question finds the routes of the node that serves.
+pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
+    const CLOSE: [(header::HeaderName, &str); 1] = [(header::CONNECTION, "close")];
+    Router::new()
+        .route("/livez", get(|| async { (CLOSE, "live\n") }))
+        .fallback(move || async move { (CLOSE, readiness(Some(&format!("starting: {}", waits_for())))) })
+}
+
+/// With many topics that takes milliseconds, which no network worker has. One at a time: anybody may ask.
+async fn metrics<H: Host>(broker: Arc<Mutex<Arc<Broker<H>>>>) -> String {
+    let broker = broker.lock_owned().await;
+    broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
+}
+
+fn readiness(not_ready_because: Option<&str>) -> (StatusCode, String) {
+    match not_ready_because {
+        None => (StatusCode::OK, "ready\n".to_owned()),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    }
+}
+
+fn sync_state(not_synced_because: Option<&str>) -> (StatusCode, String) {
+    match not_synced_because {
+        None => (StatusCode::OK, "in sync\n".to_owned()),
+        reason => readiness(reason),
+    }
+}
+
+/// The routes of a controller that is no broker.
+pub(crate) fn controller_router(observed: watch::Receiver<Observed>, voter: ReplicaKey) -> Router {
+    let node = voter.node;
+    let of_metrics = observed.clone();
+    let of_synced = observed.clone();
+    Router::new()
+        .route(
+            "/metrics",
+            get(move || async move {
+                ([(header::CONTENT_TYPE, METRICS_TYPE)], quorum_metrics(&of_metrics.borrow(), node))
+            }),
+        )
+        .route("/livez", get(|| async { "live\n" }))
+        .route(
+            "/syncedz",
+            get(move || async move { sync_state(of_synced.borrow().not_synced_because(Some(voter))) }),
+        )
+        .route(
+            "/readyz",
+            get(move || async move {
+                readiness(match observed.has_changed() {
+                    Ok(_) => observed.borrow().not_ready_because(),
+                    Err(_) => Some("the metadata log failed; see the log, then restart"),
+                })
+            }),
+        )
+}
+
+/// What a controller that is no broker tells, by the same names.
+fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
+    let mut registry = Registry::with_prefix("klamm");
+    let mut gauge = |name: &str, help: &str, value: i64| {
+        let gauge = Gauge::<i64>::default();
+        gauge.set(value);
+        registry.register(name, help, gauge);
+    };
+    gauge(
+        "metadata_offset",
+        "Offset of the last committed metadata record",
+        observed.image.next_offset().0 - 1,
+    );
+    gauge("metadata_lag", "Committed metadata records that are missing here", observed.lag);
+    gauge(
+        "quorum_epoch",
+        "Latest epoch of the controllers' quorum: each election begins one",
+        i64::from(observed.epoch.0),
+    );
+    gauge("quorum_leads", "1 while this controller decides", i64::from(observed.leader == Some(node)));
+    let mut text = process::metrics();
+    // Writing to a String cannot fail.
+    let _ = encode(&mut text, &registry);
+    text
+}
+
+/// What `/` says of the node, as names and values.
+pub(crate) fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
+    let image = broker.image.load();
+    let endpoints = image.broker(broker.config.node_id).into_iter().flat_map(|node| &node.endpoints);
+    let endpoints: Vec<String> =
+        endpoints.map(|at| format!("{}://{}:{}", at.name, at.host, at.port)).collect();
+    let state = broker.not_ready_because().unwrap_or("serving");
+    vec![
+        ("version", format!("{}, speaks the protocol of Kafka 4.4", env!("CARGO_PKG_VERSION"))),
+        ("cluster", broker.cluster_id.clone()),
+        ("node", broker.config.node_id.to_string()),
+        ("clients connect to", endpoints.join(", ")),
+        ("topics", image.topics().len().to_string()),
+        ("state", state.to_owned()),
+    ]
+}
+
+fn page<H: Host>(broker: &Broker<H>) -> String {
+    let rows: String =
+        facts(broker).iter().map(|(name, value)| format!("<tr><th>{name}<td>{}\n", escaped(value))).collect();
+    format!(
+        "<!doctype html><html lang=en><meta charset=utf-8><title>Klamm</title>\n\
+         <style>body{{font:16px sans-serif;margin:2em}}th{{text-align:left;padding-right:1em}}</style>\n\
+         <h1>Klamm</h1><p>An Apache Kafka broker in one small binary. Kafka's clients and tools connect to it; this port \
+         is for people and monitors.\n<table>\n{rows}</table>\n\
+         <p><a href=/metrics>/metrics</a> for Prometheus, <a href=/livez>/livez</a>, <a href=/readyz>/readyz</a> and \
+         <a href=/syncedz>/syncedz</a> for probes\n"
+    )
+}
+
+/// Names may come from a directory that somebody else wrote.
+fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}

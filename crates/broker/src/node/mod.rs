@@ -1,0 +1,14 @@
+//! Starts and stops a node, and holds the crate's entry points.
+//!
+//! [`boot`] opens the directories and joins the cluster, [`running`] starts and stops the broker's tasks, and [`server`] wraps
+//! both in types that are not generic. This is the only module that knows all the others.
+
+pub(crate) mod boot;
+pub(crate) mod bundle;
+pub(crate) mod directories;
+pub mod http;
+pub(crate) mod in_process;
+pub(crate) mod running;
+pub(crate) mod server;
+#[cfg(feature = "sim")]
+pub(crate) mod simulated_server;

@@ -1,0 +1,336 @@
+//! A node: starts the broker's parts and stops them; the only place that knows them all.
+//!
+//! Starting: bind, lock the directories, replay the metadata, register and lead (which raises
+//! leader epochs), open the partitions, then serve. Stopping runs the other way and
+//! ends with clean-shutdown markers, so that the next start needs no recovery.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
+use klamm_cluster::controller::{BrokerIdentity, questions};
+use klamm_protocol::ids::NodeId;
+use klamm_security::quota::Quotas;
+use tokio::sync::watch;
+
+use crate::broker::Broker;
+use crate::broker::fetch_sessions::FetchSessions;
+use crate::broker::producer_ids::ProducerIds;
+use crate::config::BrokerConfig;
+use crate::handlers::delegation_tokens;
+use crate::kraft::applier::Published;
+use crate::kraft::member::MemberHandle;
+use crate::net::listener::accept_loop;
+use crate::node::boot::{self, Booted, Progress, StartError};
+use crate::node::directories::{moving, space, watching};
+use crate::observability::metrics::Metrics;
+use crate::peers::brokers::Brokers;
+use crate::replication::{fetching, isr, timeouts};
+use crate::request::limits::fair::FairBudget;
+use crate::request::limits::ip_overrides::IpOverrides;
+use crate::request::limits::memory::MemoryBudget;
+use crate::security::{Authorizing, Security};
+use crate::share;
+use crate::transactions;
+use klamm_host::{Host, Listener, Pool};
+use klamm_storage::checkpoints;
+use klamm_storage::cleaner;
+use klamm_storage::idle_files;
+use klamm_storage::isr_changes::IsrChanges;
+use klamm_storage::partition::Complaints;
+use klamm_storage::retention::{self};
+use klamm_storage::storage::Storage;
+
+/// How long connections may take to finish what they began before the broker stops without them.
+const DRAIN_MS_MAX: u64 = 5_000;
+/// How long the controller may take to let this broker go: Kafka's.
+const CONTROLLED_SHUTDOWN_MS_MAX: u64 = 300_000;
+/// How often the drain is looked at.
+const DRAIN_POLL_MS: u64 = 5;
+
+/// A broker that serves; [`Running::stop`] ends it.
+pub struct Running<H: Host> {
+    broker: Arc<Broker<H>>,
+    addresses: Vec<(String, SocketAddr)>,
+    identity: BrokerIdentity,
+    stop: watch::Sender<bool>,
+    member: MemberHandle,
+    lost: watch::Receiver<Option<String>>,
+}
+
+impl<H: Host> Broker<H> {
+    /// Starts a broker; it serves when this returns.
+    ///
+    /// # Errors
+    /// [`StartError`] says what is wrong and what to do.
+    #[cfg(test)]
+    pub async fn start(host: H, config: BrokerConfig) -> Result<Running<H>, StartError> {
+        Self::start_with(host, config, &Progress::default()).await
+    }
+
+    /// Starts a broker, and reports to `progress` what it is waiting for. The broker is serving when this returns.
+    ///
+    /// # Errors
+    /// [`StartError`] says what is wrong and what to do.
+    pub async fn start_with(
+        host: H,
+        config: BrokerConfig,
+        progress: &Progress,
+    ) -> Result<Running<H>, StartError> {
+        let config = Arc::new(config);
+        let security = Security::open(&host, &config).await?;
+        let mut sockets = Vec::new();
+        for listener in &config.listeners {
+            let socket = host
+                .bind(&listener.bind.host, listener.bind.port)
+                .await
+                .map_err(|error| StartError::cannot_listen(listener, error))?;
+            let address =
+                socket.local_address().map_err(|error| StartError::cannot_listen(listener, error))?;
+            sockets.push((Arc::<str>::from(listener.name.as_str()), socket, address));
+        }
+        let bound: Vec<_> = sockets.iter().map(|(name, _, address)| (name.to_string(), *address)).collect();
+        let booted =
+            boot::boot(&host, &config, &security, &bound, progress).await.map_err(StartError::with_advice)?;
+        let Booted { published, member, follower, controller, identity, dirs, coordinators, membership } =
+            booted;
+        let Published { image, topics, layers, shared } = published;
+        let count_of = |value: i32| usize::try_from(value).unwrap_or(0);
+        let broker = Arc::new(Self {
+            cluster_id: dirs.cluster_id().to_owned(),
+            image,
+            topics,
+            layers,
+            controller,
+            brokers: Brokers::new(
+                host.clone(),
+                config.node_id,
+                config.inter_broker_listener_name.clone(),
+                security.caller(Some(&config.inter_broker_listener_name)),
+                config.controller_quorum.as_ref().map_or(0, |quorum| quorum.answer_timeout_ms),
+            ),
+            membership,
+            follower,
+            producer_ids: ProducerIds::new(identity),
+            read_buffers: Arc::default(),
+            in_flight: Arc::default(),
+            fetch_sessions: FetchSessions::new(count_of(config.max_incremental_fetch_session_cache_slots)),
+            memory: MemoryBudget::new(config.request_memory_bytes()),
+            response_memory: FairBudget::new(config.response_memory_bytes()),
+            turns: Default::default(),
+            limits: Arc::default(),
+            unfinished: Arc::default(),
+            ip_overrides: IpOverrides::default(),
+            beginnings: Mutex::default(),
+            metrics: Metrics::new(&security.failed_logins, &security.failed_reloads),
+            quotas: Quotas::new(&config.layers),
+            activity: Default::default(),
+            telemetry: Default::default(),
+            authorizing: Authorizing::of(&config),
+            security,
+            dirs,
+            removals: Arc::default(),
+            shared,
+            isr_changes: IsrChanges::default(),
+            coordinators,
+            creation_complaints: Complaints::default(),
+            list_complaints: Complaints::default(),
+            is_stopping: AtomicBool::new(false),
+            config,
+            host,
+        });
+        let (stop, stopped) = watch::channel(false);
+        let (lose, lost) = watch::channel(None);
+        if broker.security.can_reload() {
+            broker.security.reload(&broker.host, ConfigLayers::clone(&broker.layers.load())).await;
+            let of = Arc::downgrade(&broker);
+            let layers = move || of.upgrade().map(|broker| ConfigLayers::clone(&broker.layers.load()));
+            broker.host.spawn("stores", broker.security.clone().follow(broker.host.clone(), layers));
+        }
+        // A port that can be connected to is taken for a broker that answers.
+        for ((_, socket, _), listener) in sockets.iter_mut().zip(&broker.config.listeners) {
+            socket.listen().map_err(|error| StartError::cannot_listen(listener, error))?;
+        }
+        if let Some(interval_ms) =
+            broker.security.token_sweep_ms.filter(|_| broker.controller.remote().is_none())
+        {
+            broker
+                .host
+                .spawn("tokens", delegation_tokens::sweep(broker.clone(), interval_ms, stopped.clone()));
+        }
+        let moving = moving::run(broker.clone(), stopped.clone());
+        broker.host.spawn("moves", moving);
+        let watching = watching::run(broker.clone(), identity, stopped.clone(), lose);
+        broker.host.spawn("directories", watching);
+        broker.host.spawn("disk space", space::run(broker.clone(), identity, stopped.clone()));
+        let performing = transactions::performer::run(broker.clone(), stopped.clone());
+        broker.host.spawn("transactions", performing);
+        broker.host.spawn("share groups", share::performer::run(broker.clone(), stopped.clone()));
+        let storage = Arc::new(Storage {
+            host: broker.host.clone(),
+            dirs: broker.dirs.clone(),
+            topics: broker.topics.clone(),
+            layers: broker.layers.clone(),
+            removals: broker.removals.clone(),
+            metrics: broker.metrics.storage.clone(),
+        });
+        broker.host.spawn("idle files", idle_files::run(storage.clone(), stopped.clone()));
+        broker.host.spawn("cleaner", cleaner::run(storage.clone(), stopped.clone()));
+        for dir in broker.dirs.states() {
+            broker.host.spawn("flusher", dir.clone().run_flusher(broker.host.clone()));
+        }
+        broker.host.spawn("checkpoints", checkpoints::run(storage.clone(), stopped.clone()));
+        let (initial_delay_ms, interval_ms) =
+            (broker.config.log_initial_task_delay_ms, broker.config.log_retention_check_interval_ms);
+        let stopping = stopped.clone();
+        let retention = retention::run(storage, initial_delay_ms, interval_ms, stopped);
+        broker.host.spawn("log-manager", retention);
+        if let Some(controller) = broker.controller.remote() {
+            let fetching = fetching::run(broker.clone(), identity, stopping.clone());
+            broker.host.spawn("replica fetchers", fetching);
+            let asking = isr::run(broker.clone(), controller.clone(), identity, stopping.clone());
+            broker.host.spawn("timeouts", timeouts::run(broker.clone(), stopping.clone()));
+            broker.host.spawn("isr changes", asking);
+        }
+        if let Some(membership) = &broker.membership {
+            progress.set("fenced: waiting until the controller lets this broker lead");
+            let unfenced = async {
+                membership.serve().await;
+                broker.wait_until_listed().await;
+            };
+            tokio::select! { biased;
+                () = progress.tell_during(&broker.host, unfenced) => {}
+                reason = membership.lost() => return Err(StartError::Lost(reason)),
+            }
+        }
+        // Connections wait in the backlog until here, because a fenced broker's Metadata response may list no broker.
+        for (name, socket, _) in sockets {
+            broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopping.clone()));
+        }
+        Ok(Running { broker, addresses: bound, identity, stop, member, lost })
+    }
+}
+
+impl<H: Host> Running<H> {
+    /// The broker.
+    #[must_use]
+    pub fn broker(&self) -> &Arc<Broker<H>> {
+        &self.broker
+    }
+
+    /// Becomes true when the broker begins to stop.
+    pub fn stop_signal(&self) -> watch::Receiver<bool> {
+        self.stop.subscribe()
+    }
+
+    /// Each listener's name and the address it is bound to.
+    #[must_use]
+    pub fn addresses(&self) -> &[(String, SocketAddr)] {
+        &self.addresses
+    }
+
+    /// Returns when the broker cannot go on, and says why: the process should end at once, as after a kill,
+    /// since nothing more may be written to a disk that failed.
+    pub async fn lost(&self) -> String {
+        let mut lost = self.lost.clone();
+        let of_directories = async {
+            match lost.wait_for(Option::is_some).await {
+                Ok(reason) => reason.clone().unwrap_or_default(),
+                // The watch ended with a stop: nothing is lost any more.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        let Some(membership) = &self.broker.membership else { return of_directories.await };
+        tokio::select! { biased;
+            reason = of_directories => reason,
+            reason = membership.lost() => reason,
+        }
+    }
+
+    /// Stops accepting, finishes what is under way, gives leadership up, closes every log.
+    /// True if everything was closed cleanly.
+    pub async fn stop(self) -> bool {
+        let broker = self.broker;
+        let quorum = broker.config.controller_quorum.as_ref();
+        let has_controlled_shutdown = quorum.is_some_and(|quorum| quorum.has_controlled_shutdown);
+        if let Some(membership) = broker.membership.as_ref().filter(|_| has_controlled_shutdown) {
+            // It serves until others lead in its place.
+            let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
+            tokio::select! { biased;
+                () = membership.leave(&broker.host) => {}
+                () = broker.host.sleep_until(deadline) => {
+                    tracing::error!("no controller has let this broker go: what it leads is without a leader for a while");
+                }
+            }
+        }
+        // Stored before the waiters are told: a fetch registers first and looks at it then.
+        broker.is_stopping.store(true, Ordering::SeqCst);
+        let _ = self.stop.send(true);
+        for topic in broker.topics.load().topics() {
+            topic.partitions.load().iter().flatten().for_each(|partition| partition.waiters.changed());
+        }
+        broker.coordinators.stop();
+        let deadline = broker.host.mono().plus_ms(DRAIN_MS_MAX);
+        while broker.limits.count() > 0 && broker.host.mono() < deadline {
+            broker.host.sleep_until(broker.host.mono().plus_ms(DRAIN_POLL_MS)).await;
+        }
+        let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
+        let own =
+            [questions::begin_controlled_shutdown(self.identity), questions::fence_broker(self.identity)];
+        for question in own.into_iter().filter(|_| broker.membership.is_none()) {
+            if let Err(error) = broker.controller.ask_by(&broker.host, deadline, question).await {
+                tracing::error!(%error, "leadership was not given up: the next start will recover");
+            }
+        }
+        // Producers were waiting for these until now.
+        broker.dirs.states().for_each(|dir| dir.stop_flusher());
+        let mut logs = Vec::new();
+        for topic in broker.topics.load().topics() {
+            for partition in topic.partitions.load().iter().flatten() {
+                logs.push((partition.clone(), partition.close(&broker.host).await));
+            }
+        }
+        let Ok(metadata_log) = self.member.stop().await else { return false };
+        let dirs = broker.dirs.clone();
+        let identity = self.identity;
+        let closed = broker.host.offload(Pool::Flush, move || {
+            dirs.open_reserves();
+            let closed = metadata_log.close().and_then(|()| Ok(dirs.close(logs, identity.epoch)?));
+            dirs.fill_reserves();
+            closed
+        });
+        match closed.await {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::error!(%error, "not stopped cleanly: the next start will recover");
+                false
+            }
+        }
+    }
+
+    /// When records count, where a topic does not say otherwise.
+    #[must_use]
+    pub fn durability(&self) -> Durability {
+        TopicConfig::effective(&BTreeMap::new(), &self.broker.layers.load()).durability
+    }
+
+    /// Has certificates and logins read again at once. False if no listener has any.
+    pub fn reload(&self) -> bool {
+        self.broker.security.reload_soon();
+        self.broker.security.can_reload()
+    }
+
+    /// The cluster's id.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        &self.broker.cluster_id
+    }
+
+    /// This node's id.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.identity.node
+    }
+}

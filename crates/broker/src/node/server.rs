@@ -1,0 +1,224 @@
+//! The crate's entry points: a broker or a controller on the real machine.
+//!
+//! The rest of the crate is generic over its [`Host`](klamm_host::Host), and generic or `async` code is compiled in the
+//! crate that calls it. Nothing here is generic, and every future is boxed, so the broker's machine code is generated
+//! once, in this crate, and an edit in a caller does not compile it again.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::Router;
+use futures_util::future::LocalBoxFuture;
+use klamm_cluster::config::Durability;
+use klamm_host::RealHost;
+use klamm_protocol::ids::NodeId;
+use klamm_quorum::observer::ObserverSettings;
+use tokio::sync::watch;
+
+use crate::broker::Broker;
+use crate::config::BrokerConfig;
+use crate::kraft::error::MetadataError;
+use crate::kraft::member;
+use crate::kraft::observed::Observed;
+use crate::node::boot::{Progress, QuorumRecovery, RecoveryError, RunningController, StartError};
+use crate::node::bundle;
+use crate::node::http;
+use crate::node::in_process::{MonitorDoor, RegistryDoor, VisitorDoor};
+use crate::node::running::Running;
+use crate::security::{self, SecurityError};
+
+/// A running broker. [`BrokerServer::stop`] shuts it down.
+pub struct BrokerServer(Running<RealHost>);
+
+impl BrokerServer {
+    /// Starts a broker, and reports to `progress` what it is waiting for. The broker is serving when the future resolves.
+    ///
+    /// # Errors
+    /// [`StartError`] says what is wrong and how to fix it.
+    pub fn start(
+        host: RealHost,
+        config: BrokerConfig,
+        progress: &Progress,
+    ) -> LocalBoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(async move { Broker::start_with(host, config, progress).await.map(Self) })
+    }
+
+    /// The cluster's id.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        self.0.cluster_id()
+    }
+
+    /// This node's id.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.0.node_id()
+    }
+
+    /// Each listener's name and the address that it is bound to.
+    #[must_use]
+    pub fn addresses(&self) -> &[(String, SocketAddr)] {
+        self.0.addresses()
+    }
+
+    /// The durability of topics that do not set their own.
+    #[must_use]
+    pub fn durability(&self) -> Durability {
+        self.0.durability()
+    }
+
+    /// A handle that reports the broker's state.
+    #[must_use]
+    pub fn status(&self) -> BrokerStatus {
+        BrokerStatus(self.0.broker().clone())
+    }
+
+    /// Connects the lag monitor in this process to the cluster.
+    #[must_use]
+    pub fn monitor_door(&self) -> MonitorDoor {
+        MonitorDoor { broker: self.0.broker().clone(), stop: self.0.stop_signal() }
+    }
+
+    /// Connects the schema registry in this process to the cluster.
+    #[must_use]
+    pub fn registry_door(&self) -> RegistryDoor {
+        RegistryDoor(self.monitor_door())
+    }
+
+    /// Connects users of the HTTP ports, who authenticate as on `listener`. Returns `None` if this node has no such listener.
+    #[must_use]
+    pub fn visitor_door(&self, listener: &str) -> Option<VisitorDoor> {
+        let broker = self.0.broker();
+        let listener = broker.config.listeners.iter().find(|it| it.name == listener)?.name.as_str().into();
+        Some(VisitorDoor { broker: broker.clone(), stop: self.0.stop_signal(), listener })
+    }
+
+    /// Reloads certificates and credentials now. Returns false if no listener has any.
+    pub fn reload(&self) -> bool {
+        self.0.reload()
+    }
+
+    /// Resolves, with the reason, when the broker cannot continue. The process should then exit without a clean shutdown,
+    /// because nothing more may be written to a disk that has failed.
+    pub fn lost(&self) -> LocalBoxFuture<'_, String> {
+        Box::pin(self.0.lost())
+    }
+
+    /// Finishes the requests in flight, gives up leadership and closes every log. Returns true if the shutdown was clean.
+    pub fn stop(self) -> LocalBoxFuture<'static, bool> {
+        Box::pin(self.0.stop())
+    }
+}
+
+/// Reports the state of a running broker to the HTTP port.
+#[derive(Clone)]
+pub struct BrokerStatus(Arc<Broker<RealHost>>);
+
+impl BrokerStatus {
+    /// The routes `/`, `/metrics`, `/livez`, `/readyz` and `/syncedz`.
+    pub fn router(self) -> Router {
+        http::router(self.0)
+    }
+
+    /// The names and values that the page at `/` shows.
+    #[must_use]
+    pub fn facts(&self) -> Vec<(&'static str, String)> {
+        http::facts(&self.0)
+    }
+
+    /// The debug bundle, ending with the given log lines. This may block.
+    #[must_use]
+    pub fn debug_bundle(&self, log: &[String]) -> String {
+        bundle::of_running(&self.0, log)
+    }
+}
+
+/// A running node that is only a controller. [`ControllerServer::stop`] shuts it down.
+pub struct ControllerServer(RunningController<RealHost>);
+
+impl ControllerServer {
+    /// Starts a controller. It is serving when the future resolves, whether or not its quorum has a majority.
+    ///
+    /// # Errors
+    /// [`StartError`] says what is wrong and how to fix it.
+    ///
+    /// # Panics
+    /// Panics if `config` is not that of a controller.
+    pub fn start<'a>(
+        config: &'a BrokerConfig,
+        progress: &'a Progress,
+    ) -> LocalBoxFuture<'a, Result<Self, StartError>> {
+        Box::pin(async move { RunningController::start(RealHost::new(), config, progress).await.map(Self) })
+    }
+
+    /// The cluster's id.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        self.0.cluster_id()
+    }
+
+    /// This node's id.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.0.node_id()
+    }
+
+    /// The listener's name and the address that it is bound to.
+    #[must_use]
+    pub fn address(&self) -> &(String, SocketAddr) {
+        self.0.address()
+    }
+
+    /// The routes `/metrics`, `/livez`, `/readyz` and `/syncedz`.
+    pub fn router(&self) -> Router {
+        http::controller_router(self.0.observed(), self.0.key())
+    }
+
+    /// Resolves, with the reason, when the controller cannot continue.
+    pub fn lost(&self) -> LocalBoxFuture<'_, String> {
+        Box::pin(self.0.lost())
+    }
+
+    /// Gives up leadership and closes the metadata log. Returns true if the shutdown was clean.
+    pub fn stop(self) -> LocalBoxFuture<'static, bool> {
+        Box::pin(self.0.stop())
+    }
+}
+
+/// Opens the key stores and checks the listeners as a start would, and returns the warnings. This may block.
+///
+/// # Errors
+/// Returns the [`SecurityError`] that would stop the node from starting.
+pub fn check_security(config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
+    security::check_security(&RealHost::new(), config)
+}
+
+/// The debug bundle of a node that is not running. Its directories are neither locked nor written. This may block.
+#[must_use]
+pub fn debug_bundle_of_files(config: &BrokerConfig) -> String {
+    bundle::of_files(&RealHost::new(), config)
+}
+
+/// Plans to make the stopped controller of `config` the only voter, with its own metadata or that in the log directory `from`.
+///
+/// # Errors
+/// [`RecoveryError`] says why that is not possible, or not needed.
+pub fn plan_quorum_recovery<'a>(
+    config: &'a BrokerConfig,
+    from: Option<&'a Path>,
+) -> LocalBoxFuture<'a, Result<QuorumRecovery, RecoveryError>> {
+    Box::pin(async move { QuorumRecovery::plan_on(&RealHost::new(), config, from).await })
+}
+
+/// Follows the metadata quorum that `settings` names, and keeps its log in `dir`, until the last receiver is dropped.
+///
+/// # Errors
+/// Returns [`MetadataError`] if the log cannot be opened.
+pub fn observe(
+    settings: ObserverSettings,
+    dir: PathBuf,
+    snapshot_after_bytes: u64,
+) -> LocalBoxFuture<'static, Result<watch::Receiver<Observed>, MetadataError>> {
+    Box::pin(async move { member::observe(&RealHost::new(), settings, dir, snapshot_after_bytes).await })
+}

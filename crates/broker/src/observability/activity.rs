@@ -1,0 +1,203 @@
+//! Whose requests are slow, refused or throttled (O4). Pure.
+//!
+//! **Invariants:** the series are bounded whatever clients call themselves; a request takes one lock, which it shares with
+//! its own client's connections only; totals by API never fall.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use klamm_cluster::quota::Quota;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::time::MonoMs;
+
+use crate::observability::exposition::{Exposition, OTHER, label};
+
+/// Pairs of user and client id that are told apart; and as many users more, without their client ids.
+const CLIENTS_MAX: usize = 200;
+/// Pairs of API and error that are listed for each, the refusals first.
+const ERRORS_MAX: usize = 16;
+/// A client without a connection keeps its place for a few scrapes.
+const KEPT_MS: u64 = 300_000;
+const BOUNDS_US: [u64; 11] =
+    [250, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000, u64::MAX];
+
+/// The counts of all clients.
+#[derive(Default)]
+pub(crate) struct Activity(Mutex<Clients>);
+
+#[derive(Default)]
+struct Clients {
+    by_name: BTreeMap<[String; 2], Arc<ClientCounts>>,
+    forgotten: Counts,
+    swept: MonoMs,
+}
+
+/// Those of one user under one client id.
+#[derive(Default)]
+pub(crate) struct ClientCounts(Mutex<Counts>);
+
+#[derive(Clone, Default)]
+struct Counts {
+    times: BTreeMap<ApiKey, Times>,
+    errors: BTreeMap<(ApiKey, &'static str), u64>,
+    throttled_ms: BTreeMap<Quota, u64>,
+    /// It has been asked for, or had a connection, since the last sweep.
+    is_seen: bool,
+}
+
+#[derive(Clone, Default)]
+struct Times {
+    by_bound: [u64; BOUNDS_US.len()],
+    sum_us: u64,
+}
+
+impl ClientCounts {
+    pub(crate) fn note_answer(&self, api: ApiKey, took_us: u64, error_code: i16) {
+        let mut counts = lock(&self.0);
+        let times = counts.times.entry(api).or_default();
+        times.by_bound[BOUNDS_US.iter().take_while(|bound| **bound < took_us).count()] += 1;
+        times.sum_us += took_us;
+        if error_code != 0 {
+            *counts.errors.entry((api, ErrorCode::of(error_code).name())).or_default() += 1;
+        }
+    }
+
+    pub(crate) fn note_throttle(&self, quota: Quota, ms: u32) {
+        *lock(&self.0).throttled_ms.entry(quota).or_default() += u64::from(ms);
+    }
+}
+
+impl Activity {
+    pub(crate) fn of(&self, user: &str, client_id: &str, now: MonoMs) -> Arc<ClientCounts> {
+        let mut clients = lock(&self.0);
+        clients.sweep(now);
+        let mut name = [user, client_id].map(|name| label(name).to_owned());
+        for (place, count_max) in [(1, CLIENTS_MAX), (0, 2 * CLIENTS_MAX)] {
+            if clients.by_name.len() >= count_max && !clients.by_name.contains_key(&name) {
+                name[place] = OTHER.to_owned();
+            }
+        }
+        let counts = clients.by_name.entry(name).or_default().clone();
+        lock(&counts.0).is_seen = true;
+        counts
+    }
+
+    pub(crate) fn render(&self, out: &mut Exposition) {
+        let (mut all, each) = {
+            let clients = lock(&self.0);
+            let each = clients.by_name.iter().map(|(name, counts)| (name.clone(), lock(&counts.0).clone()));
+            (clients.forgotten.clone(), each.collect::<Vec<_>>())
+        };
+        each.iter().for_each(|(_, counts)| all.add(counts));
+        all.render(out);
+        let each = || {
+            each.iter().map(|([user, client], counts)| (("user", &**user), ("client_id", &**client), counts))
+        };
+        out.family("client_request_seconds", "summary", "Requests and their time, by who sent them");
+        for (user, client, counts) in each() {
+            for (api, times) in &counts.times {
+                out.timed(&[user, client, ("api", api.name())], times.by_bound.iter().sum(), times.sum_us);
+            }
+        }
+        out.family("client_request_errors", "counter", "Answers by their first error, and by who got them");
+        for (user, client, counts) in each() {
+            let mut errors: Vec<_> = counts.errors.iter().collect();
+            errors.sort_by_key(|((_, error), count)| {
+                (!error.ends_with("AUTHORIZATION_FAILED"), u64::MAX - **count)
+            });
+            for ((api, error), count) in errors.into_iter().take(ERRORS_MAX) {
+                out.sample("_total", &[user, client, ("api", api.name()), ("error", error)], count);
+            }
+        }
+        out.family("client_throttled_seconds", "counter", "Time that clients were told to wait, by quota");
+        for (user, client, counts) in each() {
+            for (quota, ms) in &counts.throttled_ms {
+                out.sample("_total", &[user, client, ("quota", quota.key())], *ms as f64 / 1e3);
+            }
+        }
+    }
+}
+
+impl Clients {
+    fn sweep(&mut self, now: MonoMs) {
+        if now.since_ms(self.swept) < KEPT_MS {
+            return;
+        }
+        self.swept = now;
+        self.by_name.retain(|_, client| {
+            let mut counts = lock(&client.0);
+            let was_seen = std::mem::replace(&mut counts.is_seen, Arc::strong_count(client) > 1);
+            if !was_seen {
+                self.forgotten.add(&counts);
+            }
+            was_seen
+        });
+    }
+}
+
+impl Counts {
+    fn add(&mut self, other: &Self) {
+        for (api, more) in &other.times {
+            let times = self.times.entry(*api).or_default();
+            times.by_bound.iter_mut().zip(more.by_bound).for_each(|(count, more)| *count += more);
+            times.sum_us += more.sum_us;
+        }
+        other.errors.iter().for_each(|(key, count)| *self.errors.entry(*key).or_default() += count);
+    }
+
+    fn render(&self, out: &mut Exposition) {
+        out.family(
+            "request_seconds",
+            "histogram",
+            "From a request's turn until its answer is ready, long polls included",
+        );
+        for (api, times) in &self.times {
+            let (api, mut count) = (("api", api.name()), 0);
+            for (bound_us, more) in BOUNDS_US.into_iter().zip(times.by_bound) {
+                count += more;
+                let bound = if bound_us == u64::MAX {
+                    "+Inf".to_owned()
+                } else {
+                    format!("{:?}", bound_us as f64 / 1e6)
+                };
+                out.sample("_bucket", &[api, ("le", &bound)], count);
+            }
+            out.timed(&[api], count, times.sum_us);
+        }
+        out.family("request_errors", "counter", "Answers by their first error");
+        for ((api, error), count) in &self.errors {
+            out.sample("_total", &[("api", api.name()), ("error", error)], count);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("nothing panics in here")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn o4_names_are_capped_escaped_and_forgotten_and_the_total_stays() {
+        let activity = Activity::default();
+        let lines = |part: &str| {
+            let mut out = Exposition::default();
+            activity.render(&mut out);
+            out.text.lines().filter(|line| line.contains(part)).count()
+        };
+        let connected = activity.of("a\"\n", "\\", MonoMs(0));
+        connected.note_throttle(Quota::Fetch, 1_500);
+        (0..1_000).for_each(|user| {
+            activity.of(&user.to_string(), "c", MonoMs(0)).note_answer(ApiKey::Fetch, 1_000, 0)
+        });
+        assert_eq!(lines("client_request_seconds_count"), 2 * CLIENTS_MAX);
+        assert_eq!(lines(r#"count{user="other",client_id="other",api="Fetch"} 601"#), 1);
+        (1..4).for_each(|sweep| drop(activity.of("new", "c", MonoMs(sweep * KEPT_MS))));
+        assert_eq!(lines("client_request_seconds_count"), 0);
+        assert_eq!(lines(r#"bucket{api="Fetch",le="0.001"} 1000"#), 1);
+        assert_eq!(lines(r#"{user="a\"\n",client_id="\\",quota="consumer_byte_rate"} 1.5"#), 1);
+    }
+}

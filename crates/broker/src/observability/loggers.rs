@@ -1,0 +1,224 @@
+//! What is logged of each part of Klamm: what `KLAMM_LOG` says, and what was set since the start.
+//!
+//! A logger is a part by the name that `KLAMM_LOG` gives it. The names are a promise to who has set them, and do not
+//! follow the code: each stands for the modules that do its part's work. Finer names than these count where they stand, and
+//! are not listed. Logging is the process's, so this state is, too.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
+
+use tracing::level_filters::LevelFilter;
+
+/// What decides wherever no directive names a part.
+pub(crate) const ROOT: &str = "root";
+/// Kafka's words. Nothing here is ever fatal, so that logs nothing.
+const LEVELS: [(&str, LevelFilter); 6] = [
+    ("FATAL", LevelFilter::OFF),
+    ("ERROR", LevelFilter::ERROR),
+    ("WARN", LevelFilter::WARN),
+    ("INFO", LevelFilter::INFO),
+    ("DEBUG", LevelFilter::DEBUG),
+    ("TRACE", LevelFilter::TRACE),
+];
+
+/// `None` within a program that does its own logging.
+static IN_FORCE: Mutex<Option<InForce>> = Mutex::new(None);
+
+struct InForce {
+    given: String,
+    set: BTreeMap<&'static str, LevelFilter>,
+    apply: Box<dyn Fn(&str) + Send>,
+}
+
+macro_rules! loggers {
+    ($($name:literal: [$first:literal $(, $other:literal)*]),* $(,)?) => {
+        &[$(Logger { name: $name, modules: &[$first $(, $other)*] }),*]
+    };
+}
+
+struct Logger {
+    name: &'static str,
+    /// The first tells the level.
+    modules: &'static [&'static str],
+}
+
+const LOGGERS: &[Logger] = loggers![
+    "klamm": ["klamm"],
+    "klamm::audit": ["klamm::audit", "klamm_broker::observability::audit"],
+    "klamm_broker": ["klamm_broker", "klamm_storage", "klamm_host"],
+    "klamm_broker::broker": ["klamm_broker::broker", "klamm_broker::node::running", "klamm_broker::node::boot", "klamm_broker::kraft::membership"],
+    "klamm_broker::cleaner": ["klamm_storage::cleaner"],
+    "klamm_broker::controller": ["klamm_broker::net::controller_listener"],
+    "klamm_broker::coordinator": ["klamm_broker::coordinator"],
+    "klamm_broker::directory_move": ["klamm_broker::node::directories::moving"],
+    "klamm_broker::directory_watch": ["klamm_broker::node::directories::watching"],
+    "klamm_broker::fetch": ["klamm_storage::read"],
+    "klamm_broker::flusher": ["klamm_storage::log_dir::flusher", "klamm_storage::checkpoints"],
+    "klamm_broker::handlers": ["klamm_broker::handlers", "klamm_broker::request"],
+    "klamm_broker::log_dirs": ["klamm_storage::log_dirs", "klamm_storage::log_dir"],
+    "klamm_broker::log_manager": ["klamm_storage::retention"],
+    "klamm_broker::metadata": ["klamm_broker::kraft"],
+    "klamm_broker::net": ["klamm_broker::net", "klamm_broker::request::limits"],
+    "klamm_broker::partition": ["klamm_storage::partition"],
+    "klamm_broker::replication": ["klamm_broker::replication", "klamm_broker::peers::brokers"],
+    "klamm_broker::security": ["klamm_broker::security"],
+    "klamm_broker::share": ["klamm_broker::share"],
+    "klamm_broker::transactions": ["klamm_broker::transactions"],
+    "root": ["root"],
+];
+
+/// Lets levels be changed while the process runs. `given` is what `KLAMM_LOG` says; `apply` gets all [`directives`] anew.
+pub fn install(given: String, apply: impl Fn(&str) + Send + 'static) {
+    *in_force() = Some(InForce { given, set: BTreeMap::new(), apply: Box::new(apply) });
+}
+
+/// Each logger with its level, in Kafka's words, by name.
+pub(crate) fn levels() -> impl Iterator<Item = (&'static str, &'static str)> {
+    levels_by(in_force().as_ref().map_or_else(|| LevelFilter::current().to_string(), InForce::directives))
+}
+
+/// Sets levels, or without one goes back to `KLAMM_LOG`'s; all or none.
+pub(crate) fn change(changes: &[(&str, Option<&str>)], validate_only: bool) -> Result<(), String> {
+    let mut in_force = in_force();
+    let in_force = in_force.as_mut().ok_or("The program that this broker runs in decides what is logged")?;
+    let mut set = in_force.set.clone();
+    for (name, level) in changes {
+        let logger = LOGGERS
+            .iter()
+            .find(|logger| logger.name == name.replace('.', "::"))
+            .ok_or_else(|| format!("Logger {name:.200} does not exist!"))?;
+        match level.map(|level| LEVELS.iter().find(|(word, _)| word.eq_ignore_ascii_case(level))) {
+            Some(Some((_, level))) => set.insert(logger.name, *level),
+            Some(None) => {
+                return Err(format!(
+                    "The level of {name} must be one of {}",
+                    LEVELS.map(|(word, _)| word).join(", ")
+                ));
+            }
+            None => set.remove(logger.name),
+        };
+    }
+    if !validate_only {
+        in_force.set = set;
+        (in_force.apply)(&in_force.directives());
+    }
+    Ok(())
+}
+
+impl InForce {
+    fn directives(&self) -> String {
+        let set =
+            self.set.iter().map(
+                |(name, level)| if *name == ROOT { format!(",{level}") } else { format!(",{name}={level}") },
+            );
+        directives(&format!("{}{}", self.given, set.collect::<String>()))
+    }
+}
+
+fn in_force() -> MutexGuard<'static, Option<InForce>> {
+    IN_FORCE.lock().expect("nothing panics in here")
+}
+
+/// The longest name counts that a module begins with, and of equal ones the last.
+fn levels_by(directives: String) -> impl Iterator<Item = (&'static str, &'static str)> {
+    LOGGERS.iter().map(move |logger| {
+        let all = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| {
+            match it.split_once('=') {
+                Some((name, level)) => (name, level.parse().unwrap_or(LevelFilter::TRACE)),
+                None => it.parse().map_or((it, LevelFilter::TRACE), |level| ("", level)),
+            }
+        });
+        let nearest =
+            all.filter(|(name, _)| logger.modules[0].starts_with(name)).max_by_key(|(name, _)| name.len());
+        let known = nearest.and_then(|(_, level)| LEVELS.iter().find(|(_, it)| *it == level));
+        (logger.name, known.unwrap_or(&LEVELS[0]).0)
+    })
+}
+
+/// What `KLAMM_LOG` says, with a directive of its own for each module that a logger in it stands for.
+#[must_use]
+pub fn directives(of_loggers: &str) -> String {
+    let directives = of_loggers.split(',').flat_map(|directive| {
+        let (name, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
+        // The longest logger that the name begins with; what follows is a finer name within it.
+        let within = |logger: &Logger| {
+            let finer = name.trim().strip_prefix(logger.name)?;
+            (finer.is_empty() || finer.starts_with("::")).then(|| (finer.to_owned(), logger.modules))
+        };
+        let found = LOGGERS.iter().filter_map(within).min_by_key(|(finer, _)| finer.len());
+        let modules = found
+            .iter()
+            .flat_map(|(finer, modules)| modules.iter().map(move |module| format!("{module}{finer}{rest}")));
+        std::iter::once(directive.to_owned()).chain(modules).collect::<Vec<_>>()
+    });
+    directives.collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use tracing_subscriber::EnvFilter;
+
+    use super::*;
+
+    fn levels_with(filter: &str) -> Vec<(&'static str, &'static str)> {
+        EnvFilter::builder().parse(directives(filter)).expect("a filter");
+        levels_by(directives(filter)).collect()
+    }
+
+    #[test]
+    fn levels_are_those_of_the_filter() {
+        let found =
+            levels_with("info,klamm_broker=error,klamm_broker::net=debug,klamm_broker::log_manager=trace");
+        let level = |wanted: &str| found.iter().find(|(name, _)| *name == wanted).expect("is listed").1;
+        assert_eq!(level("root"), "INFO");
+        assert_eq!(level("klamm_broker"), "ERROR");
+        assert_eq!(level("klamm_broker::fetch"), "ERROR");
+        assert_eq!(level("klamm_broker::net"), "DEBUG");
+        assert_eq!(level("klamm_broker::log_manager"), "TRACE");
+        assert!(levels_with("off").iter().all(|(_, level)| *level == "FATAL"));
+        assert!(levels_with("trace").iter().all(|(_, level)| *level == "TRACE"));
+    }
+
+    #[test]
+    fn a_logger_stands_for_the_modules_that_do_its_work() {
+        assert_eq!(directives("warn"), "warn");
+        assert_eq!(
+            directives("warn,klamm_broker::log_manager=info"),
+            "warn,klamm_broker::log_manager=info,klamm_storage::retention=info"
+        );
+        let finer = "klamm_broker::partition::acks[append]=trace";
+        assert_eq!(directives(finer), format!("{finer},klamm_storage::partition::acks[append]=trace"));
+        assert_eq!(directives("klamm_storage=debug,klamm_brokers"), "klamm_storage=debug,klamm_brokers");
+    }
+
+    fn logs(path: &Path) -> bool {
+        if path.is_dir() {
+            return fs::read_dir(path).expect("a module").any(|entry| logs(&entry.expect("a file").path()));
+        }
+        let text = fs::read_to_string(path).expect("a source file");
+        ["error", "warn", "info", "debug", "trace"]
+            .iter()
+            .any(|level| text.contains(&format!("tracing::{level}!(")))
+    }
+
+    #[test]
+    fn every_module_that_logs_has_a_logger() {
+        for folder in ["broker", "storage"] {
+            let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src");
+            for entry in fs::read_dir(sources).expect("the sources") {
+                let path = entry.expect("a module").path();
+                let module = path.file_stem().expect("a name").to_str().expect("in ASCII");
+                // Tests only.
+                if ["simulation", "loggers"].contains(&module) || module.ends_with("_tests") {
+                    continue;
+                }
+                let name = format!("klamm_{folder}::{module}");
+                let mut known = LOGGERS.iter().flat_map(|logger| logger.modules);
+                assert!(!logs(&path) || known.any(|known| known.starts_with(&name)), "list {name} above");
+            }
+        }
+    }
+}

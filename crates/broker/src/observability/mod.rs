@@ -1,0 +1,9 @@
+//! What a node reports about itself and its clients: metrics, the audit log and log levels.
+
+pub(crate) mod activity;
+pub(crate) mod audit;
+pub(crate) mod exposition;
+pub mod loggers;
+pub(crate) mod metrics;
+pub(crate) mod process;
+pub(crate) mod telemetry;

@@ -1,0 +1,182 @@
+//! Pushed metrics as `/metrics` shows them: joined by name, client id and software (M4).
+//!
+//! **Invariant:** there are at most [`SERIES_MAX`] series, and [`READINGS_MAX`] readings behind them.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Weak;
+
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::otlp;
+use klamm_protocol::time::MonoMs;
+
+use crate::observability::exposition::{Exposition, OTHER, label};
+
+const SERIES_MAX: usize = 1_000;
+/// The rest is for `other`.
+const OWN_SERIES_MAX: usize = 750;
+/// About 10 MiB.
+const READINGS_MAX: usize = 100_000;
+const SWEEP_INTERVAL_MS: u64 = 10_000;
+
+/// One push: its values by whether they are differences, and by name.
+pub(crate) struct Report(BTreeMap<(bool, String), Vec<f64>>);
+
+impl Report {
+    pub(crate) fn read(data: &[u8], is_wanted: impl Fn(&str) -> bool) -> Result<Self, otlp::Malformed> {
+        let mut values = BTreeMap::<_, Vec<_>>::new();
+        otlp::read(data, |point| {
+            if values.len() < SERIES_MAX && is_wanted(point.name) {
+                values.entry((point.is_delta, label(point.name).to_owned())).or_default().push(point.value);
+            }
+        })?;
+        Ok(Self(values))
+    }
+}
+
+/// By whether they are counters, and by their labels.
+#[derive(Default)]
+pub(crate) struct AllSeries {
+    by_labels: BTreeMap<(bool, [String; 3]), Series>,
+    reading_count: usize,
+    dropped_count: u64,
+    swept: MonoMs,
+}
+
+#[derive(Default)]
+struct Series {
+    /// Of a counter.
+    total: f64,
+    /// Of a gauge, by client instance.
+    readings: BTreeMap<Uuid, Reading>,
+    until: MonoMs,
+}
+
+struct Reading {
+    value: f64,
+    until: MonoMs,
+    connection: Weak<dyn Any + Send + Sync>,
+}
+
+impl AllSeries {
+    /// `who` is client id and software. Gauges count `during` a time, and while `connection` lives.
+    pub(crate) fn take(
+        &mut self,
+        id: Uuid,
+        who: [&str; 2],
+        report: Report,
+        connection: Weak<dyn Any + Send + Sync>,
+        during: Range<MonoMs>,
+    ) {
+        if during.start.since_ms(self.swept) >= SWEEP_INTERVAL_MS {
+            self.sweep(during.start);
+        }
+        for ((is_counter, name), values) in report.0 {
+            let key = |[client_id, software]: [&str; 2]| {
+                (is_counter, [&*name, client_id, software].map(|it| label(it).to_owned()))
+            };
+            let mut keys = [(who, OWN_SERIES_MAX), ([OTHER; 2], SERIES_MAX)]
+                .into_iter()
+                .map(|(who, max)| (key(who), max));
+            let Some((key, _)) =
+                keys.find(|(key, max)| self.by_labels.len() < *max || self.by_labels.contains_key(key))
+            else {
+                self.dropped_count += 1;
+                continue;
+            };
+            let series = self.by_labels.entry(key).or_default();
+            series.until = series.until.max(during.end);
+            if is_counter {
+                series.total += values.iter().sum::<f64>().max(0.0);
+            } else if self.reading_count < READINGS_MAX || series.readings.contains_key(&id) {
+                let reading = Reading {
+                    value: joined(&name, values.into_iter()),
+                    until: during.end,
+                    connection: connection.clone(),
+                };
+                self.reading_count += usize::from(series.readings.insert(id, reading).is_none());
+            } else {
+                self.dropped_count += 1;
+            }
+        }
+    }
+
+    pub(crate) fn render(&mut self, out: &mut Exposition, now: MonoMs) {
+        self.sweep(now);
+        for (is_counter, family, kind, suffix) in
+            [(false, "telemetry_gauge", "gauge", ""), (true, "telemetry_counter", "counter", "_total")]
+        {
+            out.family(family, kind, "What clients say of themselves (KIP-714)");
+            for ((_, [name, client_id, software]), series) in
+                self.by_labels.iter().filter(|(key, _)| key.0 == is_counter)
+            {
+                let value = if is_counter {
+                    series.total
+                } else {
+                    joined(name, series.readings.values().map(|it| it.value))
+                };
+                out.sample(
+                    suffix,
+                    &[("name", name), ("client_id", client_id), ("software", software)],
+                    format_args!("{value:?}"),
+                );
+            }
+        }
+        out.family("telemetry_dropped", "counter", "Pushed values without room; subscribe to fewer");
+        out.sample("_total", &[], self.dropped_count);
+    }
+
+    fn sweep(&mut self, now: MonoMs) {
+        self.by_labels.retain(|(is_counter, _), series| {
+            series.readings.retain(|_, it| it.until > now && it.connection.strong_count() > 0);
+            series.until > now && (*is_counter || !series.readings.is_empty())
+        });
+        (self.reading_count, self.swept) = (self.by_labels.values().map(|it| it.readings.len()).sum(), now);
+    }
+}
+
+/// A sum of maxima or averages would say nothing.
+fn joined(name: &str, values: impl ExactSizeIterator<Item = f64>) -> f64 {
+    let count = values.len() as f64;
+    match name.rsplit('.').next() {
+        Some("max") => values.fold(f64::MIN, f64::max),
+        Some("min") => values.fold(f64::MAX, f64::min),
+        Some("avg" | "ratio") => values.sum::<f64>() / count,
+        _ => values.sum(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn m4_series_are_joined_capped_and_go_with_their_clients() {
+        let (mut all, connection) = (AllSeries::default(), Arc::new(()));
+        for client in 0..2_000 {
+            let names = [(true, "sent"), (false, "lag.max"), (false, &format!("n{client}"))];
+            let report =
+                Report(names.map(|(is_delta, name)| ((is_delta, name.to_owned()), vec![1.0, 2.0])).into());
+            all.take(
+                Uuid(client),
+                [&client.to_string(), "s"],
+                report,
+                Arc::<()>::downgrade(&connection),
+                MonoMs(0)..MonoMs(9),
+            );
+        }
+        let mut lines = |at, part: &str| {
+            let mut out = Exposition::default();
+            all.render(&mut out, MonoMs(at));
+            out.text.lines().filter(|line| line.contains(part)).count()
+        };
+        assert_eq!(lines(1, "{name"), SERIES_MAX);
+        assert_eq!(lines(1, r#""sent",client_id="other",software="other"} 5250.0"#), 1);
+        assert_eq!(lines(1, r#""lag.max",client_id="other",software="other"} 2.0"#), 1);
+        drop(connection);
+        assert_eq!([lines(1, "gauge{"), lines(1, "{name"), lines(9, "{name")], [0, 251, 0]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Asks the other brokers of the cluster, over connections that are kept.
+
+use klamm_cluster::image::MetadataImage;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::NodeId;
+use klamm_protocol::messages::produce::{ProduceRequest, ProduceResponse};
+use klamm_protocol::wire::Request;
+
+use crate::peers::connection::{IdlePeers, Peer, PeerError};
+use crate::security::Caller;
+use klamm_host::Host;
+
+/// The others.
+pub(crate) struct Brokers<H: Host> {
+    host: H,
+    /// By which they are reached.
+    listener: String,
+    caller: Caller,
+    /// `request.timeout.ms`.
+    answer_timeout_ms: u64,
+    idle: IdlePeers<H::Transport>,
+}
+
+impl<H: Host> Brokers<H> {
+    pub(crate) fn new(
+        host: H,
+        node: NodeId,
+        listener: String,
+        caller: Caller,
+        answer_timeout_ms: u64,
+    ) -> Self {
+        let caller = caller.named(format!("broker-{node}"));
+        Self { host, listener, caller, answer_timeout_ms, idle: IdlePeers::default() }
+    }
+
+    /// A connection to `node`, for who asks it all the time.
+    pub(crate) async fn connect(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+    ) -> Result<Peer<H::Transport>, PeerError> {
+        let (host, port) = self.place(image, node)?;
+        Peer::connect(&self.host, &host, port, &self.caller).await
+    }
+
+    /// The answer of `node`; NETWORK_EXCEPTION if there is none.
+    pub(crate) async fn ask<R: Request>(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+        request: &R,
+        version_min: i16,
+    ) -> Result<R::Response, ErrorCode> {
+        self.exchange(image, node, request, version_min, |_| true).await
+    }
+
+    /// The same for records. Quotas count for them, and a connection that is throttled is not kept: markers of transactions
+    /// would wait for it.
+    pub(crate) async fn produce(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+        request: &ProduceRequest,
+    ) -> Result<ProduceResponse, ErrorCode> {
+        self.exchange(image, node, request, 0, |answer| answer.throttle_time_ms <= 0).await
+    }
+
+    async fn exchange<R: Request>(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+        request: &R,
+        version_min: i16,
+        keeps_connection: fn(&R::Response) -> bool,
+    ) -> Result<R::Response, ErrorCode> {
+        let asking = async {
+            let place = self.place(image, node)?;
+            // One that was kept may have ended meanwhile.
+            if let Some(kept) = self.idle.take(&place)
+                && let Ok((peer, answer)) = kept.ask(request, version_min).await
+            {
+                return Ok((place, peer, answer));
+            }
+            let peer = Peer::connect(&self.host, &place.0, place.1, &self.caller).await?;
+            let (peer, answer) = peer.ask(request, version_min).await?;
+            Ok::<_, PeerError>((place, peer, answer))
+        };
+        let answered = tokio::select! { biased;
+            answered = asking => answered,
+            () = self.host.sleep_until(self.host.mono().plus_ms(self.answer_timeout_ms)) => {
+                Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()))
+            }
+        };
+        match answered {
+            Ok((place, peer, answer)) => {
+                if keeps_connection(&answer) {
+                    self.idle.keep(place, peer);
+                }
+                Ok(answer)
+            }
+            Err(error) => {
+                tracing::debug!(%node, %error, "another broker does not answer");
+                Err(ErrorCode::NetworkException)
+            }
+        }
+    }
+
+    fn place(&self, image: &MetadataImage, node: NodeId) -> Result<(String, u16), PeerError> {
+        let endpoint = image.broker(node).and_then(|broker| broker.endpoint(&self.listener));
+        let endpoint = endpoint.ok_or_else(|| PeerError::NoListener { name: self.listener.clone() })?;
+        Ok((endpoint.host.to_string(), endpoint.port))
+    }
+}

@@ -1,0 +1,6 @@
+//! Connections to other nodes.
+//!
+//! Every request that this node sends goes through a [`connection`]. [`brokers`] keeps idle connections to the other brokers.
+
+pub(crate) mod brokers;
+pub(crate) mod connection;

@@ -1,0 +1,141 @@
+//! What is done to a partition's records, or asked about them.
+
+use std::collections::BTreeMap;
+
+use klamm_cluster::acl::Operation::{ClusterAction, Delete, Describe, Read, Write};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::{
+    delete_records, describe_producers, list_offsets, offset_for_leader_epoch, produce,
+};
+use klamm_protocol::records::BatchHeader;
+use klamm_storage::read::plan::{FetchKey, FetchWanted};
+
+use super::{Guarded, Verdict, amend, message, take_denied};
+use crate::security::access::Access;
+
+/// Whether a Produce may have the transactional batches that it has, whatever its header says (CVE-2018-17196).
+pub(crate) fn transactional_batches(
+    access: &Access,
+    request: &produce::ProduceRequest,
+) -> Result<(), ErrorCode> {
+    let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
+    // Each has one batch, or is refused.
+    let mut headers =
+        partitions.filter_map(|data| BatchHeader::parse(data.records.as_ref()?.as_inline()?).ok());
+    match &request.transactional_id {
+        _ if !headers.any(|header| header.attributes.is_transactional()) => Ok(()),
+        Some(id) => access.transactional_id(Write, id),
+        None => Err(ErrorCode::TransactionalIdAuthorizationFailed),
+    }
+}
+
+/// What a Fetch gets nothing of, by place; a session's partitions are looked at with each request (A9).
+pub(crate) fn fetched_partitions(
+    access: &Access,
+    is_replica: bool,
+    wanted: &mut [(FetchKey, FetchWanted)],
+) -> BTreeMap<usize, ErrorCode> {
+    let of_replica =
+        is_replica.then(|| access.cluster(ClusterAction).map_err(|_| ErrorCode::TopicAuthorizationFailed));
+    let (mut denied, mut first) = (BTreeMap::new(), 0);
+    for topic in
+        wanted.chunk_by_mut(|(one, _), (next, _)| (one.topic_id, &one.topic) == (next.topic_id, &next.topic))
+    {
+        let (key, _) = &topic[0];
+        if let Err(error) =
+            of_replica.unwrap_or_else(|| access.topic_by_either(Read, &key.topic, key.topic_id.0))
+        {
+            // No log has this offset: they take nothing of the room in the answer.
+            topic.iter_mut().for_each(|(_, wanted)| wanted.fetch_offset = -1);
+            denied.extend((first..first + topic.len()).map(|place| (place, error)));
+        }
+        first += topic.len();
+    }
+    denied
+}
+
+impl Guarded for list_offsets::ListOffsetsRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let denied = take_denied(
+            &mut self.topics,
+            |topic| access.topic(Describe, &topic.name),
+            |topic, error_code| {
+                let partitions =
+                    topic.partitions.iter().map(|it| list_offsets::ListOffsetsPartitionResponse {
+                        partition_index: it.partition_index,
+                        error_code,
+                        ..Default::default()
+                    });
+                list_offsets::ListOffsetsTopicResponse { name: topic.name, partitions: partitions.collect() }
+            },
+        );
+        amend(|response: &mut Self::Response| response.topics.extend(denied))
+    }
+}
+
+impl Guarded for offset_for_leader_epoch::OffsetForLeaderEpochRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        if access.allows_on_cluster(ClusterAction) {
+            return Ok(None);
+        }
+        let denied = take_denied(
+            &mut self.topics,
+            |topic| access.topic(Describe, &topic.topic),
+            |topic, error_code| {
+                let partitions = topic.partitions.iter().map(|it| offset_for_leader_epoch::EpochEndOffset {
+                    partition: it.partition,
+                    error_code,
+                    ..Default::default()
+                });
+                offset_for_leader_epoch::OffsetForLeaderTopicResult {
+                    topic: topic.topic,
+                    partitions: partitions.collect(),
+                }
+            },
+        );
+        amend(|response: &mut Self::Response| response.topics.extend(denied))
+    }
+}
+
+impl Guarded for delete_records::DeleteRecordsRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let denied = take_denied(
+            &mut self.topics,
+            |topic| access.topic(Delete, &topic.name),
+            |topic, error_code| {
+                let partitions =
+                    topic.partitions.iter().map(|it| delete_records::DeleteRecordsPartitionResult {
+                        partition_index: it.partition_index,
+                        low_watermark: -1,
+                        error_code,
+                        ..Default::default()
+                    });
+                delete_records::DeleteRecordsTopicResult {
+                    name: topic.name,
+                    partitions: partitions.collect(),
+                }
+            },
+        );
+        amend(|response: &mut Self::Response| response.topics.extend(denied))
+    }
+}
+
+impl Guarded for describe_producers::DescribeProducersRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let denied = take_denied(
+            &mut self.topics,
+            |topic| access.topic(Read, &topic.name),
+            |topic, error_code| {
+                let partitions =
+                    topic.partition_indexes.iter().map(|it| describe_producers::PartitionResponse {
+                        partition_index: *it,
+                        error_message: message(error_code),
+                        error_code,
+                        ..Default::default()
+                    });
+                describe_producers::TopicResponse { name: topic.name, partitions: partitions.collect() }
+            },
+        );
+        amend(|response: &mut Self::Response| response.topics.extend(denied))
+    }
+}

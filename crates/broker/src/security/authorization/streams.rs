@@ -1,0 +1,45 @@
+//! Streams groups: a right on the group, and to describe every topic of the topology. Whether a member may create the
+//! internal ones its handler asks: only the group knows which are missing.
+
+use klamm_cluster::acl::Operation::{Describe, Read};
+use klamm_cluster::acl::ResourceType;
+use klamm_coordinator::group::streams::topics_named;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::streams_group_describe::{DescribedGroup, StreamsGroupDescribeRequest};
+use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
+
+use super::{Guarded, Verdict, amend, take_denied};
+use crate::security::access::Access;
+
+const HIDDEN_TOPICS: &str = "The described group uses topics that the client is not authorized to describe.";
+
+whole! {
+    |access, request| access.group(Read, &request.group_id).and_then(|()| {
+        request.topology.iter().flat_map(topics_named).try_for_each(|name| access.topic(Describe, name))
+    }) => StreamsGroupHeartbeatRequest;
+}
+
+impl Guarded for StreamsGroupDescribeRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let refuse = |group_id, error_code| DescribedGroup { group_id, error_code, ..Default::default() };
+        let denied = take_denied(&mut self.group_ids, |id| access.group(Describe, id), refuse);
+        amend(move |response: &mut Self::Response| {
+            for group in &mut response.groups {
+                access.narrow(&mut group.authorized_operations, ResourceType::Group, &group.group_id);
+                if !sees_topology(&access, group) {
+                    *group = refuse(group.group_id.clone(), ErrorCode::TopicAuthorizationFailed.code());
+                    group.error_message = Some(HIDDEN_TOPICS.into());
+                }
+            }
+            response.groups.extend(denied);
+        })
+    }
+}
+
+fn sees_topology(access: &Access, group: &DescribedGroup) -> bool {
+    group.topology.iter().flat_map(|topology| &topology.subtopologies).flatten().all(|part| {
+        let internal = part.repartition_source_topics.iter().chain(&part.state_changelog_topics);
+        let names = part.source_topics.iter().chain(&part.repartition_sink_topics);
+        names.chain(internal.map(|topic| &topic.name)).all(|name| access.sees(name))
+    })
+}

@@ -1,0 +1,166 @@
+//! Which topics somebody is told of, and may make, grow or delete.
+
+use std::collections::BTreeSet;
+
+use klamm_cluster::acl::CLUSTER_NAME;
+use klamm_cluster::acl::Operation::{Alter, Create, Delete, Describe, DescribeConfigs};
+use klamm_cluster::acl::ResourceType;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::{
+    create_partitions, create_topics, delete_topics, describe_topic_partitions, metadata,
+};
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::{Guarded, Verdict, amend, message, take_denied};
+use crate::security::access::Access;
+
+impl Guarded for metadata::MetadataRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        // Its handler creates only what may be created.
+        let named = self.topics.iter().flatten().count() > 0;
+        let by_id: BTreeSet<Uuid> = self
+            .topics
+            .iter()
+            .flatten()
+            .map(|topic| topic.topic_id)
+            .filter(|id| *id != Uuid::ZERO)
+            .collect_ordered();
+        amend(move |response: &mut Self::Response| {
+            access.narrow(&mut response.cluster_authorized_operations, ResourceType::Cluster, CLUSTER_NAME);
+            response
+                .topics
+                .retain(|topic| named || topic.name.as_deref().is_some_and(|name| access.sees(name)));
+            for topic in response
+                .topics
+                .iter_mut()
+                .filter(|topic| topic.error_code != ErrorCode::UnknownTopicId.code())
+            {
+                let name = topic.name.clone().unwrap_or_default();
+                let Err(error) = access.topic(Describe, &name) else {
+                    access.narrow(&mut topic.topic_authorized_operations, ResourceType::Topic, &name);
+                    continue;
+                };
+                // Told is what was asked by, and nothing else. Before version 12 there has to be some name.
+                let (name, topic_id) = match by_id.contains(&topic.topic_id) {
+                    true => ((access.version < 12).then(Default::default), topic.topic_id),
+                    false => (Some(name), Uuid::ZERO),
+                };
+                *topic = metadata::MetadataResponseTopic {
+                    error_code: error.code(),
+                    name,
+                    topic_id,
+                    ..Default::default()
+                };
+            }
+        })
+    }
+}
+
+impl Guarded for describe_topic_partitions::DescribeTopicPartitionsRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        // Its handler passes over what is hidden; an empty list would ask for all.
+        let denied = take_denied(
+            &mut self.topics.clone(),
+            |topic| access.topic(Describe, &topic.name),
+            |topic, error_code| describe_topic_partitions::DescribeTopicPartitionsResponseTopic {
+                error_code,
+                name: Some(topic.name),
+                ..Default::default()
+            },
+        );
+        amend(move |response: &mut Self::Response| {
+            for topic in &mut response.topics {
+                access.narrow(
+                    &mut topic.topic_authorized_operations,
+                    ResourceType::Topic,
+                    topic.name.as_deref().unwrap_or_default(),
+                );
+            }
+            response.topics.extend(denied);
+        })
+    }
+}
+
+impl Guarded for create_topics::CreateTopicsRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let denied = take_denied(
+            &mut self.topics,
+            |topic| access.cluster_or_topic(Create, &topic.name),
+            |topic, error_code| create_topics::CreatableTopicResult {
+                name: topic.name,
+                error_code,
+                error_message: Some("Authorization failed.".into()),
+                ..Default::default()
+            },
+        );
+        amend(move |response: &mut Self::Response| {
+            for topic in &mut response.topics {
+                if topic.error_code == 0 && !access.allows(DescribeConfigs, ResourceType::Topic, &topic.name)
+                {
+                    (topic.configs, topic.num_partitions, topic.replication_factor) =
+                        (Some(Vec::new()), -1, -1);
+                    topic.topic_config_error_code = ErrorCode::TopicAuthorizationFailed.code();
+                }
+            }
+            response.topics.extend(denied);
+        })
+    }
+}
+
+impl Guarded for create_partitions::CreatePartitionsRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let denied = take_denied(
+            &mut self.topics,
+            |topic| access.topic(Alter, &topic.name),
+            |topic, error_code| create_partitions::CreatePartitionsTopicResult {
+                name: topic.name,
+                error_code,
+                error_message: None,
+            },
+        );
+        amend(|response: &mut Self::Response| response.results.extend(denied))
+    }
+}
+
+impl Guarded for delete_topics::DeleteTopicsRequest {
+    fn guard(&mut self, access: Access) -> Verdict<Self> {
+        let may_delete_all = access.allows_on_cluster(Delete);
+        // To delete a topic by name, Kafka requires Describe as well. Delete implies it unless an ACL denies it.
+        let check_name = |name: &str| {
+            if may_delete_all {
+                return Ok(());
+            }
+            access.topic(Describe, name)?;
+            match access.topic(Delete, name) {
+                Err(_) if access.image.topic_by_name(name).is_none() => {
+                    Err(ErrorCode::UnknownTopicOrPartition)
+                }
+                checked => checked,
+            }
+        };
+        let refuse = |name, topic_id, error_code| delete_topics::DeletableTopicResult {
+            name,
+            topic_id,
+            error_code,
+            error_message: message(error_code),
+        };
+        let mut denied = take_denied(
+            &mut self.topic_names,
+            |name| check_name(name),
+            |name, code| refuse(Some(name), Uuid::ZERO, code),
+        );
+        denied.extend(take_denied(
+            &mut self.topics,
+            |topic| match topic.topic_id {
+                Uuid::ZERO => check_name(topic.name.as_deref().unwrap_or_default()),
+                id => access.cluster_or_topic(Delete, access.name_of("", id)?),
+            },
+            |topic, code| {
+                let seen = access.name_of("", topic.topic_id).ok().filter(|name| access.sees(name));
+                refuse(topic.name.or(seen.map(|name| name.to_owned().into())), topic.topic_id, code)
+            },
+        ));
+        amend(|response: &mut Self::Response| response.responses.extend(denied))
+    }
+}
