@@ -1,29 +1,34 @@
-//! The bounds of every loop and recursion. Depths are chosen to fit a stack of 2 MiB in a build without optimisation.
+//! The limits on every loop and recursion. The depth limits are chosen to fit a 2 MiB stack in an unoptimized
+//! build.
 
 use crate::error::{Fault, fail};
 
-/// Levels of arrays and objects in a schema or a record.
+/// The maximum nesting depth of arrays and objects in a schema or a record.
 pub const NESTING_MAX: usize = 200;
 
-/// Levels of a walk that follows names and `$ref`s, which go deeper than any one text nests.
+/// The maximum depth of a walk that follows names and `$ref`s. Such a walk can go deeper than any single
+/// document nests.
 pub const WALK_DEPTH_MAX: usize = 400;
 
-/// A schema and all its dependencies together: sixteen of the largest that the registry takes.
+/// The maximum combined size of a schema and its dependencies: sixteen times the largest schema that the
+/// registry accepts.
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
 
-/// A full name or a URI. A namespace is written once and is part of every name in it, so its length multiplies.
+/// The maximum length of a full name or a URI. A namespace is written once but is part of every name inside
+/// it, so its length is multiplied.
 pub const NAME_BYTES_MAX: usize = 1_000;
 
-/// Pairs of types that one check of compatibility looks at.
+/// The maximum number of type pairs that one compatibility check examines.
 pub const COMPARISONS_MAX: usize = 100_000;
 
-/// Incompatibilities that one check tells of.
+/// The maximum number of incompatibilities that one check reports.
 pub const INCOMPATIBILITIES_MAX: usize = 100;
 
-/// A record after decoding or encoding.
+/// The maximum size of a record after decoding or encoding.
 pub const RECORD_BYTES_MAX: usize = 64 << 20;
 
-/// What a record of `input_bytes` may grow to: a byte can stand for a long name, but ten do not stand for a gigabyte.
+/// Returns the maximum output size for an input of `input_bytes`. One byte may expand to a long name, but ten
+/// bytes may not expand to a gigabyte.
 pub fn record_bytes_max(input_bytes: usize) -> usize {
     input_bytes.saturating_mul(NAME_BYTES_MAX).saturating_add(1 << 20).min(RECORD_BYTES_MAX)
 }
@@ -31,7 +36,7 @@ pub fn record_bytes_max(input_bytes: usize) -> usize {
 /// Copying or comparing this many bytes counts as one step.
 pub(crate) const BYTES_PER_STEP: usize = 64;
 
-/// Steps that are left for a search among branches, which could otherwise take exponential time.
+/// The remaining steps for a search among branches, which could otherwise take exponential time.
 pub(crate) struct Budget(usize);
 
 impl Budget {
@@ -45,7 +50,7 @@ impl Budget {
     }
 }
 
-/// The level below `depth`, if there may be one.
+/// Returns `depth + 1`, or an error if that exceeds `depth_max`.
 pub(crate) fn deeper(depth: usize, depth_max: usize) -> Result<usize, Fault> {
     if depth >= depth_max {
         return Err(Fault::giving_up(format_args!("nested deeper than {depth_max} levels")));
@@ -55,7 +60,7 @@ pub(crate) fn deeper(depth: usize, depth_max: usize) -> Result<usize, Fault> {
 
 pub(crate) fn check_record_size(bytes: usize, bytes_max: usize) -> Result<(), Fault> {
     if bytes > bytes_max {
-        return Err(Fault::giving_up(format_args!("the record grows beyond {bytes_max} bytes")));
+        return Err(Fault::giving_up(format_args!("the record exceeds the limit of {bytes_max} bytes")));
     }
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! Decimals, dates, times and UUIDs, between their stored form and the text that people read and type.
+//! Converts decimals, dates, times and UUIDs between their stored form and human-readable text.
 
 use crate::json::Decimal;
 use jiff::civil::{Date, DateTime, Time, datetime};
 use jiff::{SignedDuration, Timestamp};
 
-/// The most digits of a decimal. Converting one takes time that grows with the square of its length.
+/// The maximum number of digits in a decimal. Conversion takes time quadratic in the length.
 pub(crate) const PRECISION_MAX: u32 = 1_000;
 /// Enough for [`PRECISION_MAX`] digits and a sign.
 const DECIMAL_BYTES_MAX: usize = 416;
-/// Civil time, because jiff's timestamps end a day before the year 9999 does.
+/// The Unix epoch as a civil time, because jiff's timestamps end one day before the end of the year 9999.
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 const DAY_SECONDS: i64 = 86_400;
 
@@ -18,7 +18,8 @@ pub enum JsonForm {
     /// The JSON encoding that Avro or Protobuf specifies.
     #[default]
     Standard,
-    /// The same, except that decimals, dates, times and UUIDs are text, and an optional Avro value has no wrapper object.
+    /// Like `Standard`, except that decimals, dates, times and UUIDs are text, and an optional Avro value has
+    /// no wrapper object.
     Readable,
 }
 
@@ -30,7 +31,8 @@ pub(crate) enum Unit {
     Nanos = 1,
 }
 
-/// `unscaled` is a big-endian two's complement integer. Returns `None` if the number is beyond the limits.
+/// Formats a decimal. `unscaled` is a big-endian two's complement integer. Returns `None` if the number
+/// exceeds the limits.
 pub(crate) fn print_decimal(unscaled: &[u8], scale: i64) -> Option<String> {
     if unscaled.len() > DECIMAL_BYTES_MAX || scale.unsigned_abs() > u64::from(PRECISION_MAX) {
         return None;
@@ -63,7 +65,8 @@ pub(crate) fn print_decimal(unscaled: &[u8], scale: i64) -> Option<String> {
     })
 }
 
-/// The shortest two's complement form of `text` times ten to the power of `scale`. Nothing is rounded.
+/// Returns the shortest two's complement form of `text` multiplied by ten to the power of `scale`. Fails
+/// instead of rounding.
 pub(crate) fn parse_decimal(text: &str, precision: u32, scale: i64) -> Result<Vec<u8>, String> {
     let number = Decimal::parse(text).ok_or_else(|| format!("`{text:.60}` is not a decimal number"))?;
     let (is_negative, digits, exponent) = number.parts();
@@ -78,7 +81,7 @@ pub(crate) fn parse_decimal(text: &str, precision: u32, scale: i64) -> Result<Ve
             "{text:.60} does not fit a decimal with precision {precision} and scale {scale}"
         ));
     }
-    // Two digits always fit a byte, and the extra bytes leave room for the sign.
+    // Two digits always fit in one byte, and the extra bytes hold the sign.
     let mut bytes = vec![0_u8; (digits.len() + zero_count) / 2 + 2];
     for digit in digits.bytes().chain(std::iter::repeat_n(b'0', zero_count)) {
         let mut carry = u32::from(digit - b'0');
@@ -113,7 +116,7 @@ pub(crate) fn parse_date(text: &str) -> Option<i64> {
     Some(strict_date(text)?.duration_since(EPOCH.date()).as_secs() / DAY_SECONDS)
 }
 
-/// jiff also reads a date with a time, and would drop the time.
+/// Parses a date without a time. jiff would also accept a date with a time, and silently drop the time.
 pub(crate) fn strict_date(text: &str) -> Option<Date> {
     text.parse().ok().filter(|_| !text.contains(['T', 't', ' ']) && text.contains('-'))
 }
@@ -126,18 +129,19 @@ pub(crate) fn parse_time(text: &str, unit: Unit) -> Option<i64> {
     ticks(strict_time(text)?.duration_since(Time::midnight()), unit)
 }
 
-/// jiff also reads a time with a date or an offset, and would drop them.
+/// Parses a time without a date or an offset. jiff would also accept them, and silently drop them.
 pub(crate) fn strict_time(text: &str) -> Option<Time> {
     text.parse().ok().filter(|_| text.contains(':') && !text.contains(['-', '+']))
 }
 
-/// In UTC with a `Z`, or as a local time without one.
+/// Formats a timestamp in UTC with a `Z`, or as a local time without one.
 pub(crate) fn print_timestamp(ticks: i64, unit: Unit, is_local: bool) -> Option<String> {
     let time = EPOCH.checked_add(duration(ticks, unit)).ok()?;
     Some(format!("{time}{}", if is_local { "" } else { "Z" }))
 }
 
-/// A local timestamp has no offset, and any other must have one. Digits below the unit are dropped, as in Java.
+/// Parses a timestamp. A local timestamp must not have an offset, and any other must have one. Digits finer
+/// than the unit are dropped, as in Java.
 pub(crate) fn parse_timestamp(text: &str, unit: Unit, is_local: bool) -> Option<i64> {
     let civil = |text: &str| {
         Some(text.parse::<DateTime>().ok().filter(|_| text.contains(':'))?.duration_since(EPOCH))
@@ -180,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_decimal_is_its_unscaled_integer(wide: i128, shift in 0..128_u32, scale in -3..45_i64) {
+        fn decimals_round_trip_through_their_unscaled_integer(wide: i128, shift in 0..128_u32, scale in -3..45_i64) {
             let unscaled = wide >> shift;
             let text = print_decimal(&unscaled.to_be_bytes(), scale).unwrap();
             prop_assert!(Decimal::parse(&text) == Decimal::parse(&format!("{unscaled}e{}", -scale)), "{text}");
@@ -189,7 +193,7 @@ mod tests {
         }
 
         #[test]
-        fn a_time_that_is_printed_is_read_back(wide: i64, shift in 0..64_u32, is_local: bool) {
+        fn dates_and_times_round_trip_through_text(wide: i64, shift in 0..64_u32, is_local: bool) {
             let ticks = wide >> shift;
             prop_assert!(print_date(ticks).is_none_or(|text| parse_date(&text) == Some(ticks)));
             for unit in [Unit::Millis, Unit::Micros, Unit::Nanos] {

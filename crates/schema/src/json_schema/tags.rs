@@ -1,13 +1,13 @@
-//! The objects and properties of a JSON Schema that can have tags.
+//! Finds the objects and properties of a JSON Schema that can have tags.
 //!
-//! A path has a step for each level, as in `object.lines.array.object.sku`. A `$ref` is not followed: its target is
-//! reached as `object.definitions.NAME`.
+//! A path has one segment for each level, as in `object.lines.array.object.sku`. A `$ref` is not followed;
+//! its target has the path `object.definitions.NAME`.
 
 use crate::error::Fault;
 use crate::json::{Json, Object};
 use crate::tags::{Entity, EntityKind, EntityVisitor, visit_attribute};
 
-/// `path` leads to `schema`, and ends with a dot unless it is empty.
+/// Visits the entities in `schema`. `path` is the path to `schema`, and ends with a dot unless it is empty.
 pub(super) fn visit_entities(
     schema: &mut Json,
     path: &str,
@@ -64,7 +64,8 @@ pub(super) fn visit_entities(
     Ok(())
 }
 
-/// Confluent's paths count the branches of a combination in this order, not in the order of the text.
+/// Confluent's paths number the branches of `oneOf`, `anyOf` and `allOf` in this order instead of in source
+/// order.
 fn sort_key(branch: &Json) -> impl Ord + use<> {
     let empty = Object::default();
     let object = branch.as_object().unwrap_or(&empty);

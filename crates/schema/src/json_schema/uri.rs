@@ -1,7 +1,9 @@
-//! Relative references by RFC 3986, section 5.2. A URI is only ever a name here, and the base may itself be relative,
-//! as the names of a registry's references are.
+//! Resolves relative URI references (RFC 3986, section 5.2).
+//!
+//! A URI is used only as a name here. The base may itself be relative, because the names of a registry's
+//! references are.
 
-/// Neither has a fragment.
+/// Resolves `reference` against `base`. Neither may have a fragment.
 pub(super) fn resolve(base: &str, reference: &str) -> String {
     let [base_scheme, base_authority, base_path, _] = parts(base);
     let [scheme, authority, path, query] = parts(reference);
@@ -19,7 +21,7 @@ pub(super) fn resolve(base: &str, reference: &str) -> String {
     format!("{scheme}{authority}{}{query}", without_dots(&format!("{folder}{path}")))
 }
 
-/// Scheme, authority, path and query, each with its punctuation.
+/// Splits a URI into scheme, authority, path and query. Each part includes its delimiters.
 fn parts(uri: &str) -> [&str; 4] {
     let (rest, query) = uri.split_at(uri.find('?').unwrap_or(uri.len()));
     let colon = rest.find(':').filter(|colon| !rest[..*colon].contains('/'));

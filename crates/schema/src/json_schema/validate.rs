@@ -1,4 +1,4 @@
-//! Whether a value is valid under a schema, and if not the first reason, within a budget of steps.
+//! Validates a value against a schema within a budget of steps, and reports the first violation.
 
 use super::graph::{Counts, Graph, Node, NodeIndex, Types, value_key};
 use crate::error::{Below, Fault, fail};
@@ -15,11 +15,11 @@ impl Graph {
 struct Validator<'a> {
     graph: &'a Graph,
     budget: Budget,
-    /// Of all nodes on the way here: the dynamic scope.
+    /// The dynamic scope: the resources of all nodes on the path to the current one.
     resources: Vec<usize>,
 }
 
-/// The positions of the items or members that some keyword has looked at.
+/// The positions of the items or members that a keyword has evaluated.
 type Evaluated = Vec<usize>;
 
 impl Validator<'_> {
@@ -27,7 +27,7 @@ impl Validator<'_> {
         self.apply(index, value, &mut Evaluated::new())
     }
 
-    /// Adds to `evaluated` only if the value is valid.
+    /// Validates `value` against a node. Adds to `evaluated` only if the value is valid.
     fn apply(&mut self, index: NodeIndex, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
         deeper(self.resources.len(), WALK_DEPTH_MAX)?;
         let node = &self.graph.nodes[index];
@@ -38,7 +38,7 @@ impl Validator<'_> {
         outcome.inspect_err(|_| evaluated.truncate(start))
     }
 
-    /// Why the value is not valid, if it is not.
+    /// Like `apply`, but returns a violation as `Ok(Some(_))`. Only a fatal error is returned as `Err`.
     fn attempt(
         &mut self,
         index: NodeIndex,
@@ -68,7 +68,7 @@ impl Validator<'_> {
         }
     }
 
-    /// The keywords without a subschema.
+    /// Checks the keywords that have no subschema.
     fn assertions(&mut self, node: &Node, value: &Json) -> Result<(), Fault> {
         self.budget.spend(1 + value.text_bytes() / BYTES_PER_STEP)?;
         if !node.types.meets(Types::of(value)) {
@@ -79,7 +79,7 @@ impl Validator<'_> {
         {
             let allowed =
                 std::fmt::from_fn(|out| values.iter().try_for_each(|value| write!(out, " {value}")));
-            return fail!("{} is none of{allowed}", value.in_short());
+            return fail!("{} is not one of{allowed}", value.in_short());
         }
         match value {
             Json::Null | Json::Bool(_) => Ok(()),
@@ -95,7 +95,7 @@ impl Validator<'_> {
                 let mut seen = BTreeSet::new();
                 for (position, item) in items.iter().enumerate().take_while(|_| node.has_unique_items) {
                     if !seen.insert(self.key(item)?) {
-                        return fail!("the item is there twice").below(position);
+                        return fail!("the item is a duplicate").below(position);
                     }
                 }
                 count(node.item_count, items.len(), "items")
@@ -121,12 +121,12 @@ impl Validator<'_> {
         }
         self.fitting_count(&node.any_of, value, evaluated)?;
         if self.fitting_count(&node.one_of, value, evaluated)? > 1 {
-            return fail!("more than one branch of `oneOf` fits");
+            return fail!("the value matches more than one branch of `oneOf`");
         }
         if let Some(excluded) = node.not
             && self.attempt(excluded, value, evaluated)?.is_none()
         {
-            return fail!("the value is what `not` excludes");
+            return fail!("the value matches the schema in `not`");
         }
         let Some([condition, then, otherwise]) = node.condition else { return Ok(()) };
         let holds = self.attempt(condition, value, evaluated)?.is_none();
@@ -139,14 +139,15 @@ impl Validator<'_> {
         self.resources.iter().find_map(|resource| anchors.get(resource)).copied()
     }
 
-    /// Fails if there are branches and none fits.
+    /// Returns how many branches the value matches. Fails if there are branches and it matches none.
     fn fitting_count(
         &mut self,
         branches: &[NodeIndex],
         value: &Json,
         evaluated: &mut Evaluated,
     ) -> Result<usize, Fault> {
-        let (mut fitting_count, mut nearest) = (0, None);
+        let mut fitting_count = 0;
+        let mut nearest = None;
         for branch in branches {
             match self.attempt(*branch, value, evaluated)? {
                 None => fitting_count += 1,
@@ -159,7 +160,10 @@ impl Validator<'_> {
         if fitting_count > 0 || branches.is_empty() {
             return Ok(fitting_count);
         }
-        nearest.map_or_else(|| fail!("{} fits none of {} branches", value.in_short(), branches.len()), Err)
+        nearest.map_or_else(
+            || fail!("{} does not match any of the {} branches", value.in_short(), branches.len()),
+            Err,
+        )
     }
 
     fn items(&mut self, node: &Node, items: &[Json], evaluated: &mut Evaluated) -> Result<(), Fault> {
@@ -177,7 +181,7 @@ impl Validator<'_> {
             }
         }
         node.contains
-            .map_or(Ok(()), |(_, counts)| count(counts, contained_count, "items that fit `contains`"))
+            .map_or(Ok(()), |(_, counts)| count(counts, contained_count, "items that match `contains`"))
     }
 
     fn members(
@@ -215,7 +219,8 @@ impl Validator<'_> {
         Ok(schemas)
     }
 
-    /// What was evaluated before `start` was so by neighbours of the node, which do not count.
+    /// Applies `unevaluatedItems` or `unevaluatedProperties`. Entries of `evaluated` before `start` come from
+    /// siblings of the node, and do not count.
     fn unevaluated<'b>(
         &mut self,
         schema: Option<NodeIndex>,
@@ -264,10 +269,10 @@ fn number(node: &Node, text: &str) -> Result<(), Fault> {
     }
 }
 
-fn count(allowed: Counts, count: usize, what: &str) -> Result<(), Fault> {
-    if (allowed.min..=allowed.max).contains(&count) {
+fn count(allowed: Counts, actual: usize, unit: &str) -> Result<(), Fault> {
+    if (allowed.min..=allowed.max).contains(&actual) {
         Ok(())
     } else {
-        fail!("expected {allowed} {what}, found {count}")
+        fail!("expected {allowed} {unit}, found {actual}")
     }
 }

@@ -1,6 +1,8 @@
-//! The files that serializers import without registering them: `google/protobuf`, `google/type` and `confluent`.
+//! The files that serializers import without registering them: `google/protobuf`, `google/type` and
+//! `confluent`.
 //!
-//! They hold what is on the wire and nothing else: names, numbers and types. Each begins with a line `// file PATH`.
+//! The bundled copies contain only what affects the wire format: names, numbers and types. Each file starts
+//! with the line `// file PATH`.
 
 use super::parse::parse;
 use super::pool::{Origin, Pool};
@@ -15,7 +17,7 @@ const BUNDLES: &[&str] = &[
     include_str!("builtin/confluent.txt"),
 ];
 
-/// The options that every file has without an import.
+/// The options that every file can use without an import.
 pub(super) static STANDARD_OPTIONS: LazyLock<Pool> = LazyLock::new(|| {
     let mut pool = Pool::new();
     let file = builtin("google/protobuf/descriptor.proto").expect("descriptor.proto is built in");
@@ -32,12 +34,13 @@ pub(super) fn is_builtin(path: &str) -> bool {
         && files(BUNDLES).any(|file| file.0 == path)
 }
 
-/// No reference takes the place of such a file: the JSON form of its messages counts on their fields.
+/// Returns whether `path` defines well-known types. A reference cannot replace such a file, because the JSON
+/// form of its messages depends on their fields.
 pub(super) fn is_well_known(path: &str) -> bool {
     files(&BUNDLES[..1]).any(|file| file.0 == path)
 }
 
-/// Paths and texts.
+/// Returns the path and text of each file in `bundles`.
 fn files(bundles: &[&'static str]) -> impl Iterator<Item = (&'static str, &'static str)> {
     bundles.iter().flat_map(|bundle| bundle.split("// file ")).filter_map(|file| file.split_once('\n'))
 }
@@ -48,7 +51,7 @@ mod tests {
     use crate::{Schema, SchemaType};
 
     #[test]
-    fn each_is_valid_alone_and_beside_all_others() {
+    fn builtin_files_are_valid_alone_and_imported_together() {
         let error = |text| Schema::parse(SchemaType::Protobuf, text, &[], Validation::Strict).err();
         for (path, text) in files(BUNDLES) {
             assert_eq!(error(text), None, "{path}");

@@ -1,20 +1,22 @@
-//! What protoc refuses and other registries have let in, as far as it shows without resolving a name: asked of new
-//! schemas only.
+//! Checks that protoc enforces but other registries have not, limited to those that need no name resolution.
+//! They apply only to new schemas.
 
 use super::syntax::{Enum, Field, Label, Message, Range, Reserved, Syntax, option, word};
 use crate::error::{Below, Fault, fail};
 use std::collections::BTreeSet;
 
-/// The maps of `message` are written out.
+/// Checks `message` and everything nested in it. Its maps must already be expanded.
 pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), Fault> {
     if syntax == Syntax::Proto3 && !message.extension_ranges.is_empty() {
-        return fail!("proto3 has no ranges for extensions");
+        return fail!("extension ranges are not allowed in proto3");
     }
     if word(&message.options, "map_entry") == Some("true") && message.as_map_entry().is_none() {
-        return fail!("the entry of a map has a key with number 1, a value with number 2, and nothing else");
+        return fail!(
+            "a map entry must have exactly two fields: a key with number 1 and a value with number 2"
+        );
     }
     if let Some(oneof) = message.oneofs.iter().find(|oneof| oneof.fields.is_empty()) {
-        return fail!("a oneof needs a field").below(&oneof.name);
+        return fail!("a oneof must have at least one field").below(&oneof.name);
     }
     let for_extensions = message.extension_ranges.iter().flat_map(|(ranges, _)| ranges.iter().copied());
     let members = message.all_fields().map(|(field, _)| (field.name.as_str(), field.number));
@@ -24,13 +26,13 @@ pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), Fault> {
         && let Some((field, _)) =
             message.all_fields().find(|(field, _)| !json_names.insert(field.json_name()))
     {
-        return fail!("another field has the same name in JSON").below(&field.name);
+        return fail!("another field has the same JSON name").below(&field.name);
     }
     let extensions = || message.extends.iter().flat_map(|extend| &extend.fields).map(|field| (field, None));
     for (field, oneof) in message.all_fields().chain(extensions()) {
         check_field(field, oneof.is_some(), syntax).below(&field.name)?;
     }
-    // The values of an enum are its siblings, not its children.
+    // Enum values are in the same scope as their enum, not nested inside it.
     let of_enums = message
         .enums
         .iter()
@@ -51,26 +53,30 @@ fn check_field(field: &Field, is_in_oneof: bool, syntax: Syntax) -> Result<(), F
     let has_default = option(&field.options, "default").is_some();
     match (syntax, field.label) {
         _ if (19_000..20_000).contains(&field.number) => {
-            fail!("the numbers 19000 to 19999 are Protobuf's own")
+            fail!("field numbers 19000 to 19999 are reserved for the Protobuf implementation")
         }
         (Syntax::Unstated | Syntax::Proto2, None) if !is_in_oneof => {
-            fail!("a field of proto2 is optional, required or repeated")
+            fail!("a proto2 field must be optional, required or repeated")
         }
-        (Syntax::Proto3, Some(Label::Required)) => fail!("proto3 has no required fields"),
-        (Syntax::Proto3, _) if has_default => fail!("proto3 has no defaults"),
-        (_, Some(Label::Repeated)) if has_default => fail!("a repeated field has no default"),
+        (Syntax::Proto3, Some(Label::Required)) => fail!("required fields are not allowed in proto3"),
+        (Syntax::Proto3, _) if has_default => fail!("default values are not allowed in proto3"),
+        (_, Some(Label::Repeated)) if has_default => fail!("a repeated field cannot have a default value"),
         (Syntax::Edition(_), Some(Label::Optional | Label::Required)) => {
-            fail!("editions have no label but repeated")
+            fail!("repeated is the only label allowed in editions")
         }
-        (Syntax::Proto3 | Syntax::Edition(_), _) if field.is_group => fail!("only proto2 has groups"),
+        (Syntax::Proto3 | Syntax::Edition(_), _) if field.is_group => {
+            fail!("groups are only allowed in proto2")
+        }
         _ => Ok(()),
     }
 }
 
 fn check_enum(enumeration: &Enum, syntax: Syntax) -> Result<(), Fault> {
-    let Some(first) = enumeration.values.first() else { return fail!("an enum needs a value") };
+    let Some(first) = enumeration.values.first() else {
+        return fail!("an enum must have at least one value");
+    };
     if syntax == Syntax::Proto3 && first.number != 0 {
-        return fail!("the first value of an enum is 0 in proto3");
+        return fail!("the first enum value must be 0 in proto3");
     }
     let members = enumeration.values.iter().map(|value| (value.name.as_str(), value.number));
     check_numbers(

@@ -1,6 +1,8 @@
-//! Whether one Protobuf schema reads what another wrote. Messages are paired by name, fields by number.
+//! Checks whether a reader schema can read data written with a writer schema. Messages are matched by name,
+//! and fields by number.
 //!
-//! There is no choice among alternatives here, so pairs wait in a queue and no chain of messages is too long.
+//! The check never has to choose among alternatives, so it uses a queue instead of recursion, and a chain of
+//! messages can have any length.
 
 use super::pool::{FieldType, Kind, MessageIndex, MessageType, OUTERMOST_SCOPE, Origin, Pool};
 use super::scalar::Scalar;
@@ -9,7 +11,7 @@ use crate::comparison::{Comparison, Incompatibility, Policy, Walked};
 use crate::error::TooComplex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Messages of the reader and of the writer that are still to be compared.
+/// Pairs of reader and writer messages that remain to be compared.
 type Pending = VecDeque<(MessageIndex, MessageIndex)>;
 
 impl Pool {
@@ -21,14 +23,15 @@ impl Pool {
         &self.scopes[self.package].full_name
     }
 
-    /// Without the package if it is of the schema's own file, so that another package is one finding.
+    /// Returns the name of a message, without the package if it is defined in the schema's own file. A
+    /// package change is then reported only once.
     fn local_name(&self, index: MessageIndex) -> &str {
         let message = &self.messages[index];
         let start = if message.origin == Origin::Own { self.package_name().len() } else { 0 };
         message.full_name[start..].trim_start_matches('.')
     }
 
-    /// The name from its outermost message on.
+    /// Returns the name of a message, starting at its top-level enclosing message.
     fn name_in_package(&self, index: MessageIndex) -> &str {
         let mut name = &*self.messages[index].full_name;
         let mut start = 0;
@@ -42,7 +45,7 @@ impl Pool {
         &self.messages[index].full_name[start..]
     }
 
-    /// Those that a record may be.
+    /// Returns the messages that can be the type of a record.
     fn own_messages(&self) -> impl Iterator<Item = MessageIndex> {
         let mut pending: Vec<MessageIndex> = self.outermost.iter().rev().copied().collect();
         let all = std::iter::from_fn(move || {
@@ -54,7 +57,8 @@ impl Pool {
 
 impl<'a> Comparison<'a, Pool> {
     fn files(&mut self) -> Walked {
-        let (reader, writer) = (self.reader, self.writer);
+        let reader = self.reader;
+        let writer = self.writer;
         if reader.package_name() != writer.package_name() {
             self.differ("PACKAGE_CHANGED", reader.package_name(), writer.package_name());
         }
@@ -107,7 +111,7 @@ impl<'a> Comparison<'a, Pool> {
                 self.report_below(
                     &written.name,
                     "REQUIRED_FIELD_REMOVED",
-                    format_args!("the reader lacks the required field {number}"),
+                    format_args!("the reader is missing the required field {number}"),
                 );
             }
         }
@@ -116,7 +120,8 @@ impl<'a> Comparison<'a, Pool> {
     }
 
     fn oneofs(&mut self, reader: &'a MessageType, writer: &'a MessageType) {
-        // A oneof stays if its name does, or if one of its fields is still in a oneof.
+        // A oneof still exists if the reader has one with the same name, or if one of its fields is still in
+        // a oneof.
         let renamed = reader
             .fields
             .values()
@@ -135,14 +140,15 @@ impl<'a> Comparison<'a, Pool> {
                 self.report_below(
                     &written.name,
                     "ONEOF_FIELD_REMOVED",
-                    format_args!("the reader lacks field {number} of the oneof `{oneof}`"),
+                    format_args!("the reader is missing field {number} of the oneof `{oneof}`"),
                 );
             }
             let Some(oneof) = read_in else { continue };
             let first = *first_fields.entry(oneof).or_insert(written);
             if first.number != *number && (written.oneof.is_none() || first.oneof != written.oneof) {
                 let description = format_args!(
-                    "the writer may set it beside `{}`; the reader's oneof `{oneof}` keeps one",
+                    "the writer may set this field together with `{}`, but the reader's oneof \
+                     `{oneof}` keeps only one of them",
                     first.name
                 );
                 self.report_below(&written.name, "MULTIPLE_FIELDS_MOVED_TO_ONEOF", description);
@@ -151,17 +157,20 @@ impl<'a> Comparison<'a, Pool> {
     }
 
     fn fields(&mut self, reader: &FieldType, writer: &FieldType, pending: &mut Pending) -> Walked {
-        let (read_name, written_name) = (self.reader.name_of(reader.kind), self.writer.name_of(writer.kind));
+        let read_name = self.reader.name_of(reader.kind);
+        let written_name = self.writer.name_of(writer.kind);
         self.spend_on(read_name)?;
         if let (Some(read), Some(written)) = (self.reader.as_map(reader), self.writer.as_map(writer)) {
             self.below("key", |this| this.fields(read.0, written.0, pending))?;
             return self.below("value", |this| this.fields(read.1, written.1, pending));
         }
-        let (read_shape, written_shape) = (shape(self.reader, reader), shape(self.writer, writer));
+        let read_shape = shape(self.reader, reader);
+        let written_shape = shape(self.writer, writer);
         match (reader.kind, writer.kind) {
             _ if read_shape != written_shape => self.differ("FIELD_KIND_CHANGED", read_shape, written_shape),
             (Kind::Message(read), Kind::Message(written)) => {
-                // A message may move to another package, as from `v1.Money` to `v2.Money`. Its fields then decide.
+                // A message may move to another package, for example from `v1.Money` to `v2.Money`. Its
+                // fields then determine compatibility.
                 if read_name == written_name
                     || self.reader.name_in_package(read) == self.writer.name_in_package(written)
                 {
@@ -173,7 +182,7 @@ impl<'a> Comparison<'a, Pool> {
             (read, written) if family(read) != family(written) => {
                 self.differ("FIELD_SCALAR_KIND_CHANGED", read_name, written_name)
             }
-            // A repeated field reads a single number, but a single field cannot read packed ones.
+            // A repeated field can read a single number, but a singular field cannot read packed numbers.
             (read, _)
                 if read.is_number() && reader.label != writer.label && reader.label != Label::Repeated =>
             {
@@ -185,7 +194,7 @@ impl<'a> Comparison<'a, Pool> {
     }
 
     fn differ(&mut self, rule: &'static str, read: &str, written: &str) {
-        self.report(rule, format_args!("the reader has `{read}`, the writer `{written}`"));
+        self.report(rule, format_args!("the reader has `{read}`, but the writer has `{written}`"));
     }
 }
 
@@ -198,7 +207,7 @@ fn shape(pool: &Pool, field: &FieldType) -> &'static str {
     }
 }
 
-/// One of the scalars that read each other.
+/// Returns a representative of the group of scalar types that are wire-compatible with `kind`.
 fn family(kind: Kind) -> Scalar {
     match kind.on_wire() {
         Scalar::Int32 | Scalar::Int64 | Scalar::Uint32 | Scalar::Uint64 | Scalar::Bool => Scalar::Int64,

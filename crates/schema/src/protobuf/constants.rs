@@ -1,4 +1,4 @@
-//! Single values of options and defaults, between their text and their bytes.
+//! Converts single option and default values between text and their encoded bytes.
 
 use super::lexer::{float, integer};
 use super::pool::{Kind, Pool};
@@ -6,11 +6,11 @@ use super::scalar::{Scalar, Value};
 use super::syntax::Constant;
 
 impl Pool {
-    /// The one spelling of a value of `kind`, if `constant` is one.
+    /// Returns the canonical form of `constant`, if it is a valid value of `kind`.
     pub(super) fn respelled(&self, kind: Kind, constant: &Constant) -> Option<Constant> {
         let bytes = self.constant_bytes(kind, constant)?;
         match (kind, constant) {
-            // An alias stays what it is.
+            // Keep the name, so that an enum alias is not replaced by the first name for its number.
             (Kind::Enum(_), Constant::Word(word)) => integer(word).is_none().then(|| constant.clone()),
             _ => Some(self.constant(kind, kind.on_wire().read(&bytes).ok()?)),
         }

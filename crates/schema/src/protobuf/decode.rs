@@ -1,5 +1,7 @@
-//! From a Protobuf record to the text of its JSON form: fields by number, also those that are absent for being zero or
-//! empty. Unknown fields are left out.
+//! Decodes a Protobuf record into the text of its JSON form.
+//!
+//! Fields are written in order of their numbers, including those that are absent because they are zero or
+//! empty. Unknown fields are omitted.
 
 use super::fields::{Fields, Raw, WITH_LENGTH};
 use super::logical::Logical;
@@ -14,13 +16,13 @@ use crate::wire::Reader;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 
-/// How the JSON is spelled.
+/// The variant of JSON to write.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Style {
     Standard,
     /// Decimals, dates and times of day are text.
     Readable,
-    /// Like `Readable`, with the field names of the schema and with 64-bit integers as numbers.
+    /// Like `Readable`, but with the schema's field names, and with 64-bit integers as numbers.
     Serde,
 }
 
@@ -37,15 +39,17 @@ impl Pool {
         Ok(decoder.out)
     }
 
-    /// Reads the path, which is a count and as many positions. A count of zero stands for the first message.
+    /// Reads the message indexes (a count followed by that many positions) and returns the candidate
+    /// messages. A count of zero means the first message.
     ///
-    /// The first result is the message at that position in the schema's text. Python's serializer also counts the entry type of
-    /// each map that is declared before a nested message, and the stored text does not show that order. So the other results
-    /// are the messages that it can have meant.
+    /// The first candidate is the message at that position in the schema text. Python's serializer also
+    /// counts the entry type of each map that is declared before a nested message, and the stored text does
+    /// not preserve that order. The other candidates are the messages that Python's serializer may have
+    /// meant.
     fn messages_at_path(&self, input: &mut Reader<'_>) -> Result<Vec<MessageIndex>, Fault> {
         let count = input.zigzag()?;
         if count < 0 {
-            return fail!("the path to the message has a negative length");
+            return fail!("the number of message indexes is negative");
         }
         let mut levels: Vec<&[MessageIndex]> = vec![&self.outermost];
         let mut found = Vec::new();
@@ -62,7 +66,8 @@ impl Pool {
             }
             if found.is_empty() {
                 return fail!(
-                    "the record names message {position}, and the schema has {} there",
+                    "the record has message index {position}, but the schema has {} messages at that \
+                     level",
                     levels[0].len()
                 );
             }
@@ -71,7 +76,8 @@ impl Pool {
         Ok(found)
     }
 
-    /// The message at the position in the text, unless it is a map's entry or the record's fields fit only another.
+    /// Picks the first candidate, unless it is a map entry or the record's fields match only another
+    /// candidate.
     fn choose_message(
         &self,
         candidates: &[MessageIndex],
@@ -95,7 +101,8 @@ impl Pool {
             [only] => Ok(only),
             [] if !first.is_map_entry => Ok(first),
             _ => fail!(
-                "the record's path counts the entries of maps, and does not identify one message of the schema"
+                "the record's message indexes count map entry types and do not identify a single \
+                 message of the schema"
             ),
         }
     }
@@ -183,7 +190,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    /// Of a key that comes twice the last entry counts.
+    /// Writes the entries of a map. If a key occurs twice, the last entry wins.
     fn entries(
         &mut self,
         key: Kind,
@@ -197,7 +204,9 @@ impl Decoder<'_> {
                 Value::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
                 Value::Integer(number) => number.to_string(),
                 Value::Bool(value) => value.to_string(),
-                Value::Float(_) | Value::Double(_) => return fail!("a fraction is no key"),
+                Value::Float(_) | Value::Double(_) => {
+                    return fail!("a floating-point number cannot be a map key");
+                }
             };
             positions.insert(name, position);
         }
@@ -233,7 +242,8 @@ impl Decoder<'_> {
         }
     }
 
-    /// A message that the schema does not know is shown as its bytes, so that the rest of the record can be seen.
+    /// Writes an `Any`. A message that the schema does not define is written as bytes, so that the rest of
+    /// the record is still readable.
     fn any(&mut self, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
         let (url, bytes) = (fields.text(1), fields.bytes(2).unwrap_or_default());
         if url.is_empty() && bytes.is_empty() {
@@ -255,7 +265,8 @@ impl Decoder<'_> {
     }
 
     fn time(&mut self, fields: &Fields<'_>, print: fn(i64, i64) -> Option<String>) -> Result<(), Fault> {
-        let [seconds, nanoseconds] = [1, 2].map(|number| fields.integer(number).unwrap_or(0));
+        let seconds = fields.integer(1).unwrap_or(0);
+        let nanoseconds = fields.integer(2).unwrap_or(0);
         let Some(text) = print(seconds, nanoseconds) else {
             return fail!("{seconds} seconds and {nanoseconds} nanoseconds are out of range");
         };
@@ -288,7 +299,8 @@ impl Decoder<'_> {
     }
 }
 
-/// The known fields that are there; of each `oneof` only what came after all its other fields.
+/// Returns the known fields that are present. For each `oneof`, keeps only the occurrences that follow all
+/// occurrences of its other fields.
 fn present<'a, 'b>(message: &MessageType, fields: &'b Fields<'a>) -> BTreeMap<i32, &'b [Raw<'a>]> {
     let last_position = |occurrences: &[Raw<'_>]| occurrences.last().map(|raw| raw.position);
     let mut present = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! From the JSON form of a Protobuf message to a record: the path to the message, then its fields by number.
+//! Encodes the JSON form of a Protobuf message as a record: the message indexes, followed by the fields in
+//! order of their numbers.
 
 use super::fields::Writer;
 use super::logical::Logical;
@@ -14,7 +15,7 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use std::collections::BTreeMap;
 
 impl Pool {
-    /// The message of that name, or by default the first.
+    /// Returns the message with that name, or the first message if `name` is `None`.
     pub(super) fn written_message(&self, name: Option<&str>) -> Option<MessageIndex> {
         name.map_or(self.outermost.first().copied(), |name| self.message(self.package, name))
     }
@@ -103,14 +104,15 @@ impl Encoder<'_> {
         Ok(out.0)
     }
 
-    /// The members that set a field, by its number.
+    /// Returns the members that set a field, keyed by field number.
     fn given<'b>(
         &mut self,
         message: &MessageType,
         object: &'b Object,
         skipped: Option<&str>,
     ) -> Result<BTreeMap<i32, (&'b str, &'b Json)>, Fault> {
-        let (mut given, mut oneofs) = (BTreeMap::new(), BTreeMap::new());
+        let mut given = BTreeMap::new();
+        let mut oneofs = BTreeMap::new();
         for (name, value) in object.iter().filter(|member| Some(member.0) != skipped) {
             let Some(field) = message.field(name) else {
                 return fail!("`{}` has no such field", message.full_name).below(name);
@@ -121,10 +123,10 @@ impl Encoder<'_> {
                 continue;
             }
             if let Some((other, _)) = given.insert(field.number, (name, value)) {
-                return fail!("`{other}` is the same field").below(name);
+                return fail!("this field is already set as `{other}`").below(name);
             }
             if let Some(other) = field.oneof.and_then(|oneof| oneofs.insert(oneof, name)) {
-                return fail!("`{other}` is in the same oneof").below(name);
+                return fail!("`{other}` is already set in the same oneof").below(name);
             }
         }
         self.budget.spend(message.expected.len() / 8)?;
@@ -218,7 +220,9 @@ impl Encoder<'_> {
             (Some(message), Some(value)) => self.message(message, value, depth).below("value"),
             (Some(_), None) => fail!("expected `@type` and `value`"),
             (None, Some(value)) => self.single(Kind::Scalar(Scalar::Bytes), value, depth).below("value"),
-            (None, None) => fail!("the schema does not know `{url}`: give its bytes in base64 as `value`"),
+            (None, None) => {
+                fail!("the schema does not define `{url}`; provide its bytes in base64 as `value`")
+            }
         }?;
         out.unless_empty(1, url);
         out.unless_empty(2, bytes);
@@ -247,13 +251,13 @@ fn scalar(scalar: Scalar, value: &Json) -> Option<Vec<u8>> {
     }
 }
 
-/// A number that is too large is a mistake, not infinity.
+/// Parses a float. A number that is too large is rejected instead of becoming infinity.
 fn float<Float: std::str::FromStr + Copy + Into<f64>>(text: &str) -> Option<Float> {
     let number: Float = text.parse().ok()?;
     (number.into().is_finite() || matches!(text, "NaN" | "Infinity" | "-Infinity")).then_some(number)
 }
 
-/// The field of `google.protobuf.Value` that holds `value`.
+/// Returns the number of the `google.protobuf.Value` field that holds `value`.
 fn number_in_value(value: &Json) -> i32 {
     match value {
         Json::Null => 1,

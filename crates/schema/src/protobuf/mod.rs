@@ -1,7 +1,7 @@
 //! Protocol Buffers: proto2, proto3 and editions, as text or as a `FileDescriptorProto`.
 //!
-//! A file is kept as it was written (`syntax`), which is what is printed, and with its names resolved (`pool`), which
-//! is what records and comparisons go by.
+//! A file is kept in two forms. The syntax tree (`syntax`) preserves it as written and is used for printing.
+//! The `pool` has all names resolved and is used for records and compatibility checks.
 
 mod schema;
 
